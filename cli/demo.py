@@ -58,12 +58,10 @@ class DemoClient:
     """A demo client that writes in one region and reads each write in that region and in another."""
 
     def __init__(self, number: int, here: AsyncDatabase, there: AsyncDatabase, tally: DemoStatistics) -> None:
-        self.client_id, self.home_region_database, self.other_region_database, self.demo_statistics = (
-            number,
-            here,
-            there,
-            tally,
-        )
+        self.client_id = number
+        self.home_region_database = here
+        self.other_region_database = there
+        self.demo_statistics = tally
 
     async def run(self, until: float) -> None:
         """Write rows and read them back in both regions until the monotonic time `until`."""
@@ -77,13 +75,12 @@ class DemoClient:
             await asyncio.sleep(WRITE_INTERVAL_SECONDS)
 
     async def _write_and_read(self, n: int) -> None:
-        tally, session = self.demo_statistics, self.home_region_database.with_session()
+        tally = self.demo_statistics
+        session = self.home_region_database.with_session()
         await self._insert_row(session, n)
         tally.completed_writes += 1
-        fresh, marked = (
-            self.other_region_database.with_session(),
-            self.other_region_database.with_session(session.bookmark),
-        )
+        fresh = self.other_region_database.with_session()
+        marked = self.other_region_database.with_session(session.bookmark)
         tally.stale_reads_without_bookmark += not await self._is_row_visible(
             self.other_region_database, fresh, n
         )
@@ -192,7 +189,8 @@ async def _load_demo_data(database: AsyncDatabase, file: Path | None) -> int:
     if file is not None:
         return (await database.import_file(file)).changes
     await database.exec(dataset.DEMO_SCHEMA_SQL)
-    countries, cities = dataset.countries(), dataset.cities()
+    countries = dataset.countries()
+    cities = dataset.cities()
     await database.batch([database.prepare(dataset.INSERT_COUNTRY_SQL).bind(*row) for row in countries])
     await database.batch([database.prepare(dataset.INSERT_CITY_SQL).bind(*row) for row in cities])
     return len(countries) + len(cities)

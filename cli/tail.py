@@ -32,9 +32,11 @@ def print_change_feed(
     With `follow`, wait for new changes at the end of the feed. Ctrl-C or a closed output pipe also ends
     the call.
     """
-    file, chosen = console.file, TableFilter(tables)
+    file = console.file
+    chosen = TableFilter(tables)
     line = _format_change_as_json if as_json or not file.isatty() else _format_change_as_text
-    session, printed = database.with_session("first-primary"), after or ""
+    session = database.with_session("first-primary")
+    printed = after or ""
     if (info := database.change_feed()).tables:
         recorded = {casefold_table_name(name) for name in info.tables}
         for name in (one for one in tables if casefold_table_name(one) not in recorded):

@@ -147,10 +147,8 @@ async def connect_async(
         ),
     )
     where.check_is_met(entry.name, entry.allowed_regions, jurisdiction_name(entry, joined))
-    database, is_confined = (
-        open_database_handle(runtime, entry, here),
-        entry.allowed_regions or entry.durability == REGIONAL,
-    )
+    database = open_database_handle(runtime, entry, here)
+    is_confined = entry.allowed_regions or entry.durability == REGIONAL
     if (
         create
         and is_confined

@@ -89,8 +89,10 @@ class AsyncDatabase(AsyncDatabaseOrSession):
         seconds: float | None = None,
     ) -> None:
         seconds = router.config.query_seconds if seconds is None else seconds
-        self.name, self.seconds = router.name, seconds
-        self._router, self._admin = router, admin
+        self.name = router.name
+        self.seconds = seconds
+        self._router = router
+        self._admin = admin
         self._executor = PrimaryExecutor(router, database_id, seconds)
 
     def __repr__(self) -> str:
@@ -233,7 +235,8 @@ class AsyncDatabase(AsyncDatabaseOrSession):
     ) -> Exported:
         """Export the database, or one table, to a file. See `Database.export`."""
         tables = tables if table is None else (*tables, table)
-        target, chosen = Path(fspath(path)), DumpSelection(tuple(tables), schema, data)
+        target = Path(fspath(path))
+        chosen = DumpSelection(tuple(tables), schema, data)
         table_format = choose_export_format(
             target, kind, schema=schema, data=data, escape_formulas=escape_formulas
         )
@@ -399,7 +402,8 @@ class AsyncDatabase(AsyncDatabaseOrSession):
 
     async def _wait_for_move(self) -> None:
         """Wait while the move advances. Each of the registry's steps has its own deadline."""
-        advanced_at, problem = boottime(), ""
+        advanced_at = boottime()
+        problem = ""
         while boottime() - advanced_at < limits.STALLED_MOVE_SECONDS:
             try:
                 info = await self.info()

@@ -60,7 +60,8 @@ class HandleRouter(Router):
         super().__init__(
             name, region or node_region(system.default_region), detached, detached, system.config
         )
-        self.system, self.chosen_region = system, region
+        self.system = system
+        self.chosen_region = region
         self._runtime: Runtime | None = None
 
     def attach_to_runtime(self, runtime: Runtime) -> None:

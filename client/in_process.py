@@ -32,7 +32,8 @@ class Running:
     """
 
     def __init__(self, system: LocalBackend, *, is_new: bool = True) -> None:
-        self._in_process_backend, self._stops_system_on_exit = system, is_new
+        self._in_process_backend = system
+        self._stops_system_on_exit = is_new
 
     def __repr__(self) -> str:
         state = "running" if self.lives else "stopped"

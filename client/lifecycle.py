@@ -129,10 +129,8 @@ def _reconnect_after_ray_shutdown() -> None:
 
 def _join_or_start_system(options: InitOptions, address: str | None) -> None:
     """Join or start a system in the Ray cluster at `address`."""
-    path, seconds = (
-        data_directory(options.data_dir),
-        checked_hibernation_idle_seconds(options.hibernate_after_idle_seconds),
-    )
+    path = data_directory(options.data_dir)
+    seconds = checked_hibernation_idle_seconds(options.hibernate_after_idle_seconds)
     retention_seconds = retention_days_to_seconds(options.history_retention_days)
     names, regions = parse_regions(
         options.regions if options.regions is not None else DEFAULT_SIMULATED_REGIONS
@@ -257,7 +255,9 @@ def shutdown() -> None:
     if process.is_forked:
         return
     with process.connect_disconnect_lock:
-        backend, settings, warning = process.backend, process.settings, ""
+        backend = process.backend
+        settings = process.settings
+        warning = ""
         try:
             _close_runtimes()  # they report their last in-process reads
             if backend is not None and settings is not None:
@@ -269,7 +269,8 @@ def shutdown() -> None:
 
 
 def _close_runtimes() -> None:
-    runtimes, process.runtimes_by_event_loop = process.runtimes_by_event_loop, {}
+    runtimes = process.runtimes_by_event_loop
+    process.runtimes_by_event_loop = {}
     for loop, runtime in list(runtimes.items()):
         if loop is background.loop_if_started:
             background.run(runtime.close())
@@ -288,7 +289,8 @@ def _disconnect() -> None:
         if process.temporary_data_dir is not None:
             _remove_directory(process.temporary_data_dir)
             process.temporary_data_dir = None
-        process.pid_that_joined_system, process.was_ended_by_ray_shutdown = 0, False
+        process.pid_that_joined_system = 0
+        process.was_ended_by_ray_shutdown = False
 
 
 def _remove_directory(folder: Path) -> None:

@@ -94,7 +94,8 @@ def parse_past_time_us(moment: Moment) -> int:
 
     Raise `ParameterError` if it is not a time, or is in the future.
     """
-    time, now = parse_time_us(moment), wall_us()
+    time = parse_time_us(moment)
+    now = wall_us()
     if time > now + MAX_CLOCK_SKEW_SECONDS * 1_000_000:
         raise ParameterError(
             f"the requested time {format_time_us(time)} is in the future: this "

@@ -86,7 +86,8 @@ class ClientProcessState:
 
     async def runtime_for_running_loop(self, joined: Settings) -> Runtime:
         """Return the running event loop's `Runtime`, with its routes and connections. Create it on first use."""
-        loop, runtimes = asyncio.get_running_loop(), self.runtimes_by_event_loop
+        loop = asyncio.get_running_loop()
+        runtimes = self.runtimes_by_event_loop
         if (runtime := runtimes.get(loop)) is not None:
             return runtime
         for known in list(runtimes):

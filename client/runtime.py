@@ -44,11 +44,9 @@ class Runtime:
         peers: PeerActorClient | None = None,
         is_in_process_system: bool = False,
     ) -> None:
-        self.settings, self.uses_direct_connections, self.actor_client = (
-            settings,
-            streams,
-            peers or backends.load_ray_backend().actor_client,
-        )
+        self.settings = settings
+        self.uses_direct_connections = streams
+        self.actor_client = peers or backends.load_ray_backend().actor_client
         self.routing_table_watcher = RoutingTableWatcher(settings, self.actor_client)
         self.attached_routers: WeakSet[DetachableRouter] = WeakSet()
         self._transports_by_region: dict[str, ClientTransport] = {}

@@ -89,7 +89,8 @@ class AsyncSession(AsyncDatabaseOrSession):
         self._executor = executor
 
     def __repr__(self) -> str:
-        router, seen = self._executor.router, self.bookmark
+        router = self._executor.router
+        seen = self.bookmark
         return f"<session on {router.name} from {router.region}{f' at {seen}' if seen else ''}>"
 
     @property

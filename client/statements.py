@@ -40,7 +40,8 @@ class AsyncStatement:
     """The asyncio version of `Statement`: an immutable SQL statement with its bound values."""
 
     def __init__(self, executor: QueryExecutor, text: SqlStatement) -> None:
-        self._executor, self._text = executor, text
+        self._executor = executor
+        self._text = text
 
     def __repr__(self) -> str:
         return f"<statement {self.sql[:60]!r} with {len(self.params)} parameters>"
@@ -181,7 +182,8 @@ class AsyncPast(AsyncQueryMethods):
     _executor: PrimaryExecutor
 
     def __init__(self, executor: PrimaryExecutor, bookmark: str) -> None:
-        self._executor, self.bookmark = executor, bookmark
+        self._executor = executor
+        self.bookmark = bookmark
 
     def __repr__(self) -> str:
         return f"<past state of {self._executor.router.name} at {self.bookmark}>"

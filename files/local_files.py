@@ -64,7 +64,8 @@ class ExportDestination:
     """
 
     def __init__(self, path: Path, stop: CancellationToken) -> None:
-        self._path, self._cancellation_token = path, stop
+        self._path = path
+        self._cancellation_token = stop
         self._is_pipe_or_descriptor = (
             pipes.is_pipe_socket_or_device(path) or pipes.file_descriptor_for_path(path) is not None
         )

@@ -30,8 +30,10 @@ class GatewayDatabaseManager:
     """
 
     def __init__(self, runtime: Runtime, region: str) -> None:
-        self._client_runtime, self._client_region = runtime, region
-        self._transport, self._actors = runtime.transport_for_region(region), runtime.actor_client
+        self._client_runtime = runtime
+        self._client_region = region
+        self._transport = runtime.transport_for_region(region)
+        self._actors = runtime.actor_client
         self._routers_by_database_id: OrderedDict[str, Router] = OrderedDict()
         self.admin = RegistryAdmin(self._get_runtime, region)
 

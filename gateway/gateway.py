@@ -36,7 +36,9 @@ class Gateway:
     """
 
     def __init__(self, name: str, listen: GatewayOptions, settings: Settings) -> None:
-        self.name, self.options, self.settings = name, listen, settings
+        self.name = name
+        self.options = listen
+        self.settings = settings
         log.start_logging(
             node_data_directory(settings.data_dir, settings.simulated_region_names) / "logs", name
         )

@@ -41,7 +41,8 @@ class HttpServer:
     def __init__(
         self, options: GatewayOptions, settings: Settings, authorizer: Authorizer | None = None
     ) -> None:
-        self._options, self._settings = options, settings
+        self._options = options
+        self._settings = settings
         self._authorizer = AllowAllAuthorizer() if options.allows_unauthenticated else authorizer
         self._uvicorn: uvicorn.Server | None = None
 
@@ -60,7 +61,8 @@ class HttpServer:
 
     async def serve(self, bound: socket.socket, on_ready: Callable[[], None]) -> None:
         """Serve requests until the server is drained. Raise `OSError` if the TLS files are not valid."""
-        options, settings = self._options, self._settings
+        options = self._options
+        settings = self._settings
         sys.setswitchinterval(_GIL_SWITCH_SECONDS)
         data = node_data_directory(settings.data_dir, settings.simulated_region_names)
         async with hosted(

@@ -50,7 +50,8 @@ async def create(name: str, scope: Scope, database: str = "", days: float = 0.0)
     if database:
         entry = await process.peers.registry_proxy().lookup(database)
         database_id = entry.database_id
-    secret, now_us = secrets.token_hex(TOKEN_SECRET_LENGTH_BYTES), time.time_ns() // 1000
+    secret = secrets.token_hex(TOKEN_SECRET_LENGTH_BYTES)
+    now_us = time.time_ns() // 1000
     expires_us = now_us + round(days * _MICROSECONDS_PER_DAY) if days else 0
     token = Token(
         secrets.token_hex(TOKEN_ID_BYTES),

@@ -64,7 +64,8 @@ class Nearest:
         lag_ms: float = ROUTING_LAG_MS,
     ) -> None:
         self.regions = regions or Regions()
-        self.near_ms, self.lag_ms = near_ms, lag_ms
+        self.near_ms = near_ms
+        self.lag_ms = lag_ms
 
     def rank(self, caller_region: str, candidates: Sequence[Candidate]) -> list[Candidate]:
         """Return the usable candidates, nearest first, followed by the primary if it seems dead."""

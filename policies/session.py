@@ -41,13 +41,15 @@ class SessionState(msgspec.Struct, frozen=True):
         """
         if not text or (text == self.text and self.needs_primary == self.always_primary):
             return self
-        seen, known = Bookmark.parse(text), self.bookmark
+        seen = Bookmark.parse(text)
+        known = self.bookmark
         if known is not None and seen.history != known.history:
             raise BookmarkError(
                 text, f"belongs to another database (the session's current bookmark is {self.text!r})"
             )
         if known is not None and seen <= known:
-            seen, text = known, self.text
+            seen = known
+            text = self.text
         return SessionState(seen, text, self.always_primary, self.always_primary)
 
     def with_minimum_bookmark(self, text: str) -> SessionState:

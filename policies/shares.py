@@ -26,7 +26,9 @@ class Pool:
     """
 
     def __init__(self, what: str, capacity: int, unit: str) -> None:
-        self.what, self.capacity, self.unit = what, capacity, unit
+        self.what = what
+        self.capacity = capacity
+        self.unit = unit
         self.used = 0
         self._used_by_client: dict[str, int] = {}
         self._holds_by_client: dict[str, dict[Hold, None]] = {}  # least recently used first
@@ -82,7 +84,9 @@ class Hold:
     __slots__ = ("_pool", "amount", "client", "evict")
 
     def __init__(self, pool: Pool, client: str) -> None:
-        self._pool, self.client, self.amount = pool, client, 0
+        self._pool = pool
+        self.client = client
+        self.amount = 0
         self.evict: Callable[[bool], bool] | None = None
 
     def __enter__(self) -> Self:
@@ -134,7 +138,8 @@ class Meter:
     __slots__ = ("_burst_seconds", "_paid_at")
 
     def __init__(self, burst_seconds: float) -> None:
-        self._burst_seconds, self._paid_at = burst_seconds, -math.inf
+        self._burst_seconds = burst_seconds
+        self._paid_at = -math.inf
 
     def spend(self, since: float, seconds: float) -> None:
         """Count a use that began at `since`, and that takes `seconds` of waiting to pay for."""

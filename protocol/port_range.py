@@ -22,7 +22,8 @@ def parse_port_range(value: object) -> range | None:
     if value == ANY_PORT:
         return None
     if isinstance(value, str) and (match := _PORT_RANGE_PATTERN.fullmatch(value)):
-        first, last = int(match[1]), int(match[2])
+        first = int(match[1])
+        last = int(match[2])
         if first in _VALID_PORTS and last in _VALID_PORTS and last - first + 1 >= MIN_PORTS_IN_RANGE:
             return range(first, last + 1)
     raise ParameterError(

@@ -94,7 +94,8 @@ class Regions(msgspec.Struct, frozen=True):
         """Return the great-circle distance between regions: 0 if they are equal, or None if one has no coordinates."""
         if a == b:
             return 0.0
-        point_a, point_b = self.coordinates(a), self.coordinates(b)
+        point_a = self.coordinates(a)
+        point_b = self.coordinates(b)
         return great_circle_km(point_a, point_b) if point_a and point_b else None
 
     def round_trip_ms(self, a: str, b: str) -> float | None:

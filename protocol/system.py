@@ -190,7 +190,8 @@ def retention_days_to_seconds(days: float) -> float:
 
     Raises `ParameterError` unless `days` is from 1 to 36,500, or 0, which keeps the previous setting.
     """
-    least, most = limits.UNREFERENCED_OBJECT_GRACE_SECONDS / _DAY_SECONDS, 36_500
+    least = limits.UNREFERENCED_OBJECT_GRACE_SECONDS / _DAY_SECONDS
+    most = 36_500
     if days == 0 or least <= days <= most:
         return days * _DAY_SECONDS
     raise ParameterError(f"{days:g} is not a valid retention period", f"Use {least:g} to {most:,} days.")

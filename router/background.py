@@ -77,7 +77,8 @@ class BackgroundLoop:
                 "A blocking raylite method was called on raylite's background event loop, where it would deadlock. "
                 "Call the method from another thread, or use the asyncio API."
             )
-        loop, call = self.loop, _BlockingCall(work)
+        loop = self.loop
+        call = _BlockingCall(work)
         try:
             if eager:
                 try:
@@ -95,7 +96,8 @@ class BackgroundLoop:
     def stop(self) -> None:
         """Cancel all tasks and end the loop's thread. The next use starts a new loop."""
         with self._lock:
-            loop, thread = self._loop, self._thread
+            loop = self._loop
+            thread = self._thread
             self._loop = self._thread = None
         if loop is not None and thread is not None:
             loop.call_soon_threadsafe(loop.stop)

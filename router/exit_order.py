@@ -12,7 +12,8 @@ import sys
 from collections.abc import Callable
 from contextlib import ExitStack
 
-_exit_handlers, _ray_exit_handler = ExitStack(), ExitStack()
+_exit_handlers = ExitStack()
+_ray_exit_handler = ExitStack()
 _was_ray_imported_before_raylite = "ray" in sys.modules
 atexit.register(_ray_exit_handler.close)
 atexit.register(_exit_handlers.close)

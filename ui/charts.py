@@ -41,7 +41,8 @@ class Chart:
 
     def show(self, options: Mapping[str, Any], note: str = "") -> None:
         """Draw a chart from ECharts options."""
-        self._note.text, options = note, {"animation": False, **options}
+        self._note.text = note
+        options = {"animation": False, **options}
         if self._chart.options != options:  # the map has thousands of points, and rarely changes
             self._chart.options.clear()
             self._chart.options.update(options)

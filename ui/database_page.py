@@ -50,7 +50,8 @@ class DatabasePage:
     def __init__(
         self, database: Database, monitor: SystemMonitor, downloads: PendingDownloads, location: Location
     ) -> None:
-        self._database, self._location = database, location
+        self._database = database
+        self._location = location
         self._tab_makers: dict[str, Callable[[], _Tab]] = {
             "overview": lambda: OverviewTab(database, monitor, self._panels["overview"]),
             "tables": lambda: TablesTab(database, downloads, self),
@@ -112,7 +113,8 @@ class DatabasePage:
 
     async def _list_tables(self, location: Location) -> Location | None:
         """Fill the sidebar. Return the location with a table chosen, or None if the user has left the location."""
-        database, moment = self._database, location.at if location.tab == "tables" else ""
+        database = self._database
+        moment = location.at if location.tab == "tables" else ""
         try:
             if location.tab == "overview" and (await asyncio.to_thread(database.info)).asleep:
                 self._sidebar.show_note("The database is hibernating. Opening the Tables tab wakes it.")

@@ -34,12 +34,11 @@ def diff_table_versions(
     before: DatabaseOrPastState, after: DatabaseOrPastState, table: str
 ) -> TableDifference:
     """Return what has changed in a table. Rows are matched by rowid, or by primary key if they have no rowid."""
-    (old_names, old), (new_names, new) = (
-        _read_rows_by_primary_key(before, table),
-        _read_rows_by_primary_key(after, table),
-    )
+    (old_names, old) = _read_rows_by_primary_key(before, table)
+    (new_names, new) = _read_rows_by_primary_key(after, table)
     names = [*dict.fromkeys((*new_names, *old_names))]
-    is_old_cut, is_new_cut = len(old) == MAX_COMPARED_ROWS, len(new) == MAX_COMPARED_ROWS
+    is_old_cut = len(old) == MAX_COMPARED_ROWS
+    is_new_cut = len(new) == MAX_COMPARED_ROWS
     # A row after the last common one may lie just beyond the part that was read from the other side.
     if is_new_cut:
         _drop_trailing_unmatched_rows(old, new)
@@ -61,7 +60,8 @@ def _read_rows_by_primary_key(source: DatabaseOrPastState, name: str) -> tuple[l
     table = describe_table(source, name)
     if not table.key_columns:
         raise NotAllowed(f"comparing {name!r}, whose rows have no key,", "Choose a different table.")
-    names, split = [one.name for one in table.columns], len(table.key_columns)
+    names = [one.name for one in table.columns]
+    split = len(table.key_columns)
     rows = fetch_rows(source, table.select_keys_and_values_sql(MAX_COMPARED_ROWS))
     return names, {tuple(row[:split]): dict(zip(names, row[split:], strict=True)) for row in rows}
 

@@ -54,7 +54,8 @@ class FilterBar:
 
     def show(self, columns: Sequence[Column], conditions: tuple[Condition, ...]) -> None:
         """Set the columns that can be filtered, and the active filters."""
-        by_name, chosen = {one.name: one for one in columns}, self._column_dropdown.value
+        by_name = {one.name: one for one in columns}
+        chosen = self._column_dropdown.value
         self._column_dropdown.set_options(
             [*by_name], value=chosen if chosen in by_name else next(iter(by_name), None)
         )
@@ -74,5 +75,6 @@ class FilterBar:
     async def _add_filter(self) -> None:
         if (column := self._column_dropdown.value) is not None:
             added = Condition(column, self._operator_dropdown.value, self._value_input.value or "")
-            self._value_input.value, self._form.visible = "", False
+            self._value_input.value = ""
+            self._form.visible = False
             await self._on_change(tuple(dict.fromkeys((*self._conditions, added))))

@@ -91,7 +91,8 @@ class Grid:
 
     def set_rows(self, rows: Sequence[Mapping[str, object]]) -> None:
         """Replace the grid's rows, and send them to the browser."""
-        self._rows, self._is_loading = rows, False
+        self._rows = rows
+        self._is_loading = False
         self._send_rows_to_browser()
 
     def show_loading(self) -> None:
@@ -119,7 +120,8 @@ class SqliteRowsGrid(Grid):
         )
         self._columns: Sequence[Column] = ()
         self._foreign_keys: Sequence[ForeignKey] = ()
-        self._is_editable, self._moment = False, ""
+        self._is_editable = False
+        self._moment = ""
         self._ag_grid_api_js_expression = f"getElement({self.ag_grid_element.id}).api"
 
         def sort(event: Any) -> Awaitable[None]:
@@ -152,8 +154,11 @@ class SqliteRowsGrid(Grid):
 
         The values of `foreign_keys` link to their parent rows, at the time or bookmark `at`.
         """
-        self._columns, self._is_editable, self._is_loading = columns, editable, False
-        self._foreign_keys, self._moment = foreign_keys, at
+        self._columns = columns
+        self._is_editable = editable
+        self._is_loading = False
+        self._foreign_keys = foreign_keys
+        self._moment = at
         details = [_describe_column(column, foreign_keys) for column in columns]
         self.ag_grid_element.options["headerHeight"] = 48 if any(details) else 34 if columns else 0
         self.ag_grid_element.options["localeText"]["noRowsToShow"] = "No rows"
@@ -239,7 +244,9 @@ class Pager:
     """
 
     def __init__(self, load: Callable[[], Awaitable[None]]) -> None:
-        self.offset, self._last_page_offset, self._load_page = 0, 0, load
+        self.offset = 0
+        self._last_page_offset = 0
+        self._load_page = load
         self._first_page_button = self._add_button("First page", "first_page", lambda: 0)
         self._previous_page_button = self._add_button(
             "Previous page", "chevron_left", lambda: self.offset - ROWS_PER_PAGE
@@ -262,10 +269,8 @@ class Pager:
         """Update the label and buttons for the current page. `total` is None while the total row count is unknown."""
         self._last_page_offset = max(0, (total or 0) - 1) // ROWS_PER_PAGE * ROWS_PER_PAGE
         self._first_page_button.enabled = self._previous_page_button.enabled = self.offset > 0
-        self._next_page_button.enabled, self._last_page_button.enabled = (
-            has_more,
-            has_more and total is not None,
-        )
+        self._next_page_button.enabled = has_more
+        self._last_page_button.enabled = has_more and total is not None
         of_total = "" if total is None else f" of {total:,}"
         self._row_range_label.text = (
             f"Rows {self.offset + 1:,}\N{EN DASH}{self.offset + rows:,}{of_total}" if rows else "No rows"

@@ -83,7 +83,8 @@ class SystemMonitor:
         self._fetch_status = fetch_status
         self._admin = admin or RegistryAdmin(joined_runtime)
         self._poll_interval_seconds = every
-        self._last_successful_poll_at, self._successful_poll_count = 0.0, 0
+        self._last_successful_poll_at = 0.0
+        self._successful_poll_count = 0
 
     async def run(self) -> None:
         """Sample the system periodically until the task is cancelled."""
@@ -107,7 +108,9 @@ class SystemMonitor:
         if self._successful_poll_count:
             found = query_rates_of_all_actors(self.status, status, now - self._last_successful_poll_at)
             self.query_load_history.append(QueryLoadSample(time.time(), found))
-        self.status, self._last_successful_poll_at, self.poll_error = status, now, ""
+        self.status = status
+        self._last_successful_poll_at = now
+        self.poll_error = ""
         self.polled_databases = viewed
         self._successful_poll_count += 1
 

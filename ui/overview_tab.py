@@ -59,7 +59,8 @@ class OverviewTab:
     """The first tab of a database. It refreshes itself while `panel` is visible."""
 
     def __init__(self, database: Database, monitor: SystemMonitor, panel: ui.column) -> None:
-        self._name, self._monitor = database.name, monitor
+        self._name = database.name
+        self._monitor = monitor
         self._info: DatabaseInfo | None = None
         self._error_panel = ui.column().classes("w-full gap-1 empty:hidden")
         self._usage = UsageView(database)

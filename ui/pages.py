@@ -43,7 +43,8 @@ class WebPages:
     """The pages of the web UI."""
 
     def __init__(self, monitor: SystemMonitor, downloads: PendingDownloads) -> None:
-        self._system_monitor, self._pending_downloads = monitor, downloads
+        self._system_monitor = monitor
+        self._pending_downloads = downloads
         ui.add_css(STYLE_SHEET, shared=True)
         ui.page("/")(self.build_home_page)
         ui.page("/database/{name}", response_timeout=limits.ACTOR_START_TIMEOUT_SECONDS)(
@@ -69,7 +70,8 @@ class WebPages:
 
         def show() -> None:
             show_error_messages(problems, monitor.problems)
-            status, history = monitor.status, monitor.query_load_history
+            status = monitor.status
+            history = monitor.query_load_history
             if not history:
                 return
             rate = total_queries_per_second(history[-1].query_rates_per_actor)
@@ -121,7 +123,8 @@ class WebPages:
 
         async def go_to(pages: list[str]) -> None:
             nonlocal next_after
-            starts[:], next_after = pages or [""], ""
+            starts[:] = pages or [""]
+            next_after = ""
             await show()
 
         search.on_value_change(lambda: go_to([]))

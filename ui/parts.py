@@ -65,7 +65,8 @@ class Statistic:
 
     def show(self, figure: str, remark: str = "") -> None:
         """Replace the figure and the remark."""
-        self._figure.text, self._remark.text = figure, remark
+        self._figure.text = figure
+        self._remark.text = remark
 
 
 def show_error_messages(place: ui.column, problems: Sequence[str]) -> None:

@@ -30,7 +30,8 @@ class ResultView:
     """
 
     def __init__(self, downloads: PendingDownloads, filename: str, note: str) -> None:
-        self._pending_downloads, self._download_filename = downloads, filename
+        self._pending_downloads = downloads
+        self._download_filename = filename
         self._column_names: Sequence[str] = ()
         self._unsorted_rows: Sequence[Sequence[Value]] = ()
         self._rows_in_display_order: Sequence[Sequence[Value]] = ()
@@ -48,7 +49,9 @@ class ResultView:
 
     def show(self, columns: Sequence[str], rows: Sequence[Sequence[Value]]) -> None:
         """Show a new query result in the grid. Several columns may have the same name."""
-        self._column_names, self._unsorted_rows, self._rows_in_display_order = columns, rows, rows
+        self._column_names = columns
+        self._unsorted_rows = rows
+        self._rows_in_display_order = rows
         self._pager.reset_to_first_page()
         self._download_button.enabled = bool(columns)
         self._grid.set_columns_and_rows([*map(Column, columns)], self._current_page_rows() if columns else {})
@@ -68,7 +71,8 @@ class ResultView:
         self._grid.scroll_to_top()
 
     async def _sort_rows(self, sort: SortOrder | None) -> None:
-        self._rows_in_display_order, self._pager.offset = self._unsorted_rows, 0
+        self._rows_in_display_order = self._unsorted_rows
+        self._pager.offset = 0
         if sort is not None and sort.column_index < len(self._column_names):
             self._rows_in_display_order = sorted(
                 self._rows_in_display_order,

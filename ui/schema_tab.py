@@ -55,7 +55,8 @@ class TableSchemaDisplay:
 
 def read_table_schema(source: DatabaseOrPastState, name: str) -> TableSchemaDisplay:
     """Return the schema of a table or view."""
-    foreign_keys, unique_keys = read_foreign_keys(source, name), read_unique_keys(source, name)
+    foreign_keys = read_foreign_keys(source, name)
+    unique_keys = read_unique_keys(source, name)
     columns = [
         {
             "column": one.name, "type": one.type, "constraints": _format_constraints(one, unique_keys),
@@ -88,7 +89,8 @@ class SchemaTab:
     """The tab that shows the schema of one table at a time, and offers the whole database for download."""
 
     def __init__(self, database: Database, downloads: PendingDownloads, navigator: Navigator) -> None:
-        self._database, self._pending_downloads = database, downloads
+        self._database = database
+        self._pending_downloads = downloads
         self._table_name: str | None = None
         with add_toolbar():
             self._heading = add_heading()
@@ -107,9 +109,11 @@ class SchemaTab:
     async def show(self, location: Location) -> None:
         """Read and show the schema of the location's table."""
         name = self._table_name = location.table
-        self._heading.text, self._schema_sql_label.text = name or "", ""
+        self._heading.text = name or ""
+        self._schema_sql_label.text = ""
         self._grid.show_loading()
-        schema, problems = TableSchemaDisplay([], ""), []
+        schema = TableSchemaDisplay([], "")
+        problems = []
         try:
             if name is not None:
                 schema = await asyncio.to_thread(read_table_schema, self._database, name)

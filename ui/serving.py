@@ -39,7 +39,8 @@ class AccessKeyMiddleware:
     """
 
     def __init__(self, app: ASGIApp, key: str) -> None:
-        self._app, self._access_key = app, key
+        self._app = app
+        self._access_key = key
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Check the key of an HTTP request or WebSocket connection, and pass it on or reject it."""

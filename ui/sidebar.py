@@ -40,7 +40,8 @@ class TableSidebar:
     """A searchable list of links to tables. In a narrow window, it is hidden until the user opens it."""
 
     def __init__(self, source: DatabaseOrPastState) -> None:
-        self._source, self._location = source, Location()
+        self._source = source
+        self._location = Location()
         self._table_kinds: Mapping[str, str] = {}
         self._row_counts: dict[str, str] = {}
         self._entries: dict[str, tuple[ui.link, ui.label]] = {}
@@ -57,7 +58,9 @@ class TableSidebar:
         """List the tables of a database state, and mark the table of `location`."""
         if source is not self._source:
             self.forget_row_counts()
-        self._source, self._table_kinds, self._location = source, table_kinds, location
+        self._source = source
+        self._table_kinds = table_kinds
+        self._location = location
         self._draw()
 
     def show_note(self, text: str) -> None:
@@ -83,7 +86,8 @@ class TableSidebar:
             await self.load_row_counts()
 
     def _draw(self) -> None:
-        part, here = (self._search.value or "").casefold(), self._location
+        part = (self._search.value or "").casefold()
+        here = self._location
         names = [name for name in self._table_kinds if part in name.casefold()]
         if names[:MAX_LISTED_TABLES] != [*self._entries]:  # new links would lose the keyboard's focus
             self._list.clear()

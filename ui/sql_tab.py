@@ -32,7 +32,8 @@ def run_sql(database: Database, sql: str, *, explain: bool = False) -> tuple[lis
 
     Return the statements' results, and the bookmark of a database state that includes their writes.
     """
-    texts, session = [*split_sql_statements(sql)], database.with_session(FIRST_PRIMARY)
+    texts = [*split_sql_statements(sql)]
+    session = database.with_session(FIRST_PRIMARY)
     if not texts:
         return [], ""
     if len(texts) == 1:
@@ -48,7 +49,8 @@ class SqlTab:
     """The tab with a SQL editor and its results. Each statement commits separately."""
 
     def __init__(self, database: Database, downloads: PendingDownloads, navigator: Navigator) -> None:
-        self._database, self._navigator = database, navigator
+        self._database = database
+        self._navigator = navigator
         self._results: list[Result] = []
         self._editor = add_sql_editor(_INITIAL_EDITOR_SQL, self._run_editor_sql)
         with add_toolbar():
@@ -112,8 +114,10 @@ class SqlTab:
 
 
 def _summarize_results(results: list[Result], bookmark: str) -> str:
-    meta, returned = results[-1].meta, sum(len(one.rows) for one in results)
-    changes, sqlite_ms = sum(one.meta.changes for one in results), sum(one.meta.duration for one in results)
+    meta = results[-1].meta
+    returned = sum(len(one.rows) for one in results)
+    changes = sum(one.meta.changes for one in results)
+    sqlite_ms = sum(one.meta.duration for one in results)
     return (
         f"{count_with_noun(len(results), 'statement')} on {meta.served_by}: "
         f"{count_with_noun(returned, 'row')} returned, "

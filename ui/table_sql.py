@@ -147,7 +147,8 @@ class Table:
 
     def insert_sql(self, values: Mapping[str, Value]) -> BoundSql:
         """Build the INSERT of one row. Columns without a value get their defaults."""
-        names, marks = ", ".join(map(quote_identifier, values)), ", ".join("?" * len(values))
+        names = ", ".join(map(quote_identifier, values))
+        marks = ", ".join("?" * len(values))
         row = f"({names}) VALUES ({marks})" if values else "DEFAULT VALUES"
         return BoundSql(f"INSERT INTO {quote_identifier(self.name)} {row}", tuple(values.values()))
 
@@ -188,10 +189,8 @@ class Table:
         SQLite reuses the rowid of a deleted row, and VACUUM renumbers rows. So the primary key must match too, or
         all values if the table has no primary key.
         """
-        params, cells = (
-            [*row[: len(self.key_columns)]],
-            [*zip(self.columns, row[len(self.key_columns) :], strict=True)],
-        )
+        params = [*row[: len(self.key_columns)]]
+        cells = [*zip(self.columns, row[len(self.key_columns) :], strict=True)]
         compared = [cell for cell in cells if cell[0].primary_key_position] or cells
         marks: list[str] = []
         for _, value in compared:

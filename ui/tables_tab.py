@@ -60,9 +60,11 @@ class TablesTab:
     """The tab that browses and edits a table. It can also show an earlier state, which is read-only."""
 
     def __init__(self, database: Database, downloads: PendingDownloads, navigator: Navigator) -> None:
-        self._database, self._pending_downloads = database, downloads
+        self._database = database
+        self._pending_downloads = downloads
         self._database_or_past_state: DatabaseOrPastState = database
-        self._navigator, self._location = navigator, Location("tables")
+        self._navigator = navigator
+        self._location = Location("tables")
         self._foreign_keys: Sequence[ForeignKey] = ()
         self._selected_table: Table | None = None
         self._sort_order: SortOrder | None = None
@@ -102,7 +104,9 @@ class TablesTab:
     async def show(self, location: Location) -> None:
         """Read and show the rows that a location names."""
         async with self._user_action_lock:
-            previous, self._location, name = self._location, location, location.table
+            previous = self._location
+            self._location = location
+            name = location.table
             self._heading.text = name or ""
             if location.at != previous.at:
                 self._as_of_time_input.value = location.at
@@ -137,18 +141,19 @@ class TablesTab:
     def _open_table(self, table: Table | None, source: DatabaseOrPastState) -> None:
         """Show a table from the current or an earlier database state. Keep the sorting and page if possible."""
         is_same = table is not None and table == self._selected_table
-        self._selected_table, self._database_or_past_state, self._total_row_count = table, source, None
+        self._selected_table = table
+        self._database_or_past_state = source
+        self._total_row_count = None
         self._filter_bar.show(table.columns if table else (), self._location.conditions)
         if not is_same:
-            (
-                self._sort_order,
-                self._page_rows_by_grid_id,
-                self._selected_row_ids,
-                self._are_grid_columns_set,
-            ) = None, {}, [], False
+            self._sort_order = None
+            self._page_rows_by_grid_id = {}
+            self._selected_row_ids = []
+            self._are_grid_columns_set = False
             self._pager.reset_to_first_page()
             self._grid.show_note(LOADING_TEXT)
-        self._add_row_button.enabled, self._download_button.enabled = self._is_editable, table is not None
+        self._add_row_button.enabled = self._is_editable
+        self._download_button.enabled = table is not None
         self._on_rows_selected(self._selected_row_ids)
         if self._is_editable:
             self._editing_hint_label.text = f"Double-click a cell to edit it. {CELL_INPUT_HINT}"
@@ -170,7 +175,8 @@ class TablesTab:
             self._selected_table is None or sort.column_index >= len(self._selected_table.columns)
         ):
             return  # the click was on the previous table
-        self._sort_order, self._pager.offset = sort, 0
+        self._sort_order = sort
+        self._pager.offset = 0
         await self._show_current_page()
 
     async def _show_current_page(self) -> None:
@@ -184,7 +190,8 @@ class TablesTab:
         if (table := self._selected_table) is None:
             self._grid.show_note("This database has no tables. Create one in the SQL tab.")
             return
-        offset, found = self._pager.offset, []
+        offset = self._pager.offset
+        found = []
         try:
             sql = table.select_page_sql(
                 self._filter_bar.active_filters, self._sort_order, ROWS_PER_PAGE + 1, offset
@@ -204,7 +211,8 @@ class TablesTab:
                 found
             ):  # the table has grown
                 self._total_row_count = None
-        split, has_more = len(table.key_columns), len(found) > ROWS_PER_PAGE
+        split = len(table.key_columns)
+        has_more = len(found) > ROWS_PER_PAGE
         self._page_rows_by_grid_id = {
             _grid_row_id(table.name, row[:split] or number): row
             for number, row in enumerate(found[:ROWS_PER_PAGE], offset)
@@ -256,15 +264,14 @@ class TablesTab:
         self._delete_button.enabled = bool(ids) and self._is_editable
 
     async def _on_cell_edited(self, event: Any) -> None:
-        table, row, text = (
-            self._selected_table,
-            self._page_rows_by_grid_id.get(event.args["rowId"]),
-            event.args.get("newValue") or "",
-        )
+        table = self._selected_table
+        row = self._page_rows_by_grid_id.get(event.args["rowId"])
+        text = event.args.get("newValue") or ""
         if table is None or row is None or not self._is_editable:
             ui.notify("Not saved: the row is no longer on this page.", type="warning")
             return
-        index, split = int(event.args["colId"]), len(table.key_columns)
+        index = int(event.args["colId"])
+        split = len(table.key_columns)
         column = table.columns[index]
         if text == format_value_for_editing(row[split + index], is_text=column.has_text_affinity):
             return

@@ -37,7 +37,8 @@ class TimeTravelTab:
     """
 
     def __init__(self, database: Database, downloads: PendingDownloads, navigator: Navigator) -> None:
-        self._database, self._bookmark_before_restore = database, ""
+        self._database = database
+        self._bookmark_before_restore = ""
         self._navigator = navigator
         self._table_name: str | None = None
         with add_toolbar():
@@ -72,7 +73,8 @@ class TimeTravelTab:
     async def show(self, location: Location) -> None:
         """Choose the table to compare, and read the range of restore points again."""
         if location.table != self._table_name:
-            self._table_name, self._heading.text = location.table, location.table or ""
+            self._table_name = location.table
+            self._heading.text = location.table or ""
             self._compare_button.enabled = location.table is not None
             self._difference_summary_label.text = ""
             self._table_diff_view.show_note(_INSTRUCTION)
@@ -82,7 +84,8 @@ class TimeTravelTab:
             f"Restore points range from {format_time_us(span.oldest_us)} to {format_time_us(span.newest_us)}."
         )
         # Rounding up keeps the first and the last entry within the slider's milliseconds.
-        oldest_ms, newest_ms = span.oldest_us // 1000 + 1, span.newest_us // 1000 + 1
+        oldest_ms = span.oldest_us // 1000 + 1
+        newest_ms = span.newest_us // 1000 + 1
         self._time_slider.props.update(min=oldest_ms, max=max(newest_ms, oldest_ms + 1))
         if not self._restore_point_input.value:
             self._time_slider.value = newest_ms
@@ -96,7 +99,9 @@ class TimeTravelTab:
         return str(self._restore_point_input.value or "").strip()
 
     async def _compare_with_present(self) -> None:
-        name, point, database = self._table_name, self._entered_restore_point, self._database
+        name = self._table_name
+        point = self._entered_restore_point
+        database = self._database
         if name is None:
             return
         self._difference_summary_label.text = ""
@@ -139,15 +144,9 @@ class TimeTravelTab:
         if await confirm(question, "Restore") and (
             done := await run_or_show_error(partial(self._database.restore, point))
         ):
-            (
-                self._bookmark_before_restore,
-                self._undo_restore_toolbar.visible,
-                self._difference_summary_label.text,
-            ) = (
-                done.undo,
-                True,
-                "",
-            )
+            self._bookmark_before_restore = done.undo
+            self._undo_restore_toolbar.visible = True
+            self._difference_summary_label.text = ""
             self._undo_restore_label.text = (
                 f"The database was restored. Its previous state has the bookmark {done.undo}."
             )

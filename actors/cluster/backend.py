@@ -163,7 +163,8 @@ class RayConnection:
         if self._owns_ray_connection:
             system.disconnect_from_ray()
             self._owns_ray_connection = False
-        node, self._started_ray_node_join_info = self._started_ray_node_join_info, None
+        node = self._started_ray_node_join_info
+        self._started_ray_node_join_info = None
         if self._locked_data_directory is not None:
             if node is not None:
                 system.remove_cluster_file(self._locked_data_directory.path, node)

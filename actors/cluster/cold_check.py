@@ -20,7 +20,8 @@ def find_cold_storage_problems(settings: Settings) -> list[str]:
     if plan is None:
         return []
     node_ids = {site.node for site in plan.sites}
-    storage, failed = [node for node in nodes.live_nodes() if node.id in node_ids], dict[str, str]()
+    storage = [node for node in nodes.live_nodes() if node.id in node_ids]
+    failed = dict[str, str]()
     passed = nodes.run_on_nodes(storage, partial(probe_cold_storage, settings), failed)
     silent = f"the check did not finish within {limits.NODE_DISK_SCAN_TIMEOUT_SECONDS:g} s"
     return survey.describe_node_failures(

@@ -95,7 +95,8 @@ def make_version_checking_actor_class(service: type) -> type:
     """
 
     def construct(self: Any, kind: type, refusal: Callable[[], Exception], *arguments: object) -> None:
-        self.service, self.refusal = kind(*arguments), refusal
+        self.service = kind(*arguments)
+        self.refusal = refusal
 
     def describe(self: Any) -> str:
         return repr(self.service)

@@ -142,10 +142,8 @@ def _join_cluster_and_upload(cluster: ClusterFile, *, closing: bool) -> UploadRe
         return UploadReport(UploadOutcome.FAILED, error.summary)
     if plan is None:
         return UploadReport(UploadOutcome.SYSTEM_NOT_RUNNING)
-    primaries, hosts = (
-        ray_actors.list_actor_names("primary:"),
-        ray_actors.list_actor_names(HOST_ACTOR_NAME_PREFIX),
-    )
+    primaries = ray_actors.list_actor_names("primary:")
+    hosts = ray_actors.list_actor_names(HOST_ACTOR_NAME_PREFIX)
     signal.alarm(0)
 
     async def store_usage_and_upload() -> UploadReport:

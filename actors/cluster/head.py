@@ -37,7 +37,8 @@ class HeadNodeMonitor:
     """
 
     def __init__(self, probe: Callable[[], object], clock: Callable[[], float] = time.monotonic) -> None:
-        self._probe, self._clock = probe, clock
+        self._probe = probe
+        self._clock = clock
         self._lock = threading.Lock()
         self._probe_started_at: float | None = None
 

@@ -63,7 +63,8 @@ class RayCluster:
     """Starts, stops and locates actors on Ray. Implements `Cluster`, which documents the methods."""
 
     def __init__(self, settings: Settings, call_top_level_actor: ActorMethodCaller) -> None:
-        self._settings, self._call_actor = settings, call_top_level_actor
+        self._settings = settings
+        self._call_actor = call_top_level_actor
 
     def actor_proxy(
         self,
@@ -264,7 +265,8 @@ class RayRoutingEnvironment(RayActorEnvironment):
         """
 
         def replace() -> None:
-            plan, handle = nodes.load_registry_start_args(), find_actor_handle(REGISTRY_ACTOR_NAME)
+            plan = nodes.load_registry_start_args()
+            handle = find_actor_handle(REGISTRY_ACTOR_NAME)
             if plan is not None and handle is not None and nodes.node_id_of_actor(handle) == node:
                 ray_actors.kill(handle)
                 start_registry(plan, self._call_actor_process, node)
@@ -305,10 +307,8 @@ def start_registry(
     from raylite.actors.registry.registry import Registry
 
     config = registry_primary_config(plan.record.registry_id, plan.members, plan.sites[0].region)
-    environment, cluster = (
-        RayActorEnvironment(call_top_level_actor),
-        RayCluster(plan.settings, call_top_level_actor),
-    )
+    environment = RayActorEnvironment(call_top_level_actor)
+    cluster = RayCluster(plan.settings, call_top_level_actor)
     arguments = config, plan.settings, environment, cluster, plan.sites, plan.record.rebuilt
     return _start_version_checking_actor(
         Registry, REGISTRY_ACTOR_NAME, actor_placement_options(avoid=avoid), *arguments

@@ -90,7 +90,8 @@ def node_from_ray_record(
     """
     labels: dict[str, str] = record.get("Labels", {})
     resources: dict[str, float] = record.get("Resources", {})
-    node, storage = record["NodeID"], labels.get(STORAGE_NODE_LABEL)
+    node = record["NodeID"]
+    storage = labels.get(STORAGE_NODE_LABEL)
     return Node(
         node,
         labels.get(REGION_LABEL) or REGION_OF_UNLABELLED_NODES,
@@ -412,7 +413,8 @@ def actor_process_state(handle: Any) -> ActorProcessState:
     A dead actor counts as starting, because it is about to be restarted.
     """
     record = ray_private.actor_record(handle)
-    node, is_running = str(record.get("Address", {}).get("NodeID", "")), record.get("State") == "ALIVE"
+    node = str(record.get("Address", {}).get("NodeID", ""))
+    is_running = record.get("State") == "ALIVE"
     return ActorProcessState(
         "" if set(node) == {"f"} else node, not is_running, record["Pid"] if is_running else 0
     )

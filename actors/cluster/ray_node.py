@@ -156,7 +156,8 @@ def _add_fork_server(command: list[str]) -> list[str]:
     if not (sockets and machine.current_machine.supports_fork_server()):
         return command
     client = [sys.executable, "-S", "-P", str(Path(__file__).with_name("fork_client.py"))]
-    path, option = f"{sockets[0]}.fork", "--python_worker_command="
+    path = f"{sockets[0]}.fork"
+    option = "--python_worker_command="
     wrapper = subprocess.list2cmdline([*client, "worker", path])
     return [*client, "raylet", path, *(part.replace(option, f"{option}{wrapper} ") for part in command)]
 

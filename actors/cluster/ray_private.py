@@ -145,7 +145,8 @@ def actor_death_reason(hex_id: str) -> tuple[str, str] | None:
 
 def previous_actor_death_reason(hex_id: str) -> tuple[str, str] | None:
     """Return Ray's reason and message for the death of a restarted actor's previous process, or None."""
-    accessor, messages = _global_state_accessor(), _import_private_ray_module("ray.core.generated.gcs_pb2")
+    accessor = _global_state_accessor()
+    messages = _import_private_ray_module("ray.core.generated.gcs_pb2")
     raylet = _import_private_ray_module("ray._raylet")
     record = messages.ActorTableData.FromString(accessor.get_actor_info(raylet.ActorID.from_hex(hex_id)))
     if not record.previous_incarnations:
@@ -282,7 +283,8 @@ def skip_dashboard_wait(default_port: Callable[[], int]) -> Generator[None]:
     def start(is_included: bool | None, raises: bool, host: str, *args: object, **options: object) -> object:
         if is_included is False:
             return "", None
-        address, spawn = f"{host}:{options.get('port') or default_port()}", services.start_ray_process
+        address = f"{host}:{options.get('port') or default_port()}"
+        spawn = services.start_ray_process
 
         def spawn_and_leave(*args: object, **options: object) -> None:
             raise _DashboardSpawned(spawn(*args, **options))

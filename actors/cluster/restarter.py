@@ -92,9 +92,12 @@ class RestarterBackend(Protocol):
 class RayRestarterBackend:
     """Creates, watches and kills actors on Ray for the `Restarter`. Implements `RestarterBackend`."""
 
-    kv_keys, kv_get = staticmethod(ray_private.kv_keys), staticmethod(ray_private.kv_get)
-    kv_put, kv_delete = staticmethod(ray_private.kv_put), staticmethod(ray_private.kv_delete)
-    actor_id, death_reason = staticmethod(ray_private.actor_id), staticmethod(ray_private.actor_death_reason)
+    kv_keys = staticmethod(ray_private.kv_keys)
+    kv_get = staticmethod(ray_private.kv_get)
+    kv_put = staticmethod(ray_private.kv_put)
+    kv_delete = staticmethod(ray_private.kv_delete)
+    actor_id = staticmethod(ray_private.actor_id)
+    death_reason = staticmethod(ray_private.actor_death_reason)
     is_known_alive = staticmethod(ray_private.is_known_alive)
     is_known_dead = staticmethod(ray_private.is_known_dead)
 
@@ -193,7 +196,8 @@ class Restarter:
         report: Callable[[str, RestartCause, str], None],
         actors: RestarterBackend = RAY_RESTARTER_BACKEND,
     ) -> None:
-        self._on_restart, self._backend = report, actors
+        self._on_restart = report
+        self._backend = actors
         self._watched_processes: dict[bytes, _WatchedProcess] = {}
         self._failure_counts_by_actor: dict[str, int] = {}
 

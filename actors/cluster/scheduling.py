@@ -41,11 +41,9 @@ def actor_placement_options(
     Raises:
         Unreachable: The cluster has no node that raylite may use.
     """
-    plan, alive, incompatible = (
-        nodes.load_registry_start_args(),
-        nodes.live_nodes(),
-        nodes.version_mismatched_nodes(),
-    )
+    plan = nodes.load_registry_start_args()
+    alive = nodes.live_nodes()
+    incompatible = nodes.version_mismatched_nodes()
     held = {site.node for site in sites or (plan.sites if plan else ())}
     alive = [one for one in alive if one.id not in incompatible] or alive
     if within and not (plan and plan.settings.simulated_region_names):
@@ -75,7 +73,8 @@ def storage_nodes() -> list[Node]:
 
     If there are none, return the nodes on which raylite would start an actor instead.
     """
-    plan, alive = nodes.load_registry_start_args(), nodes.live_nodes()
+    plan = nodes.load_registry_start_args()
+    alive = nodes.live_nodes()
     held = {site.node for site in plan.sites} if plan else set[str]()
     kept = [one for one in alive if one.id in held and one.suitability < NodeSuitability.EXCLUDED]
     return kept or nodes_for_non_follower_actors(alive, held)

@@ -76,7 +76,8 @@ def assign_followers_to_nodes(
     Raises:
         Corrupt: Two disks have the journal of one follower, and it is not known which of them it uses.
     """
-    before, alive = tuple(known), {node.id for node in nodes}
+    before = tuple(known)
+    alive = {node.id for node in nodes}
     unavailable = alive - disks.keys()
     usable = {
         node.id
@@ -201,8 +202,10 @@ def _choose_node_per_follower_journal(
     homes: dict[int, str] = {}
     twice = {error.where: error for error in duplicate_journal_errors(disks)}
     for number, found in sorted(_journal_locations_by_follower(disks).items()):
-        loads, there = Counter(homes.values()), [node for node, _ in found]
-        had, problem = before.get(follower_actor_name(number), ""), twice.get(follower_actor_name(number))
+        loads = Counter(homes.values())
+        there = [node for node, _ in found]
+        had = before.get(follower_actor_name(number), "")
+        problem = twice.get(follower_actor_name(number))
         if had not in there and problem is not None:
             raise problem
         homes[number] = (
@@ -289,7 +292,9 @@ def scan_disks_and_start_followers(
         for site in sites:
             start(site)
         return DiskScanResult(sites)
-    alive, held, failed = nodes.live_nodes(), {site.node for site in sites}, dict[str, str]()
+    alive = nodes.live_nodes()
+    held = {site.node for site in sites}
+    failed = dict[str, str]()
     goal = (
         FollowerNodeCountTarget(requires_storage_label=plan.goal.requires_storage_label)
         if scope.extra_node_request.wants_all_useful_nodes

@@ -36,7 +36,9 @@ class FencedStore:
     """
 
     def __init__(self, address: str, connect: Callable[[], Store], is_fenced: Callable[[], bool]) -> None:
-        self._path_or_url, self._connect_to_store, self._is_fenced = address, connect, is_fenced
+        self._path_or_url = address
+        self._connect_to_store = connect
+        self._is_fenced = is_fenced
         self._connected_store: Store | None = None
 
     @property
@@ -80,7 +82,8 @@ class RevocableArchiveAccess:
     """A service's access to one database's archive in cold storage, which `fence` revokes when the service stops."""
 
     def __init__(self, settings: Settings, database_id: str) -> None:
-        self.database_id, self._settings = database_id, settings
+        self.database_id = database_id
+        self._settings = settings
         self.is_fenced = False
 
     def open_archive(self, marker_age_seconds: float = STORE_OWNERSHIP_CHECK_TTL_SECONDS) -> Archive:
@@ -109,7 +112,8 @@ class ArchiveJobRunner:
     """
 
     def __init__(self, access: RevocableArchiveAccess, executor: Executor) -> None:
-        self._archive_access, self._executor = access, executor
+        self._archive_access = access
+        self._executor = executor
         self._pending_job_count = 0
 
     def now(self) -> float:

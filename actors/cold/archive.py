@@ -105,7 +105,8 @@ class Archive:
 
     def __init__(self, store: Store, database_id: str) -> None:
         """Open a database's archive. Raise `ParameterError` if the database id is not valid in an object name."""
-        self.store, self.database_id = store, database_id
+        self.store = store
+        self.database_id = database_id
         self.segment_reader = SegmentReader(store)
         names.archive_folder(database_id)
 
@@ -226,10 +227,8 @@ class Archive:
         """Return the size in pages of the database that `plan` restores, from the newest log entry that wrote pages."""
         for segment_range in reversed(plan.segment_chain.ranges):
             index = self.segment_reader.read_index(segment_range.segment)
-            first, end = (
-                index.count_chunks_up_to(segment_range.after_position),
-                index.count_chunks_up_to(segment_range.last_position),
-            )
+            first = index.count_chunks_up_to(segment_range.after_position)
+            end = index.count_chunks_up_to(segment_range.last_position)
             for indexed in reversed(index.log_chunks[first:end]):
                 if indexed.is_last_in_entry and indexed.database_page_count:
                     return indexed.database_page_count
@@ -244,10 +243,8 @@ class Archive:
         """
         for segment_range in reversed(ranges):
             index = self.segment_reader.read_index(segment_range.segment)
-            first, end = (
-                index.count_chunks_up_to(segment_range.after_position),
-                index.count_chunks_up_to(segment_range.last_position),
-            )
+            first = index.count_chunks_up_to(segment_range.after_position)
+            end = index.count_chunks_up_to(segment_range.last_position)
             for indexed in reversed(index.log_chunks[first:end]):
                 if indexed.is_last_in_entry and (until_us is None or indexed.time_us <= until_us):
                     return indexed

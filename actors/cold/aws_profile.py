@@ -96,11 +96,14 @@ class _ProfileCredentials:
     """
 
     def __init__(self, name: str | None, session: Any, file_versions: list[tuple[int, int, int]]) -> None:
-        self._name, self._session, self._file_versions = name, session, file_versions
+        self._name = name
+        self._session = session
+        self._file_versions = file_versions
 
     def __call__(self) -> dict[str, Any]:
         if (versions := _file_versions()) != self._file_versions:
-            self._session, self._file_versions = _new_session(self._name), versions
+            self._session = _new_session(self._name)
+            self._file_versions = versions
         credentials = self._session.get_credentials()
         if credentials is None:
             raise PermissionError(f"the AWS profile {self._session.profile or 'default'} has no credentials")

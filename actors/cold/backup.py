@@ -57,7 +57,8 @@ def copy_store(
     # This listing comes after that of the manifests, so it includes every object that they need.
     others = [one for one in source.list(names.DATABASES_FOLDER) if not names.is_manifest(one.name)]
     missing = [[one for one in group if one.name not in existing] for group in (others, manifests)]
-    size_bytes, copied_bytes = sum(one.size_bytes for group in missing for one in group), 0
+    size_bytes = sum(one.size_bytes for group in missing for one in group)
+    copied_bytes = 0
     keys.copy_keys(source, target)
     for one in source.list(names.JURISDICTIONS_FOLDER):
         copy_object(source, target, one.name)
@@ -102,7 +103,8 @@ def verify_backup(
 
     Corruption is reported in the result's `problems`. Errors of requests to the store propagate.
     """
-    archive, path = Archive(store, database_id), folder / database_id
+    archive = Archive(store, database_id)
+    path = folder / database_id
     try:
         archive_state = archive.read_state()
         if archive_state is None:

@@ -43,7 +43,8 @@ class BucketUrl(msgspec.Struct, frozen=True):
                 f"the {scheme}:// URL contains a password",
                 "Give credentials in environment variables or in a profile. See docs/reference/cold-storage.md.",
             )
-        known, options = OPTIONS_BY_SCHEME[scheme], dict[str, str]()
+        known = OPTIONS_BY_SCHEME[scheme]
+        options = dict[str, str]()
         for option in filter(None, query.split("&")):
             name, _, value = map(unquote, option.partition("="))
             if name not in known:

@@ -103,7 +103,8 @@ class SegmentChainFinder:
         sequences that lead to a position hold the same log.
         """
         range_to: dict[bytes, LogRangeInSegment | None] = {start.digest: None}
-        best, end_position_sort_key = start, (start.epoch, start.sequence, True)
+        best = start
+        end_position_sort_key = (start.epoch, start.sequence, True)
         stack = [start]
         while stack:
             for segment_range, end in self._segment_ranges_starting_at(stack.pop(), goal):
@@ -116,7 +117,8 @@ class SegmentChainFinder:
                     ), True
                 stack.append(segment_range.last_position)
                 if end >= end_position_sort_key:
-                    best, end_position_sort_key = segment_range.last_position, end
+                    best = segment_range.last_position
+                    end_position_sort_key = end
         return _build_segment_chain_from_end(start, best, range_to, end_position_sort_key), False
 
     def _segment_ranges_starting_at(

@@ -59,7 +59,8 @@ class EncryptedStore:
     def put(self, name: str, data: bytes) -> None:
         """Create an object unless its name is taken. See `Store.put`."""
         if database_id := names.database_of_object(name):
-            (key_id, cipher), view = self._write_key(database_id), memoryview(data)
+            (key_id, cipher) = self._write_key(database_id)
+            view = memoryview(data)
             data = b"".join(
                 key_id + keys.encrypt(cipher, view[start : start + BLOCK_BYTES], _block_context(name, number))
                 for number, start in enumerate(range(0, len(data) + 1, BLOCK_BYTES))

@@ -82,7 +82,8 @@ class FolderStore(StoreWithTimeouts):
         self._fsyncer = syncs or Fsyncer()
         self._lock = threading.Lock()
         self._fsynced_folders: set[Path] = set()
-        self._owner_marker_content, self._owner_marker_path = b"", str(path / marker.FIRST_OWNER_MARKER_NAME)
+        self._owner_marker_content = b""
+        self._owner_marker_path = str(path / marker.FIRST_OWNER_MARKER_NAME)
         self._call_with_timeout(self._remove_stale_temporary_files)
 
     def put(self, name: str, data: bytes) -> None:
@@ -114,7 +115,8 @@ class FolderStore(StoreWithTimeouts):
 
     def list(self, prefix: str, after: str = "") -> list[ObjectInfo]:
         """List the objects under `prefix` whose names sort after `after`, in order of name."""
-        objects, found = self._scan_objects(prefix.strip("/"), after), list[ObjectInfo]()
+        objects = self._scan_objects(prefix.strip("/"), after)
+        found = list[ObjectInfo]()
         while True:
             found += (page := self._call_with_timeout(lambda: [*islice(objects, _OBJECTS_PER_LIST_PAGE)]))
             if len(page) < _OBJECTS_PER_LIST_PAGE:
@@ -173,7 +175,8 @@ class FolderStore(StoreWithTimeouts):
         self._owner_marker_content = found
 
     def _put(self, name: str, data: bytes) -> None:
-        target, temporary = self._object_path(name), self._path / TEMPORARY_FILES_FOLDER / token_hex(8)
+        target = self._object_path(name)
+        temporary = self._path / TEMPORARY_FILES_FOLDER / token_hex(8)
         with contextlib.ExitStack() as undo:
             temporary.parent.mkdir(parents=True, exist_ok=True)
             with temporary.open("xb") as file:

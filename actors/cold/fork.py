@@ -76,10 +76,12 @@ def fork(archive: Archive, fork_id: str, goal: Bookmark, clock: Callable[[], flo
 
 
 def _build_fork_manifest(archive: Archive, plan: RestorePlan, fork_id: str) -> Manifest:
-    parent, ranges = plan.manifest, plan.segment_chain.ranges
+    parent = plan.manifest
+    ranges = plan.segment_chain.ranges
     last = archive.find_last_complete_entry(ranges)
     time_us = last.time_us if last else parent.snapshot_state.time_us
-    tails, part = [*parent.ancestor_log_ranges], list[str]()
+    tails = [*parent.ancestor_log_ranges]
+    part = list[str]()
     sizes = (
         {str(name): one.size_bytes for name, one in archive.list_segments(plan.segment_chain.start_position)}
         if ranges
@@ -96,7 +98,8 @@ def _build_fork_manifest(archive: Archive, plan: RestorePlan, fork_id: str) -> M
                     after, segment_range.last_position, tuple(part), sum(sizes.get(name, 0) for name in part)
                 )
             )
-            after, part = segment_range.last_position, []
+            after = segment_range.last_position
+            part = []
     state = SnapshotState(
         fork_id,
         fork_start_position(fork_id, plan.target_position),

@@ -65,7 +65,8 @@ def decrypt(cipher: AESGCM, data: bytes | memoryview, context: bytes, name: str)
 
 def load_operator_keys() -> dict[str, AESGCM]:
     """Return this node's operator keys by id, the newest first. The file is read each time, so it can change."""
-    text, path = os.environ.get(KEY_VARIABLE, ""), os.environ.get(KEY_FILE_VARIABLE, "")
+    text = os.environ.get(KEY_VARIABLE, "")
+    path = os.environ.get(KEY_FILE_VARIABLE, "")
     if text and path:
         raise NotAllowed(f"setting both {KEY_VARIABLE} and {KEY_FILE_VARIABLE}", "Unset one of them.")
     if path:
@@ -109,7 +110,8 @@ def key_for_writing(store: Store, database_id: str) -> tuple[bytes, AESGCM]:
             store.ensure_object_durable(name)
             return key_id, cipher
     key_id, key = map(machine.current_machine.secure_random_bytes, (KEY_ID_BYTES, KEY_BYTES))
-    stem, wrapped_by = f"{names.data_key_folder(database_id)}/{key_id.hex()}", ""
+    stem = f"{names.data_key_folder(database_id)}/{key_id.hex()}"
+    wrapped_by = ""
     # A rotation first withdraws the old operator key, and then lists the data keys. So either the rotation sees this
     # data key, or the next round of this loop sees the rotation.
     for _ in range(_ATTEMPTS_DURING_ROTATION):
@@ -150,7 +152,9 @@ def rotate(store: Store) -> int:
 
 
 def _rewrap(store: Store, new_id: str) -> int:
-    new_key, count, corrupt = load_operator_keys()[new_id], 0, ""
+    new_key = load_operator_keys()[new_id]
+    count = 0
+    corrupt = ""
     for stem, copies in _wrapped_keys_by_stem(store).items():
         if not (old := [name for name in copies if not name.endswith(new_id)]):
             continue
@@ -180,7 +184,8 @@ def copy_keys(source: Store, target: Store) -> None:
             _copy_missing_keys(source, target, withdrawn)
         # A rotation of the target first records the withdrawal, and then lists the keys. So either it sees the
         # copies, or this listing sees the withdrawal.
-        before, withdrawn = withdrawn, _list_key_ids(target, names.WITHDRAWN_KEYS_FOLDER)
+        before = withdrawn
+        withdrawn = _list_key_ids(target, names.WITHDRAWN_KEYS_FOLDER)
         if withdrawn == before:
             return
         for key_id in withdrawn:
@@ -194,7 +199,8 @@ def _copy_missing_keys(source: Store, target: Store, withdrawn: Collection[str])
     for key_id in _list_key_ids(source, names.OPERATOR_KEYS_FOLDER):
         if key_id not in accepted and key_id not in withdrawn:
             target.put(f"{names.OPERATOR_KEYS_FOLDER}/{key_id}", b"")
-    held, missing = _wrapped_keys_by_stem(target), list[str]()
+    held = _wrapped_keys_by_stem(target)
+    missing = list[str]()
     for stem, copies in _wrapped_keys_by_stem(source).items():
         permitted = [name for name in copies if name.rpartition(".")[2] not in withdrawn]
         missing += [name for name in permitted if name not in held.get(stem, ())]
@@ -223,7 +229,8 @@ def _list_wrapped_keys(store: Store, folder: str) -> list[str]:
 
 
 def _unwrap(store: Store, copies: list[str]) -> bytes | None:
-    operator_keys, by_key_id = load_operator_keys(), {name.rpartition(".")[2]: name for name in copies}
+    operator_keys = load_operator_keys()
+    by_key_id = {name.rpartition(".")[2]: name for name in copies}
     usable = [key_id for key_id in operator_keys if key_id in by_key_id]
     if copies and not usable:
         raise _missing_key_error(store, [*by_key_id])

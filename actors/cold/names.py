@@ -144,7 +144,8 @@ class SegmentName(msgspec.Struct, frozen=True):
         parts = rest.split(".")
         if kind != "log" or len(parts) != 4 or parts[3] not in _IS_ENTRY_COMPLETE_BY_NAME_SUFFIX:
             raise Corrupt("cold storage", name, "the object has an invalid name for a log segment")
-        last, after = _parse_bookmark(parts[0], name), _parse_bookmark(parts[1], name)
+        last = _parse_bookmark(parts[0], name)
+        after = _parse_bookmark(parts[1], name)
         if (after.epoch, after.sequence) > (last.epoch, last.sequence) or after.digest == last.digest:
             raise Corrupt(
                 "cold storage", name, "the log segment's name gives an empty or reversed range of log entries"

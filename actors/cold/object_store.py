@@ -73,7 +73,8 @@ class StoreWithTimeouts(Store):
     """The base class of object stores that run each request on a thread, with a timeout of `seconds`."""
 
     def __init__(self, address: str, seconds: float) -> None:
-        self._path_or_url, self._timeout_seconds = address, seconds
+        self._path_or_url = address
+        self._timeout_seconds = seconds
         self._call_runner = TimeoutCallRunner(f"cold storage {address}")
 
     @property
@@ -304,7 +305,8 @@ class TimeoutCallRunner:
     """
 
     def __init__(self, what: str, max_hanging: int = MAX_HUNG_OBJECT_STORE_CALLS) -> None:
-        self._store_name_for_errors, self._max_hanging_calls = what, max_hanging
+        self._store_name_for_errors = what
+        self._max_hanging_calls = max_hanging
         self._lock = threading.Lock()
         self._hanging_call_count = 0
 
@@ -365,7 +367,8 @@ class BackgroundCall(Generic[ResultT]):
     ) -> None:
         self.done_event = machine.current_machine.new_threading_event()
         self.is_abandoned = False
-        self._function, self._on_ended = call, ended
+        self._function = call
+        self._on_ended = ended
         self._return_value_holder: list[ResultT] = []
         self._error: BaseException | None = None
         start(self._run)

@@ -42,7 +42,10 @@ class TimeTravelFileCache:
     def __init__(
         self, directory: Path, files: FileSystem, clock: Callable[[], float], limit: int = COLD_CACHE_BYTES
     ) -> None:
-        self._directory, self._file_system, self._clock, self._limit_bytes = directory, files, clock, limit
+        self._directory = directory
+        self._file_system = files
+        self._clock = clock
+        self._limit_bytes = limit
         files.make_directory(directory)
 
     def get_or_restore_file(self, archive: Archive, goal: Bookmark) -> Path:
@@ -76,7 +79,8 @@ class TimeTravelFileCache:
 
     def add(self, database_id: str, goal: Bookmark, file: Path) -> Path:
         """Move a complete database file into the cache, and return its new path."""
-        path, descriptor = self._path(database_id, goal), self._file_system.open(file)
+        path = self._path(database_id, goal)
+        descriptor = self._file_system.open(file)
         try:
             self._file_system.fdatasync(descriptor)  # the cache outlives a reboot
         finally:
@@ -126,13 +130,15 @@ class TimeTravelFileCache:
                     and status.st_mtime < self._clock() - COLD_TEMP_FILE_EXPIRY_SECONDS
                 ):
                     path.unlink()
-        size, has_evicted = sum(one for _, _, one in found), False
+        size = sum(one for _, _, one in found)
+        has_evicted = False
         for used, path, one in sorted(found):
             if size <= limit or used > self._clock() - idle_seconds:
                 break
             if path != kept:
                 self._delete_file(path)
-                size, has_evicted = size - one, True
+                size = size - one
+                has_evicted = True
         return has_evicted
 
 
@@ -198,7 +204,8 @@ def compare_restore_with_live_file(
         except Corrupt as error:
             return Verified(str(goal), 0, "", (error.summary,))
         advance(1)
-        digest, different = blake2b(digest_size=16), array("I")
+        digest = blake2b(digest_size=16)
+        different = array("I")
         for number, page in enumerate(_read_pages_with_masked_header(live), 1):
             digest.update(page)
             if number <= live_pages and hash(page) != live_hashes[number - 1]:
@@ -222,7 +229,8 @@ def _read_pages_with_masked_header(path: Path) -> Iterator[bytes]:
         first = True
         while data := file.read(_COMPARE_BUFFER_BYTES):
             if first:
-                data, first = _zero_ignored_header_bytes(data), False
+                data = _zero_ignored_header_bytes(data)
+                first = False
             yield from (data[at : at + PAGE_SIZE] for at in range(0, len(data), PAGE_SIZE))
 
 

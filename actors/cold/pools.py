@@ -66,11 +66,9 @@ async def acquire_restore_check_slot() -> AsyncGenerator[None]:
     The slots limit how many checks a process runs at once. Each is a blocked thread of a small pool, so the
     limit applies across all event loops.
     """
-    loop, granted, finished = (
-        asyncio.get_running_loop(),
-        asyncio.Event(),
-        machine.current_machine.new_threading_event(),
-    )
+    loop = asyncio.get_running_loop()
+    granted = asyncio.Event()
+    finished = machine.current_machine.new_threading_event()
 
     def hold() -> None:
         loop.call_soon_threadsafe(granted.set)

@@ -38,10 +38,8 @@ class RecoveryStagingStore:
 
     def __init__(self, store: Store, database_id: str) -> None:
         self._store = store
-        self._log_prefix, self._staging_prefix = (
-            f"{names.log_folder(database_id)}/",
-            f"{names.recovery_staging_folder(database_id)}/",
-        )
+        self._log_prefix = f"{names.log_folder(database_id)}/"
+        self._staging_prefix = f"{names.recovery_staging_folder(database_id)}/"
 
     @property
     def path_or_url(self) -> str:
@@ -107,7 +105,8 @@ class RecoveryStagingStore:
 
     def _copy_segment_to_log_folder(self, name: str) -> None:
         """Copy a staged segment into the log and read it back. Replace a corrupt object of the same name."""
-        target, data = name.replace(self._staging_prefix, self._log_prefix), fetch_object(self._store, name)
+        target = name.replace(self._staging_prefix, self._log_prefix)
+        data = fetch_object(self._store, name)
         segment = names.SegmentName.parse(target)
         self._store.put(target, data)
         try:
@@ -192,7 +191,8 @@ def read_archived_history(archive: Archive) -> LogHistory | None:
 
 
 def _build_epoch_start_entry(rebuilt: RecoveryPoint) -> NewlyWrittenChunk:
-    after, time_us = Bookmark.parse(rebuilt.bookmark), rebuilt.time_us
+    after = Bookmark.parse(rebuilt.bookmark)
+    time_us = rebuilt.time_us
     return LogEntryWriter(rebuilt.epoch, after, time_us, lambda: time_us).create_empty_entry(
         version=rebuilt.piece_version
     )

@@ -113,7 +113,10 @@ class _FileRestorer:
         advance: Callable[[int], None],
     ) -> None:
         self._advance = advance
-        self._archive, self._plan, self._file_system, self._fd = archive, plan, files, descriptor
+        self._archive = archive
+        self._plan = plan
+        self._file_system = files
+        self._fd = descriptor
         state = plan.manifest.snapshot_state
         self._applied_position = state.bookmark
         self._last_timestamp_us = state.time_us

@@ -74,7 +74,9 @@ class RetentionPass:
             raise ParameterError(
                 f"a retention period of {seconds / 3600:g} hours is shorter than the minimum of {least:g} hours"
             )
-        self._archive, self._clock, self._retention_seconds = archive, clock, seconds
+        self._archive = archive
+        self._clock = clock
+        self._retention_seconds = seconds
         self._store = archive.store
         self.last_verified_snapshot_name = checked
 

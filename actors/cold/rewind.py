@@ -59,7 +59,8 @@ def rewind(
 
 
 def _changed_pages(store: Store, ranges: Sequence[LogRangeInSegment], page_count: int) -> PageSet:
-    changed, smallest = PageSet(page_count), page_count
+    changed = PageSet(page_count)
+    smallest = page_count
     changed.add(1, 1)
     for chunks in _index(store, ranges):
         for _, runs, pages_after in chunks:
@@ -90,7 +91,8 @@ def _download(archive: Archive, plan: RestorePlan, wanted: PageSet, files: FileS
 def _read_pages(store: Store, plan: RestorePlan, wanted: PageSet) -> Iterator[list[_Page]]:
     """Yield the newest version of each wanted page that the plan holds, and remove the page from `wanted`."""
     inherited = chain.from_iterable(map(fork_ancestor_segment_ranges, plan.manifest.ancestor_log_ranges))
-    ranges, smallest = [*inherited, *plan.segment_chain.ranges], wanted.page_count
+    ranges = [*inherited, *plan.segment_chain.ranges]
+    smallest = wanted.page_count
 
     def take(first: int, count: int) -> set[int]:
         return wanted.take(first, min(count, smallest + 1 - first))  # a later truncation discards the others
@@ -108,7 +110,9 @@ def _read_pages(store: Store, plan: RestorePlan, wanted: PageSet) -> Iterator[li
                 return
 
     def read_segment(needed: list[tuple[LogRangeInSegment, set[int]]]) -> list[_Page]:
-        newest, oldest, contents = needed[0][0], needed[-1][0], dict[int, bytes | memoryview]()
+        newest = needed[0][0]
+        oldest = needed[-1][0]
+        contents = dict[int, bytes | memoryview]()
         numbers = set[int]().union(*(some for _, some in needed))
         for encoded in SegmentReader(store).read_log_chunks(
             newest.segment, oldest.after_position, newest.last_position
@@ -124,7 +128,8 @@ def _read_pages(store: Store, plan: RestorePlan, wanted: PageSet) -> Iterator[li
     firsts = [*accumulate((ref.page_count for ref in refs), initial=1)]
 
     def read_snapshot(needed: tuple[int, set[int]]) -> list[_Page]:
-        data, first = memoryview(read_snapshot_chunk(store, refs[needed[0]])), firsts[needed[0]]
+        data = memoryview(read_snapshot_chunk(store, refs[needed[0]]))
+        first = firsts[needed[0]]
         return [(number, data[(number - first) * PAGE_SIZE :][:PAGE_SIZE]) for number in sorted(needed[1])]
 
     in_snapshot = ((index, take(firsts[index], ref.page_count)) for index, ref in enumerate(refs))
@@ -139,7 +144,8 @@ def _index(store: Store, ranges: Iterable[LogRangeInSegment]) -> Iterator[list[_
     def read(one: LogRangeInSegment) -> list[_IndexedChunk]:
         reader = SegmentReader(store)
         index = reader.read_index(one.segment)
-        first, end = index.count_chunks_up_to(one.after_position), index.count_chunks_up_to(one.last_position)
+        first = index.count_chunks_up_to(one.after_position)
+        end = index.count_chunks_up_to(one.last_position)
         if first is None or end is None:
             raise Corrupt("cold storage", str(one.segment), "the log segment lacks the expected entries")
         records = index.log_chunks[first:end]

@@ -133,12 +133,14 @@ def encode_segment(database_id: str, after: Bookmark, chunks: Sequence[bytes]) -
     log_chunks: list[LogChunkIndexRecord] = []
     blocks: list[CompressedBlock] = []
     frames: list[bytes] = []
-    position, offset = after, 0
+    position = after
+    offset = 0
     for block, group in enumerate(_group_into_blocks(chunks)):
         at = 0
         for encoded in group:
             log_chunks.append(_build_index_record(position, encoded, block, at))
-            position, at = log_chunks[-1].position, at + len(encoded)
+            position = log_chunks[-1].position
+            at = at + len(encoded)
         frames.append(compress(b"".join(group)))
         blocks.append(CompressedBlock(offset, len(frames[-1]), at, checksum(frames[-1])))
         offset += len(frames[-1])
@@ -178,11 +180,13 @@ def decode_log_chunks(
     """
     base = index.log_chunks[first].block_index
     position = index.log_chunks[first - 1].position if first else index.after_position
-    current_block, raw = -1, b""
+    current_block = -1
+    raw = b""
     for indexed in index.log_chunks[first:end]:
         if indexed.block_index != current_block:
             block = index.blocks[indexed.block_index]
-            frame, current_block = frames[indexed.block_index - base], indexed.block_index
+            frame = frames[indexed.block_index - base]
+            current_block = indexed.block_index
             if checksum(frame) != block.checksum:
                 raise Corrupt("cold storage", where, f"checksum mismatch in block {indexed.block_index}")
             raw = decompress(frame, block.uncompressed_bytes, where)
@@ -198,7 +202,8 @@ def _group_into_blocks(chunks: Sequence[bytes]) -> Iterator[list[bytes]]:
     for one in chunks:
         if group and size + len(one) > COLD_COMPRESSION_BLOCK_BYTES:
             yield group
-            group, size = [], 0
+            group = []
+            size = 0
         group.append(one)
         size += len(one)
     if group:

@@ -48,7 +48,8 @@ class SegmentReader:
         """
         cached = self._get_cached_segment(name)
         index = cached.index
-        first, end = index.count_chunks_up_to(after), index.count_chunks_up_to(last)
+        first = index.count_chunks_up_to(after)
+        end = index.count_chunks_up_to(last)
         if first is None or end is None or first > end:
             raise Corrupt(
                 "cold storage",
@@ -58,7 +59,8 @@ class SegmentReader:
         if first == end:
             return
         blocks = index.blocks[index.log_chunks[first].block_index : index.log_chunks[end - 1].block_index + 1]
-        base, stop = blocks[0].offset, blocks[-1].offset + blocks[-1].compressed_bytes
+        base = blocks[0].offset
+        stop = blocks[-1].offset + blocks[-1].compressed_bytes
         data = cached.leading_segment_data[
             cached.first_block_offset + base : cached.first_block_offset + stop
         ]

@@ -209,7 +209,8 @@ class FilePageSource:
 
         SQLite must not have it open in this process, because closing would drop SQLite's locks.
         """
-        descriptor, self._fd = self._fd, -1
+        descriptor = self._fd
+        self._fd = -1
         if descriptor >= 0:
             os.close(descriptor)
 

@@ -119,7 +119,8 @@ class UploadSchedule:
         if due is None or due > now:
             return None
         self._is_attempt_running = True
-        self._bytes_committed_after_upload_began, self._first_commit_after_upload_began_at = 0, None
+        self._bytes_committed_after_upload_began = 0
+        self._first_commit_after_upload_began_at = None
         if self._last_archived_chunk_position is None:
             return ReadArchiveStateAction()
         # after a failure, a smaller segment may upload in time
@@ -138,8 +139,10 @@ class UploadSchedule:
         The count of failures is reset only if nothing awaits upload, because a store that can be listed may
         still reject every upload.
         """
-        self._is_attempt_running, self._retry_at = False, 0.0
-        self.archived_position, self._last_archived_chunk_position = archived, end
+        self._is_attempt_running = False
+        self._retry_at = 0.0
+        self.archived_position = archived
+        self._last_archived_chunk_position = end
         self.pending_upload_bytes = max(self.pending_upload_bytes, waiting_bytes)
         if not self.pending_upload_bytes:
             self._record_success()
@@ -155,12 +158,11 @@ class UploadSchedule:
         that was committed when the attempt began.
         """
         self._record_success()
-        self._last_archived_chunk_position, self.archived_position = end, complete or self.archived_position
+        self._last_archived_chunk_position = end
+        self.archived_position = complete or self.archived_position
         if drained:
-            self.pending_upload_bytes, self._upload_pending_since = (
-                self._bytes_committed_after_upload_began,
-                self._first_commit_after_upload_began_at,
-            )
+            self.pending_upload_bytes = self._bytes_committed_after_upload_began
+            self._upload_pending_since = self._first_commit_after_upload_began_at
         else:
             self.pending_upload_bytes = max(0, self.pending_upload_bytes - size)
         if self._flush_target_position and (self.is_archived(self._flush_target_position) or not size):
@@ -177,7 +179,8 @@ class UploadSchedule:
 
     def force_rereading_archive_state(self) -> None:
         """Make the uploader find out where the archived log ends before its next upload, and cancel the backoff."""
-        self._last_archived_chunk_position, self._retry_at = None, 0.0
+        self._last_archived_chunk_position = None
+        self._retry_at = 0.0
 
     @property
     def backpressure_error(self) -> Overloaded | None:

@@ -109,13 +109,12 @@ class Uploader:
         environment: UploadEnvironment,
         on_archived: Callable[[Bookmark], None],
     ) -> None:
-        self.schedule, self.source_log_gap_event = UploadSchedule(), asyncio.Event()
-        self._archive, self._committed_log, self._environment, self._on_archived = (
-            archive,
-            source,
-            environment,
-            on_archived,
-        )
+        self.schedule = UploadSchedule()
+        self.source_log_gap_event = asyncio.Event()
+        self._archive = archive
+        self._committed_log = source
+        self._environment = environment
+        self._on_archived = on_archived
         self.conflicting_archived_position: Bookmark | None = None
         self.archive_watcher: ArchiveWatcher | None = None
         self._archive_state_read_at = -math.inf
@@ -196,10 +195,12 @@ class Uploader:
         Another task must be executing `run`. Raises `Unreachable` after `seconds` without an upload, quoting any
         failure, or at once if the archive has an entry that is not in this database's log.
         """
-        end, uploads = self._environment.now() + seconds, self._upload_count
+        end = self._environment.now() + seconds
+        uploads = self._upload_count
         while not self.schedule.is_archived(position):
             if uploads != self._upload_count:
-                end, uploads = self._environment.now() + seconds, self._upload_count
+                end = self._environment.now() + seconds
+                uploads = self._upload_count
             left = end - self._environment.now()
             if left <= 0 or self.conflicting_archived_position is not None:
                 what = f"cold storage {self._archive.store.path_or_url}"
@@ -345,7 +346,9 @@ class Uploader:
         chunks that are already read.
         """
         chunks: list[bytes] = []
-        position, size, end = action.after_position, 0, self._committed_log.newest_position()
+        position = action.after_position
+        size = 0
+        end = self._committed_log.newest_position()
         while size < action.max_bytes:
             try:
                 more = await self._committed_log.read(position, action.max_bytes - size)

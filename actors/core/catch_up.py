@@ -66,8 +66,10 @@ class PeerCatchUp:
         commit_index: CommitIndex,
         sender: AppendSender,
     ) -> None:
-        self._chunk_window, self._peers = window, peers
-        self._commit_index, self._append_sender = commit_index, sender
+        self._chunk_window = window
+        self._peers = peers
+        self._commit_index = commit_index
+        self._append_sender = sender
 
     def start_fetching_chunks(
         self, peer: PeerProgress, after: Bookmark, now: float
@@ -134,7 +136,8 @@ class PeerCatchUp:
             peer.record_failed_catch_up_fetch()
             return []
         self._append_sender.last_message_number += 1
-        number, position = self._append_sender.last_message_number, chunks[count - 1].position
+        number = self._append_sender.last_message_number
+        position = chunks[count - 1].position
         peer.record_catch_up_chunks_sent(number, position, now)
         commit_position = self._commit_position_capped_to_chunks(chunks[:count])
         return [

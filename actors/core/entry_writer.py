@@ -70,7 +70,9 @@ class LogEntryWriter:
     """
 
     def __init__(self, epoch: int, tail: Bookmark, tail_time_us: int, clock_us: Callable[[], int]) -> None:
-        self.epoch, self.last_chunk_position, self.last_entry_position = epoch, tail, tail
+        self.epoch = epoch
+        self.last_chunk_position = tail
+        self.last_entry_position = tail
         self._last_timestamp_us = tail_time_us
         self._read_clock_us = clock_us
         self._last_clock_reading_us = 0
@@ -104,7 +106,8 @@ class LogEntryWriter:
         """
         per_chunk = max(1, MAX_LOG_CHUNK_BYTES // page_size)
         count = -(-len(pages) // per_chunk)
-        sequence, time_us = self.last_chunk_position.sequence + 1, self._next_timestamp_us()
+        sequence = self.last_chunk_position.sequence + 1
+        time_us = self._next_timestamp_us()
         for number in range(count):
             part = pages[number * per_chunk : (number + 1) * per_chunk]
             last = number == count - 1
@@ -112,7 +115,8 @@ class LogEntryWriter:
                 EntryKind.WRITE, last, self.epoch, sequence, number, time_us, page_size, database_pages,
                 outcomes if last else b"",
             )  # fmt: skip
-            numbers, frames = [page for page, _ in part], [frame for _, frame in part]
+            numbers = [page for page, _ in part]
+            frames = [frame for _, frame in part]
             encoded = encode(header, ChunkPages(numbers, [read(frame) for frame in frames]))
             source = encoded if count == 1 else WalChunk(header, numbers, frames, read, zlib.crc32(encoded))
             yield self._add_chunk(header, encoded, None, source)

@@ -99,8 +99,11 @@ class FollowerLog:
         started: float,
         lease_seconds: float = DEFAULT_CONFIG.lease_seconds,
     ) -> None:
-        self.database_id, self.incarnation, self.stored_log = database_id, incarnation, stored
-        self.is_discarded_as_corrupt, self.is_database_deleted = discarded, dropped
+        self.database_id = database_id
+        self.incarnation = incarnation
+        self.stored_log = stored
+        self.is_discarded_as_corrupt = discarded
+        self.is_database_deleted = dropped
         self.epoch_promise_and_lease = EpochPromiseAndLease(promised, started, lease_seconds)
         self.has_disk_space = True
         self.wall_clock_us = 0
@@ -243,11 +246,9 @@ class FollowerLog:
         return SendReply(to, m.CreateLogReply(self.database_id, self.incarnation))
 
     def _log_status_reply(self, now: float) -> m.FollowerReply:
-        members, tail, lease = (
-            self.log_index.members,
-            self.log_index.last_entry_position,
-            self.lease_seconds_left(now),
-        )
+        members = self.log_index.members
+        tail = self.log_index.last_entry_position
+        lease = self.lease_seconds_left(now)
         if members is None or not self._is_current_log_incarnation(self.incarnation):
             return self._no_such_log_reply(0)
         return m.LogStatusReply(
@@ -264,7 +265,8 @@ class FollowerLog:
         done = SendReply(to, m.DeleteDatabaseLogReply(self.database_id))
         if self.is_database_deleted:
             return [done]
-        self.is_database_deleted, self.is_discarded_as_corrupt = True, False
+        self.is_database_deleted = True
+        self.is_discarded_as_corrupt = False
         self.stored_log.clear()
         self.epoch_promise_and_lease.end_lease_and_drop_requests(now)
         return [StoreDatabaseDeleted(), done]
@@ -297,14 +299,16 @@ class FollowerLog:
         return self._answer_promise_request(request, now)
 
     def _answer_promise_request(self, request: PendingEpochPromiseRequest, now: float) -> list[Effect]:
-        epoch, message_number = request.message.epoch, request.message.message_number
+        epoch = request.message.epoch
+        message_number = request.message.message_number
         if epoch <= self.promised_epoch:
             return [SendReply(request.reply_to, self._stale_epoch_reply(message_number))]
         members = self.log_index.members
         if members is None:
             return [SendReply(request.reply_to, m.NoSuchLog(self.database_id, message_number))]
         changes = self.epoch_promise_and_lease.promise_epoch(epoch)
-        index, tail = self.log_index, self._last_position_for_promise_reply()
+        index = self.log_index
+        tail = self._last_position_for_promise_reply()
         seconds_since_log_recovery = (
             None if self._loaded_from_disk_at is None else now - self._loaded_from_disk_at
         )
@@ -425,13 +429,12 @@ class FollowerLog:
         ]
 
     def _handle_read_chunks(self, message: m.ReadChunksRequest, to: object) -> Effect:
-        after, index, chosen = (
-            message.after_position,
-            self.log_index,
-            self.stored_log.chunk_slice_after(message.after_position, message.max_bytes),
-        )
+        after = message.after_position
+        index = self.log_index
+        chosen = self.stored_log.chunk_slice_after(message.after_position, message.max_bytes)
         if chosen is not None:
-            chunks, locations = index.chunks[chosen], index.chunk_journal_locations[chosen]
+            chunks = index.chunks[chosen]
+            locations = index.chunk_journal_locations[chosen]
             return ReadChunksAtJournalOffsets(
                 to, after, chunks, locations, index.last_entry_position, self.commit_position
             )
@@ -518,7 +521,8 @@ class EpochPromiseAndLease:
         """Remove and return the deferred promise requests, highest epoch first, if the lease has expired."""
         if not self.requests_awaiting_lease_expiry or now < self._lease.expires_at:
             return []
-        waiting, self.requests_awaiting_lease_expiry = self.requests_awaiting_lease_expiry, []
+        waiting = self.requests_awaiting_lease_expiry
+        self.requests_awaiting_lease_expiry = []
         return sorted(waiting, key=lambda request: request.message.epoch, reverse=True)
 
     def renew_lease(self, epoch: int, directory: str, now: float) -> bool:
@@ -539,7 +543,8 @@ class EpochPromiseAndLease:
 
     def end_lease_and_drop_requests(self, now: float) -> None:
         """End the lease and drop the deferred requests, because the database has been deleted."""
-        self._lease, self.requests_awaiting_lease_expiry = Lease(self.promised_epoch, "", now), []
+        self._lease = Lease(self.promised_epoch, "", now)
+        self.requests_awaiting_lease_expiry = []
 
     @property
     def lease_expires_at(self) -> float:

@@ -136,7 +136,8 @@ class QueryGate:
 
     def __init__(self, database_name: str, leader: Leader, history: LogHistory) -> None:
         self.database_name = database_name
-        self._leader, self._log_history = leader, history
+        self._leader = leader
+        self._log_history = history
         # The read queue and the write queue hold WAITING_QUERIES each.
         self._max_admitted_queries = 2 * limits.WAITING_QUERIES
         # Steps of open transactions may exceed the limit. The gate has a slot for every admitted query, because a
@@ -193,7 +194,8 @@ class QueryGate:
 
     def _check_quorum(self, now: float) -> None:
         """Raise `NoQuorum` if too few followers respond, or `StorageFull` if too few can store pending entries."""
-        voters, self._next_quorum_check_at = self._leader.voters, now
+        voters = self._leader.voters
+        self._next_quorum_check_at = now
         self._responsive_follower_count = voters.responsive_member_count(now)
         if not voters.has_responsive_quorum(now):
             raise self._no_quorum_error()
@@ -247,7 +249,8 @@ class QueryGate:
 
     def release_reads_if_lease_valid(self, now: float) -> list[SendQueryResponse]:
         """Release the read responses that were waiting for the leader lease, if that lease is valid again."""
-        waiting, self.responses_awaiting_lease = self.responses_awaiting_lease, []
+        waiting = self.responses_awaiting_lease
+        self.responses_awaiting_lease = []
         return self._release_responses(waiting, now)
 
     def tick(self, now: float) -> list[SendQueryResponse]:

@@ -44,7 +44,8 @@ class IdempotencyKeys:
         max_bytes: int = limits.REMEMBERED_KEY_BYTES,
     ) -> None:
         self.evicted_through_sequence = floor
-        self._max_keys, self._max_bytes = max_keys, max_bytes
+        self._max_keys = max_keys
+        self._max_bytes = max_bytes
         self._write_results_by_key: dict[bytes, tuple[int, bytes]] = {}
         self._total_write_result_bytes = 0
 
@@ -105,10 +106,8 @@ class IdempotencyKeys:
     def copy(self) -> IdempotencyKeys:
         """Return an independent copy of this table of idempotency keys."""
         other = type(self)(self.evicted_through_sequence, max_keys=self._max_keys, max_bytes=self._max_bytes)
-        other._write_results_by_key, other._total_write_result_bytes = (
-            dict(self._write_results_by_key),
-            self._total_write_result_bytes,
-        )
+        other._write_results_by_key = dict(self._write_results_by_key)
+        other._total_write_result_bytes = self._total_write_result_bytes
         return other
 
     def encode(self) -> bytes:

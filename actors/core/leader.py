@@ -53,7 +53,8 @@ class MembershipChange:
     """
 
     def __init__(self, voters: Voters, commit_index: CommitIndex) -> None:
-        self._voters, self._commit_index = voters, commit_index
+        self._voters = voters
+        self._commit_index = commit_index
         self.target_members: tuple[Member, ...] = ()
         self._committed_ordinal_at_start = 0
         self._proposed_members: Members | None = None
@@ -97,7 +98,8 @@ class MembershipChange:
             or not self._are_new_followers_caught_up()
         ):
             return []
-        target, self.target_members = self.target_members, ()
+        target = self.target_members
+        self.target_members = ()
         return self._propose_members(Members(self._voters.members.current, target))
 
     def propose_current_members(self) -> list[ProposeMembers]:
@@ -119,7 +121,8 @@ class MembershipChange:
         The entry ends at the chunk number `ordinal`.
         """
         self._has_logged_membership_this_epoch = True
-        self._proposed_members, self._uncommitted_membership_entry_end = None, ordinal
+        self._proposed_members = None
+        self._uncommitted_membership_entry_end = ordinal
         self._voters.set_members(members, now)
 
     def on_commit_advanced(self) -> list[ProposeMembers]:
@@ -134,7 +137,8 @@ class MembershipChange:
             or self._awaits_first_commit_of_epoch
         ):
             return []
-        self._uncommitted_membership_entry_end, self._awaits_first_commit_of_epoch = 0, False
+        self._uncommitted_membership_entry_end = 0
+        self._awaits_first_commit_of_epoch = False
         if following:
             return self._propose_members(Members(following)) if self._proposed_members is None else []
         self._voters.drop_former_members(self.target_members)
@@ -205,11 +209,10 @@ class Leader:
         now: float,
         bounds: ReplicationFlowLimits = DEFAULT_FLOW_LIMITS,
     ) -> None:
-        self.database_id, self.epoch = database_id, adopted.epoch
-        self.monotonic_to_unix_offset_us, self._has_refined_wall_clock_offset = (
-            adopted.clock_offset_us,
-            False,
-        )
+        self.database_id = database_id
+        self.epoch = adopted.epoch
+        self.monotonic_to_unix_offset_us = adopted.clock_offset_us
+        self._has_refined_wall_clock_offset = False
         self.is_fenced = self.has_follower_low_on_space = False
         self.chunk_window = RecentLogChunkWindow(adopted.tail)
         self.peers: dict[str, PeerProgress] = {}
@@ -427,7 +430,8 @@ class Leader:
             not self._has_refined_wall_clock_offset
             or abs(middle - self.monotonic_to_unix_offset_us) > MAX_FOLLOWER_CLOCK_SKEW_SECONDS * 1e6
         ):
-            self.monotonic_to_unix_offset_us, self._has_refined_wall_clock_offset = middle, True
+            self.monotonic_to_unix_offset_us = middle
+            self._has_refined_wall_clock_offset = True
 
     # Replies
 
@@ -446,7 +450,8 @@ class Leader:
             case m.DiskFull() if reply.epoch == self.epoch:
                 return self._on_disk_full(peer, reply, now)
             case m.NoSuchLog():
-                peer.has_no_log, peer.conflicting_commit_position = True, None
+                peer.has_no_log = True
+                peer.conflicting_commit_position = None
                 return []
             case m.StaleEpoch() if reply.epoch > self.epoch:
                 self.is_fenced = True
@@ -564,10 +569,8 @@ class Leader:
                 peer.start_streaming_from(ordinal, position)
                 return self._append_sender.send_pending_chunks(peer, now)
         # Resume after chunks that were acknowledged late. Otherwise a large entry on a slow link would never complete.
-        reached, peer.acked_position_while_lagging = (
-            peer.acked_position_while_lagging or reply.commit_position,
-            None,
-        )
+        reached = peer.acked_position_while_lagging or reply.commit_position
+        peer.acked_position_while_lagging = None
         after = max(reply.commit_position, reached, key=lambda position: position.sequence)
         return self._peer_catch_up.start_fetching_chunks(peer, after, now)
 

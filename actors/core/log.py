@@ -52,7 +52,8 @@ class StoredLog:
     """
 
     def __init__(self, index: LogIndex, committed: Bookmark | None = None, *, join_segment: int = 0) -> None:
-        self.log_index, self.unindexed_ranges = index, list[UnindexedLogRange]()
+        self.log_index = index
+        self.unindexed_ranges = list[UnindexedLogRange]()
         self.commit_position = committed or index.base_position
         self.segment_recording_log_creation = self.segment_recording_log_start = join_segment
 
@@ -102,12 +103,11 @@ class StoredLog:
         count = index.round_down_to_entry_end(count)
         while count and index.position_after_chunks(count).sequence > self.commit_position.sequence:
             count = index.round_down_to_entry_end(count - 1)
-        start, end = index.log_start_with_earliest_members, index.log_base_after_compacting(count)
+        start = index.log_start_with_earliest_members
+        end = index.log_base_after_compacting(count)
         if count and start and end:
-            first, last = (
-                index.chunk_journal_locations[0].segment_number,
-                index.chunk_journal_locations[count - 1].segment_number,
-            )
+            first = index.chunk_journal_locations[0].segment_number
+            last = index.chunk_journal_locations[count - 1].segment_number
             self.unindexed_ranges.append(UnindexedLogRange(start, end.position, first, last))
             index.compact(count, end)
 
@@ -197,7 +197,8 @@ class StoredLog:
 
     def clear(self) -> None:
         """Drop all entries and the membership of this log."""
-        self.log_index, self.unindexed_ranges = LogIndex(self.log_index.base_position, None), []
+        self.log_index = LogIndex(self.log_index.base_position, None)
+        self.unindexed_ranges = []
         self.commit_position = self.log_index.base_position
 
     def append_chunks(
@@ -208,7 +209,8 @@ class StoredLog:
         `encoded` holds the chunks' bytes. Return the effects that write the changes to disk. Raise `Corrupt` if
         a committed chunk would be truncated.
         """
-        index, effects = self.log_index, list[JournalWriteEffect]()
+        index = self.log_index
+        effects = list[JournalWriteEffect]()
         kept = self._count_chunks_to_keep(start, chunks) if start < len(index.chunks) else start
         if kept < len(index.chunks):
             committed = index.count_chunks_through(self.commit_position)
@@ -280,7 +282,9 @@ class StoredLog:
         start = self.log_index.count_chunks_through(after)
         if start is None:
             return None
-        size, end, whole = 0, start, self.log_index.round_down_to_entry_end(len(self.log_index.chunks))
+        size = 0
+        end = start
+        whole = self.log_index.round_down_to_entry_end(len(self.log_index.chunks))
         for chunk in self.log_index.chunks[start:whole]:
             size += chunk.size_bytes
             if end > start and size > limit:

@@ -38,7 +38,8 @@ class LogIndex:
         epochs: Iterable[tuple[int, int]] = (),
         base_us: int = 0,
     ) -> None:
-        self.base_position, self._base_timestamp_us = base, base_us
+        self.base_position = base
+        self._base_timestamp_us = base_us
         self.chunks: list[Chunk] = []
         self.chunk_journal_locations: list[JournalRecordLocation] = []
         self._chunks_in_complete_entries = self._compacted_chunk_count = 0
@@ -119,7 +120,8 @@ class LogIndex:
 
     def append(self, chunk: Chunk) -> None:
         """Append a chunk to the index. Raise `Corrupt` if it cannot follow the last chunk."""
-        position, last = chunk.position, self.chunks[-1] if self.chunks else None
+        position = chunk.position
+        last = self.chunks[-1] if self.chunks else None
         end = last.position if last else self.base_position
         if last is None or last.is_last_in_entry:  # the chunk must start the next entry
             fits = (
@@ -153,7 +155,8 @@ class LogIndex:
         del self.chunks[:count], self.chunk_journal_locations[:count]
         self._compacted_chunk_count += count
         self._chunks_in_complete_entries -= count
-        self.base_position, self._base_timestamp_us = base.position, base.entry_unix_time_us
+        self.base_position = base.position
+        self._base_timestamp_us = base.entry_unix_time_us
         later = [(at - count, members) for at, members in self._membership_history if at >= count]
         self._membership_history = [(-1, base.members), *later]
 

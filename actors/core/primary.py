@@ -88,11 +88,9 @@ class PrimaryStateMachine:
         on_demand: bool = False,
     ) -> None:
         self.omits_periodic_heartbeats = on_demand
-        self.database_id, self.database_name, self.primary_data_directory_id = (
-            database,
-            database_name,
-            directory,
-        )
+        self.database_id = database
+        self.database_name = database_name
+        self.primary_data_directory_id = directory
         self.phase = PrimaryPhase.TAKING_OVER
         self._flow_control_limits = bounds
         self._leader_lease_seconds = lease_seconds
@@ -308,7 +306,8 @@ class PrimaryStateMachine:
         if self.phase is not PrimaryPhase.REPLAYING:
             return []
         self.phase = PrimaryPhase.OPEN
-        proposed, self._deferred_membership_proposals = self._deferred_membership_proposals, []
+        proposed = self._deferred_membership_proposals
+        self._deferred_membership_proposals = []
         return proposed
 
     def change_members(self, following: tuple[Member, ...], now: float) -> list[Effect]:
@@ -371,7 +370,8 @@ class PrimaryStateMachine:
         That is the case if this primary's log lacks the entry, and no newer primary can have written it.
         Entries that an operator gave up with `raylite recover` do not count.
         """
-        peer, commit_position = leader.peers.get(peer_id), reply.commit_position
+        peer = leader.peers.get(peer_id)
+        commit_position = reply.commit_position
         if (
             peer is None
             or peer.follower_member is None

@@ -62,7 +62,8 @@ class PeerProgress:
     """
 
     def __init__(self, peer_id: str, member: Member | None, position: Bookmark, now: float) -> None:
-        self.id, self.follower_member = peer_id, member
+        self.id = peer_id
+        self.follower_member = member
         self.position_before_next_chunk = position
         self.state = PeerReplicationState.DISCONNECTED
         self.next_chunk_ordinal = 0
@@ -160,29 +161,31 @@ class PeerProgress:
         Message `number` asks whether the peer holds the log up to `position`, which is at chunk ordinal `end`.
         """
         self._reset_to_state(PeerReplicationState.PROBING)
-        self.next_chunk_ordinal, self.position_before_next_chunk = end, position
-        self.min_non_stale_message_number, self._last_sent_at = number, now
+        self.next_chunk_ordinal = end
+        self.position_before_next_chunk = position
+        self.min_non_stale_message_number = number
+        self._last_sent_at = now
 
     def start_streaming_from(self, ordinal: int, position: Bookmark) -> None:
         """Start streaming chunks to the peer from chunk number `ordinal`. The peer holds the log up to `position`."""
-        self.state, self.next_chunk_ordinal, self.position_before_next_chunk = (
-            PeerReplicationState.STREAMING,
-            ordinal,
-            position,
-        )
+        self.state = PeerReplicationState.STREAMING
+        self.next_chunk_ordinal = ordinal
+        self.position_before_next_chunk = position
         self.catch_up_fetch_start_position = self.last_catch_up_position_sent = None
 
     def start_catch_up(self, after: Bookmark, now: float) -> None:
         """Enter the CATCHING_UP state, in which the chunks after position `after` are read from another follower."""
         self._reset_to_state(PeerReplicationState.CATCHING_UP)
-        self.catch_up_fetch_start_position, self._last_sent_at = after, now
+        self.catch_up_fetch_start_position = after
+        self._last_sent_at = now
 
     def stop_replicating_diverged_log(self, committed: Bookmark) -> None:
         """Stop sending entries to, and reading them from, a follower that committed an entry the leader lacks."""
         self._reset_to_state(
             PeerReplicationState.PROBING if self.is_connected else PeerReplicationState.DISCONNECTED
         )
-        self.conflicting_commit_position, self.acked_chunk_ordinal = committed, -1
+        self.conflicting_commit_position = committed
+        self.acked_chunk_ordinal = -1
 
     def record_failed_catch_up_fetch(self) -> None:
         """Record that reading this peer's missing chunks from another follower failed.
@@ -199,11 +202,9 @@ class PeerProgress:
 
     def record_catch_up_chunks_sent(self, number: int, position: Bookmark, now: float) -> None:
         """Record that chunks read from another follower were sent to this peer, up to `position`."""
-        self.last_catch_up_position_sent, self.min_non_stale_message_number, self._last_sent_at = (
-            position,
-            number,
-            now,
-        )
+        self.last_catch_up_position_sent = position
+        self.min_non_stale_message_number = number
+        self._last_sent_at = now
 
     def record_ack(
         self, number: int, now: float, *, lease_granted: bool, has_space: bool = True, wall_us: int = 0
@@ -213,8 +214,10 @@ class PeerProgress:
         `lease_granted` says that the peer renewed the leader's lease, and `has_space` that its disk has ample
         free space. `wall_us` is its wall clock in microseconds, or 0 if it reported none.
         """
-        self.last_reply_at, self.has_no_log = now, False
-        self.has_low_disk_space, self.is_disk_full = not has_space, self.is_disk_full and not has_space
+        self.last_reply_at = now
+        self.has_no_log = False
+        self.has_low_disk_space = not has_space
+        self.is_disk_full = self.is_disk_full and not has_space
         while self._inflight_messages and self._inflight_messages[0][0] <= number:
             answered, size, sent_at = self._inflight_messages.popleft()
             self._inflight_bytes -= size
@@ -230,7 +233,8 @@ class PeerProgress:
 
     def record_reply(self, now: float) -> None:
         """Record that the peer replied, with any kind of message, and so is alive."""
-        self.last_reply_at, self.has_no_log = now, False
+        self.last_reply_at = now
+        self.has_no_log = False
 
     def _reset_to_state(self, state: PeerReplicationState) -> None:
         self.state = state

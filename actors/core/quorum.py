@@ -23,7 +23,8 @@ class Voters:
         self, members: Members, peers: dict[str, PeerProgress], window: RecentLogChunkWindow, now: float
     ) -> None:
         self.members = members
-        self._peers, self._chunk_window = peers, window
+        self._peers = peers
+        self._chunk_window = window
         self._followers: dict[Member, PeerProgress] = {}
         self.add_followers(members.all_members, now)
 
@@ -143,25 +144,27 @@ class CommitIndex:
     """
 
     def __init__(self, window: RecentLogChunkWindow, voters: Voters, position: Bookmark, now: float) -> None:
-        self._chunk_window, self._voters = window, voters
-        self.position, self.committed_chunk_ordinal = position, 0
+        self._chunk_window = window
+        self._voters = voters
+        self.position = position
+        self.committed_chunk_ordinal = 0
         self.quorum_ack_advanced_at = now
         self.quorum_acked_chunk_ordinal = 0
 
     def advance(self, now: float) -> bool:
         """Recompute the commit position from the followers' acknowledgements. Return whether it advanced."""
-        former, ordinal = (
-            self.quorum_acked_chunk_ordinal,
-            int(highest_value_reached_by_quorum(self._voters.members, self._voters.acked_chunk_ordinal)),
-        )
+        former = self.quorum_acked_chunk_ordinal
+        ordinal = int(highest_value_reached_by_quorum(self._voters.members, self._voters.acked_chunk_ordinal))
         if ordinal <= former:
             return False
-        self.quorum_acked_chunk_ordinal, self.quorum_ack_advanced_at = ordinal, now
+        self.quorum_acked_chunk_ordinal = ordinal
+        self.quorum_ack_advanced_at = now
         while not (chunk := self._chunk_window.chunk_at_ordinal(ordinal - 1)).is_last_in_entry:
             ordinal -= 1
             if ordinal == former:  # an earlier call has handled every entry that ends by here
                 return False
-        self.position, self.committed_chunk_ordinal = chunk.position, ordinal
+        self.position = chunk.position
+        self.committed_chunk_ordinal = ordinal
         return True
 
     @property

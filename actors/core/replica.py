@@ -70,7 +70,8 @@ class ReplicaLog:
     parse_chunks = staticmethod(parse_chunks_metadata)
 
     def __init__(self, database_id: str, published: Bookmark, epoch: int = 0) -> None:
-        self.database_id, self.reader_visible_position = database_id, published
+        self.database_id = database_id
+        self.reader_visible_position = published
         self.epoch = max(epoch, published.epoch)
         self.chunks_hidden_from_readers: list[Chunk] = []
         self.log_history = LogHistory(published)

@@ -63,7 +63,9 @@ class AppendSender:
     def __init__(
         self, window: RecentLogChunkWindow, commit_index: CommitIndex, bounds: ReplicationFlowLimits
     ) -> None:
-        self._chunk_window, self._commit_index, self._flow_control_limits = window, commit_index, bounds
+        self._chunk_window = window
+        self._commit_index = commit_index
+        self._flow_control_limits = bounds
         self.last_message_number = self.deferred_chunk_count = 0
         self.batched_followers: list[PeerProgress] = []
         self._batch_full_at_total_bytes = 0
@@ -89,7 +91,8 @@ class AppendSender:
 
     def end_batch(self, peers: Iterable[PeerProgress], now: float) -> list[SendAppend]:
         """Return appends with the collected chunks. All followers then get each entry, until the next commit."""
-        batched, self.batched_followers = self.batched_followers, []
+        batched = self.batched_followers
+        self.batched_followers = []
         return [append for peer in peers if peer in batched for append in self.send_pending_chunks(peer, now)]
 
     def send_pending_chunks(self, peer: PeerProgress, now: float) -> list[SendAppend]:
@@ -114,18 +117,23 @@ class AppendSender:
         while peer.next_chunk_ordinal < limit and peer.can_send_chunks(
             self._flow_control_limits.max_inflight_bytes
         ):
-            first, previous = peer.next_chunk_ordinal, peer.position_before_next_chunk
-            end, last = first + 1, self._chunk_window.chunk_at_ordinal(first)
+            first = peer.next_chunk_ordinal
+            previous = peer.position_before_next_chunk
+            end = first + 1
+            last = self._chunk_window.chunk_at_ordinal(first)
             size = last.size_bytes
             while (
                 end < limit
                 and size + (following := self._chunk_window.chunk_at_ordinal(end)).size_bytes
                 <= self._flow_control_limits.max_append_bytes
             ):
-                end, size, last = end + 1, size + following.size_bytes, following
+                end = end + 1
+                size = size + following.size_bytes
+                last = following
             self.last_message_number += 1
             peer.record_send(self.last_message_number, size, now)
-            peer.next_chunk_ordinal, peer.position_before_next_chunk = end, last.position
+            peer.next_chunk_ordinal = end
+            peer.position_before_next_chunk = last.position
             commit_position = peer.sent_commit_position = self._commit_position_to_send(peer, end)
             appends.append(
                 SendAppend(

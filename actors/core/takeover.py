@@ -92,7 +92,9 @@ class PrimaryTakeover:
 
         The first rejection only reveals which epochs have been used, so the second attempt has no delay.
         """
-        self.database_id, self.members, self.primary_data_directory_id = database_id, members, directory
+        self.database_id = database_id
+        self.members = members
+        self.primary_data_directory_id = directory
         self.epoch = 0
         self.epoch_promises_by_member: dict[Member, m.EpochPromiseReply] = {}
         self._follower_clock_offsets_us: dict[Member, int] = {}
@@ -141,7 +143,8 @@ class PrimaryTakeover:
 
         The condition applies only while some members have not replied. None sets no condition.
         """
-        self.min_adoptable_log_position, self.is_min_log_position_pending = committed, False
+        self.min_adoptable_log_position = committed
+        self.is_min_log_position_pending = False
 
     def adopt_log_if_member_wait_over(self, now: float) -> LogChosenAtTakeover | None:
         """Choose and return the newest follower log to continue, if the wait for members that have not replied is over.
@@ -215,8 +218,10 @@ class PrimaryTakeover:
 
     def _propose_next_epoch(self, now: float) -> None:
         self.epoch = self._highest_seen_epoch + 1
-        self.epoch_promises_by_member, self._follower_clock_offsets_us = {}, {}
-        self.awaited_absent_members, self._absent_member_wait_deadline = (), None
+        self.epoch_promises_by_member = {}
+        self._follower_clock_offsets_us = {}
+        self.awaited_absent_members = ()
+        self._absent_member_wait_deadline = None
         self._next_promise_request_at = now
 
     def _build_epoch_promise_request(self, member: Member) -> SendPromiseRequest:
@@ -325,18 +330,17 @@ class PrimaryTakeover:
                     )
                 if now >= self._absent_member_wait_deadline and not self.is_min_log_position_pending:
                     # Ask again: the evidence may come from a primary that took over after these promises.
-                    self._absent_member_wait_stage, self._highest_seen_epoch = (
-                        _AbsentMemberWaitStage.WAITING_FOR_ADOPTABLE_LOG,
-                        self.epoch,
-                    )
+                    self._absent_member_wait_stage = _AbsentMemberWaitStage.WAITING_FOR_ADOPTABLE_LOG
+                    self._highest_seen_epoch = self.epoch
             case _AbsentMemberWaitStage.WAITING_FOR_ADOPTABLE_LOG:
                 if not self.is_blocked_on_absent_members:
                     # A restored follower has forgotten its promises, so this epoch may have been used before. A gap
                     # lets the table of epochs tell the histories apart. It is random, as a lost history may have one.
-                    least, most = limits.MIN_EPOCHS_SKIPPED_ON_TAKEOVER, limits.MAX_EPOCHS_SKIPPED_ON_TAKEOVER
-                    self._absent_member_wait_stage, self._highest_seen_epoch = (
-                        _AbsentMemberWaitStage.FINISHED,
-                        self.epoch + least + int((most - least) * self._retry_jitter_fraction),
+                    least = limits.MIN_EPOCHS_SKIPPED_ON_TAKEOVER
+                    most = limits.MAX_EPOCHS_SKIPPED_ON_TAKEOVER
+                    self._absent_member_wait_stage = _AbsentMemberWaitStage.FINISHED
+                    self._highest_seen_epoch = (
+                        self.epoch + least + int((most - least) * self._retry_jitter_fraction)
                     )
             case _AbsentMemberWaitStage.FINISHED:
                 if self._absent_member_wait_deadline is None:

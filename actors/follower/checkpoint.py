@@ -97,13 +97,15 @@ def make_checkpoint_entry(state: PersistentLogState, first: int) -> DatabaseChec
 
     No chunk of the log may be in an older segment.
     """
-    stored, awaited = state.stored_log, ReplayStartRecord.OLDEST_REMAINING_RECORD
+    stored = state.stored_log
+    awaited = ReplayStartRecord.OLDEST_REMAINING_RECORD
     if stored.segment_recording_log_creation >= first:
         awaited = ReplayStartRecord.FOLLOWER_JOINED_RECORD
     elif stored.segment_recording_log_start >= first and not state.is_discarded_as_corrupt:
         awaited = ReplayStartRecord.LOG_BASE_RECORD
     start = stored.log_start_with_metadata
-    position, members = stored.base_position, start.members if start else None
+    position = stored.base_position
+    members = start.members if start else None
     epochs, time_us = (start.epoch_table, start.entry_unix_time_us) if start else ((), 0)
     return DatabaseCheckpointEntry(
         state.database_id, state.incarnation, state.promised_epoch, position, members, epochs, time_us, awaited,
@@ -162,7 +164,8 @@ class JournalCheckpointBuilder:
 
     def build(self, first: int) -> EncodedJournalCheckpoint:
         """Return a checkpoint that replaces the journal segments before number `first`, which must never decrease."""
-        changed, self._changed_logs = self._changed_logs, {}
+        changed = self._changed_logs
+        self._changed_logs = {}
         for state in changed.values():
             entry = make_checkpoint_entry(state, first)
             self._encode_entry(entry)

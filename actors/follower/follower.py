@@ -75,7 +75,8 @@ class Follower(ActorService):
         `files` replaces the operating system's files as the journal's disk.
         """
         super().__init__(name, region, settings, environment)
-        self._journal_directory, self._file_system = self.data_subdirectory(directory), files
+        self._journal_directory = self.data_subdirectory(directory)
+        self._file_system = files
         self._log_store: LogStore | None = None
         self._journal_open_error: Error | None = None
         self._journal_open_attempted_event = asyncio.Event()
@@ -304,7 +305,8 @@ class Follower(ActorService):
             await asyncio.sleep(limits.UNUSED_COPY_SECONDS / 24)
 
     async def _remove_unused_fork_clones(self) -> None:
-        clones, seconds = ForkClones(self.data_subdirectory("")), limits.UNUSED_FORK_FILE_EXPIRY_SECONDS
+        clones = ForkClones(self.data_subdirectory(""))
+        seconds = limits.UNUSED_FORK_FILE_EXPIRY_SECONDS
         while True:
             await asyncio.sleep(seconds / 4)
             await threads.run_in_thread(clones.remove_unused, boottime(), seconds)

@@ -89,14 +89,20 @@ class Journal:
     ) -> None:
         self.recovered_logs: dict[str, RecoveredLog] = recovery.recovered_logs
         self.oldest_segment_number = min(recovery.salts_by_segment)
-        self._file_system, self._directory, self._lock_descriptor = files, directory, lock
-        self._salts_by_segment, self._current_segment = recovery.salts_by_segment, current
-        self._segment_capacity_bytes, self._make_segment_salt = segment_bytes, salt
-        self.newest_segment_number, self.has_disk_space = current.header.number, True
+        self._file_system = files
+        self._directory = directory
+        self._lock_descriptor = lock
+        self._salts_by_segment = recovery.salts_by_segment
+        self._current_segment = current
+        self._segment_capacity_bytes = segment_bytes
+        self._make_segment_salt = salt
+        self.newest_segment_number = current.header.number
+        self.has_disk_space = True
         self._is_next_segment_preallocated = False
         self._last_scanned_range_and_index: tuple[UnindexedLogRange, StoredLog] | None = None
         self._failure_reason = ""
-        self.fsync_count, self.total_fsync_seconds = 0, 0.0
+        self.fsync_count = 0
+        self.total_fsync_seconds = 0.0
 
     @classmethod
     def open(
@@ -292,7 +298,8 @@ class Journal:
 
     def _rebuild_index_for_log_range(self, database_id: str, part: UnindexedLogRange) -> StoredLog:
         """Rebuild the index of an old part of a database's log from its journal records, including truncations."""
-        base, some = part.log_state_before_range, "an incarnation"
+        base = part.log_state_before_range
+        some = "an incarnation"
         state = RecoveredLog.from_checkpoint(
             DatabaseCheckpointEntry(
                 database_id, some, 0, base.position, base.members, base.epoch_table, base.entry_unix_time_us,
@@ -374,11 +381,9 @@ class Journal:
             raise
         self._salts_by_segment[header.number] = header.salt
         self._current_segment = WritableSegment(self._file_system, descriptor, header, set())
-        self.newest_segment_number, self.has_disk_space, self._is_next_segment_preallocated = (
-            header.number,
-            True,
-            False,
-        )
+        self.newest_segment_number = header.number
+        self.has_disk_space = True
+        self._is_next_segment_preallocated = False
         old.close()
 
     def _read_chunk_record(self, descriptor: int, location: JournalRecordLocation) -> bytes:

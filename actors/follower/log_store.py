@@ -86,12 +86,10 @@ class LogStore:
     ) -> None:
         """Start with the logs that the journal recovered from disk, all of which are durable."""
         self.disk_full_error: Error | None = None
-        self.journal, self._spawn_task, self._on_fatal_error, self._socket_write_batcher = (
-            journal,
-            spawn,
-            crash,
-            write_batcher,
-        )
+        self.journal = journal
+        self._spawn_task = spawn
+        self._on_fatal_error = crash
+        self._socket_write_batcher = write_batcher
         self._fatal_error: Error | None = None
         self._leader_lease_seconds = lease_seconds
         self._logs_by_database = {
@@ -119,10 +117,8 @@ class LogStore:
             name: log for name, log in self._logs_by_database.items() if log.is_discarded_as_corrupt
         }
         self._logs_expecting_heartbeats: dict[str, core.FollowerLog] = {}
-        self._journal_segment_pins, self._checkpoint_builder = (
-            NeededSegmentTracker(),
-            JournalCheckpointBuilder(),
-        )
+        self._journal_segment_pins = NeededSegmentTracker()
+        self._checkpoint_builder = JournalCheckpointBuilder()
         for log in self._logs_by_database.values():
             self._on_log_changed(log)
         for database in self._deleted_databases:
@@ -135,10 +131,8 @@ class LogStore:
         self._replies_awaiting_fsync: list[tuple[DeferredReply[WireMessage], WireMessage]] = []
         self._loop = asyncio.get_running_loop()
         self._is_group_commit_scheduled = self._has_written_since_tick = False
-        self._newest_segment_at_last_tick, self._may_have_deletable_segments = (
-            journal.newest_segment_number,
-            True,
-        )
+        self._newest_segment_at_last_tick = journal.newest_segment_number
+        self._may_have_deletable_segments = True
         self._next_segment_deletion_at = self._next_segment_preallocation_at = 0.0
         self._segment_scan_lock = asyncio.Lock()
         self._tick_needed = asyncio.Event()
@@ -313,10 +307,8 @@ class LogStore:
             self._next_segment_preallocation_at = now + limits.JOURNAL_SPACE_CHECK_SECONDS
             self.disk_full_error = None if self.journal.has_disk_space else self.disk_full_error
         if self._may_have_deletable_segments and now >= self._next_segment_deletion_at:
-            self._may_have_deletable_segments, self._next_segment_deletion_at = (
-                False,
-                now + limits.JOURNAL_CLEANUP_INTERVAL_SECONDS,
-            )
+            self._may_have_deletable_segments = False
+            self._next_segment_deletion_at = now + limits.JOURNAL_CLEANUP_INTERVAL_SECONDS
             self._delete_unneeded_segments()
 
     async def wait_until_tick_is_needed(self) -> None:
@@ -388,10 +380,8 @@ class LogStore:
                     log.stored_log.log_index.chunk_journal_locations.append(location)
                     self._logs_with_in_memory_index[log.database_id] = log
                 elif isinstance(record.change, StoreLogBase):
-                    log.stored_log.segment_recording_log_start, self._may_have_deletable_segments = (
-                        location.segment_number,
-                        True,
-                    )
+                    log.stored_log.segment_recording_log_start = location.segment_number
+                    self._may_have_deletable_segments = True
                 elif isinstance(record.change, StoreDatabaseDeleted | StoreLogDiscarded):
                     self._may_have_deletable_segments = True
                     self._on_log_deleted_or_corrupt(log)
@@ -445,11 +435,9 @@ class LogStore:
 
     def _fsync_and_send_replies(self) -> None:
         """Fsync the journal and send the queued replies. If the fsync fails, crash without replying."""
-        replies, self._replies_awaiting_fsync, self._is_group_commit_scheduled = (
-            self._replies_awaiting_fsync,
-            [],
-            False,
-        )
+        replies = self._replies_awaiting_fsync
+        self._replies_awaiting_fsync = []
+        self._is_group_commit_scheduled = False
         if self._fatal_error is not None:
             return
         try:

@@ -29,7 +29,8 @@ def quarantine_journal_files(files: FileSystem, directory: Path) -> None:
     Raises:
         StorageFull: The disk has no space for the links.
     """
-    folder, numbers = directory / QUARANTINE_FOLDER_NAME, segment.list_segment_numbers(files, directory)
+    folder = directory / QUARANTINE_FOLDER_NAME
+    numbers = segment.list_segment_numbers(files, directory)
     sources = [(number, "segment", segment.segment_path(directory, number)) for number in numbers]
     if checkpoint.CHECKPOINT_FILE_NAME in files.list_directory(directory):
         sources.append(

@@ -226,12 +226,10 @@ class RecordEncoder:
     """
 
     def __init__(self, segment: int, salt: bytes, offset: int, synced: int, databases: set[bytes]) -> None:
-        self._segment_number, self._segment_salt, self._fsynced_offset, self._segment_database_ids = (
-            segment,
-            salt,
-            synced,
-            databases,
-        )
+        self._segment_number = segment
+        self._segment_salt = salt
+        self._fsynced_offset = synced
+        self._segment_database_ids = databases
         self._encoded_parts: list[bytes | memoryview] = []
         self.end_offset = offset
 

@@ -54,16 +54,15 @@ class RecoveredLog:
         self._reset_to_empty_log("", 0)
 
     def _reset_to_empty_log(self, incarnation: str, segment: int) -> None:
-        self.incarnation, self.promised_epoch = incarnation, 0
+        self.incarnation = incarnation
+        self.promised_epoch = 0
         self.stored_log = StoredLog(
             LogIndex(empty_log_bookmark(self.database_id), None), join_segment=segment
         )
         self.is_discarded_as_corrupt = self.is_discard_recorded = False
-        self._awaited_record, self._is_detached_from_base, self._is_replay_finished = (
-            ReplayStartRecord.OLDEST_REMAINING_RECORD,
-            False,
-            True,
-        )
+        self._awaited_record = ReplayStartRecord.OLDEST_REMAINING_RECORD
+        self._is_detached_from_base = False
+        self._is_replay_finished = True
 
     @classmethod
     def from_checkpoint(cls, entry: DatabaseCheckpointEntry) -> RecoveredLog:
@@ -73,16 +72,15 @@ class RecoveredLog:
         entries that were later truncated, and that do not lead to the checkpoint's start position.
         """
         state = cls(entry.database_id)
-        state.incarnation, state.promised_epoch = entry.incarnation, entry.promised_epoch
+        state.incarnation = entry.incarnation
+        state.promised_epoch = entry.promised_epoch
         state.is_discarded_as_corrupt = state.is_discard_recorded = entry.is_discarded_as_corrupt
         state.is_database_deleted = entry.is_database_deleted
         if entry.log_base:
             state.stored_log = StoredLog(LogIndex.create_starting_after(entry.log_base))
-        state._awaited_record, state._is_detached_from_base, state._is_replay_finished = (
-            entry.replay_start_record,
-            True,
-            False,
-        )
+        state._awaited_record = entry.replay_start_record
+        state._is_detached_from_base = True
+        state._is_replay_finished = False
         return state
 
     def finish_replay(self) -> None:
@@ -92,7 +90,8 @@ class RecoveredLog:
         """
         if self._awaited_record is not ReplayStartRecord.OLDEST_REMAINING_RECORD:
             self.discard_as_corrupt()
-        self._is_detached_from_base, self._is_replay_finished = False, True
+        self._is_detached_from_base = False
+        self._is_replay_finished = True
 
     @property
     def log_index(self) -> LogIndex:
@@ -168,11 +167,9 @@ class RecoveredLog:
         """
         position = decode_log_position(payload)
         if position == self.stored_log.base_position:
-            self._is_detached_from_base, self._awaited_record, self.stored_log.segment_recording_log_start = (
-                False,
-                ReplayStartRecord.OLDEST_REMAINING_RECORD,
-                location.segment_number,
-            )
+            self._is_detached_from_base = False
+            self._awaited_record = ReplayStartRecord.OLDEST_REMAINING_RECORD
+            self.stored_log.segment_recording_log_start = location.segment_number
             return False
         try:
             self._is_detached_from_base = (
@@ -228,7 +225,8 @@ class RecoveredLog:
             and position.sequence <= stored.base_position.sequence
         ):
             stored.log_index.truncate(0)  # the base entry was truncated, and appended again later
-            self._is_detached_from_base, self._awaited_record = True, ReplayStartRecord.LOG_BASE_RECORD
+            self._is_detached_from_base = True
+            self._awaited_record = ReplayStartRecord.LOG_BASE_RECORD
         if self._is_detached_from_base:
             self._is_detached_from_base = position != stored.base_position
             return

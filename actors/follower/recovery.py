@@ -188,7 +188,8 @@ class JournalRecovery:
         lost: set[str] = set()
         for item in scanned.valid_unsynced_records:
             if item.header.kind != RecordKind.SYNC_MARK:
-                kind, database_id = RecordKind(item.header.kind), item.header.database_id.encode()
+                kind = RecordKind(item.header.kind)
+                database_id = item.header.database_id.encode()
                 self._replay_record(
                     item, encoder.add(EncodedRecordFields(kind, database_id, b"", item.payload)), lost
                 )
@@ -378,7 +379,8 @@ def _scan_records(
     while offset < end:
         head = decode_record_header(view, offset, offset, salt)
         if head is None:
-            start, offset = offset, _find_next_valid_header(data, view, offset + 1, salt, end)
+            start = offset
+            offset = _find_next_valid_header(data, view, offset + 1, salt, end)
             yield InvalidByteRange(start, offset), None
         else:
             offset = min(head.end_offset, end)

@@ -111,7 +111,9 @@ class WritableSegment:
     def __init__(
         self, files: FileSystem, descriptor: int, header: SegmentHeader, databases: set[bytes]
     ) -> None:
-        self._file_system, self._descriptor, self._database_ids = files, descriptor, databases
+        self._file_system = files
+        self._descriptor = descriptor
+        self._database_ids = databases
         self.header = header
         self.capacity_bytes = files.size(descriptor)
         self.end_offset = self.fsynced_offset = self.end_of_records_needing_fsync = header.fsynced_offset
@@ -150,7 +152,8 @@ class WritableSegment:
             ahead = min(JOURNAL_ZERO_FILL_AHEAD_BYTES, self.capacity_bytes - encoder.end_offset)
         self._file_system.pwrite(self._descriptor, encoder.to_bytes(zeros=ahead), self.end_offset)
         self._zero_filled_end_offset = max(self._zero_filled_end_offset, encoder.end_offset + ahead)
-        self.end_offset, self._last_recorded_fsync_offset = encoder.end_offset, self.fsynced_offset
+        self.end_offset = encoder.end_offset
+        self._last_recorded_fsync_offset = self.fsynced_offset
         if any(one.kind not in RECORD_KINDS_WITHOUT_FSYNC for one in records):
             self.end_of_records_needing_fsync = self.end_offset
         return locations
@@ -158,10 +161,8 @@ class WritableSegment:
     def sync(self) -> None:
         """Make everything written durable. After an error the segment must not be written to."""
         self._file_system.fdatasync(self._descriptor)
-        self.fsynced_offset, self._durably_recorded_fsync_offset = (
-            self.end_offset,
-            self._last_recorded_fsync_offset,
-        )
+        self.fsynced_offset = self.end_offset
+        self._durably_recorded_fsync_offset = self._last_recorded_fsync_offset
 
     def close(self) -> None:
         """Close the segment file without an fsync."""

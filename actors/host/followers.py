@@ -41,7 +41,8 @@ class FollowerMonitor:
     """Monitors the followers of all primaries in one host actor, with one shared heartbeat per follower."""
 
     def __init__(self, host: ActorService, primaries: PrimariesGetter) -> None:
-        self._host_actor, self._get_primaries = host, primaries
+        self._host_actor = host
+        self._get_primaries = primaries
         self._heartbeats_by_follower: dict[str, _FollowerHeartbeat] = {}
 
     @property
@@ -78,8 +79,10 @@ class _FollowerHeartbeat:
     """
 
     def __init__(self, host: ActorService, name: str, primaries: PrimariesGetter) -> None:
-        self._follower_name, self._get_primaries = name, primaries
-        self._last_response_at, self._missed_pings = boottime(), 0
+        self._follower_name = name
+        self._get_primaries = primaries
+        self._last_response_at = boottime()
+        self._missed_pings = 0
         self._next_missing_log_check_at = -math.inf
         self._follower_link = ReconnectingActorLink(
             host,
@@ -119,7 +122,8 @@ class _FollowerHeartbeat:
                         replicator.state_machine.on_follower_responsive(self._follower_name)
                         if self._is_presumed_dead:  # a failed replacement is no problem any more
                             replicator.request_membership_review()
-                self._last_response_at, self._missed_pings = boottime(), 0
+                self._last_response_at = boottime()
+                self._missed_pings = 0
             else:
                 self._missed_pings += 1
                 if self._missed_pings == MISSED_PINGS_UNTIL_SILENT:
@@ -159,7 +163,8 @@ class _FollowerHeartbeat:
 
         Then resume replication on each primary whose log is missing, or that has something to send to it.
         """
-        connection, dependents = self._follower_link.connection, self._replicators_using_follower()
+        connection = self._follower_link.connection
+        dependents = self._replicators_using_follower()
         if connection is None or not dependents:
             return
         request = m.FindMissingLogsRequest(

@@ -43,16 +43,15 @@ class HostedActor:
     """
 
     def __init__(self, config: PrimaryOrReplicaConfig, version: int, failures: int = 0) -> None:
-        self.name, self.config, self.assignment_version, self.consecutive_failures = (
-            primary_or_replica_name(config),
-            config,
-            version,
-            failures,
-        )
+        self.name = primary_or_replica_name(config)
+        self.config = config
+        self.assignment_version = version
+        self.consecutive_failures = failures
         self.state = HostedActorState.WAITING_TO_START
         self.primary_or_replica: PrimaryOrReplica | None = None
         self.started_at = 0.0
-        self.started_or_stopped_event, self.stopped_event = asyncio.Event(), asyncio.Event()
+        self.started_or_stopped_event = asyncio.Event()
+        self.stopped_event = asyncio.Event()
 
     def start(
         self,
@@ -85,7 +84,8 @@ class HostedActor:
         """
         if self.primary_or_replica is not None:
             await self.primary_or_replica.stop()
-        self.state, self.primary_or_replica = HostedActorState.STOPPED, None
+        self.state = HostedActorState.STOPPED
+        self.primary_or_replica = None
         self.stopped_event.set()
 
 
@@ -96,7 +96,8 @@ class HostedActorEnvironment:
     """
 
     def __init__(self, host: ActorEnvironment, ended: Callable[[BaseException | None], None]) -> None:
-        self._host_environment, self._on_guest_ended = host, ended
+        self._host_environment = host
+        self._on_guest_ended = ended
 
     @property
     def actor_client(self) -> PeerActorClient:

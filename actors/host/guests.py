@@ -62,11 +62,9 @@ class HostedActorSupervisor:
     def __init__(
         self, host: ActorService, hosting: SharedProcessResources, needs_registry: Callable[[], None]
     ) -> None:
-        self._host_actor, self._process_context, self._trigger_report_to_registry = (
-            host,
-            hosting,
-            needs_registry,
-        )
+        self._host_actor = host
+        self._process_context = hosting
+        self._trigger_report_to_registry = needs_registry
         self._assigned_guests: dict[str, HostedActor] = {}
         self._stopping_guests: dict[str, HostedActor] = {}
         self._closed_guest_assignment_versions: OrderedDict[str, int] = OrderedDict()
@@ -167,7 +165,8 @@ class HostedActorSupervisor:
             )
 
     def _assign_guest(self, name: str, config: PrimaryOrReplicaConfig, change: HostActorAssignments) -> None:
-        known, failures = self._assigned_guests.get(name), 0
+        known = self._assigned_guests.get(name)
+        failures = 0
         if known is not None and known.config.database_id == config.database_id:
             if not self._needs_restart(known, change):
                 known.assignment_version = change.version

@@ -70,11 +70,9 @@ class Host(ActorService):
             self, self._process_context, self._registry_report_due_event.set
         )
         self._follower_monitor = FollowerMonitor(self, self._running_primaries)
-        self._guest_activity_sampler, self._guest_bookmark_reporter, self._guest_status_monitor = (
-            GuestActivitySampler(),
-            GuestPositionReporter(),
-            GuestStatusMonitor(),
-        )
+        self._guest_activity_sampler = GuestActivitySampler()
+        self._guest_bookmark_reporter = GuestPositionReporter()
+        self._guest_status_monitor = GuestStatusMonitor()
         self._registry_report_due_event.set()
         self.spawn(self._follower_monitor.run())
         self.spawn(self._refresh_statuses_periodically())

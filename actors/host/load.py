@@ -46,19 +46,17 @@ class GuestActivitySampler:
         )
         seconds_passed = boottime() - self._last_sampled_at
         if seconds_passed >= _MIN_QUERY_RATE_WINDOW_SECONDS:
-            before, self._query_counts_at_last_sample = (
-                self._query_counts_at_last_sample,
-                {one.name: one.query_responder.overall_query_statistics.queries for one in running},
-            )
+            before = self._query_counts_at_last_sample
+            self._query_counts_at_last_sample = {
+                one.name: one.query_responder.overall_query_statistics.queries for one in running
+            }
             rates = (
                 (name, added / seconds_passed)
                 for name, count in self._query_counts_at_last_sample.items()
                 if (added := count - before.get(name, 0)) > 0
             )
-            self._busiest_guests, self._last_sampled_at = (
-                _highest_ranked_guests(MAX_REPORTED_BUSY_GUESTS, rates),
-                boottime(),
-            )
+            self._busiest_guests = _highest_ranked_guests(MAX_REPORTED_BUSY_GUESTS, rates)
+            self._last_sampled_at = boottime()
         return _highest_ranked_guests(MAX_REPORTED_IDLE_GUESTS, idle), self._busiest_guests
 
 
@@ -73,7 +71,8 @@ class GuestPositionReporter:
     """
 
     def __init__(self) -> None:
-        self._reporter_id, self._report_version = token_hex(8), 0
+        self._reporter_id = token_hex(8)
+        self._report_version = 0
         self._last_reported_log_positions: dict[str, Bookmark | None] = {}
 
     def log_positions_changed_since(

@@ -125,11 +125,10 @@ class GuestStatusMonitor:
                 or one.idle_timer.idle_seconds < 2 * limits.METRICS_SECONDS
             ):
                 due[one] = None
-        new, self._just_started_guests = (
-            self._just_started_guests,
-            {one for one in due if one not in self._last_status_by_guest},
-        )
-        self._recent_query_counts, self._max_replica_lag_ms = {}, 0.0
+        new = self._just_started_guests
+        self._just_started_guests = {one for one in due if one not in self._last_status_by_guest}
+        self._recent_query_counts = {}
+        self._max_replica_lag_ms = 0.0
         for one in due:
             status = await _copy_guest_status(one)
             before = self._last_status_by_guest.pop(one, _EMPTY_STATUS)

@@ -23,7 +23,8 @@ class InProcessBackend:
     is_connected = True
 
     def __init__(self, path: Path, run: Callable[[Coroutine[Any, Any, Any], float], Any]) -> None:
-        self.data_directory, self._run_coroutine = path, run
+        self.data_directory = path
+        self._run_coroutine = run
         self.local_system = LocalSystem(path)
         self.actor_client = PeerActorClient(self.local_system.call_top_level_actor)
 

@@ -85,10 +85,8 @@ class LocalSystem:
     """
 
     def __init__(self, data_directory_path: Path) -> None:
-        self.data_directory_path, self._data_directory = (
-            data_directory_path,
-            DataDirectory(data_directory_path),
-        )
+        self.data_directory_path = data_directory_path
+        self._data_directory = DataDirectory(data_directory_path)
         self._actor_factories: dict[str, Callable[[_LocalActorEnvironment], Any]] = {}
         self._actor_environments: dict[str, _LocalActorEnvironment] = {}
         self._actors_by_name: dict[str, Any] = {}
@@ -109,11 +107,10 @@ class LocalSystem:
             overrides, self._data_directory.read_config()
         )  # fail before anything is changed
         record = self._data_directory.ensure_installation_identity((self._data_directory.read_contents(),))
-        key, cold = (
-            derive_auth_key(record.secret.encode(), record.system_id),
-            claim_cold_storage(self._data_directory, record, "", wanted.jurisdictions),
-        )
-        path, regions = str(self._data_directory.path), Regions()
+        key = derive_auth_key(record.secret.encode(), record.system_id)
+        cold = claim_cold_storage(self._data_directory, record, "", wanted.jurisdictions)
+        path = str(self._data_directory.path)
+        regions = Regions()
         retention = self._data_directory.update_cold_retention_seconds(0)
         settings = Settings(
             record.system_id,
@@ -318,7 +315,8 @@ class _LocalActorEnvironment:
     """
 
     def __init__(self, system: LocalSystem, name: str) -> None:
-        self._system, self._actor_name = system, name
+        self._system = system
+        self._actor_name = name
         self.actor_client = PeerActorClient(system.call_top_level_actor)
 
     def node_address(self) -> str:
@@ -356,7 +354,8 @@ class _LocalCluster:
     """Implements `Cluster` on one node, which never drains and has no gateway."""
 
     def __init__(self, system: LocalSystem, settings: Settings) -> None:
-        self._system, self._settings = system, settings
+        self._system = system
+        self._settings = settings
 
     def actor_proxy(
         self,

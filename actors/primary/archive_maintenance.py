@@ -50,14 +50,17 @@ class ArchiveMaintenance:
         self, access: RevocableArchiveAccess, uploader: Uploader, directory: Path, retention_seconds: float
     ) -> None:
         self.problem_message = ""
-        self._revocable_archive_access, self._uploader, self._primary_directory = access, uploader, directory
+        self._revocable_archive_access = access
+        self._uploader = uploader
+        self._primary_directory = directory
         self._retention_seconds = retention_seconds
         self._archive_job_runner = ArchiveJobRunner(access, pools.create_maintenance_executor())
         self._schedule_changed_event = asyncio.Event()
         self._next_retention_pass_at = boottime() + limits.COLD_RETENTION_CHECK_SECONDS * (
             0.5 + 0.5 * machine.current_machine.random()
         )
-        self._next_archive_state_read_at, self._last_archive_state_read_at = math.inf, -math.inf
+        self._next_archive_state_read_at = math.inf
+        self._last_archive_state_read_at = -math.inf
         self._last_retention_pass_at = _read_last_retention_pass_time(
             directory / _RETENTION_PASS_TIME_FILE_NAME
         )
@@ -106,18 +109,15 @@ class ArchiveMaintenance:
 
         `on_retention` is called after each scheduled pass that looks for expired history.
         """
-        backoff, failures = (
-            Backoff(limits.COLD_STORAGE_FIRST_RETRY_SECONDS, limits.COLD_STORAGE_MAX_RETRY_SECONDS),
-            0,
-        )
+        backoff = Backoff(limits.COLD_STORAGE_FIRST_RETRY_SECONDS, limits.COLD_STORAGE_MAX_RETRY_SECONDS)
+        failures = 0
         while True:
             await self._wait_until_work_is_due()
-            self._next_archive_state_read_at, self._last_archive_state_read_at = math.inf, boottime()
-            runs_retention, lost_before, self._archive_gap_message = (
-                boottime() >= self._next_retention_pass_at,
-                self._archive_gap_message,
-                "",
-            )
+            self._next_archive_state_read_at = math.inf
+            self._last_archive_state_read_at = boottime()
+            runs_retention = boottime() >= self._next_retention_pass_at
+            lost_before = self._archive_gap_message
+            self._archive_gap_message = ""
             try:
                 is_own = await self._read_state_and_maintain_archive(runs_retention=runs_retention)
             except Error as error:
@@ -193,15 +193,9 @@ class ArchiveMaintenance:
                 archive, wall_seconds, self._retention_seconds, self._last_verified_snapshot_name
             )
             report = await self._archive_job_runner.run_in_thread(retention.delete_expired_history)
-            (
-                self._last_retention_pass_at,
-                self._is_retention_pass_time_saved,
-                self._last_verified_snapshot_name,
-            ) = (
-                wall_seconds(),
-                False,
-                retention.last_verified_snapshot_name,
-            )
+            self._last_retention_pass_at = wall_seconds()
+            self._is_retention_pass_time_saved = False
+            self._last_verified_snapshot_name = retention.last_verified_snapshot_name
             # A manifest cannot be written again.
             self._corrupt_object_names = tuple(
                 name for name in report.corrupt_object_names if not is_manifest(name)
@@ -246,12 +240,11 @@ class ArchiveMaintenance:
                     SnapshotUpload(self._archive_job_runner.new_upload_id(), self._archive_job_runner.now),
                     self._corrupt_object_names,
                 )
-            self._corrupt_object_names, self._snapshot_error = (), None
+            self._corrupt_object_names = ()
+            self._snapshot_error = None
         except (Corrupt, StorageFull) as error:  # the attempt was expensive, so do not repeat it soon
-            self._snapshot_error, self._retry_snapshot_at = (
-                error,
-                boottime() + limits.COLD_RETENTION_CHECK_SECONDS,
-            )
+            self._snapshot_error = error
+            self._retry_snapshot_at = boottime() + limits.COLD_RETENTION_CHECK_SECONDS
             raise
         finally:
             shutil.rmtree(folder, ignore_errors=True)

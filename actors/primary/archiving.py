@@ -82,15 +82,16 @@ class ArchiveManager:
         *,
         defer: bool = False,
     ) -> None:
-        self._committed_log, self._primary_directory, self._get_time_us = source, directory, clock_us
+        self._committed_log = source
+        self._primary_directory = directory
+        self._get_time_us = clock_us
         self._database_id = database_id
         self._revocable_archive_access = access = RevocableArchiveAccess(settings, database_id)
-        self._past_state_cache_directory, self._config = past, settings.config
+        self._past_state_cache_directory = past
+        self._config = settings.config
         self._archive_repair_worker = ArchiveJobRunner(access, pools.create_archive_read_executor())
-        self._archive_read_worker, self._past_state_query_worker = (
-            ArchiveJobRunner(access, pools.create_archive_read_executor()),
-            ArchiveJobRunner(access, pools.create_historical_query_executor()),
-        )
+        self._archive_read_worker = ArchiveJobRunner(access, pools.create_archive_read_executor())
+        self._past_state_query_worker = ArchiveJobRunner(access, pools.create_historical_query_executor())
         self._uploader = Uploader(
             access.open_archive(),
             source,
@@ -249,10 +250,8 @@ class ArchiveManager:
         self, take_snapshot: Callable[[], Awaitable[SnapshotWithLogPosition]]
     ) -> None:
         """Upload a live snapshot whenever the archive lacks entries that the followers have already compacted."""
-        backoff, failures = (
-            Backoff(limits.COLD_SNAPSHOT_CHECK_SECONDS, limits.COLD_RETENTION_CHECK_SECONDS),
-            0,
-        )
+        backoff = Backoff(limits.COLD_SNAPSHOT_CHECK_SECONDS, limits.COLD_RETENTION_CHECK_SECONDS)
+        failures = 0
         while True:
             await self._uploader.source_log_gap_event.wait()
             try:
@@ -314,7 +313,8 @@ class ArchiveManager:
         found = await self._archive_read_worker.run_in_thread(
             partial(timeline.restorable_range, self._revocable_archive_access.open_archive())
         )
-        oldest, newest = found.oldest_restore_point, found.newest_restore_point
+        oldest = found.oldest_restore_point
+        newest = found.newest_restore_point
         return TimeSpan(str(oldest.bookmark), oldest.time_us, str(newest.bookmark), newest.time_us)
 
     async def query_past_state(
@@ -356,10 +356,8 @@ class ArchiveManager:
 
         `newer` is the last entry to undo, or None for the newest committed one.
         """
-        last, archive = (
-            newer or self._committed_log.newest_position(),
-            self._revocable_archive_access.open_archive(),
-        )
+        last = newer or self._committed_log.newest_position()
+        archive = self._revocable_archive_access.open_archive()
         await self.upload_log_through(last)
 
         def download() -> PageSet:

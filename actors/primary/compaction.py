@@ -20,18 +20,17 @@ class CompactionRequester:
     """
 
     def __init__(self, core: PrimaryStateMachine, link: Callable[[Member], ReconnectingActorLink]) -> None:
-        self._primary_state_machine, self._get_follower_link = core, link
+        self._primary_state_machine = core
+        self._get_follower_link = link
         self._compact_up_to_position: Bookmark | None = None
         self._followers_that_acknowledged: set[str] = set()
         self._followers_to_retry: set[str] = set()
 
     def request_compaction(self, uploaded: Bookmark) -> None:
         """Ask all followers to compact their logs up to this committed entry."""
-        self._compact_up_to_position, self._followers_that_acknowledged, self._followers_to_retry = (
-            uploaded,
-            set(),
-            set(),
-        )
+        self._compact_up_to_position = uploaded
+        self._followers_that_acknowledged = set()
+        self._followers_to_retry = set()
         for peer in self._non_conflicting_followers():
             self._send_request(peer, uploaded)
 

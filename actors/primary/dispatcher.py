@@ -75,27 +75,24 @@ class QueryDispatcher:
         job_factories: Mapping[type[Query], WriteJobFactory],
         after_write: Callable[[], None],
     ) -> None:
-        core, config = replicator.state_machine, service.settings.config
+        core = replicator.state_machine
+        config = service.settings.config
         assert core.query_response_gate is not None, "the takeover is complete"
         assert core.leader is not None, "the takeover is complete"
-        self._database_name, self._commit_wait_gate, self._leader_state = (
-            core.database_name,
-            core.query_response_gate,
-            core.leader,
-        )
-        self._primary_actor, self._response_builder, self._replicator, self._database_file = (
-            service,
-            service.query_responder,
-            replicator,
-            file,
-        )
-        self._log_chunks_to_replicate_queue, self._idle_timer, self._archive_manager = (
-            handoff,
-            idleness,
-            archiving,
-        )
-        self._report_corruption, self._max_query_seconds = report_corruption, config.max_query_seconds
-        self._loop, self._cursor_manager = asyncio.get_running_loop(), cursors
+        self._database_name = core.database_name
+        self._commit_wait_gate = core.query_response_gate
+        self._leader_state = core.leader
+        self._primary_actor = service
+        self._response_builder = service.query_responder
+        self._replicator = replicator
+        self._database_file = file
+        self._log_chunks_to_replicate_queue = handoff
+        self._idle_timer = idleness
+        self._archive_manager = archiving
+        self._report_corruption = report_corruption
+        self._max_query_seconds = config.max_query_seconds
+        self._loop = asyncio.get_running_loop()
+        self._cursor_manager = cursors
         self._pending_responses: dict[ScheduledRequest, DeferredReply[Answer | Failure]] = {}
         self._internal_write_job_futures: dict[
             ScheduledRequest, asyncio.Future[tuple[JobResult, Bookmark]]
@@ -104,7 +101,8 @@ class QueryDispatcher:
         self._admission_control = workers.resources.admission_control
         self._admitted_query_count = self._active_drain_call_count = 0
         self.rejects_queries_until = 0.0
-        self._write_job_factories, self._on_write_job_ended = job_factories, after_write
+        self._write_job_factories = job_factories
+        self._on_write_job_ended = after_write
         self.writer = Writer(core.database_name, file, workers, handoff, self, config.transaction_seconds)
         self.read_pool = ReadPool(
             core.database_name,
@@ -133,7 +131,8 @@ class QueryDispatcher:
             waited: Seconds since the query arrived.
             caller: The client's connection. A transaction that the query begins ends when the connection closes.
         """
-        arrived, seconds = boottime() - waited, min(query.seconds, self._max_query_seconds)
+        arrived = boottime() - waited
+        seconds = min(query.seconds, self._max_query_seconds)
         response: DeferredReply[Answer | Failure]
         if (query.only_reads or query.expect_read) and type(query) is Query:
             if query.transaction:  # it would stay open on a pooled connection

@@ -26,7 +26,8 @@ class LogReader:
     """
 
     def __init__(self, core: PrimaryStateMachine, link: Callable[[Member], ReconnectingActorLink]) -> None:
-        self._primary_state_machine, self._get_follower_link = core, link
+        self._primary_state_machine = core
+        self._get_follower_link = link
         self._unresponsive_followers: set[Member] = set()
 
     async def read(

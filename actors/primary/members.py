@@ -40,10 +40,8 @@ class _MembershipReviewTimer:
     """
 
     def __init__(self, replicator: Replicator) -> None:
-        self._reviews_only_on_request, self.review_requested_event = (
-            replicator.state_machine.omits_periodic_heartbeats,
-            asyncio.Event(),
-        )
+        self._reviews_only_on_request = replicator.state_machine.omits_periodic_heartbeats
+        self.review_requested_event = asyncio.Event()
         replicator.membership_review_wakeups.append(self.review_requested_event)
 
     async def wait_for_next_review(self) -> None:
@@ -69,7 +67,9 @@ class FollowerReplacer:
         send_request: RequestSender,
         registered: Members | None = None,
     ) -> None:
-        self._replicator, self._registry_client, self._send_request = replicator, registrar, send_request
+        self._replicator = replicator
+        self._registry_client = registrar
+        self._send_request = send_request
         self._requested_replacement_by_follower: dict[str, str] = {}
         self._failed_replacement_candidates: set[str] = set()
         self._membership_known_to_registry = registered
@@ -109,7 +109,8 @@ class FollowerReplacer:
                 f"replacing {follower} with {other}",
                 f"Choose another replacement, because {other} is already a follower of this database.",
             )
-        self._requested_replacement_by_follower[follower], self.problem_message = other, ""
+        self._requested_replacement_by_follower[follower] = other
+        self.problem_message = ""
         self._membership_review_timer.review_requested_event.set()
         try:
             async with asyncio.timeout(limits.FOLLOWER_REPLACEMENT_TIMEOUT_SECONDS):
@@ -152,7 +153,8 @@ class FollowerReplacer:
     async def _replace_follower_if_needed(self, leader: Leader) -> None:
         try:
             await self.report_membership(leader)
-            outgoing, now = self._member_to_replace(leader), boottime()
+            outgoing = self._member_to_replace(leader)
+            now = boottime()
             if outgoing is None and leader.pending_member_replacement is not None:
                 former, newcomer = leader.pending_member_replacement
                 if leader.is_new_follower_progressing(former, now) and not leader.is_new_follower_progressing(
@@ -165,7 +167,8 @@ class FollowerReplacer:
 
     def _member_to_replace(self, leader: Leader) -> Member | None:
         """Return the member to replace: one that an operator has named, or else the one that is silent longest."""
-        current, now = leader.members.current, boottime()
+        current = leader.members.current
+        now = boottime()
         wanted = [one for one in current if one.follower in self._requested_replacement_by_follower]
         if wanted or not leader.voters.has_responsive_quorum(now):
             return wanted[0] if wanted else None
@@ -228,11 +231,9 @@ class RaftMembershipDiscovery:
     def __init__(
         self, takeover: PrimaryTakeover, registrar: RegistryMethodsForActors, send_request: RequestSender
     ) -> None:
-        self._leader_takeover_state, self._registry_client, self._send_request = (
-            takeover,
-            registrar,
-            send_request,
-        )
+        self._leader_takeover_state = takeover
+        self._registry_client = registrar
+        self._send_request = send_request
 
     async def run(self) -> None:
         """Periodically read the membership from the followers' logs, until a quorum has accepted the primary."""

@@ -35,7 +35,9 @@ class StartupRequestGate:
     """
 
     def __init__(self, database: str, database_id: str, epoch: Callable[[], int]) -> None:
-        self._database_name, self._database_id, self._get_epoch = database, database_id, epoch
+        self._database_name = database
+        self._database_id = database_id
+        self._get_epoch = epoch
         self._startup_ended_event = asyncio.Event()
         self._query_dispatcher: QueryDispatcher | None = None
         self._rejects_queries_until = 0.0
@@ -50,13 +52,15 @@ class StartupRequestGate:
 
     def on_opened(self, dispatcher: QueryDispatcher) -> None:
         """Route requests to the dispatcher from now on."""
-        self.database_open_error, self._query_dispatcher = None, dispatcher
+        self.database_open_error = None
+        self._query_dispatcher = dispatcher
         dispatcher.rejects_queries_until = self._rejects_queries_until
         self._startup_ended_event.set()
 
     def close(self) -> None:
         """Reject all requests from now on, because the primary is fenced or is stopping."""
-        self._query_dispatcher, self._is_closed = None, True
+        self._query_dispatcher = None
+        self._is_closed = True
         self._startup_ended_event.set()
         while self._repeatable_requests:
             self._repeatable_requests.pop().reschedule(0)

@@ -61,12 +61,10 @@ class PeerOutbox:
         wal_reads: SharedWalReads,
     ) -> None:
         self._wal_reads = wal_reads
-        self._recent_log_chunks, self._send_append, self._on_log_chunks_unavailable, self._spawn_task = (
-            window,
-            send,
-            missing,
-            spawn,
-        )
+        self._recent_log_chunks = window
+        self._send_append = send
+        self._on_log_chunks_unavailable = missing
+        self._spawn_task = spawn
         self._queued_appends: deque[SendAppend] = deque()
         self._is_sending_queued_appends = False
 

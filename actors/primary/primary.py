@@ -138,12 +138,11 @@ class Primary(ActorService):
         self._periodic_restore_check: PeriodicRestoreCheck | None = None
         self.live_query_server: LongPollServer | None = None
         self.idle_timer = IdleTimer()
-        self._database_opened_at, self._persistent_corruption_message = 0.0, ""
+        self._database_opened_at = 0.0
+        self._persistent_corruption_message = ""
         self._was_file_rebuilt_after_corruption = False
-        self._restart_after_quiesce_timer, self._run_once_shutdown = (
-            QuiescedPrimaryRestartTimer(self),
-            RunOnceShutdown(),
-        )
+        self._restart_after_quiesce_timer = QuiescedPrimaryRestartTimer(self)
+        self._run_once_shutdown = RunOnceShutdown()
         self._database_file_generation: DatabaseFileGeneration | None = None
         self._startup_gate = StartupRequestGate(config.database, config.database_id, self._current_epoch)
         self.time_travel = TimeTravel(
@@ -155,7 +154,8 @@ class Primary(ActorService):
             fork_clones=ForkClones(self.data_subdirectory("")),
             size_bytes=self._database_bytes,
         )
-        self._limits, self._limits_fetched = config.limits, asyncio.Event()
+        self._limits = config.limits
+        self._limits_fetched = asyncio.Event()
         self.spawn(self._start())
 
     def _actor_name(self) -> str:
@@ -215,10 +215,8 @@ class Primary(ActorService):
 
     def _get_commit_position_and_history(self) -> tuple[Bookmark, LogHistory]:
         """Return the commit index and the log's history for live queries, or raise if the primary is not open."""
-        position, history = (
-            self.position,
-            self.replicator.state_machine.log_history if self.replicator else None,
-        )
+        position = self.position
+        history = self.replicator.state_machine.log_history if self.replicator else None
         if not self._accepts_queries or position is None or history is None:
             raise self._startup_gate.database_open_error or NotPrimary(
                 self.config.database, self._current_epoch()
@@ -589,10 +587,8 @@ class Primary(ActorService):
         assert self._cursor_manager is not None, "the cursors are created with the directory"
         assert self.replicator is not None, "the replicator asks for the replay"
         assert self._log_entry_writer is not None, "the first entry is made first"
-        database_id, read = (
-            self.config.database_id,
-            partial(self.replicator.read_log_from_followers, committed=True),
-        )
+        database_id = self.config.database_id
+        read = partial(self.replicator.read_log_from_followers, committed=True)
         advance = ArchivedLogReplayer(self.settings, database_id, position)
         replay = partial(
             recover_database_file, read, advance, self._database_directory, database_id, position
@@ -825,10 +821,8 @@ class Primary(ActorService):
     @property
     def memory_bytes(self) -> int:
         """The estimated memory use of the replication window, the log's history and the idempotency keys."""
-        leader, history = (
-            self._leader_state(),
-            self.replicator.state_machine.log_history if self.replicator else None,
-        )
+        leader = self._leader_state()
+        history = self.replicator.state_machine.log_history if self.replicator else None
         keys = (
             self._database_file_generation.idempotency_keys.memory_bytes
             if self._database_file_generation
@@ -886,7 +880,8 @@ class Primary(ActorService):
             await self._query_dispatcher.close()
         if self._cursor_manager is not None:
             await self._cursor_manager.close()
-        file, self._database_file = self._database_file, None
+        file = self._database_file
+        self._database_file = None
         if file is not None:
             await self._database_worker_threads.run(file.close)
         await self._database_worker_threads.stop()

@@ -25,7 +25,9 @@ class ArchivedLogReplayer:
     """Applies the log in cold storage to a file, never beyond the entry `until`."""
 
     def __init__(self, settings: Settings, database_id: str, until: Bookmark) -> None:
-        self._settings, self._database_id, self._replay_limit_position = settings, database_id, until
+        self._settings = settings
+        self._database_id = database_id
+        self._replay_limit_position = until
 
     async def __call__(
         self, generation: DatabaseFileGeneration, goal: Bookmark | None
@@ -137,7 +139,8 @@ async def _replay_follower_log(
     """Apply the followers' log to the file, up to `position`. `first` is the first batch, if it was already read."""
     with DatabaseFileReplay(generation, position) as replay:
         while replay.last_replayed_log_position.digest != position.digest:
-            response, first = first or await read(replay.last_replayed_log_position), None
+            response = first or await read(replay.last_replayed_log_position)
+            first = None
             if isinstance(response, m.PositionNotFound) or not response.chunks:
                 raise Corrupt(
                     "the database file",

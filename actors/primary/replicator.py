@@ -75,8 +75,10 @@ class Replicator:
     def __init__(
         self, service: ActorService, owner: ReplicatorCallbacks, primary_core: core.PrimaryStateMachine
     ) -> None:
-        self.state_machine, self.write_batcher = primary_core, service.write_batcher
-        self._primary_actor, self._primary_callbacks = service, owner
+        self.state_machine = primary_core
+        self.write_batcher = service.write_batcher
+        self._primary_actor = service
+        self._primary_callbacks = owner
         self._follower_links: dict[str, ReconnectingActorLink] = {}
         self._outbox_by_peer: dict[str, PeerOutbox] = {}
         self._replica_connections: dict[str, Connection] = {}
@@ -84,7 +86,8 @@ class Replicator:
         self._last_commit_time_us = 0
         self._wal_reads = SharedWalReads()
         self._deferred_send_timer: asyncio.TimerHandle | None = None
-        self.is_heartbeat_timer_paused, self._tick_loop_wake_event = False, asyncio.Event()
+        self.is_heartbeat_timer_paused = False
+        self._tick_loop_wake_event = asyncio.Event()
         self.membership_review_wakeups: list[asyncio.Event] = []
         self._compaction_requester = CompactionRequester(self.state_machine, self._get_follower_link)
         self.read_log_from_followers = LogReader(primary_core, self._get_follower_link).read
@@ -140,7 +143,8 @@ class Replicator:
     async def wait_for_followers_to_reconnect(self) -> None:
         """Wait briefly for followers that were disconnected during an idle period to reconnect and catch up."""
         self._execute_effects(self.state_machine.broadcast_commit_position(boottime()))
-        leader, deadline = self.state_machine.leader, boottime() + limits.RETRY_DELAY_SECONDS
+        leader = self.state_machine.leader
+        deadline = boottime() + limits.RETRY_DELAY_SECONDS
         while (
             self.state_machine.omits_periodic_heartbeats
             and leader is not None
@@ -177,7 +181,8 @@ class Replicator:
 
         A primary in a shared host actor lets its lease expire while idle, so it first tries to renew it.
         """
-        leader, now = self.state_machine.leader, boottime()
+        leader = self.state_machine.leader
+        now = boottime()
         if (
             leader is not None
             and self.state_machine.omits_periodic_heartbeats
@@ -248,7 +253,8 @@ class Replicator:
 
         Raises `NotPrimary` if this primary is not ready or has been replaced.
         """
-        peer, leader = message.replica_actor_name, self.state_machine.leader
+        peer = message.replica_actor_name
+        leader = self.state_machine.leader
         if leader and message.commit_position.epoch > leader.epoch and leader.holds_lease(boottime()):
             # No later epoch exists while the lease runs: the replica has loaded a clone's entries from cold storage.
             connection.send_with_callback(
@@ -398,7 +404,8 @@ class Replicator:
             and self.state_machine.log_history is not None
         ):
             self._replicas_given_epoch_table.add(peer)
-            epochs, newest = self.state_machine.log_history.epoch_table, leader.commit_position
+            epochs = self.state_machine.log_history.epoch_table
+            newest = leader.commit_position
         message = m.AppendRequest(
             self.state_machine.database_id,
             member.incarnation if member else "",

@@ -30,11 +30,9 @@ class LogConflictResolver:
     """
 
     def __init__(self, service: ActorService, replicator: Replicator) -> None:
-        self._primary_actor, self._replicator, self._primary_state_machine = (
-            service,
-            replicator,
-            replicator.state_machine,
-        )
+        self._primary_actor = service
+        self._replicator = replicator
+        self._primary_state_machine = replicator.state_machine
 
     def allow_takeover_with_data_loss(self) -> list[str]:
         """Let a starting primary take over although its followers lack a committed entry, which is then lost."""
@@ -53,7 +51,8 @@ class LogConflictResolver:
         Args:
             others: Followers to check besides the members. A former member may have such a log too.
         """
-        leader, history = self._primary_state_machine.leader, self._primary_state_machine.log_history
+        leader = self._primary_state_machine.leader
+        history = self._primary_state_machine.log_history
         if leader is None or history is None:
             raise NotPrimary(self._primary_state_machine.database_name, self._primary_state_machine.epoch)
         followers = sorted(
@@ -94,7 +93,8 @@ class LogConflictResolver:
             NotPrimary: The other history has reached this primary's epoch. The primary restarts in a higher epoch,
                 and the caller must repeat the request.
         """
-        foreign, leader = await archiving.find_diverged_archive_position(), self._primary_state_machine.leader
+        foreign = await archiving.find_diverged_archive_position()
+        leader = self._primary_state_machine.leader
         if foreign is None:
             return []
         if leader is None or not await self._replicator.has_lease():
@@ -154,10 +154,8 @@ class LogConflictResolver:
             return reply
 
         folder = self._primary_actor.data_subdirectory("lost")
-        target, scratch = (
-            folder / f"{self._primary_state_machine.database_name}-{holding.last_entry_position}.sqlite",
-            folder / f"scratch-{token_hex(8)}",
-        )
+        target = folder / f"{self._primary_state_machine.database_name}-{holding.last_entry_position}.sqlite"
+        scratch = folder / f"scratch-{token_hex(8)}"
         with translate_disk_full(folder):
             directory = await threads.run_in_thread(
                 DatabaseDirectory.create_and_lock, scratch, 0.0, discard=DatabaseDirectory.unlock

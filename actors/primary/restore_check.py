@@ -43,13 +43,12 @@ class PeriodicRestoreCheck:
     def __init__(
         self, verify: Callable[[], Awaitable[Verified]], record: Path, clock: GetUnixTimeSeconds
     ) -> None:
-        self._verify_restore, self._last_check_record_path, self._get_unix_time_seconds = (
-            verify,
-            record,
-            clock,
-        )
+        self._verify_restore = verify
+        self._last_check_record_path = record
+        self._get_unix_time_seconds = clock
         self._last_check_record = _read_check_record(record)
-        self._failure_message, self._failure_count = "", 0
+        self._failure_message = ""
+        self._failure_count = 0
 
     @property
     def seconds_since_last_check(self) -> float | None:
@@ -94,7 +93,8 @@ class PeriodicRestoreCheck:
     async def record_result(self, found: Verified) -> None:
         """Record the result of a scheduled or manual verification."""
         await self._store_check_record(_RestoreCheckRecord(self._get_unix_time_seconds(), found))
-        self._failure_message, self._failure_count = "", 0
+        self._failure_message = ""
+        self._failure_count = 0
 
     async def _store_check_record(self, record: _RestoreCheckRecord) -> None:
         self._last_check_record = record

@@ -37,7 +37,9 @@ class RestoreJob(InternalWriteJob):
     ) -> None:
         super().__init__(limits.IMPORT_EXPORT_TIMEOUT_SECONDS, bookmark)
         self.query = msgspec.structs.replace(self.query, key=key, since=since)
-        self._source, self._pages, self._snapshot = source, pages, snapshot
+        self._source = source
+        self._pages = pages
+        self._snapshot = snapshot
         self.bookmark_before_restore = ""
 
     def run(self, file: PrimaryDatabaseFile, seconds: float, refusal: Error | None) -> JobResult:

@@ -58,9 +58,13 @@ class TimeTravel:
         fork_clones: ForkClones,
         size_bytes: Callable[[], int],
     ) -> None:
-        self._database_name, self._database_id, self._has_cold_storage = database, database_id, cold
-        self._startup_gate, self._get_archive_manager = opening, archive
-        self._fork_clones, self._get_size_bytes = fork_clones, size_bytes
+        self._database_name = database
+        self._database_id = database_id
+        self._has_cold_storage = cold
+        self._startup_gate = opening
+        self._get_archive_manager = archive
+        self._fork_clones = fork_clones
+        self._get_size_bytes = size_bytes
         self._live_copy_lock = asyncio.Lock()
 
     def require_matching_database_id(self, database_id: str) -> TimeTravel:
@@ -78,11 +82,9 @@ class TimeTravel:
         """
         async with self._startup_gate.repeatable_request(0.0):
             with self._startup_gate.track_as_query_in_flight(query.database, query.at):
-                goal, deadline, archive = (
-                    Bookmark.parse(query.at),
-                    boottime() + query.seconds,
-                    self._require_archive_manager(),
-                )
+                goal = Bookmark.parse(query.at)
+                deadline = boottime() + query.seconds
+                archive = self._require_archive_manager()
                 path = await self._rewind_live_copy(
                     goal, deadline
                 ) or await archive.get_time_travel_database_file(goal)
@@ -152,7 +154,8 @@ class TimeTravel:
         """
         async with contextlib.AsyncExitStack() as stack:
             async with self._startup_gate.repeatable_request():
-                archive, goal = self._require_archive_manager(), Bookmark.parse(bookmark)
+                archive = self._require_archive_manager()
+                goal = Bookmark.parse(bookmark)
                 path = await stack.enter_async_context(archive.temporary_folder()) / "pages"
                 with self._startup_gate.track_as_query_in_flight(self._database_id, bookmark):
                     # The snapshot keeps the WAL from restarting, so most pages are downloaded before it is taken.
@@ -195,7 +198,8 @@ class TimeTravel:
 
         A primary that finds no complete clone builds its file from cold storage.
         """
-        archive, base = self._require_archive_manager(), fork_start_position(fork_id, goal)
+        archive = self._require_archive_manager()
+        base = fork_start_position(fork_id, goal)
         with contextlib.suppress(Error, OSError):
             async with archive.temporary_folder() as folder:
                 copy = await threads.run_in_thread(

@@ -54,12 +54,11 @@ class ClusterOverviewBuilder:
         audit: FollowerLogAudit,
         dial: ConnectToFollower,
     ) -> None:
-        self._database_entry_store, self._follower_node_monitor, self._follower_client = (
-            databases,
-            surveyor,
-            followers,
-        )
-        self._follower_log_audit, self._connect_to_follower = audit, dial
+        self._database_entry_store = databases
+        self._follower_node_monitor = surveyor
+        self._follower_client = followers
+        self._follower_log_audit = audit
+        self._connect_to_follower = dial
         self._databases_to_probe: Sequence[DatabaseEntry] = ()
         self._database_count = 0
         self._region_sets: Sequence[tuple[str, ...]] = ()
@@ -88,11 +87,9 @@ class ClusterOverviewBuilder:
         `registry_id`, `members` and `has_quorum` describe the catalogue's own database. Without a quorum, the
         entries that were last read are used, so that the caller can still see which actors are down.
         """
-        present, catalogue, awake = (
-            await self._follower_node_monitor.followers_on_live_nodes(),
-            self._database_entry_store.catalogue,
-            self._database_entry_store.awake_databases,
-        )
+        present = await self._follower_node_monitor.followers_on_live_nodes()
+        catalogue = self._database_entry_store.catalogue
+        awake = self._database_entry_store.awake_databases
         if has_quorum:
             with contextlib.suppress(Unavailable):
                 self._databases_to_probe, self._database_count = (
@@ -134,7 +131,8 @@ class ClusterOverviewBuilder:
             )
         tolerated, is_crowded = self._cached_fault_tolerance[1]
         if not is_covered:
-            tolerated, self._has_reported_unverified_fault_tolerance = min(tolerated, 0), True
+            tolerated = min(tolerated, 0)
+            self._has_reported_unverified_fault_tolerance = True
 
         # A follower that was replaced everywhere, and whose node is gone, is not missed.
         named = {

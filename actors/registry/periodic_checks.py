@@ -33,14 +33,15 @@ class PeriodicChecks:
         removal: FollowerDataRemover,
         spawn: Callable[[Coroutine[object, object, None]], asyncio.Task[None]],
     ) -> None:
-        self._database_entry_store, self._actor_reconciler, self._follower_node_monitor = (
-            databases,
-            reconciler,
-            surveyor,
-        )
-        self._route_publisher, self._follower_data_remover, self._spawn_task = route_publisher, removal, spawn
+        self._database_entry_store = databases
+        self._actor_reconciler = reconciler
+        self._follower_node_monitor = surveyor
+        self._route_publisher = route_publisher
+        self._follower_data_remover = removal
+        self._spawn_task = spawn
         self._is_catalogue_open = False
-        self._node_check_wakeup, self._data_removal_wakeup = asyncio.Event(), asyncio.Event()
+        self._node_check_wakeup = asyncio.Event()
+        self._data_removal_wakeup = asyncio.Event()
 
     def on_catalogue_open(self) -> None:
         """Start the periodic checks that read the catalogue, now that it is open."""

@@ -121,8 +121,11 @@ class Registry:
         self.catalogue_primary = catalogue_primary = CataloguePrimary(
             config, settings, environment, self, self._open_catalogue, self._collect_status_problems
         )
-        self._catalogue_database_id, self._settings, self._cluster = config.database_id, settings, cluster
-        self._was_catalogue_never_rebuilt, spawn = rebuilt is None, catalogue_primary.spawn
+        self._catalogue_database_id = config.database_id
+        self._settings = settings
+        self._cluster = cluster
+        self._was_catalogue_never_rebuilt = rebuilt is None
+        spawn = catalogue_primary.spawn
         self._catalogue = catalogue = Catalogue(self._catalogue_database_id, catalogue_primary.execute)
         self._token_store = TokenStore(catalogue.run_statement)
         self._message_version_counter = MessageVersionCounter()
@@ -231,9 +234,11 @@ class Registry:
             databases, surveyor, followers, self._follower_log_audit, catalogue_primary.dial
         )
 
-        self._is_catalogue_open, self._catalogue_open_attempted = False, asyncio.Event()
+        self._is_catalogue_open = False
+        self._catalogue_open_attempted = asyncio.Event()
         self._catalogue_open_error: StorageFull | UnsupportedVersion | None = None
-        self._undelete_lock, self._database_rebuild_lock = asyncio.Lock(), asyncio.Lock()
+        self._undelete_lock = asyncio.Lock()
+        self._database_rebuild_lock = asyncio.Lock()
         self._periodic_checks = PeriodicChecks(
             databases, reconciler, surveyor, self._route_publisher, self._follower_data_remover, spawn
         )
@@ -315,7 +320,8 @@ class Registry:
                 await asyncio.sleep(limits.DISK_FULL_RETRY_SECONDS)
         self._message_version_counter.epoch = self.catalogue_primary.epoch
         await self._actor_reconciler.adopt_running_actors()
-        self._is_catalogue_open, self._catalogue_open_error = True, None
+        self._is_catalogue_open = True
+        self._catalogue_open_error = None
         self._catalogue_open_attempted.set()
         self._periodic_checks.on_catalogue_open()
         for name in moving:
@@ -445,7 +451,8 @@ class Registry:
 
     async def administer(self, operation: ops.Operation[Any]) -> Any:
         """Perform an operation that changes the catalogue, and return its result."""
-        name, database_id = operation.database, operation.database_id
+        name = operation.database
+        database_id = operation.database_id
         match operation:
             case ops.CreateDatabase():
                 entry = await self.create(
@@ -559,8 +566,10 @@ class Registry:
         self, name: str, parent_id: str, fork_id: str, fork: Fork, placement: str
     ) -> DatabaseEntry:
         """Record a fork that its parent's primary has written, and start it on the node that has its cloned file."""
-        parent, nodes = await self.lookup(parent_id), self._actor_reconciler.node_with_cloned_file
-        where, primary = LocationRequest(parent.durability, parent.allowed_regions), parent.route.primary
+        parent = await self.lookup(parent_id)
+        nodes = self._actor_reconciler.node_with_cloned_file
+        where = LocationRequest(parent.durability, parent.allowed_regions)
+        primary = parent.route.primary
         with contextlib.suppress(Error):
             nodes[fork_id] = (
                 await self._cluster.actor_process_state(primary.host_actor or primary.actor)
@@ -802,7 +811,8 @@ class Registry:
         """
         await self.ready()
         async with self._database_rebuild_lock:  # one recovery would drop what another has rescued
-            seen, present = await self._catalogue.get_by_name(name), await self._followers_on_live_nodes()
+            seen = await self._catalogue.get_by_name(name)
+            present = await self._followers_on_live_nodes()
             rebuilt = await self._database_rebuilder.choose_recovery_point(seen, present, gone)
             async with self._database_entry_store.lock_and_get_current_entry(seen) as entry:
                 # A database that was being created may have looked lost, so check again under its lock.
@@ -992,7 +1002,8 @@ class Registry:
             )
             for one in await self.databases()
         }
-        present, regions = await self._follower_node_monitor.followers_on_live_nodes(), self._settings.regions
+        present = await self._follower_node_monitor.followers_on_live_nodes()
+        regions = self._settings.regions
 
         def find() -> dict[str, tuple[str, ...]]:
             found = (

@@ -63,10 +63,13 @@ class ReplicaDatabase:
         workers: DatabaseWorkerThreads,
         sink: ReadOutcomeHandler,
     ) -> None:
-        self._database_workers, self._read_result_handler = workers, sink
+        self._database_workers = workers
+        self._read_result_handler = sink
         self.disk_full_error: StorageFull | None = None
         self.is_closing = False
-        self._database_id, self._database_name, self._settings = database_id, database, settings
+        self._database_id = database_id
+        self._database_name = database
+        self._settings = settings
         self._write_job_queue = SerialJobQueue(workers)
         self._integrity_check_queue = SerialJobQueue(workers)
         self._database_directory: DatabaseDirectory | None = None
@@ -129,7 +132,8 @@ class ReplicaDatabase:
         )
         file = self._replica_file = await self._open_file(directory, check)
         self._change_applier = FileChangeApplier(file)
-        path, config = str(file.database_path), self._settings.config
+        path = str(file.database_path)
+        config = self._settings.config
         self._read_pool = ReadPool(
             self._database_name,
             path,
@@ -169,7 +173,8 @@ class ReplicaDatabase:
         missing log entries. That stream reports a problem if the followers lack those entries too.
         """
         generation = DatabaseFileGeneration.take_over_previous_file(directory, self._database_id)
-        settings, before = self._settings, generation.applied_position
+        settings = self._settings
+        before = generation.applied_position
         if settings.cold:
             try:
                 archive = open_archive(settings, self._database_id)
@@ -187,7 +192,8 @@ class ReplicaDatabase:
 
         The file is left empty if cold storage fails.
         """
-        settings, reason = self._settings, "cold storage holds a different history of this database"
+        settings = self._settings
+        reason = "cold storage holds a different history of this database"
         generation = DatabaseFileGeneration.create_empty(directory, self._database_id, reason)
         try:
             return catch_up_file_to_entry(open_archive(settings, self._database_id), generation, base)
@@ -299,7 +305,8 @@ class ReplicaDatabase:
     async def checkpoint(self) -> None:
         """Checkpoint the WAL. If the disk is full, the WAL keeps growing and the checkpoint is retried later."""
         assert self._replica_file is not None, "the file is open"
-        self._next_checkpoint_at, began = math.inf, boottime()
+        self._next_checkpoint_at = math.inf
+        began = boottime()
         try:
             await self._write_job_queue.run(self._replica_file.checkpoint_if_due)
             self._next_checkpoint_at = 2 * boottime() - began  # pause for as long as the checkpoint took
@@ -346,7 +353,8 @@ class ReplicaDatabase:
         if self._read_pool is not None:
             await self._read_pool.close()
         await wait_until(lambda: not self._integrity_check_queue)
-        file, self._replica_file = self._replica_file, None
+        file = self._replica_file
+        self._replica_file = None
         if file is not None:
             await self._write_job_queue.run(self._open_snapshots.close)
             await self._write_job_queue.run(file.close)

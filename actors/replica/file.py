@@ -216,10 +216,8 @@ class ReplicaFile:
     def discard_unpublished_entries(self) -> Bookmark:
         """Discard every entry that no reader sees, and return the visible position. The primary resends the rest."""
         if not self.is_consistent:
-            self._committed_unpublished_chunk_count, self.max_visible_position = (
-                0,
-                self.reader_visible_position,
-            )
+            self._committed_unpublished_chunk_count = 0
+            self.max_visible_position = self.reader_visible_position
         self.discard_log_chunks_after(self.reader_visible_position)
         return self.reader_visible_position
 
@@ -372,15 +370,9 @@ class ReplicaFile:
         commits = [pending for pending in visible if pending.appended_frames and pending.is_last_in_entry]
         if commits:
             self._wal_appender.publish_frames(commits[-1].wal_end_position, commits[-1].database_page_count)
-        (
-            self.reader_visible_position,
-            self.min_consistent_position,
-            self._committed_unpublished_chunk_count,
-        ) = (
-            self.max_visible_position,
-            None,
-            0,
-        )
+        self.reader_visible_position = self.max_visible_position
+        self.min_consistent_position = None
+        self._committed_unpublished_chunk_count = 0
         del self._unpublished_log_chunks[:count]
 
     # Checkpoints

@@ -78,7 +78,8 @@ class PositionFileWriter:
             raise to_storage_full_if_no_space(error, str(path)) from error
         with path.open("r+b") as file:
             self._mmap = mmap.mmap(file.fileno(), _POSITION_FILE_BYTES)
-        self._mmap_view, self._file_operations = memoryview(self._mmap), medium
+        self._mmap_view = memoryview(self._mmap)
+        self._file_operations = medium
 
     def set_max_visible_position(self, position: Bookmark) -> None:
         """Write the upper bound of the log position that readers can see from now on."""
@@ -121,7 +122,9 @@ class InProcessReplica:
 
         Raises OSError or ValueError if the file is missing or unusable.
         """
-        self._database_folder, self._creator_pid, self._config = folder, os.getpid(), config
+        self._database_folder = folder
+        self._creator_pid = os.getpid()
+        self._config = config
         with (folder / REPLICA_POSITION_FILE_NAME).open("rb") as file:
             self._position_file_mmap = mmap.mmap(file.fileno(), _POSITION_FILE_BYTES, access=mmap.ACCESS_READ)
         if self._position_file_mmap[_BOOT_ID_OFFSET:] != current_boot_id():

@@ -34,14 +34,14 @@ class ReadQueryCounter:
     def count_query(self, statements: Sequence[Statement], results: Sequence[Rows]) -> None:
         """Add one successful query to the statistics. This runs for every in-process read, so it avoids clock calls."""
         with self._lock:
-            counts, query_ms, index = self._query_statistics, 0.0, 0
+            counts = self._query_statistics
+            query_ms = 0.0
+            index = 0
             for result in results:
                 sql = statements[index].sql
                 index += index + 1 < len(statements)  # a script is one statement with many results
-                meta, tally = (
-                    result.meta,
-                    counts.totals_by_sql.get(sql) or _add_statement_statistics_entry(counts, sql),
-                )
+                meta = result.meta
+                tally = counts.totals_by_sql.get(sql) or _add_statement_statistics_entry(counts, sql)
                 ms = meta.duration_ms
                 query_ms += ms
                 tally.runs += 1
@@ -59,7 +59,8 @@ class ReadQueryCounter:
     def take_unreported_read_counts(self) -> InProcessReadCounts:
         """Return the accumulated statistics of read queries, and reset them to zero."""
         with self._lock:
-            counts, self._query_statistics = self._query_statistics, InProcessReadCounts()
+            counts = self._query_statistics
+            self._query_statistics = InProcessReadCounts()
         return counts
 
 

@@ -59,6 +59,7 @@ class PendingReads:
 
         Later calls do nothing.
         """
-        restart, self._restart_replica = self._restart_replica, None
+        restart = self._restart_replica
+        self._restart_replica = None
         if restart is not None:
             restart(error)

@@ -98,7 +98,8 @@ class Replica(ActorService):
         self._time_travel_reader: ReplicaTimeTravelReader | None = None
         self.live_query_server: LongPollServer | None = None
         self.idle_timer = IdleTimer()
-        self._file_open_finished_event, self._idempotent_shutdown = asyncio.Event(), RunOnceShutdown()
+        self._file_open_finished_event = asyncio.Event()
+        self._idempotent_shutdown = RunOnceShutdown()
         self.spawn(self._open_database_and_subscribe())
 
     async def wait_until_started(self) -> None:
@@ -229,7 +230,8 @@ class Replica(ActorService):
         ):
             return None
         if query.bookmark:
-            bookmark, history = Bookmark.parse(query.bookmark), subscription.replica_log_state.log_history
+            bookmark = Bookmark.parse(query.bookmark)
+            history = subscription.replica_log_state.log_history
             history.check_same_database(bookmark)
             if not self._visible_position.has_reached_bookmark(bookmark):
                 return None
@@ -248,7 +250,8 @@ class Replica(ActorService):
 
         A query that the replica cannot serve is forwarded to the primary.
         """
-        query, request.cursor = request.query, self._prepare_cursor(request.query)
+        query = request.query
+        request.cursor = self._prepare_cursor(request.query)
         try:
             with self.idle_timer.mark_busy_during_query(query):
                 execution, position = found or await self._pending_reads.run_read_in_pool(
@@ -335,10 +338,8 @@ class Replica(ActorService):
             return False
         if not bookmark_text:
             return self._replica_database.can_serve_reads
-        bookmark, history = (
-            Bookmark.parse(bookmark_text),
-            self._log_subscription.replica_log_state.log_history,
-        )
+        bookmark = Bookmark.parse(bookmark_text)
+        history = self._log_subscription.replica_log_state.log_history
         history.check_same_database(bookmark)
         if not await self._visible_position.wait_for_bookmark(
             bookmark, lambda: self._replica_database.can_serve_reads
@@ -440,7 +441,8 @@ class Replica(ActorService):
 
     async def status(self) -> ActorStatus:
         """Return the replica's state, position, lag and problems."""
-        subscription, local = self._log_subscription, self._replica_database
+        subscription = self._log_subscription
+        local = self._replica_database
         connected = subscription is not None and subscription.connection is not None
         problems = self.listen_port_errors() + (() if connected else ("no connection to the primary",))
         if local.disk_full_error is not None:
@@ -475,9 +477,11 @@ class ReplicaTimeTravelReader:
     """
 
     def __init__(self, settings: Settings, database_id: str, directory: Path) -> None:
-        self._settings, self._database_id = settings, database_id
+        self._settings = settings
+        self._database_id = database_id
         self._restored_file_cache = TimeTravelFileCache(directory, RealFileSystem(), wall_seconds)
-        self._restore_lock, self._restore_tasks = asyncio.Lock(), dict[str, asyncio.Task[Path]]()
+        self._restore_lock = asyncio.Lock()
+        self._restore_tasks = dict[str, asyncio.Task[Path]]()
 
     async def read(
         self, query: Query, deadline: float, cursor: Cursor | None = None
@@ -486,7 +490,8 @@ class ReplicaTimeTravelReader:
 
         Return None if this node cannot restore that state, or the query writes.
         """
-        goal, restore = Bookmark.parse(query.at), self._restore_tasks.get(query.at)
+        goal = Bookmark.parse(query.at)
+        restore = self._restore_tasks.get(query.at)
         if restore is None:
             if len(self._restore_tasks) >= limits.MAX_CONCURRENT_SLOW_READS:
                 return None

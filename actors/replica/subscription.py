@@ -40,12 +40,10 @@ class LogSubscription:
         visible: VisibleLogPositionTracker,
     ) -> None:
         self.replica_log_state = log
-        self._replica_actor, self._database_name, self._replica_database, self._visible_position = (
-            service,
-            database,
-            local,
-            visible,
-        )
+        self._replica_actor = service
+        self._database_name = database
+        self._replica_database = local
+        self._visible_position = visible
         self._last_primary_message_at: float | None = None
         self._primary_skips_idle_heartbeats = False
         self._primary_link = ReconnectingActorLink(
@@ -72,7 +70,8 @@ class LogSubscription:
 
     def _subscribe(self, connection: Connection) -> None:
         """Ask the primary to stream its log. A primary that is still starting refuses, and is dialled again."""
-        log, service = self.replica_log_state, self._replica_actor
+        log = self.replica_log_state
+        service = self._replica_actor
         message = m.ReplicaSubscribeRequest(
             log.database_id, service.name, service.region, log.reader_visible_position, log.epoch
         )
@@ -113,7 +112,8 @@ class LogSubscription:
 
         Returns a future of the reply if the changes to the file were queued.
         """
-        changes, reply = list[ReplicaFileChange](), None
+        changes = list[ReplicaFileChange]()
+        reply = None
         for effect in effects:
             if isinstance(effect, core.ReplyToLeader):
                 reply = effect.message

@@ -77,11 +77,9 @@ class HealthMonitor:
         notify: Callable[[Collection[str]], None],
         notify_hosts: Callable[[], None],
     ) -> None:
-        self._peer_actor_client, self._on_health_changed, self._on_silent_hosts_changed = (
-            peers,
-            notify,
-            notify_hosts,
-        )
+        self._peer_actor_client = peers
+        self._on_health_changed = notify
+        self._on_silent_hosts_changed = notify_hosts
         self._watched_databases: dict[str, _WatchedDatabase] = {}
         self._databases_with_own_ray_actors: dict[str, _WatchedDatabase] = {}
         self._watched_host_actors: dict[str, _WatchedHostActor] = {}
@@ -111,10 +109,8 @@ class HealthMonitor:
                 self._watched_host_actors[copy.host_actor] = _WatchedHostActor()
                 self._hosts_to_start_polling.put_nowait(copy.host_actor)
             host_actor = self._watched_host_actors[copy.host_actor]
-            host_actor.databases_by_actor[copy.actor], host_actor.actors_due_for_health_check[copy.actor] = (
-                database,
-                None,
-            )
+            host_actor.databases_by_actor[copy.actor] = database
+            host_actor.actors_due_for_health_check[copy.actor] = None
             if copy != route.primary and copy not in kept:
                 host_actor.replica_added_event.set()
 
@@ -145,7 +141,8 @@ class HealthMonitor:
     # Hosts
 
     async def _poll_host_actor_periodically(self, name: str) -> None:
-        host, pause = self._watched_host_actors[name], limits.HEALTH_POLL_SECONDS
+        host = self._watched_host_actors[name]
+        pause = limits.HEALTH_POLL_SECONDS
         proxy = make_actor_proxy(
             HostActorMethods, self._peer_actor_client.call, name, limits.ACTOR_STATUS_TIMEOUT_SECONDS
         )
@@ -181,16 +178,15 @@ class HealthMonitor:
         ):  # it lists every guest
             host.bookmarks_by_actor.clear()
             host.actors_due_for_health_check = dict.fromkeys(host.databases_by_actor)
-        host.last_reporting_host_process, host.last_report_version = report.sender_process_id, report.version
+        host.last_reporting_host_process = report.sender_process_id
+        host.last_report_version = report.version
         for actor, bookmark in report.changed_bookmarks_by_actor.items():
             if bookmark:
                 host.bookmarks_by_actor[actor] = bookmark
             else:
                 host.bookmarks_by_actor.pop(actor, None)
-        due, host.actors_due_for_health_check = (
-            host.actors_due_for_health_check | dict.fromkeys(report.changed_bookmarks_by_actor),
-            {},
-        )
+        due = host.actors_due_for_health_check | dict.fromkeys(report.changed_bookmarks_by_actor)
+        host.actors_due_for_health_check = {}
         now = asyncio.get_running_loop().time()
         for actor in due:
             database = host.databases_by_actor.get(actor)
@@ -256,7 +252,8 @@ class HealthMonitor:
         """
         if name not in self._databases_with_own_ray_actors:
             return
-        route, loop = self._databases_with_own_ray_actors[name].route, asyncio.get_running_loop()
+        route = self._databases_with_own_ray_actors[name].route
+        loop = asyncio.get_running_loop()
         if not route.primary.host_actor:
             bookmark = await self._fetch_actor_bookmark(route.primary.actor)
             if (database := self._find_database_if_route_current(route, route.primary)) is not None:
@@ -269,7 +266,8 @@ class HealthMonitor:
         )
 
     async def _poll_replica(self, route: RouteEntry, replica: ActorPlacement) -> None:
-        actor, bookmark = replica.actor, await self._fetch_actor_bookmark(replica.actor)
+        actor = replica.actor
+        bookmark = await self._fetch_actor_bookmark(replica.actor)
         if (database := self._find_database_if_route_current(route, replica)) is None:
             return
         silences = self._missed_poll_count_by_actor.pop(actor, 0) + 1

@@ -26,7 +26,8 @@ class Routing:
     def __init__(self, environment: RoutingActorEnvironment) -> None:
         self._actor_environment = environment
         self._routes_by_database: dict[str, RouteEntry] = {}
-        self._routing_table_version, self._pickled_routing_policy = 0, b""
+        self._routing_table_version = 0
+        self._pickled_routing_policy = b""
         self._client_route_subscriptions = ClientRouteSubscriptions()
         self._health_monitor = HealthMonitor(
             environment.actor_client,
@@ -34,10 +35,8 @@ class Routing:
             self._client_route_subscriptions.notify_all_subscribers,
         )
         loop = asyncio.get_running_loop()
-        self._policy_load_task, self._health_monitor_task = (
-            loop.create_task(self._load_routing_policy()),
-            loop.create_task(self._health_monitor.run()),
-        )
+        self._policy_load_task = loop.create_task(self._load_routing_policy())
+        self._health_monitor_task = loop.create_task(self._health_monitor.run())
         for task in (self._policy_load_task, self._health_monitor_task):
             task.add_done_callback(self._crash_on_error)
 
@@ -131,10 +130,8 @@ class Routing:
             for actor in actors
             if actor in self._health_monitor.health_by_actor
         }
-        policy, subscriber.needs_routing_policy = (
-            self._pickled_routing_policy if subscriber.needs_routing_policy else None,
-            False,
-        )
+        policy = self._pickled_routing_policy if subscriber.needs_routing_policy else None
+        subscriber.needs_routing_policy = False
         return RouteChanges(
             subscriber.id,
             subscriber.last_response_version,

@@ -63,7 +63,8 @@ class ClientRouteSubscription:
                 name: None for name in self._databases_in_last_response if name in self.database_names
             }
             self.needs_routing_policy = True
-        self._databases_in_last_response, self.changed_databases = self.changed_databases, {}
+        self._databases_in_last_response = self.changed_databases
+        self.changed_databases = {}
         self.last_response_version += 1
         self.has_changes_event.clear()
         return [*self._databases_in_last_response]
@@ -83,7 +84,8 @@ class ClientRouteSubscriptions:
         """
         now = asyncio.get_running_loop().time()
         subscriber = self._subscriptions_by_id.pop(subscription_id, None) or ClientRouteSubscription()
-        subscriber.last_polled_at, self._subscriptions_by_id[subscriber.id] = now, subscriber
+        subscriber.last_polled_at = now
+        self._subscriptions_by_id[subscriber.id] = subscriber
         while True:
             oldest = next(iter(self._subscriptions_by_id.values()))
             if (

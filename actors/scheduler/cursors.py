@@ -60,8 +60,11 @@ class CursorManager:
         statistics_recorder: CursorStatisticsRecorder,
         on_database_corrupt: Callable[[Corrupt], None],
     ) -> None:
-        self.database_name, self.batch_file_folder, self.config = database, folder, config
-        self.statistics_recorder, self.on_database_corrupt = statistics_recorder, on_database_corrupt
+        self.database_name = database
+        self.batch_file_folder = folder
+        self.config = config
+        self.statistics_recorder = statistics_recorder
+        self.on_database_corrupt = on_database_corrupt
         self.loop = asyncio.get_running_loop()
         self._cursors_by_id: dict[str, Cursor] = {}  # threads add to it, so read it through a copy
         self._is_stopped = False
@@ -179,7 +182,8 @@ class Cursor:
     _discarded_batch_count = _released_bytes = _active_fetches = 0
 
     def __init__(self, cursors: CursorManager, query: Query) -> None:
-        self._cursor_manager, self.query = cursors, query
+        self._cursor_manager = cursors
+        self.query = query
 
     @property
     def has_opened_cursor(self) -> bool:
@@ -235,7 +239,8 @@ class Cursor:
         """
         self._batch_sizes: list[int] = []
         self._changed = asyncio.Event()
-        self.id, self.opened_at = token_hex(_CURSOR_ID_BYTES), boottime()
+        self.id = token_hex(_CURSOR_ID_BYTES)
+        self.opened_at = boottime()
         self._cursor_manager.register_open_cursor(self)
         if self.send_first_batch is None:
             return None
@@ -247,7 +252,8 @@ class Cursor:
     def store_next_batch(self, rows: list[Row], *, is_last: bool) -> None:
         """Write the next batch of rows to its file."""
         self.raise_if_closed()
-        data, path = msgspec.msgpack.encode(rows), self._batch_file_path(self._stored)
+        data = msgspec.msgpack.encode(rows)
+        path = self._batch_file_path(self._stored)
         self.check_free_space(len(data))
         self._stored += 1
         try:
@@ -350,7 +356,8 @@ class Cursor:
             cursors.on_database_corrupt(self._error)
 
     def _record_query_statistics(self, first: Rows) -> None:
-        final, reported = first.meta, self._first_response_meta or first.meta
+        final = first.meta
+        reported = self._first_response_meta or first.meta
         rows_read = max(final.rows_read, len(first.rows) + self._spooled_row_count) if final.rows_read else 0
         self._cursor_manager.statistics_recorder.record_rows_after_first_batch(
             self.query.statements[0].sql,
@@ -370,7 +377,8 @@ class Cursor:
         if earlier is not None:
             await earlier
         await wait_until(lambda: not self._active_fetches)
-        batches, self._discarded_batch_count = range(self._discarded_batch_count, self._stored), self._stored
+        batches = range(self._discarded_batch_count, self._stored)
+        self._discarded_batch_count = self._stored
         await threads.run_in_thread(self._delete_batch_files, batches)
         self._released_bytes = self._stored_bytes
         if forget:

@@ -33,7 +33,8 @@ class AdmissionControl:
     """
 
     def __init__(self, limit: int) -> None:
-        self._max_queries_in_flight, self.queries_in_flight = limit, 0
+        self._max_queries_in_flight = limit
+        self.queries_in_flight = 0
 
     def raise_if_too_many_queries(self, database: str, own: int) -> None:
         """Raise `Overloaded` if a database may not start another query. `own` counts its queries in flight."""
@@ -62,7 +63,8 @@ class FairSemaphore:
     """
 
     def __init__(self, limit: int, further_limit: int) -> None:
-        self._total_slot_count, self._used_slot_limit_for_extra_grants = limit, further_limit
+        self._total_slot_count = limit
+        self._used_slot_limit_for_extra_grants = further_limit
         self._slot_counts_by_holder: dict[SlotAvailableCallback, int] = {}
         self._used_slot_count = 0
         self._waiter_callbacks: dict[SlotAvailableCallback, None] = {}

@@ -44,7 +44,9 @@ class ThreadJob(Generic[ResultT]):
         done: Callable[[ThreadJob[ResultT]], None],
         watch: Callable[[], None] | None,
     ) -> None:
-        self._function, self.on_done, self.periodic_watchdog_callback = function, done, watch
+        self._function = function
+        self.on_done = done
+        self.periodic_watchdog_callback = watch
         self._error: BaseException | None = None
         self.lock_released_when_done = machine.current_machine.new_acquired_lock()
         self.must_wake_event_loop_when_done = False

@@ -67,7 +67,8 @@ class QueryMemoryMeter:
     """
 
     def __init__(self, deadline: QueryDeadline, results: ResultSizeLimiter) -> None:
-        self.deadline, self.result_limits = deadline, results
+        self.deadline = deadline
+        self.result_limits = results
         self.heap_bytes_at_start = apsw.memory_used()
         self.attributed_heap_bytes = self.memory_pressure_check_count = self.heap_bytes_when_aborted = 0
         self.is_paused = self.is_paused_until_next_memory_check = self.ran_alongside_other_query = False
@@ -116,7 +117,8 @@ class SharedMemoryBudget(MemoryBudget):
 
     def __init__(self, config: Config) -> None:
         heap = config.sqlite_heap_bytes
-        self._heap_pressure_threshold_bytes, self._heap_abort_threshold_bytes = heap // 2, heap * 3 // 4
+        self._heap_pressure_threshold_bytes = heap // 2
+        self._heap_abort_threshold_bytes = heap * 3 // 4
         self._min_abortable_query_heap_bytes = heap // _MIN_ABORTABLE_HEAP_SHARE_DIVISOR
         # Whatever the settings are, raylite's own queries must be able to return a row of the largest size.
         self._max_result_bytes = (
@@ -151,9 +153,11 @@ class SharedMemoryBudget(MemoryBudget):
 
         A query that has begun to commit or has opened a server-side cursor is not retried.
         """
-        ends_at, attempts = boottime() + seconds, 0
+        ends_at = boottime() + seconds
+        attempts = 0
         while True:
-            commits, attempts = engine.commit_notifier.started_commit_count, attempts + 1
+            commits = engine.commit_notifier.started_commit_count
+            attempts = attempts + 1
             with self.track_query_memory(engine) as meter:
                 execution = engine.execute(query, ends_at - boottime(), refusal, budget_seconds, sink)
             if (
@@ -183,7 +187,8 @@ class SharedMemoryBudget(MemoryBudget):
         meter = QueryMemoryMeter(deadline, engine.result_limits)
         meter.ran_alongside_other_query = bool(self._running_query_meters)
         self._started_query_count += 1
-        started, self._running_query_meters[meter] = self._started_query_count, None
+        started = self._started_query_count
+        self._running_query_meters[meter] = None
         deadline.pause_under_memory_pressure = lambda: self._pause_while_other_query_runs(meter)
         try:
             yield meter
@@ -228,20 +233,15 @@ class SharedMemoryBudget(MemoryBudget):
         """Attribute heap growth to running queries, and stop one if over budget. Call this every few milliseconds."""
         meters = [*self._running_query_meters]
         self._enforce_result_memory_limit(meters)
-        before, used = self._last_heap_used_bytes, apsw.memory_used()
+        before = self._last_heap_used_bytes
+        used = apsw.memory_used()
         self._last_heap_used_bytes = used
         if used < self._heap_pressure_threshold_bytes or not meters:
             self._meter_of_query_allowed_to_run = None
             for meter in meters:
-                (
-                    meter.attributed_heap_bytes,
-                    meter.memory_pressure_check_count,
-                    meter.is_paused_until_next_memory_check,
-                ) = (
-                    0,
-                    0,
-                    False,
-                )
+                meter.attributed_heap_bytes = 0
+                meter.memory_pressure_check_count = 0
+                meter.is_paused_until_next_memory_check = False
                 meter.heap_bytes_at_start = used
             return
         self._query_round_robin_index += 1
@@ -268,10 +268,8 @@ class SharedMemoryBudget(MemoryBudget):
         if len(meters) > 1 and largest.memory_pressure_check_count < _MIN_MEMORY_CHECKS_BEFORE_ABORT:
             return
         largest.heap_bytes_when_aborted = used
-        self._aborted_query_meter, self._aborted_query_wait_deadline = (
-            largest,
-            boottime() + _MEMORY_RELEASE_WAIT_SECONDS,
-        )
+        self._aborted_query_meter = largest
+        self._aborted_query_wait_deadline = boottime() + _MEMORY_RELEASE_WAIT_SECONDS
         largest.deadline.interrupt(out_of_memory_error(self._heap_abort_threshold_bytes))
         if largest not in self._running_query_meters:
             self._aborted_query_meter = None

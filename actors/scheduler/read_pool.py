@@ -84,7 +84,8 @@ class _ReadConnection:
     """A read-only connection in this process. A worker thread opens it for its first read."""
 
     def __init__(self, open_engine: Callable[[], Engine], memory: MemoryBudget) -> None:
-        self._open_sqlite_engine, self._memory_budget = open_engine, memory
+        self._open_sqlite_engine = open_engine
+        self._memory_budget = memory
         self.engine: Engine | None = None
 
     def execute(
@@ -108,7 +109,8 @@ class _ReadConnection:
             self.engine.interrupt()
 
     def close(self) -> None:
-        engine, self.engine = self.engine, None
+        engine = self.engine
+        self.engine = None
         if engine is not None:
             engine.close()
 
@@ -143,34 +145,25 @@ class ReadPool:
         on_primary: bool,
         extensions: EngineExtensionFactories,
     ) -> None:
-        (
-            self._database_name,
-            self._database_workers,
-            self._database_state_provider,
-            self._read_outcome_handler,
-        ) = (
-            name,
-            workers,
-            source,
-            sink,
-        )
+        self._database_name = name
+        self._database_workers = workers
+        self._database_state_provider = source
+        self._read_outcome_handler = sink
         open_engine = partial(
             Engine.open_primary_reader if on_primary else Engine.open_replica_reader, path, config, extensions
         )
         resources = self._sql_resources = workers.resources
-        self.admission_control, self._allows_reads_on_event_loop = (
-            resources.admission_control,
-            resources.allows_sql_on_event_loop,
-        )
+        self.admission_control = resources.admission_control
+        self._allows_reads_on_event_loop = resources.allows_sql_on_event_loop
         self._free_long_read_connections = [
             _ReadConnection(open_engine, resources.memory_budget)
             for _ in range(limits.MAX_CONCURRENT_SLOW_READS)
         ]
         self._free_short_read_connections = [_ReadConnection(open_engine, resources.memory_budget)]
-        self._database_file, self._subprocess_read_count = (
-            DatabaseFileToOpen(os.fsencode(path), on_primary, extension_import_paths(extensions)),
-            0,
+        self._database_file = DatabaseFileToOpen(
+            os.fsencode(path), on_primary, extension_import_paths(extensions)
         )
+        self._subprocess_read_count = 0
         self._first_attempt_read_queue = RequestQueue[ScheduledRequest](self._on_queue_timeout)
         self._slow_read_queue = RequestQueue[ScheduledRequest](self._on_queue_timeout)
         self._subprocess_read_queue = RequestQueue[ScheduledRequest](self._on_queue_timeout)
@@ -203,7 +196,8 @@ class ReadPool:
             or not self._known_fast_statements.is_fast(query.statements)
         ):
             return None
-        engine, source = self._free_long_read_connections[-1].engine, self._database_state_provider
+        engine = self._free_long_read_connections[-1].engine
+        source = self._database_state_provider
         if (
             engine is None
             or self._is_closed
@@ -211,7 +205,8 @@ class ReadPool:
             or source.is_committing()
         ):
             return None
-        began, engine.is_on_event_loop = boottime(), True
+        began = boottime()
+        engine.is_on_event_loop = True
         try:
             engine.set_change_counters(source.writer_change_counters())
             execution = engine.execute(query, seconds, None, limits.SLOW_QUERY_THRESHOLD_SECONDS)

@@ -64,7 +64,9 @@ class ScheduledRequest:
     __slots__ = ("arrived_at", "cursor", "deadline", "query", "state")
 
     def __init__(self, query: Query, arrived: float, seconds: float) -> None:
-        self.query, self.arrived_at, self.deadline = query, arrived, arrived + seconds
+        self.query = query
+        self.arrived_at = arrived
+        self.deadline = arrived + seconds
         self.state = RequestState.QUEUED
         self.cursor: Cursor | None = None
 
@@ -134,7 +136,8 @@ class RequestQueue(Generic[RequestT]):
     def _set_expiry_timer(self, at: float) -> None:
         if self._expiry_timer is not None:
             self._expiry_timer.cancel()
-        self._expiry_timer, self._next_expiry_at = None, at
+        self._expiry_timer = None
+        self._next_expiry_at = at
         if at < math.inf:  # at least a millisecond, which is the resolution of the loop's timers
             self._expiry_timer = asyncio.get_running_loop().call_later(
                 max(0.001, at - boottime()), self._expire_overdue_requests

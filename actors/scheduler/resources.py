@@ -49,7 +49,8 @@ class IdleDatabaseDetector:
     """
 
     def __init__(self, seconds: float | None) -> None:
-        self._idle_period_seconds, self._loop = seconds, asyncio.get_running_loop()
+        self._idle_period_seconds = seconds
+        self._loop = asyncio.get_running_loop()
         self._callbacks_of_active_databases: dict[Callable[[], None], None] = {}
         self._callbacks_of_inactive_databases: dict[Callable[[], None], None] = {}
         self._idle_check_timer: asyncio.TimerHandle | None = None
@@ -87,10 +88,8 @@ class IdleDatabaseDetector:
         if self._callbacks_of_inactive_databases:
             self._idle_check_timer = self._loop.call_later(0, self._call_idle_callbacks, seconds)
             return
-        self._callbacks_of_inactive_databases, self._callbacks_of_active_databases = (
-            self._callbacks_of_active_databases,
-            {},
-        )
+        self._callbacks_of_inactive_databases = self._callbacks_of_active_databases
+        self._callbacks_of_active_databases = {}
         self._idle_check_timer = (
             self._loop.call_later(seconds, self._call_idle_callbacks, seconds)
             if self._callbacks_of_inactive_databases

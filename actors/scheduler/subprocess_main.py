@@ -39,7 +39,8 @@ def main(setup_json: str, parent: PipeToParent) -> NoReturn:
     """
     setup = msgspec.json.decode(setup_json, type=ChildProcessSettings)
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C reaches the whole process group
-    channel, server = MessageChannel(parent, TO_CHILD_CODEC), _ReadOnlyQueryServer(setup)
+    channel = MessageChannel(parent, TO_CHILD_CODEC)
+    server = _ReadOnlyQueryServer(setup)
     with suppress(ConnectionError, EOFError):
         while parent.wait_for_data(setup.idle_exit_seconds):
             channel.send(server.execute(channel.receive()))

@@ -48,7 +48,8 @@ class SubprocessReader:
     """
 
     def __init__(self, config: Config, *, keeps_file_open: bool) -> None:
-        self._config, self._keeps_file_open = config, keeps_file_open
+        self._config = config
+        self._keeps_file_open = keeps_file_open
         self._file_open_in_child: DatabaseFileToOpen | None = None
         self._lock = threading.Lock()
         self._child_process: ChildProcess | None = None
@@ -148,6 +149,7 @@ class SubprocessReader:
             raise Cancelled("the query")
 
     def _kill_child(self) -> None:
-        child, self._child_process = self._child_process, None
+        child = self._child_process
+        self._child_process = None
         if child is not None:
             child.kill()

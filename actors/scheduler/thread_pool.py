@@ -42,7 +42,8 @@ class DatabaseJobState:
     __slots__ = ("has_stuck_job", "on_callback_error", "unfinished_job_count", "was_last_job_slow")
 
     def __init__(self, crash: Callable[[BaseException], None]) -> None:
-        self.on_callback_error, self.unfinished_job_count = crash, 0
+        self.on_callback_error = crash
+        self.unfinished_job_count = 0
         self.has_stuck_job = self.was_last_job_slow = False
 
 
@@ -76,16 +77,12 @@ class ThreadPool:
         blocked_seconds: float,
         skip_wait_after_seconds: float,
     ) -> None:
-        self._thread_name, self._max_threads, self._check_memory_budget, self._on_fatal_error = (
-            name,
-            slow_jobs + MAX_CONCURRENT_FAST_JOBS,
-            check,
-            crash,
-        )
-        self._max_loop_blocked_seconds, self._slow_job_threshold_seconds = (
-            blocked_seconds,
-            skip_wait_after_seconds,
-        )
+        self._thread_name = name
+        self._max_threads = slow_jobs + MAX_CONCURRENT_FAST_JOBS
+        self._check_memory_budget = check
+        self._on_fatal_error = crash
+        self._max_loop_blocked_seconds = blocked_seconds
+        self._slow_job_threshold_seconds = skip_wait_after_seconds
         self._loop = asyncio.get_running_loop()
         self._threads: dict[_ThreadJobQueue, threading.Thread] = {}
         self._stopping_threads: list[threading.Thread] = []
@@ -146,7 +143,8 @@ class ThreadPool:
             self._idle_thread_exit_timer.cancel()
         self._stopping_threads += [self._end_thread(inbox) for inbox, _ in self._idle_threads]
         self._idle_threads.clear()
-        threads, deadline = self._stopping_threads, boottime() + limits.STUCK_SECONDS
+        threads = self._stopping_threads
+        deadline = boottime() + limits.STUCK_SECONDS
         await wait_until(lambda: boottime() > deadline or not any(one.is_alive() for one in threads))
 
     def _run_worker_thread(self, inbox: _ThreadJobQueue) -> None:
@@ -197,7 +195,8 @@ class ThreadPool:
         running = self._running_jobs.pop(job, None)
         if running is None:
             return
-        (tenant, inbox, started_at), now = running, boottime()
+        (tenant, inbox, started_at) = running
+        now = boottime()
         self._running_jobs_not_yet_slow.discard(job)
         tenant.unfinished_job_count -= 1
         tenant.was_last_job_slow = (
@@ -219,7 +218,8 @@ class ThreadPool:
             tenant.on_callback_error(error)
 
     def _check_running_jobs(self) -> None:
-        self._job_check_timer, slow_since = None, boottime() - limits.SLOW_QUERY_THRESHOLD_SECONDS
+        self._job_check_timer = None
+        slow_since = boottime() - limits.SLOW_QUERY_THRESHOLD_SECONDS
         for job, (tenant, _, started_at) in [*self._running_jobs.items()]:
             if started_at <= slow_since:
                 self._running_jobs_not_yet_slow.discard(job)
@@ -261,4 +261,5 @@ class ThreadPool:
         return self._threads.pop(inbox)
 
     def _reset_loop_blocked_time(self) -> None:
-        self._loop_blocked_seconds, self.may_block_event_loop = 0.0, True
+        self._loop_blocked_seconds = 0.0
+        self.may_block_event_loop = True

@@ -32,8 +32,10 @@ class DatabaseWorkerThreads:
     def __init__(
         self, name: str, crash: Callable[[BaseException], None], resources: SqlExecutionResources
     ) -> None:
-        self._database_name, self.resources = name, resources
-        self._thread_pool, self._state_in_thread_pool = resources.thread_pool, DatabaseJobState(crash)
+        self._database_name = name
+        self.resources = resources
+        self._thread_pool = resources.thread_pool
+        self._state_in_thread_pool = DatabaseJobState(crash)
         self._loop = asyncio.get_running_loop()
         self._is_stopped = False
         self._idle_callbacks: list[Callable[[], None]] = []
@@ -78,7 +80,8 @@ class DatabaseWorkerThreads:
         self, function: Callable[[], ResultT], done: Callable[[ThreadJob[ResultT]], None]
     ) -> None:
         """Run `function` on the event loop, then call `done`. The function must be certain to be short."""
-        job, began = ThreadJob(function, done, None), boottime()
+        job = ThreadJob(function, done, None)
+        began = boottime()
         job.run()
         self._thread_pool.add_loop_blocked_time(boottime() - began)
         done(job)
@@ -109,7 +112,8 @@ class DatabaseWorkerThreads:
             Unreachable: A job is still running after `SqlExecutionResources.stop_timeout_seconds`.
         """
         seconds = self.resources.stop_timeout_seconds
-        self._is_stopped, deadline = True, boottime() + seconds
+        self._is_stopped = True
+        deadline = boottime() + seconds
         self.resources.idle_database_detector.unregister(self._call_idle_callbacks)
         await wait_until(lambda: not self._state_in_thread_pool.unfinished_job_count or boottime() > deadline)
         if self._state_in_thread_pool.unfinished_job_count:

@@ -19,7 +19,9 @@ class IdleTimer:
     """
 
     def __init__(self, clock: Callable[[], float] = boottime) -> None:
-        self._clock, self._last_active_at, self._operations_in_progress = clock, clock(), 0
+        self._clock = clock
+        self._last_active_at = clock()
+        self._operations_in_progress = 0
         self.queries_in_progress: dict[int, tuple[Query, float]] = {}
         self.is_busy_callbacks: list[Callable[[], bool]] = []
 

@@ -45,12 +45,10 @@ class ReconnectingActorLink:
         self._connect_requested_event = asyncio.Event() if on_demand else None
         self.remote_actor_name = actor
         self.connection: Connection | None = None
-        self._local_actor, self._on_connected, self._on_disconnected, self._request_handler = (
-            service,
-            on_up,
-            on_down,
-            handler,
-        )
+        self._local_actor = service
+        self._on_connected = on_up
+        self._on_disconnected = on_down
+        self._request_handler = handler
         self._reconnect_task = service.spawn(self._run_reconnect_loop())
 
     def trigger_reconnect_attempt(self) -> None:

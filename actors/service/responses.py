@@ -47,7 +47,9 @@ class QueryResponder:
     """
 
     def __init__(self, actor: str, region: str, *, primary: bool) -> None:
-        self._actor_name, self._region, self._is_primary = actor, region, primary
+        self._actor_name = actor
+        self._region = region
+        self._is_primary = primary
         self.overall_query_statistics = Work()
         self._latency_histogram: Counter[int] = Counter()
         self.usage_recorder: UsageRecorder | None = None
@@ -70,9 +72,11 @@ class QueryResponder:
             tracing.record_server_spans(
                 query, self._actor_name, began, boottime() if ran is None else ran, sql_ms
             )
-        work, host = self.overall_query_statistics, self._host_actor_responder
+        work = self.overall_query_statistics
+        host = self._host_actor_responder
         for result in execution.results:
-            read, written = result.meta.rows_read or 0, result.meta.rows_written or 0
+            read = result.meta.rows_read or 0
+            written = result.meta.rows_written or 0
             work.rows_read += read
             work.rows_written += written
             if host is not None:

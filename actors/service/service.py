@@ -71,8 +71,12 @@ class ActorService:
         primary: bool = False,
         host: ActorService | None = None,
     ) -> None:
-        self.name, self.region, self.settings, self.environment = name, region, settings, environment
-        self.runs_in_host_actor, self.is_fenced = host is not None, False
+        self.name = name
+        self.region = region
+        self.settings = settings
+        self.environment = environment
+        self.runs_in_host_actor = host is not None
+        self.is_fenced = False
         self.query_responder = QueryResponder(name, region, primary=primary)
         compresses = settings.config.wan_compression == "on" and not settings.simulated_region_names
         self.identity = Identity(name, region, settings.connection_auth_key, compresses=compresses)
@@ -98,12 +102,10 @@ class ActorService:
             self._socket_server_task.add_done_callback(self._on_task_done)
             self.spawn(self._report_metrics_periodically())
         else:
-            self.tls, self.write_batcher, self._socket_pool, self._socket_server_task = (
-                host.tls,
-                host.write_batcher,
-                host._socket_pool,
-                host._socket_server_task,
-            )
+            self.tls = host.tls
+            self.write_batcher = host.write_batcher
+            self._socket_pool = host._socket_pool
+            self._socket_server_task = host._socket_server_task
 
     def __repr__(self) -> str:
         return f"{self.name} ({self.region})"

@@ -64,8 +64,11 @@ class ResultBatcher:
         trace: QueryTracer,
         size: DatabaseSizeTracker,
     ) -> None:
-        self._database_path, self._connection, self._authorizer = path, connection, authorizer
-        self._query_tracer, self._database_size_tracker = trace, size
+        self._database_path = path
+        self._connection = connection
+        self._authorizer = authorizer
+        self._query_tracer = trace
+        self._database_size_tracker = size
         self.sink: ResultBatchSink | None = None
 
     def yield_first_batch(
@@ -118,7 +121,8 @@ class ResultBatcher:
         ):  # SQLite compiled the statement again, so the schema may have changed
             self._refresh_columns(statement, run)
         first = StatementRun(run.compiled_statement, run.started_at, 0)
-        first.rows, first.duration_seconds = run.rows, boottime() - run.started_at
+        first.rows = run.rows
+        first.duration_seconds = boottime() - run.started_at
         seconds = sink.open_with_first_batch(
             first.build_result_rows(self._database_size_tracker.current_size_bytes())
         )
@@ -129,7 +133,8 @@ class ResultBatcher:
     def _send_batches_to_sink(
         self, sink: ResultBatchSink, rows: Iterator[Row], max_rows: int, max_bytes: int
     ) -> None:
-        counted, batch = self._query_tracer.result_limits, list[Row]()
+        counted = self._query_tracer.result_limits
+        batch = list[Row]()
         count_row = counted.count_row_against_limits
         counted.rows = counted.values = counted.used_bytes = 0
         try:
@@ -137,7 +142,10 @@ class ResultBatcher:
                 if counted.rows >= max_rows or counted.used_bytes >= max_bytes:
                     self._query_tracer.deadline.raise_if_expired_or_interrupted(boottime())
                     sink.store_next_batch(batch, is_last=False)
-                    batch, counted.rows, counted.values, counted.used_bytes = [], 0, 0, 0
+                    batch = []
+                    counted.rows = 0
+                    counted.values = 0
+                    counted.used_bytes = 0
                 batch.append(row)
                 count_row(row)
         except apsw.InterruptError:

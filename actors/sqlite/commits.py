@@ -61,7 +61,8 @@ class CommitNotifier:
         Return whether there was such a commit. If `defers_commit_callback` is set, the commit is kept for
         `deliver_deferred_commit` instead.
         """
-        frames, self._pending_commit_frame_count = self._pending_commit_frame_count, None
+        frames = self._pending_commit_frame_count
+        self._pending_commit_frame_count = None
         if frames is None:
             if self._deferred_commit_frame_count is None:
                 self.finished_commit_count = self.started_commit_count
@@ -76,11 +77,9 @@ class CommitNotifier:
 
     def deliver_deferred_commit(self, done: Sequence[ExecutionResult]) -> None:
         """Call `on_commit` for a commit that was held back until its queries' results were known, if there is one."""
-        frames, self._deferred_commit_frame_count, self.defers_commit_callback = (
-            self._deferred_commit_frame_count,
-            None,
-            False,
-        )
+        frames = self._deferred_commit_frame_count
+        self._deferred_commit_frame_count = None
+        self.defers_commit_callback = False
         if frames is not None:
             self._call_commit_callback(frames, done)
         self.finished_commit_count = self.started_commit_count

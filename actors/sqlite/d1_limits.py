@@ -25,13 +25,16 @@ class D1Limits:
     """
 
     def __init__(self, connection: Connection, authorizer: Authorizer, internal: InternalSqlRunner) -> None:
-        self._connection, self._authorizer, self._internal_sql_runner = connection, authorizer, internal
+        self._connection = connection
+        self._authorizer = authorizer
+        self._internal_sql_runner = internal
         self._original_sqlite_limits = {limit: connection.limit(limit) for limit in d1_rules.D1_SQLITE_LIMITS}
         self.last_query_dialect = Dialect.RAYLITE
 
     def enforce_for_dialect(self, dialect: Dialect) -> AbstractContextManager[None]:
         """Return a context manager that applies the limits and SQL rules of `dialect`: raylite or Cloudflare D1."""
-        before, self.last_query_dialect = self.last_query_dialect, dialect
+        before = self.last_query_dialect
+        self.last_query_dialect = dialect
         return (
             _NO_OP_CONTEXT_MANAGER
             if dialect is Dialect.RAYLITE

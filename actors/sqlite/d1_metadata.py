@@ -13,7 +13,8 @@ class D1MetadataTracker:
     """
 
     def __init__(self, connection: Connection, internal: InternalSqlRunner) -> None:
-        self._connection, self._internal_sql_runner = connection, internal
+        self._connection = connection
+        self._internal_sql_runner = internal
         self._page_size_bytes = internal.select_integer("PRAGMA page_size")
         self._last_database_size_bytes = self._last_rowid = 0
 
@@ -31,9 +32,11 @@ class D1MetadataTracker:
         """
         if readonly:
             return self._last_database_size_bytes, False
-        size, rowid = self._read_used_database_bytes(), self._connection.last_insert_rowid()
+        size = self._read_used_database_bytes()
+        rowid = self._connection.last_insert_rowid()
         changed = changes != 0 or (size, rowid) != (self._last_database_size_bytes, self._last_rowid)
-        self._last_database_size_bytes, self._last_rowid = size, rowid
+        self._last_database_size_bytes = size
+        self._last_rowid = rowid
         return size, changed
 
     def _read_used_database_bytes(self) -> int:

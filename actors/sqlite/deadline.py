@@ -48,12 +48,15 @@ class QueryDeadline:
     def start(self, now: float, seconds: float, number: int) -> None:
         """Start timing a query. `number` identifies it for cancellation."""
         self.interruption_error = self.raise_if_import_aborted = None
-        self._started_at, self._query_cancellation_id = now, number
+        self._started_at = now
+        self._query_cancellation_id = number
         self.ends_at = now + max(0.0, seconds)
 
     def clear(self) -> None:
         """Stop timing, because the query has ended."""
-        self.ends_at, self.raise_if_import_aborted, self.raise_if_cursor_closed = math.inf, None, None
+        self.ends_at = math.inf
+        self.raise_if_import_aborted = None
+        self.raise_if_cursor_closed = None
 
     def extend(self, seconds: float) -> None:
         """Let the query run until `seconds` after its start."""
@@ -99,7 +102,8 @@ class QueryDeadline:
         self.interrupt(self._build_timeout_error())
 
     def _build_timeout_error(self) -> Error:
-        took, allowed = boottime() - self._started_at, max(0.0, self.ends_at - self._started_at)
+        took = boottime() - self._started_at
+        allowed = max(0.0, self.ends_at - self._started_at)
         advice = _QUERY_TIMEOUT_ADVICE if self.raise_if_import_aborted is None else _IMPORT_TIMEOUT_ADVICE
         return build_query_timeout_error(took, allowed, advice)
 

@@ -16,7 +16,8 @@ from raylite.actors.sqlite.internal_sql import PAGE_COUNT_SQL, InternalSqlRunner
 from raylite.protocol.errors import Unreachable
 
 _MAX_DIGEST_ATTEMPTS: Final = 100
-_DATABASE_FILE_CODE, _WAL_FILE_CODE = 0, 1
+_DATABASE_FILE_CODE = 0
+_WAL_FILE_CODE = 1
 _WAL_HEADER_BYTES: Final = 32
 _FRAME_HEADER_BYTES: Final = 24
 
@@ -50,7 +51,8 @@ def _read_wal_header(connection: Connection) -> bytes:
 
 
 def _hash_pages(connection: Connection, pages: int, frames: int, page_bytes: int) -> str:
-    frame_bytes, in_wal = _FRAME_HEADER_BYTES + page_bytes, dict[int, int]()
+    frame_bytes = _FRAME_HEADER_BYTES + page_bytes
+    in_wal = dict[int, int]()
     for offset in range(_WAL_HEADER_BYTES, _WAL_HEADER_BYTES + frames * frame_bytes, frame_bytes):
         in_wal[int.from_bytes(connection.read("main", _WAL_FILE_CODE, offset, 4)[1])] = (
             offset + _FRAME_HEADER_BYTES

@@ -151,8 +151,11 @@ class Engine:
         statements: int = STATEMENT_CACHE_SIZE,
     ) -> None:
         """Open the connection. Callers use `open_writer` or one of the `*_reader` class methods."""
-        self.path, self._is_read_only, self._are_query_errors_final = path, reader, errors_are_final
-        self._is_reader_on_primary, self._is_in_client_process = on_primary, in_process
+        self.path = path
+        self._is_read_only = reader
+        self._are_query_errors_final = errors_are_final
+        self._is_reader_on_primary = on_primary
+        self._is_in_client_process = in_process
         self.running_query: Query | None = None
         self.in_transaction = self.is_on_event_loop = False
         self.extension_handlers_by_sql: dict[str, Callable[[Statement], WriteTransactionBody]] = {}
@@ -191,10 +194,8 @@ class Engine:
                     "total_changes", lambda: self._last_rowid_and_change_counts[2], 0
                 )
             self._extensions = self.query_tracer.extensions = tuple(create(self) for create in extensions)
-            self._traced_cursor, self.cursor_without_exec_trace = (
-                self._create_traced_cursor(),
-                self.connection.cursor(),
-            )
+            self._traced_cursor = self._create_traced_cursor()
+            self.cursor_without_exec_trace = self.connection.cursor()
             self._configure_connection()
             for extension in self._extensions:
                 extension.on_database_opened()
@@ -303,14 +304,16 @@ class Engine:
             validate_query(query)
         except Invalid as error:
             return ExecutionResult([], False, error)
-        trace, problem = self.query_tracer, None
+        trace = self.query_tracer
+        problem = None
         if query.only_reads:
             refusal = StatementError(
                 "attempt to write, but this client has read-only access to the database",
                 apsw.SQLITE_READONLY,
                 -1,
             )
-        trace.is_on_event_loop, self._result_batcher.sink = self.is_on_event_loop, sink
+        trace.is_on_event_loop = self.is_on_event_loop
+        self._result_batcher.sink = sink
         trace.start_query(query.mode, seconds, query.number, refusal, budget_seconds, query.recalls)
         self._commit_notifier.defers_commit_callback = query.mode is not Mode.SCRIPT
         try:
@@ -329,7 +332,8 @@ class Engine:
         trace.end_query()
         self._result_batcher.sink = None
         if trace.needs_writer and query.only_reads and self._is_reader_on_primary:
-            trace.needs_writer, problem = False, refusal
+            trace.needs_writer = False
+            problem = refusal
         if trace.has_query_written and not self.in_transaction and not (problem and query.transaction):
             self.save_change_counters_for_readers()
         self._has_changed_pragmas = self._has_changed_pragmas or self.authorizer.saw_pragma_setting
@@ -373,7 +377,9 @@ class Engine:
         if self._commit_notifier.has_undelivered_commit:
             raise GroupCommitRolledBack(None)
         finished: list[tuple[list[StatementRun], bool]] = []
-        committed, result_bytes, row_id = False, 0, self.query_tracer.last_row_id
+        committed = False
+        result_bytes = 0
+        row_id = self.query_tracer.last_row_id
         self._commit_notifier.defers_commit_callback = True
         try:
             self.size_limit.apply()
@@ -401,8 +407,10 @@ class Engine:
             self.query_tracer.discard_current_statement()
             self._clean_up_after_failure()
         self.query_tracer.end_query()
-        cause, self.running_query = self.running_query if len(finished) < len(queries) else None, None
-        changed, size = self._commit_notifier.deliver_pending_commit(), self._size.current_size_bytes()
+        cause = self.running_query if len(finished) < len(queries) else None
+        self.running_query = None
+        changed = self._commit_notifier.deliver_pending_commit()
+        size = self._size.current_size_bytes()
         if not (committed or changed):
             self._reset_after_rollback(row_id)
             self._commit_notifier.deliver_deferred_commit(())
@@ -454,10 +462,8 @@ class Engine:
         """
         self.running_query = query
         self._notify_transaction_start()
-        self._wrote_before_subtransaction, self._transaction_has_written = (
-            self._transaction_has_written,
-            False,
-        )
+        self._wrote_before_subtransaction = self._transaction_has_written
+        self._transaction_has_written = False
         self._last_rowid_before_subtransaction = self.query_tracer.last_row_id
         try:
             self.internal_sql_runner.execute_retrying_if_interrupted(BEGIN_SUBTRANSACTION_SQL)
@@ -529,7 +535,8 @@ class Engine:
             return ExecutionResult([], False, self.undelivered_commit_error())
         if refusal is not None:
             return ExecutionResult([], False, refusal)
-        trace, problem = self.query_tracer, None
+        trace = self.query_tracer
+        problem = None
         trace.start_bulk_job(seconds, poll, keeps_results=keeps_results)
         try:
             self.size_limit.apply()
@@ -540,7 +547,8 @@ class Engine:
             trace.finished_statements.clear()
             self._clean_up_after_failure()
         trace.end_query()
-        done, trace.finished_statements = trace.finished_statements, []
+        done = trace.finished_statements
+        trace.finished_statements = []
         if changed := self._commit_notifier.deliver_pending_commit():
             flag_statements_that_changed_db(done)
         if self.authorizer.saw_pragma_setting or not enforces_foreign_keys(self.connection):
@@ -1115,7 +1123,8 @@ class Engine:
             self._table_rebuilds.record_foreign_keys_pragma(self.authorizer.foreign_keys_pragma_value)
 
     def _compile_and_run(self, statement: Statement) -> None:
-        sql, params = statement.sql, statement.params
+        sql = statement.sql
+        params = statement.params
         self._point_statement_detector.is_schema_version_current = (
             False  # a schema change is never a cached statement
         )
@@ -1123,10 +1132,8 @@ class Engine:
         compiled = may_use_statement_cache(sql)
         if self._is_read_only and not compiled:  # a PRAGMA, maybe
             self.internal_sql_runner.reload_schema_if_changed()
-        kept, before = (
-            compiled and params_fit_statement_cache(params),
-            len(self.query_tracer.finished_statements),
-        )
+        kept = compiled and params_fit_statement_cache(params)
+        before = len(self.query_tracer.finished_statements)
         self.authorizer.foreign_keys_pragma_value = None
         self.query_tracer.collect_rows(self._traced_cursor.execute(sql, params, can_cache=kept))
         if self.in_transaction:
@@ -1191,7 +1198,8 @@ class Engine:
             reraise_if_from_signal_handler(caught)
         if self.query_tracer.query_mode is Mode.SCRIPT and self._is_next_statement_compile_error(caught):
             self.query_tracer.finish_statement()
-        error, refusal = self._translate_error(caught), self.authorizer.last_refusal_error
+        error = self._translate_error(caught)
+        refusal = self.authorizer.last_refusal_error
         if self.query_tracer.parameter_row_number and isinstance(error, StatementError | ParameterError):
             error = type(error)(
                 f"row {self.query_tracer.parameter_row_number}: {error.message}", *error.args[1:]

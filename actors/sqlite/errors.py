@@ -54,7 +54,8 @@ def translate_error(error: Exception, path: str) -> Error:
 
 
 def _translate_sqlite_error(error: apsw.Error, path: str) -> Error:
-    message, code = str(error), sqlite_extended_result_code(error)
+    message = str(error)
+    code = sqlite_extended_result_code(error)
     if isinstance(error, apsw.ConstraintError):
         return ConstraintError(message, code, -1)
     if code == apsw.SQLITE_CORRUPT_VTAB:  # an FTS5 table's content was changed without its index

@@ -57,8 +57,11 @@ class _VarianceAggregate:
     """
 
     def __init__(self, *, sample: bool, root: bool) -> None:
-        self._bessel_correction, self._variance_or_stddev_exponent = int(sample), 0.5 if root else 1.0
-        self._count, self._mean, self._sum_of_squared_deviations = 0, 0.0, 0.0
+        self._bessel_correction = int(sample)
+        self._variance_or_stddev_exponent = 0.5 if root else 1.0
+        self._count = 0
+        self._mean = 0.0
+        self._sum_of_squared_deviations = 0.0
 
     def step(self, value: Any) -> None:
         """Add one row's value."""

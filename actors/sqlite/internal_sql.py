@@ -61,7 +61,8 @@ class InternalSqlRunner:
     """
 
     def __init__(self, connection: Connection, authorizer: Authorizer) -> None:
-        self._connection, self._authorizer = connection, authorizer
+        self._connection = connection
+        self._authorizer = authorizer
 
     def execute(self, sql: str) -> list[Row]:
         """Run a statement and return its rows."""

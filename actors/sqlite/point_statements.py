@@ -92,8 +92,6 @@ class PointStatementDetector:
         self.is_schema_version_current = True
         if version == self._schema_version:
             return False
-        self._plan_kinds_by_sql, self._schema_version = (
-            BoundedStringKeyCache(limits.SQL_CACHE_ENTRIES),
-            version,
-        )
+        self._plan_kinds_by_sql = BoundedStringKeyCache(limits.SQL_CACHE_ENTRIES)
+        self._schema_version = version
         return True

@@ -43,8 +43,11 @@ class ResultSizeLimiter:
     """
 
     def __init__(self, connection: Connection, deadline: QueryDeadline, config: Config) -> None:
-        self._connection, self._query_deadline, self._config = connection, deadline, config
-        self._max_rows, self._max_bytes = config.result_rows, config.result_bytes
+        self._connection = connection
+        self._query_deadline = deadline
+        self._config = config
+        self._max_rows = config.result_rows
+        self._max_bytes = config.result_bytes
         self.rows = self.values = self.used_bytes = self._column_name_bytes_per_row = 0
         self.max_values = sys.maxsize
         self._applies_d1_limits = self.is_value_size_limit_lowered = False
@@ -55,11 +58,9 @@ class ResultSizeLimiter:
             self.restore_value_size_limit()
         self.rows = self.values = self.used_bytes = self._column_name_bytes_per_row = 0
         self.max_values = sys.maxsize
-        self._max_rows, self._max_bytes, self._applies_d1_limits = (
-            self._config.result_rows,
-            self._config.result_bytes,
-            False,
-        )
+        self._max_rows = self._config.result_rows
+        self._max_bytes = self._config.result_bytes
+        self._applies_d1_limits = False
 
     @property
     def is_exceeded(self) -> bool:
@@ -93,7 +94,8 @@ class ResultSizeLimiter:
 
     def apply_d1_limits(self) -> None:
         """Apply the result size limits of the Cloudflare D1-compatible HTTP API to the current query."""
-        self._max_bytes, self._applies_d1_limits = min(self._max_bytes, limits.D1_RESULT_BYTES), True
+        self._max_bytes = min(self._max_bytes, limits.D1_RESULT_BYTES)
+        self._applies_d1_limits = True
 
     def count_script_statement_overhead(self) -> None:
         """Add a fixed overhead to the result size for a script's next statement, before that statement runs.
@@ -110,7 +112,8 @@ class ResultSizeLimiter:
         SQLite can share one value between columns, but Python copies it for each. A row is allocated before
         it can be counted, so SQLite must enforce a limit that makes it fit in memory.
         """
-        count, names = len(compiled.columns), compiled.total_column_name_length
+        count = len(compiled.columns)
+        names = compiled.total_column_name_length
         self._column_name_bytes_per_row = 0
         if (
             count <= _WIDE_RESULT_COLUMN_THRESHOLD

@@ -22,12 +22,10 @@ class DatabaseSizeTracker:
     """
 
     def __init__(self, path: str, connection: Connection, internal: InternalSqlRunner, reader: bool) -> None:
-        self._database_path, self._connection, self._internal_sql_runner, self._is_read_connection = (
-            path,
-            connection,
-            internal,
-            reader,
-        )
+        self._database_path = path
+        self._connection = connection
+        self._internal_sql_runner = internal
+        self._is_read_connection = reader
         self._wal_file_descriptor: int | None = None
         self.page_size_bytes = internal.select_integer("PRAGMA page_size")
         self._page_count = internal.select_integer(PAGE_COUNT_SQL)

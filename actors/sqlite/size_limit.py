@@ -35,9 +35,12 @@ class SizeLimit:
     """
 
     def __init__(self, path: str, internal: InternalSqlRunner, page_bytes: int) -> None:
-        self._path, self._internal_sql_runner, self._page_bytes = path, internal, page_bytes
+        self._path = path
+        self._internal_sql_runner = internal
+        self._page_bytes = page_bytes
         self.max_bytes: int | None = None
-        self.is_set_in_sqlite, self._max_pages = False, 0
+        self.is_set_in_sqlite = False
+        self._max_pages = 0
         self.apply()
 
     def apply(self, *, is_deletion: bool = False) -> None:

@@ -55,8 +55,11 @@ class Snapshot:
             wal_bytes: Returns the current size of the WAL.
             most_wal_bytes: The size of the WAL at which a copy is aborted.
         """
-        self.is_open, self.wal_position = False, (b"", 0)
-        self._database_path, self._first_page_content, self._get_wal_bytes = database, first_page, wal_bytes
+        self.is_open = False
+        self.wal_position = (b"", 0)
+        self._database_path = database
+        self._first_page_content = first_page
+        self._get_wal_bytes = wal_bytes
         self._max_wal_bytes = most_wal_bytes
         self._connection_lock = threading.Lock()  # never waited for
         self._is_connection_closed = False

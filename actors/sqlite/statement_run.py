@@ -30,7 +30,9 @@ class StatementRun:
     )  # fmt: skip
 
     def __init__(self, compiled: CompiledStatement, started: float, changes: int) -> None:
-        self.compiled_statement, self.started_at, self.total_changed_rows = compiled, started, changes
+        self.compiled_statement = compiled
+        self.started_at = started
+        self.total_changed_rows = changes
         self.rows: list[Row] = []
         self.changed_database = False
         self.scanned_row_count = self.last_row_id = self.directly_changed_rows = 0
@@ -43,10 +45,8 @@ class StatementRun:
         self.total_changed_rows += other.total_changed_rows
         self.directly_changed_rows += other.directly_changed_rows
         self.scanned_row_count += other.scanned_row_count
-        self.last_row_id, self.changed_database = (
-            other.last_row_id,
-            self.changed_database or other.changed_database,
-        )
+        self.last_row_id = other.last_row_id
+        self.changed_database = self.changed_database or other.changed_database
         self.database_bytes_after = other.database_bytes_after
 
     def build_result_rows(self, size_after: int) -> Rows:

@@ -35,7 +35,8 @@ class TableRebuilds:
     """Chooses the settings of each schema statement on the write connection."""
 
     def __init__(self, connection: Connection, internal: InternalSqlRunner) -> None:
-        self._connection, self._internal = connection, internal
+        self._connection = connection
+        self._internal = internal
         self._is_off_requested = False
 
     def start_query(self) -> None:

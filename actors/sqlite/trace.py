@@ -119,8 +119,11 @@ class QueryTracer:
         is_remote: bool = False,
         statements: int = STATEMENT_CACHE_SIZE,
     ) -> None:
-        self._connection, self._authorizer, self._commit_notifier = connection, authorizer, commits
-        self._is_read_connection, self._is_writer_in_other_process = reader, is_remote
+        self._connection = connection
+        self._authorizer = authorizer
+        self._commit_notifier = commits
+        self._is_read_connection = reader
+        self._is_writer_in_other_process = is_remote
         self.extensions: Sequence[EngineExtension] = ()
         self.deadline = QueryDeadline(connection)
         self.result_limits = ResultSizeLimiter(connection, self.deadline, config)
@@ -131,8 +134,11 @@ class QueryTracer:
         self._scanned_row_count = 0
         self._time_budget_ends_at = math.inf
         self.sql_over_time_budget = ""
-        self._current_sql_text, self._current_sql_characters = "", 0
-        self.query_mode, self._is_script, self._is_running_bulk_job = Mode.RUN, False, False
+        self._current_sql_text = ""
+        self._current_sql_characters = 0
+        self.query_mode = Mode.RUN
+        self._is_script = False
+        self._is_running_bulk_job = False
         self._keeps_bulk_job_results = False
         self.bulk_job_statement_count = self.bulk_job_rows_scanned = self.statement_offset_in_sql = (
             self.last_row_id
@@ -148,7 +154,8 @@ class QueryTracer:
         self._d1_limits_suspended_for_ddl: D1Limits | None = None
         self.consumed_sql_characters = self.parameter_row_number = 0
         self.set_scanned_row_counting(True)
-        self._progress_handler_steps, self.is_on_event_loop = 0, False
+        self._progress_handler_steps = 0
+        self.is_on_event_loop = False
         self.first_row_batch_selector: Callable[[Iterator[Row], StatementRun], Iterator[Row]] | None = None
 
     def start_query(
@@ -184,7 +191,9 @@ class QueryTracer:
         authorizer.allows_vacuum = authorizer.allows_savepoints = False
         authorizer.saw_pragma_setting = authorizer.saw_schema_change = authorizer.saw_writing_pragma = False
         authorizer.last_refusal_error = None
-        self._error_if_write_attempted, self._current_statement, self.parameter_row_number = refusal, None, 0
+        self._error_if_write_attempted = refusal
+        self._current_statement = None
+        self.parameter_row_number = 0
         now = boottime()
         self.deadline.start(now, seconds, number)
         self._time_budget_ends_at = math.inf if mode is Mode.SCRIPT else now + budget_seconds
@@ -195,13 +204,16 @@ class QueryTracer:
             self._progress_handler_steps = steps
             self._connection.set_progress_handler(self._sqlite_progress_handler, steps)
         self.sql_over_time_budget = ""
-        self.query_mode, self._is_script, self._is_running_bulk_job = mode, mode is Mode.SCRIPT, False
+        self.query_mode = mode
+        self._is_script = mode is Mode.SCRIPT
+        self._is_running_bulk_job = False
         self.finished_statements = []
         self.has_query_written = self.needs_writer = False
 
     def enable_d1_limits_and_metadata(self, metadata: D1MetadataTracker, d1_limits: D1Limits) -> None:
         """Apply Cloudflare D1's result limits to the current query, and collect D1's metadata for its statements."""
-        self._d1_metadata_tracker, self._d1_limits = metadata, d1_limits
+        self._d1_metadata_tracker = metadata
+        self._d1_limits = d1_limits
         self.result_limits.apply_d1_limits()
         metadata.start_query()
 
@@ -214,23 +226,25 @@ class QueryTracer:
         the job.
         """
         self.start_query(Mode.SCRIPT, seconds)
-        self._is_running_bulk_job, self.bulk_job_statement_count, self.bulk_job_rows_scanned = True, 0, 0
+        self._is_running_bulk_job = True
+        self.bulk_job_statement_count = 0
+        self.bulk_job_rows_scanned = 0
         self._keeps_bulk_job_results = keeps_results
         self.deadline.raise_if_import_aborted = poll
 
     def record_emulated_statement(self, sql: str) -> None:
         """Record a successful, empty result for a statement that raylite handled without passing it to SQLite."""
         compiled = CompiledStatement(sql, (), True, False, False, True, 0)
-        self._current_statement, self._scanned_row_count = (
-            StatementRun(compiled, boottime(), self._connection.total_changes()),
-            0,
-        )
+        self._current_statement = StatementRun(compiled, boottime(), self._connection.total_changes())
+        self._scanned_row_count = 0
         self.finish_statement()
 
     def end_query(self) -> None:
         """End the query and clear its deadline."""
         self.deadline.clear()
-        self._current_sql_text, self._time_budget_ends_at, self.first_row_batch_selector = "", math.inf, None
+        self._current_sql_text = ""
+        self._time_budget_ends_at = math.inf
+        self.first_row_batch_selector = None
 
     def set_next_sql_text(self, sql: str) -> None:
         """Record the SQL text that SQLite runs next."""
@@ -239,17 +253,10 @@ class QueryTracer:
         if self._d1_limits_suspended_for_ddl is not None:
             self._d1_limits_suspended_for_ddl.set_limits_suspended(is_suspended=False)
             self._d1_limits_suspended_for_ddl = None
-        (
-            self._current_sql_text,
-            self._current_sql_characters,
-            self.consumed_sql_characters,
-            self.statement_offset_in_sql,
-        ) = (
-            sql,
-            len(sql),
-            0,
-            0,
-        )
+        self._current_sql_text = sql
+        self._current_sql_characters = len(sql)
+        self.consumed_sql_characters = 0
+        self.statement_offset_in_sql = 0
 
     def sql_after_current_statement(self) -> str:
         """Return the SQL text that follows the statements that have started."""
@@ -280,10 +287,8 @@ class QueryTracer:
             and not authorizer.saw_writing_pragma
             and (columns != () or not creates_or_drops_trigger(sql))
         )
-        counts_changes, names = (
-            not authorizer.saw_schema_change and may_use_statement_cache(sql),
-            sum(map(len, columns)),
-        )
+        counts_changes = not authorizer.saw_schema_change and may_use_statement_cache(sql)
+        names = sum(map(len, columns))
         compiled = CompiledStatement(
             sql,
             columns,
@@ -345,7 +350,8 @@ class QueryTracer:
 
     def collect_rows(self, cursor: Iterable[Row]) -> None:
         """Run the cursor to completion and collect its rows, within the result limits."""
-        rows, count_row_against_limits = iter(cursor), self.result_limits.count_row_against_limits
+        rows = iter(cursor)
+        count_row_against_limits = self.result_limits.count_row_against_limits
         if (
             self.first_row_batch_selector is not None
             and self._current_statement is not None
@@ -412,16 +418,15 @@ class QueryTracer:
 
         Scanned rows are not counted, because SQLite's profile callback takes longer than each run.
         """
-        cached, first, connection = (
-            self._statement_cache.get(statement.sql),
-            self.finished_statements[0],
-            self._connection,
-        )
+        cached = self._statement_cache.get(statement.sql)
+        first = self.finished_statements[0]
+        connection = self._connection
         if cached is None or cached.readonly or cached.columns or self._d1_metadata_tracker is not None:
             return False
         if not params_fit_statement_cache([one for row in statement.rows for one in row]):
             return False
-        before, own = connection.total_changes(), 0
+        before = connection.total_changes()
+        own = 0
 
         def remaining() -> Iterator[Row]:
             nonlocal own
@@ -471,7 +476,8 @@ class QueryTracer:
 
     def finish_statement(self) -> None:
         """Record that the current statement succeeded."""
-        current, self._current_statement = self._current_statement, None
+        current = self._current_statement
+        self._current_statement = None
         if current is not None and self._is_running_bulk_job:
             self.bulk_job_statement_count += 1
             self.bulk_job_rows_scanned += self._scanned_row_count

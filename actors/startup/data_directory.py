@@ -139,7 +139,8 @@ class DataDirectory:
         record = copies[0] if copies else _generate_installation_identity()
         for copy in copies:
             if copy != record:
-                ours, theirs = f"system {record.system_id}", f"system {copy.system_id}"
+                ours = f"system {record.system_id}"
+                theirs = f"system {copy.system_id}"
                 raise ForeignDirectory(f"{self.path} on one of the nodes", theirs, ours)
         for journal in (one for contents in disks for one in contents.journals):
             if journal.system_id != record.system_id:

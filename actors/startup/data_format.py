@@ -30,7 +30,8 @@ def check_stored_format_versions(path: Path, cold: str = "") -> None:
     """
     directory = DataDirectory(path)
     directory.check_format_version()
-    store, owner = None, None
+    store = None
+    owner = None
     with suppress(Corrupt, NotAllowed, ParameterError, Unavailable):
         address = cold or directory.read_cold_storage_address() or str(path / "cold")
         store = open_existing_store(address, limits.ACTOR_CALL_TIMEOUT_SECONDS)

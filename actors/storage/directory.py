@@ -118,7 +118,8 @@ class DatabaseDirectory:
     """
 
     def __init__(self, path: Path, lock: int, boot: str) -> None:
-        self.path, self.boot_id = path, boot
+        self.path = path
+        self.boot_id = boot
         self._lock_descriptor = lock
         self.random_directory_id = self._read_or_create_id()
 
@@ -192,7 +193,8 @@ class DatabaseDirectory:
 
     def unlock(self) -> None:
         """Unlock the directory. No file in it may still be in use."""
-        lock, self._lock_descriptor = self._lock_descriptor, -1
+        lock = self._lock_descriptor
+        self._lock_descriptor = -1
         if lock >= 0:
             os.close(lock)
 
@@ -332,7 +334,8 @@ def decode_idempotency_keys_file(applied: Bookmark, data: bytes) -> IdempotencyK
 
     The file has a checksum because nothing else would reveal a changed key or outcome.
     """
-    check, body = data[:_CHECKSUM_BYTES], data[_CHECKSUM_BYTES:]
+    check = data[:_CHECKSUM_BYTES]
+    body = data[_CHECKSUM_BYTES:]
     position = str(applied).encode()
     if check != blake2b(body, digest_size=_CHECKSUM_BYTES).digest() or not body.startswith(position):
         raise Corrupt(

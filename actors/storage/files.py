@@ -38,7 +38,8 @@ def translate_disk_full(directory: Path) -> Generator[None]:
 
 def require_free_space(directory: Path, size_bytes: int) -> None:
     """Raise `StorageFull` unless a large file fits with a tenth to spare, which concurrent writes may need."""
-    needed, free = size_bytes + size_bytes // 10, shutil.disk_usage(directory).free
+    needed = size_bytes + size_bytes // 10
+    free = shutil.disk_usage(directory).free
     if needed > free:
         raise StorageFull(str(directory), f"the operation needs {needed:,} bytes, but only {free:,} are free")
 

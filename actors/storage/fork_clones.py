@@ -20,7 +20,8 @@ class ForkClones:
     """
 
     def __init__(self, data_directory: Path) -> None:
-        self._data_directory, self._markers = data_directory, data_directory / "forks"
+        self._data_directory = data_directory
+        self._markers = data_directory / "forks"
         self._first_seen_at_by_fork_id: dict[str, float] = {}
 
     def add(self, fork_id: str, position: Bookmark, file: Path) -> None:

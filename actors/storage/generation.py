@@ -69,12 +69,10 @@ class DatabaseFileGeneration:
         *,
         is_new: bool = True,
     ) -> None:
-        self.directory, self.folder_path, self.file_metadata, self.previous_file_discard_reason = (
-            directory,
-            path,
-            record,
-            reset_reason,
-        )
+        self.directory = directory
+        self.folder_path = path
+        self.file_metadata = record
+        self.previous_file_discard_reason = reset_reason
         self.is_newly_created_file = is_new
         self.database_path = path / DATABASE_FILE_NAME
         self.idempotency_keys = directory.read_idempotency_keys(record.applied_position)
@@ -309,7 +307,8 @@ class DatabaseFileReplay:
     """
 
     def __init__(self, generation: DatabaseFileGeneration, position: Bookmark) -> None:
-        self.target_position, self.last_replayed_log_position = position, generation.applied_position
+        self.target_position = position
+        self.last_replayed_log_position = generation.applied_position
         self._database_file_generation = generation
         goal = generation.replay_target_position
         # A goal of an earlier epoch cannot come after `position` in any log.
@@ -373,7 +372,8 @@ class DatabaseFileReplay:
         self._database_file_generation.set_applied_position(self.target_position, self._idempotency_keys)
 
     def _advance_replayed_log_position(self, position: Bookmark, *, whole: bool) -> None:
-        self.last_replayed_log_position, self._is_at_log_entry_boundary = position, whole
+        self.last_replayed_log_position = position
+        self._is_at_log_entry_boundary = whole
         if (
             whole
             and self._interrupted_replay_target

@@ -9,7 +9,8 @@ class PageSet:
     """Some of the pages 1 to `page_count`. Higher numbers are ignored, and iteration is in ascending order."""
 
     def __init__(self, page_count: int) -> None:
-        self.page_count, self._flags = page_count, bytearray(page_count + 1)
+        self.page_count = page_count
+        self._flags = bytearray(page_count + 1)
 
     def __len__(self) -> int:
         return self._flags.count(1)

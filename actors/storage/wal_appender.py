@@ -59,7 +59,8 @@ class WalAppender:
         self, wal: Path, index: WalIndex, medium: WalFileOperations, *, continues: bool = False
     ) -> None:
         """Open a WAL that SQLite has created. It must be empty unless `continues` is set."""
-        self._file_operations, self._wal_index = medium, index
+        self._file_operations = medium
+        self._wal_index = index
         self._fd = os.open(wal, os.O_RDWR | os.O_CLOEXEC)
         self._checksum_byte_order: ByteOrder = native_byte_order()
         self._checkpoint_sequence = 0
@@ -111,7 +112,8 @@ class WalAppender:
         first frame's header is then zeros until `write_deferred_frame_header`, so that WAL recovery ignores
         the uncommitted entry.
         """
-        start, count = self.end_position, len(frames) // FRAME_BYTES
+        start = self.end_position
+        count = len(frames) // FRAME_BYTES
         pages = [int.from_bytes(frames[at : at + 4]) for at in range(0, len(frames), FRAME_BYTES)]
         total = fill_frame_checksums(frames, self._salts, start.checksum, self._checksum_byte_order)
         withheld_header = bytes(frames[:FRAME_HEADER_BYTES]) if starts_entry else b""
@@ -166,6 +168,7 @@ class WalAppender:
 
     def close(self) -> None:
         """Close the descriptor of `-wal`, on which SQLite has no locks."""
-        fd, self._fd = self._fd, -1
+        fd = self._fd
+        self._fd = -1
         if fd >= 0:
             os.close(fd)

@@ -22,10 +22,8 @@ _CHECKSUM_STRUCT = struct.Struct(">II")
 def fill_frame_checksums(frames: bytearray, salts: bytes, start: Checksum, order: ByteOrder) -> Checksum:
     """Fill in the salts and checksums of a buffer of complete frames, and return the last frame's checksum."""
     words = np.frombuffer(frames, "<u4" if order == "little" else ">u4").reshape(-1, FRAME_BYTES // 4)
-    first, second = (
-        words.dot(_FRAME_CHECKSUM_WEIGHTS[0]).tolist(),
-        words.dot(_FRAME_CHECKSUM_WEIGHTS[1]).tolist(),
-    )
+    first = words.dot(_FRAME_CHECKSUM_WEIGHTS[0]).tolist()
+    second = words.dot(_FRAME_CHECKSUM_WEIGHTS[1]).tolist()
     (a, b), (c, d) = _FRAME_CHECKSUM_MATRIX
     s1, s2 = start
     for index, (x, y) in enumerate(zip(first, second, strict=True)):
@@ -44,7 +42,8 @@ def _linear_checksum_coefficients(
     """
     first: list[Checksum] = []
     second: list[Checksum] = []
-    (a, b), (c, d) = (1, 0), (0, 1)
+    (a, b) = (1, 0)
+    (c, d) = (0, 1)
     for _ in range(pairs):
         first.append(((a + b) & _UINT32_MASK, b))
         second.append(((c + d) & _UINT32_MASK, d))

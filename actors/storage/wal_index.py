@@ -175,7 +175,8 @@ class WalIndex:
             self._file_operations.copy_to_mapped_memory(
                 block.mapped_memory_view, 0, bytes(len(block.mapped_memory_view))
             )
-        slots, slot = block.hash_slots, (page * 383) & (HASH_SLOTS_PER_BLOCK - 1)
+        slots = block.hash_slots
+        slot = (page * 383) & (HASH_SLOTS_PER_BLOCK - 1)
         for _ in range(index_in_block):
             if not slots[slot]:
                 break
@@ -210,13 +211,17 @@ class WalIndex:
         for memory, mapped in zip(self._mmap_views, self._mmaps, strict=True):
             memory.release()
             mapped.close()
-        self._blocks, self._mmap_views, self._mmaps = [], [], []
-        fd, self._fd = self._fd, -1
+        self._blocks = []
+        self._mmap_views = []
+        self._mmaps = []
+        fd = self._fd
+        self._fd = -1
         if fd >= 0:
             os.close(fd)
 
     def _grow_and_map_shm_file(self) -> None:
-        offset, size = len(self._blocks) * BLOCK_BYTES, _BLOCKS_PER_MMAP * BLOCK_BYTES
+        offset = len(self._blocks) * BLOCK_BYTES
+        size = _BLOCKS_PER_MMAP * BLOCK_BYTES
         try:
             # storing to a mapped page without a disk block raises SIGBUS
             machine.current_machine.preallocate_file(self._fd, offset, size)

@@ -32,8 +32,12 @@ class Checkpointer:
         spawn: SpawnTaskCallback,
     ) -> None:
         self.disk_full_error: StorageFull | None = None
-        self._database_name, self._database_file, self._writer, self._read_pool = name, file, writer, reads
-        self._leader_state, self._spawn_task = leader, spawn
+        self._database_name = name
+        self._database_file = file
+        self._writer = writer
+        self._read_pool = reads
+        self._leader_state = leader
+        self._spawn_task = spawn
         self._is_checkpoint_in_progress = False
 
     def wal_limit_error(self) -> StorageFull | Overloaded | None:
@@ -62,7 +66,8 @@ class Checkpointer:
             not self._leader_state.commit_index.uncommitted_chunk_count
             and self._writer.state is not WriterState.CLOSED
         ):
-            self._is_checkpoint_in_progress, committed = True, self._leader_state.commit_position
+            self._is_checkpoint_in_progress = True
+            committed = self._leader_state.commit_position
             self._spawn_task(
                 self._await_checkpoint(
                     self._writer.run_maintenance(partial(self._database_file.checkpoint, committed)),
@@ -79,7 +84,8 @@ class Checkpointer:
             if size >= limits.WAL_CHECKPOINT_BYTES and self._leader_state.commit_position == committed:
                 pause = limits.RETRY_DELAY_SECONDS
         except StorageFull as error:
-            self.disk_full_error, pause = error, limits.DISK_FULL_RETRY_SECONDS
+            self.disk_full_error = error
+            pause = limits.DISK_FULL_RETRY_SECONDS
         except Unreachable:
             if self._writer.state is WriterState.CLOSED:
                 return

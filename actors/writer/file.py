@@ -86,7 +86,9 @@ class PrimaryDatabaseFile:
     ) -> None:
         """Open the file. `deliver` gets every new log chunk in order, even if the write's client no longer waits."""
         self.database_path = generation.database_path
-        self._file_generation, self._log_entry_writer, self._on_new_log_chunks = generation, writer, deliver
+        self._file_generation = generation
+        self._log_entry_writer = writer
+        self._on_new_log_chunks = deliver
         self._idempotency_keys = generation.idempotency_keys
         self._running_queries: Sequence[Query] = ()
         self._query_outcomes_to_store: Sequence[ExecutionResult] = ()
@@ -116,10 +118,8 @@ class PrimaryDatabaseFile:
         A retry whose idempotency key is known does not run, and gets the stored result or error. If the key may
         have been evicted, the query does not run either, and fails with `KeyForgotten`.
         """
-        before, stored = (
-            self._log_entry_writer.last_chunk_position,
-            self.find_result_by_idempotency_key(query),
-        )
+        before = self._log_entry_writer.last_chunk_position
+        stored = self.find_result_by_idempotency_key(query)
         if stored is not None:
             return stored
         self._running_queries = (query,)
@@ -145,10 +145,8 @@ class PrimaryDatabaseFile:
         If the write has not run, an error is logged under its key and returned, so that a delayed attempt can
         never run. SQLite is not used.
         """
-        before, stored = (
-            self._log_entry_writer.last_chunk_position,
-            self.find_result_by_idempotency_key(query),
-        )
+        before = self._log_entry_writer.last_chunk_position
+        stored = self.find_result_by_idempotency_key(query)
         if stored is not None:
             return stored
         abandoned = ExecutionResult(
@@ -171,10 +169,8 @@ class PrimaryDatabaseFile:
 
         Raises `GroupCommitRolledBack` if a query fails. None of the queries has then taken effect.
         """
-        before, stored = (
-            self._log_entry_writer.last_chunk_position,
-            list(map(self.find_result_by_idempotency_key, queries)),
-        )
+        before = self._log_entry_writer.last_chunk_position
+        stored = list(map(self.find_result_by_idempotency_key, queries))
         self._running_queries = [query for query, one in zip(queries, stored, strict=True) if one is None]
         try:
             with self.memory_budget.track_query_memory(self.engine):
@@ -198,7 +194,8 @@ class PrimaryDatabaseFile:
         self, queries: Sequence[Query], outcomes: Sequence[ExecutionResult]
     ) -> Generator[None]:
         """Return a context in which a commit also logs each query's result or error under its idempotency key."""
-        self._running_queries, self._query_outcomes_to_store = queries, outcomes
+        self._running_queries = queries
+        self._query_outcomes_to_store = outcomes
         try:
             yield
         finally:
@@ -271,7 +268,8 @@ class PrimaryDatabaseFile:
         Raises `Unreachable` if the wait lasts beyond `deadline`.
         """
         commits = self.engine.commit_notifier
-        begun, pause = commits.started_commit_count, _MIN_COMMIT_POLL_INTERVAL_SECONDS
+        begun = commits.started_commit_count
+        pause = _MIN_COMMIT_POLL_INTERVAL_SECONDS
         while commits.finished_commit_count < begun:
             if boottime() > deadline:
                 raise Unreachable(
@@ -334,7 +332,8 @@ class PrimaryDatabaseFile:
         self.engine.close()
         if self._page_restorer is not None:
             self._page_restorer.close()
-        pages, self._database_fd = self._database_fd, -1
+        pages = self._database_fd
+        self._database_fd = -1
         if pages >= 0:
             os.close(pages)
 
@@ -345,11 +344,9 @@ class PrimaryDatabaseFile:
         """
         if not query.key:
             return None
-        tail, stored, sequence = (
-            self._log_entry_writer.last_chunk_position,
-            self._idempotency_keys.find_write_result(query.key),
-            0,
-        )
+        tail = self._log_entry_writer.last_chunk_position
+        stored = self._idempotency_keys.find_write_result(query.key)
+        sequence = 0
         if stored is not None:
             return JobResult(decode_write_outcome(stored), tail, True)
         with contextlib.suppress(BookmarkError):
@@ -378,10 +375,8 @@ class PrimaryDatabaseFile:
 
     def _create_log_entry_for_commit(self, frames: int, executions: Sequence[ExecutionResult]) -> None:
         commit = self._wal_reader.read_commit(frames)
-        pages, notes = (
-            commit.page_and_frame_numbers,
-            self._encode_query_outcomes(self._query_outcomes_to_store or executions),
-        )
+        pages = commit.page_and_frame_numbers
+        notes = self._encode_query_outcomes(self._query_outcomes_to_store or executions)
         chunks: list[NewlyWrittenChunk] = []
         chunk_bytes = 0
         for one in self._log_entry_writer.create_write_entry(
@@ -391,5 +386,6 @@ class PrimaryDatabaseFile:
             chunk_bytes += one.size_bytes
             if chunk_bytes >= limits.MAX_APPEND_MESSAGE_BYTES:
                 self._on_new_log_chunks(chunks)
-                chunks, chunk_bytes = [], 0
+                chunks = []
+                chunk_bytes = 0
         self._on_new_log_chunks(chunks)

@@ -19,7 +19,8 @@ class LogChunkHandoffQueue:
     """
 
     def __init__(self, deliver: Callable[[Sequence[NewlyWrittenChunk]], None]) -> None:
-        self._on_new_log_chunks, self._is_closed = deliver, False
+        self._on_new_log_chunks = deliver
+        self._is_closed = False
         self._pending_chunks: deque[Sequence[NewlyWrittenChunk]] = deque()
         self._put_allowed_event = machine.current_machine.new_threading_event()
         self._put_allowed_event.set()

@@ -50,14 +50,16 @@ def encode_write_outcome(execution: ExecutionResult) -> bytes:
 
     A result that is larger than `OUTCOME_BYTES` is replaced by the error `OutcomeNotKept`.
     """
-    results, error = execution.results, execution.error
+    results = execution.results
+    error = execution.error
     size = sum([_RESULT_OVERHEAD_BYTES + sum(map(len, one.columns)) for one in results])
     for row in chain.from_iterable([one.rows for one in results]):
         size += estimate_row_bytes(row)
         if size > OUTCOME_BYTES:
             break
     if size > OUTCOME_BYTES:
-        results, error = [], OutcomeNotKept(OUTCOME_BYTES)
+        results = []
+        error = OutcomeNotKept(OUTCOME_BYTES)
     return msgspec.msgpack.encode(
         _StoredWriteOutcome(results, execution.wrote, errors.encode(error) if error else None)
     )

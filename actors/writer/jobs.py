@@ -53,12 +53,10 @@ class InteractiveTransaction:
     """
 
     def __init__(self, transaction_id: str, caller: Connection | None, first: Query, job: WriteJob) -> None:
-        self.transaction_id, self.client_connection, self.first_query, self.latest_query_job = (
-            transaction_id,
-            caller,
-            first,
-            job,
-        )
+        self.transaction_id = transaction_id
+        self.client_connection = caller
+        self.first_query = first
+        self.latest_query_job = job
         self.state = TransactionState.BUSY
         self.deadline = self.idle_deadline = math.inf
         self.timeout_timer: asyncio.TimerHandle | None = None
@@ -86,7 +84,8 @@ class WriteJob(ScheduledRequest):
 
     def __init__(self, query: Query, arrived: float, seconds: float, may_group: bool = False) -> None:
         super().__init__(query, arrived, seconds)
-        self.may_join_group_commit, self.group_commit_wait_deadline = may_group, 0.0
+        self.may_join_group_commit = may_group
+        self.group_commit_wait_deadline = 0.0
         self.transaction: InteractiveTransaction | None = None
 
     def run(self, file: PrimaryDatabaseFile, seconds: float, refusal: Error | None) -> JobResult:

@@ -37,7 +37,9 @@ class PageRestorer:
     """Restores pages of one database file. Only the writer's thread may use it, and only between transactions."""
 
     def __init__(self, database: Path, database_fd: int) -> None:
-        self._database, self._database_fd, self._wal = database, database_fd, Path(f"{database}-wal")
+        self._database = database
+        self._database_fd = database_fd
+        self._wal = Path(f"{database}-wal")
         self._index = WalIndex(Path(f"{database}-shm"), RealWalFileOperations())
 
     def close(self) -> None:
@@ -90,9 +92,12 @@ class PageRestorer:
     def _differing_pages(
         self, source_fd: int, wal_fd: int, pages: PageSet, wal_position: tuple[bytes, int]
     ) -> Iterator[tuple[int, bytes]]:
-        header, candidates = self._index.read_header(), pages.without(None)
+        header = self._index.read_header()
+        candidates = pages.without(None)
         earlier_frames = wal_position[1] if wal_position[0] == header.salts else 0
-        earlier, later, smallest = dict[int, int](), dict[int, int](), pages.page_count
+        earlier = dict[int, int]()
+        later = dict[int, int]()
+        smallest = pages.page_count
         page_count = os.fstat(self._database_fd).st_size // PAGE_SIZE
         for frame in range(1, header.committed_frame_count + 1):
             number, pages_after, *_ = FRAME_HEADER_STRUCT.unpack(
@@ -102,7 +107,8 @@ class PageRestorer:
             if frame <= earlier_frames:
                 earlier[number] = frame
             else:
-                later[number], smallest = frame, min(smallest, pages_after or smallest)
+                later[number] = frame
+                smallest = min(smallest, pages_after or smallest)
                 candidates.add(number, 1)
         candidates.add(smallest + 1, pages.page_count)
         candidates.take(_LOCK_BYTE_PAGE, 1)

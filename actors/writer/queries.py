@@ -47,7 +47,8 @@ class QueryJob(WriteJob):
         That holds for a statement whose plan has no loop, trigger or function call, and for the COMMIT of a few
         such statements. Any other statement is marked so that `run` records its plan for the next time.
         """
-        query, transaction = self.query, self.transaction
+        query = self.query
+        transaction = self.transaction
         if transaction is not None and query.mode is Mode.COMMIT:
             return transaction.may_commit_on_event_loop
         is_point = file.engine.is_point_query(query)

@@ -30,12 +30,10 @@ class TransactionManager:
     """
 
     def __init__(self, name: str, writer: Writer, idleness: IdleTimer, config: Config) -> None:
-        self._database_name, self._writer, self._database_idle_timer, self._config = (
-            name,
-            writer,
-            idleness,
-            config,
-        )
+        self._database_name = name
+        self._writer = writer
+        self._database_idle_timer = idleness
+        self._config = config
         self._open_transactions: dict[str, InteractiveTransaction] = {}
         self._end_reasons_by_transaction_id: BoundedStringKeyCache[str] = BoundedStringKeyCache(
             limits.WAITING_QUERIES
@@ -75,7 +73,8 @@ class TransactionManager:
             raise TransactionLost(
                 self._database_name, "the primary received a query of this transaction twice or out of order"
             )
-        transaction.state, transaction.latest_query_job = TransactionState.BUSY, job
+        transaction.state = TransactionState.BUSY
+        transaction.latest_query_job = job
         job.transaction = transaction
 
     def on_transaction_query_ended(self, transaction: InteractiveTransaction, error: Error | None) -> None:
@@ -179,7 +178,8 @@ class TransactionManager:
     def _close_transaction(self, transaction: InteractiveTransaction, reason: str) -> None:
         if transaction.timeout_timer is not None:
             transaction.timeout_timer.cancel()
-        transaction.state, transaction.end_reason = TransactionState.ENDED, transaction.end_reason or reason
+        transaction.state = TransactionState.ENDED
+        transaction.end_reason = transaction.end_reason or reason
         del self._open_transactions[transaction.transaction_id]
         self._end_reasons_by_transaction_id.put(transaction.transaction_id, transaction.end_reason)
         self._database_idle_timer.adjust_operations_in_progress(-1)

@@ -62,7 +62,8 @@ class WalReader:
         self._fd = -1
         self._header_bytes: bytes = b""
         self._header = WalHeader("little", 0, b"")
-        self._committed_frame_count, self._committed_end_offset = 0, WAL_HEADER_BYTES
+        self._committed_frame_count = 0
+        self._committed_end_offset = WAL_HEADER_BYTES
         self._page_one_frame_number = 0
         self._recent_frames = _RecentFrames(1, b"")
         self.used_wal_bytes = 0
@@ -85,7 +86,8 @@ class WalReader:
         """
         self._load_header()
         latest: dict[int, int] = {}
-        database_pages, end = 0, self._committed_end_offset
+        database_pages = 0
+        end = self._committed_end_offset
         for first in range(self._committed_frame_count + 1, frames + 1, FRAMES_PER_IO_BATCH):
             count = min(FRAMES_PER_IO_BATCH, frames + 1 - first)
             data = os.pread(self._fd, count * FRAME_BYTES, end)
@@ -158,7 +160,8 @@ class WalReader:
 
     def close(self) -> None:
         """Close the reader's file descriptor for the `-wal` file. SQLite's own descriptor is not affected."""
-        fd, self._fd = self._fd, -1
+        fd = self._fd
+        self._fd = -1
         self._recent_frames = _RecentFrames(1, b"")
         if fd >= 0:
             os.close(fd)
@@ -170,5 +173,6 @@ class WalReader:
         if raw != self._header_bytes:
             self._header = WalHeader.decode(raw)
             self._header_bytes, self._recent_frames = raw, _RecentFrames(1, b"")
-            self._committed_frame_count, self._committed_end_offset = 0, WAL_HEADER_BYTES
+            self._committed_frame_count = 0
+            self._committed_end_offset = WAL_HEADER_BYTES
             self._page_one_frame_number = 0

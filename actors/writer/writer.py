@@ -127,13 +127,12 @@ class Writer:
         owner: WriterToPrimaryCallbacks,
         transaction_seconds: float,
     ) -> None:
-        self._database_name, self._database_file, self._worker_threads, self._primary_callbacks = (
-            name,
-            file,
-            workers,
-            owner,
-        )
-        self._log_chunk_handoff_queue, self._transaction_timeout_seconds = handoff, transaction_seconds
+        self._database_name = name
+        self._database_file = file
+        self._worker_threads = workers
+        self._primary_callbacks = owner
+        self._log_chunk_handoff_queue = handoff
+        self._transaction_timeout_seconds = transaction_seconds
         self._loop = asyncio.get_running_loop()
         self.state = WriterState.IDLE
         self.open_transaction: InteractiveTransaction | None = None
@@ -147,10 +146,8 @@ class Writer:
         self._running_jobs: Sequence[WriteJob] | None = None
         self._group_commit_wait_timer: asyncio.TimerHandle | None = None
         self._is_starting_queued_jobs = False
-        file.memory_budget, self._allows_jobs_on_event_loop = (
-            workers.resources.memory_budget,
-            workers.resources.allows_sql_on_event_loop,
-        )
+        file.memory_budget = workers.resources.memory_budget
+        self._allows_jobs_on_event_loop = workers.resources.allows_sql_on_event_loop
         workers.add_idle_callback(self._release_memory)
         workers.record_activity()
 
@@ -167,7 +164,8 @@ class Writer:
 
     def submit(self, job: WriteJob) -> None:
         """Queue a job. The `WriterToPrimaryCallbacks` gets its result or error, possibly before this method returns."""
-        query, limit = job.query, limits.WAITING_QUERIES
+        query = job.query
+        limit = limits.WAITING_QUERIES
         if self.state is WriterState.CLOSED:
             self._primary_callbacks.fail_request(job, self._build_writer_closed_error())
         elif query.mode is Mode.SETTLE or (
@@ -312,7 +310,8 @@ class Writer:
         return True
 
     def _start_head_of_queue(self, head: WriteJob) -> bool:
-        now, wal_refusal = boottime(), self._primary_callbacks.wal_limit_error()
+        now = boottime()
+        wal_refusal = self._primary_callbacks.wal_limit_error()
         if now >= head.deadline:  # the queue's timer is late
             self._write_job_queue.remove(head)
             self._on_queue_timeout(head)
@@ -353,13 +352,15 @@ class Writer:
         return True
 
     def _end_group_commit_wait(self, head: WriteJob) -> None:
-        self._group_commit_wait_timer, head.group_commit_wait_deadline = None, 0.0
+        self._group_commit_wait_timer = None
+        head.group_commit_wait_deadline = 0.0
         self._start_queued_jobs()
 
     # Running a job
 
     def _start_single_job(self, job: WriteJob, wal_refusal: Error | None) -> None:
-        file, deadline = self._database_file, job.deadline
+        file = self._database_file
+        deadline = job.deadline
         refusal = self._primary_callbacks.write_rejection_error() or wal_refusal
         if (transaction := job.transaction) is not None:
             self.open_transaction = transaction

@@ -69,7 +69,9 @@ def refuse_change_meant_for_another_system(context: click.Context) -> None:
         NotAllowed: The URL names another system.
         Unreachable: The URL does not tell which system it names.
     """
-    url, effect, given = os.environ.get(URL_VARIABLE), effect_of(context), context.params
+    url = os.environ.get(URL_VARIABLE)
+    effect = effect_of(context)
+    given = context.params
     if not url or effect in (Effect.UNRELATED, Effect.READS) or "url" in given or given.get("data_dir"):
         return
     has_url_option = any(one.name == "url" for one in context.command.params)

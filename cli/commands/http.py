@@ -169,7 +169,8 @@ def _serve_locally(
     from raylite.runtime.platform.paths import data_directory
 
     given = os.environ.get(TOKEN_VARIABLE, "").strip()
-    secret, folder = given or secrets.token_hex(16), data_directory(data_dir)
+    secret = given or secrets.token_hex(16)
+    folder = data_directory(data_dir)
     facts: dict[str, object] = {"serving": [listen.url], "data": str(folder)}
     if not (given or listen.allows_unauthenticated):
         facts["token"] = secret

@@ -67,7 +67,8 @@ def shell(
     from raylite.cli.shell.main import run
 
     if name and is_name_omitted(name, url, data_dir):
-        commands, name = (name, *commands), None
+        commands = (name, *commands)
+        name = None
     target = resolve_target(name, url, data_dir)
     with open_target(target, data_dir):
         status = run(connect_to_target(target, create=create_it), console.file, commands, mode)

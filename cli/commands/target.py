@@ -96,7 +96,9 @@ class DatabaseCommand(Command):
     def invoke(self, ctx: click.Context) -> object:
         """Replace the first argument with the target, and run the command."""
         argument = str(self.params[0].name)
-        name, url, data_dir = ctx.params[argument], ctx.params.pop("url"), ctx.params["data_dir"]
+        name = ctx.params[argument]
+        url = ctx.params.pop("url")
+        data_dir = ctx.params["data_dir"]
         is_pattern = argument == "pattern"
         if url is not None or name is None:
             name = resolve_target(name or None, url, data_dir, default="*" if is_pattern else "")

@@ -52,7 +52,8 @@ class ExecuteCommand(msgspec.Struct, frozen=True):
         words = [first_word(one) for one in statements]
         is_transaction = len(words) >= 2 and words[0] == "BEGIN" and words[-1] in _COMMIT_KEYWORDS
         if is_transaction:
-            statements, words = statements[1:-1], words[1:-1]
+            statements = statements[1:-1]
+            words = words[1:-1]
         if control := next((word for word in words if word in _TRANSACTION_CONTROL_KEYWORDS), ""):
             raise NotAllowed(
                 f"this use of {control}",
@@ -89,10 +90,8 @@ class ExecuteCommand(msgspec.Struct, frozen=True):
             asked, imported = background.run(work, seconds)
         for result in results_from_response(asked.answer, asked.round_trip_ms, asked.attempts):
             self.printer.add_result(result)
-        self.printer.statement_count, self.printer.changed_row_count = (
-            imported.statement_count,
-            imported.changed_row_count,
-        )
+        self.printer.statement_count = imported.statement_count
+        self.printer.changed_row_count = imported.changed_row_count
         self.printer.finish()
 
     def run_in_session(self, sql: str, constraint: str) -> None:

@@ -26,7 +26,8 @@ class ResultPrinter:
     """
 
     def __init__(self, mode: str | None, *, headers: bool) -> None:
-        self.output_mode, self._shows_headers = mode, headers
+        self.output_mode = mode
+        self._shows_headers = headers
         self.statement_count = self.changed_row_count = 0
         self._last_statement_meta: Meta | None = None
         self._json_results: list[dict[str, object]] = []

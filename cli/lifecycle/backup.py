@@ -88,7 +88,8 @@ def back_up(place: str, data_dir: Path | None, jurisdiction: str = "") -> list[B
             f"backing up the jurisdiction {jurisdiction!r} from a node outside it",
             f"The verification writes temporary files. Run the command on a node in {' or '.join(chosen.regions)}.",
         )
-    source, target = open_store(chosen.cold), _open_backup_store(place)
+    source = open_store(chosen.cold)
+    target = _open_backup_store(place)
     marker.check_store_owner(source, settings.system_id)
     encryption.check_key(source, marker.read_store_owner(source))
     with transfer_progress_bar("Backing up") as report_progress:
@@ -189,7 +190,8 @@ def restore(
             "To return one database to an earlier state, use `raylite time-travel restore`.",
         )
     directory = DataDirectory(path)
-    own, held = cold_location.choose_cold_storage_address(directory, cold), directory.read_contents()
+    own = cold_location.choose_cold_storage_address(directory, cold)
+    held = directory.read_contents()
     if (
         held.system_record is None and not held.journals
     ):  # otherwise `recover` resumes, or reports why it cannot

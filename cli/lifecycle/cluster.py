@@ -240,7 +240,8 @@ def start_system_from_cold_storage(
     Return the point up to which each database was recovered. If an earlier recovery has already started
     the system, return that recovery's result.
     """
-    path, kept = data_directory(data_dir), retention_days_to_seconds(retention)
+    path = data_directory(data_dir)
+    kept = retention_days_to_seconds(retention)
 
     def start(
         directory: DataDirectory, virtual: tuple[str, ...], region_locations: Regions
@@ -471,10 +472,8 @@ def start_ray_head_node(data_dir: Path, with_dashboard: bool = True) -> ClusterF
         process = subprocess.Popen(
             command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment, start_new_session=True
         )
-    address, dashboard = (
-        ray_node.zero_pad_loopback_ip(f"{host}:{ports[0]}"),
-        f"http://{ray_node.LOOPBACK_IP}:{ports[1]}" if with_dashboard else "",
-    )
+    address = ray_node.zero_pad_loopback_ip(f"{host}:{ports[0]}")
+    dashboard = f"http://{ray_node.LOOPBACK_IP}:{ports[1]}" if with_dashboard else ""
     cluster = ClusterFile(
         address, token, (process.pid,), temp_dir, dashboard=dashboard, python_prefix=sys.prefix
     )

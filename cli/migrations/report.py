@@ -56,7 +56,8 @@ def _collect_migration_outcomes(
     """
     outcomes: list[MigrationOutcome] = []
     warned: set[str] = set()
-    failed, is_terminal = 0, stderr_console.is_terminal
+    failed = 0
+    is_terminal = stderr_console.is_terminal
     title = "Migrating" if apply else "Checking"
     columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
     with Progress(*columns, console=stderr_console, transient=True, disable=not is_terminal) as progress:
@@ -92,7 +93,8 @@ def _warn_of_changed_files(outcomes: Sequence[MigrationOutcome]) -> None:
         for name in outcome.files_changed_since_applied:
             databases_of.setdefault(name, []).append(outcome.database)
     for name, databases in databases_of.items():
-        named, more = databases[:_MAX_DATABASES_IN_WARNING], databases[_MAX_DATABASES_IN_WARNING:]
+        named = databases[:_MAX_DATABASES_IN_WARNING]
+        more = databases[_MAX_DATABASES_IN_WARNING:]
         text = ", ".join(named) + (f" and {len(more):,} more" if more else "")
         output.print_note(migrations.changed_file_warning(name, text))
 

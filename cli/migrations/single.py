@@ -14,7 +14,8 @@ from raylite.router.background import background
 
 def migrate_and_report(target: str, folder: Path, *, apply: bool, as_json: bool) -> None:
     """Print the pending migrations, or apply them in order and print those that this call applied."""
-    database, applied = api.connect(target).inner, list[str]()
+    database = api.connect(target).inner
+    applied = list[str]()
     pending = background.run(find_pending_migrations(database, folder))
     if not apply:
         output.print_list_with_heading("pending", [one.name for one in pending], as_json=as_json)

@@ -316,7 +316,8 @@ def _deduplicate_column_names(names: Sequence[str]) -> list[str]:
     keys: dict[str, None] = {}
     given = set(names)
     for name in names:
-        key, number = name, 1
+        key = name
+        number = 1
         while key in keys or (number > 1 and key in given):
             number += 1
             key = f"{name}_{number}"

@@ -71,7 +71,8 @@ class ShellCompleter(Completer):
             operands = find_command(name).argument_completions
         except Error:
             return
-        word, position = arguments[-1], sum(not one.startswith("--") for one in arguments[:-1])
+        word = arguments[-1]
+        position = sum(not one.startswith("--") for one in arguments[:-1])
         operand = operands[position] if position < len(operands) else ()
         if operand is ArgumentCompletionKind.FILE:
             yield from PathCompleter(expanduser=True).get_completions(Document(word), event)
@@ -87,7 +88,8 @@ class ShellCompleter(Completer):
         if last is not None and last.kind not in (*_IDENTIFIER_TOKEN_KINDS, TokenKind.SYMBOL):
             return
         start = last.start if last is not None and last.kind in _IDENTIFIER_TOKEN_KINDS else cursor
-        word, statement = sql[start:cursor], _tokens_of_statement_at_offset(sql, start)
+        word = sql[start:cursor]
+        statement = _tokens_of_statement_at_offset(sql, start)
         before = [one.text for one in statement if one.start < start]
         if not before:
             yield from _complete_keywords(_STATEMENT_KEYWORDS, word)

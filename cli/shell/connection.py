@@ -162,10 +162,8 @@ class ShellConnection:
 
         A second Ctrl-C ends the wait.
         """
-        outcome, self._interrupted_statement_outcome = (
-            self._interrupted_statement_outcome,
-            InterruptOutcome.CANCELLED,
-        )
+        outcome = self._interrupted_statement_outcome
+        self._interrupted_statement_outcome = InterruptOutcome.CANCELLED
         try:
             with suppress(Error):
                 self.fetch_rows(

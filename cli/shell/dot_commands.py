@@ -299,7 +299,8 @@ def _import_file(shell: ShellState, *arguments: str) -> None:
     has_options = len(operands) < len(arguments)
     if len(operands) not in ((2,) if has_options else (1, 2)) or any(one.startswith("-") for one in operands):
         raise _make_usage_error(".import")
-    database, path = _database_or_raise_if_in_transaction(shell, ".import"), _parse_file_path(operands[0])
+    database = _database_or_raise_if_in_transaction(shell, ".import")
+    path = _parse_file_path(operands[0])
     notes: Sequence[str] = ()
     with (
         shell.connection.record_outcome_on_interrupt(InterruptOutcome.UNKNOWN),
@@ -312,7 +313,8 @@ def _import_file(shell: ShellState, *arguments: str) -> None:
             kind = "csv" if "--csv" in arguments else None
             header = "--no-header" not in arguments
             loaded = database.load(operands[1], path, kind=kind, header=header, progress=progress)
-            notes, done = loaded.notes, f"{count_with_noun(loaded.rows, 'row')} loaded into {loaded.table}"
+            notes = loaded.notes
+            done = f"{count_with_noun(loaded.rows, 'row')} loaded into {loaded.table}"
     for remark in notes:
         printer.print_warning(remark)
     if shell.shows_row_counts:

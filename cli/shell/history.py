@@ -37,7 +37,8 @@ class OwnerOnlyHistoryFile(History):
 
     def __init__(self, path: Path | None, warn: Callable[[str], None]) -> None:
         super().__init__()
-        self._path, self._print_warning = path, warn
+        self._path = path
+        self._print_warning = warn
         self._loaded_entries: list[str] = []
         if path is not None:
             try:

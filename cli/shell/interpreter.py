@@ -47,9 +47,14 @@ class ShellInterpreter:
     def __init__(
         self, connection: ShellConnection, output: ShellResultPrinter, *, is_interactive: bool
     ) -> None:
-        self.connection, self.output, self._is_interactive = connection, output, is_interactive
-        self.exit_status, self.has_quit = 0, False
-        self.stops_on_error, self.shows_row_counts, self.shows_run_time = True, is_interactive, False
+        self.connection = connection
+        self.output = output
+        self._is_interactive = is_interactive
+        self.exit_status = 0
+        self.has_quit = False
+        self.stops_on_error = True
+        self.shows_row_counts = is_interactive
+        self.shows_run_time = False
         self._script_nesting_depth = 0
 
     def paging(self) -> AbstractContextManager[None]:

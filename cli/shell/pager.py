@@ -33,7 +33,9 @@ class PagedOutput(io.TextIOBase):
     """
 
     def __init__(self, terminal: IO[str], command: str, warn: Callable[[str], None]) -> None:
-        self._terminal, self._command, self._warn = terminal, command, warn
+        self._terminal = terminal
+        self._command = command
+        self._warn = warn
         self._width, height = shutil.get_terminal_size()
         self._lines_left = height - _RESERVED_LINES
         self._held_text = ""
@@ -52,7 +54,8 @@ class PagedOutput(io.TextIOBase):
             if self._lines_left >= 0:
                 return len(text)
             self._destination = self._start_pager()
-        held, self._held_text = self._held_text, ""
+        held = self._held_text
+        self._held_text = ""
         try:
             self._destination.write(held)
         except BrokenPipeError:

@@ -30,7 +30,8 @@ class ShellResultPrinter:
 
     def __init__(self, stdout: IO[str], mode: str) -> None:
         self._stdout = self._output_file = stdout
-        self.output_mode, self.shows_headers = mode, True
+        self.output_mode = mode
+        self.shows_headers = True
         self._is_one_time_redirect = self._has_printed_since_redirect = False
         self.null_text: str | None = None
         self.separator = "|"
@@ -82,8 +83,10 @@ class ShellResultPrinter:
         file = self._stdout
         if path is not None:
             file = path.open("w", encoding="utf-8", errors="backslashreplace", newline="")
-        previous, self._output_file = self._output_file, file
-        self._is_one_time_redirect, self._has_printed_since_redirect = once, False
+        previous = self._output_file
+        self._output_file = file
+        self._is_one_time_redirect = once
+        self._has_printed_since_redirect = False
         if previous is not self._stdout:
             with suppress(OSError):  # every write was flushed, so its failure has been reported
                 previous.close()

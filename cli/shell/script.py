@@ -48,7 +48,8 @@ def split_script(lines: Iterable[str]) -> Iterator[StatementOrDotCommand]:
         LimitExceeded: A statement is too long.
         ParameterError: A `--` comment ends in a bare carriage return, so SQLite would ignore what follows.
     """
-    pending, first = "", 1
+    pending = ""
+    first = 1
     for number, line in enumerate(lines, 1):
         if not pending:
             first = number

@@ -115,7 +115,8 @@ class _SqlLexer(Lexer):
     """A SQL highlighter. It uses the tokenizer that also splits statements, so an unclosed quote is visible."""
 
     def lex_document(self, document: Document) -> Callable[[int], StyleAndTextTuples]:
-        text, end = document.text, 0
+        text = document.text
+        end = 0
         fragments: StyleAndTextTuples = []
         for token in () if text.lstrip().startswith(".") else tokens(text, comments=True):
             is_keyword = token.kind is TokenKind.WORD and token.text.upper() in apsw.keywords

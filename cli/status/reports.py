@@ -211,7 +211,8 @@ def print_system_status(found: SystemStatus, *, as_json: bool) -> None:
         )
     console.print(render_actor_table(found.actors, found.homes, console.width))
     if hosts := [one for one in found.actors if one.role == "host"]:
-        guests, capacity = sum(one.databases for one in hosts), sum(one.capacity for one in hosts)
+        guests = sum(one.databases for one in hosts)
+        capacity = sum(one.capacity for one in hosts)
         console.print(f"Primaries and replicas in hosts: {guests:,} of at most {capacity:,}")
     if found.hosted:
         console.print(f"Databases in hosts (not listed above): {found.hosted:,}")

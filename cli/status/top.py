@@ -107,7 +107,8 @@ def _line_truncated_to_screen(text: str, style: str = "") -> Text:
 
 def run_live_view(fetch_status: Callable[[], SystemStatus], seconds: float, pattern: str = "") -> None:
     """Redraw `raylite top` until the user presses `q` or Ctrl-C. If the output is not a terminal, print one screen."""
-    before, began = fetch_status(), time.monotonic()
+    before = fetch_status()
+    began = time.monotonic()
     with (
         suppress(KeyboardInterrupt),
         watch_quit_key(sys.stdin if console.is_terminal else None) as wait_for_quit,
@@ -115,7 +116,8 @@ def run_live_view(fetch_status: Callable[[], SystemStatus], seconds: float, patt
     ):
         while not wait_for_quit(seconds):
             try:
-                now, at = fetch_status(), time.monotonic()
+                now = fetch_status()
+                at = time.monotonic()
             except Error as error:  # for example, the registry is failing over
                 if not console.is_terminal:
                     raise
@@ -134,4 +136,5 @@ def run_live_view(fetch_status: Callable[[], SystemStatus], seconds: float, patt
             )
             if not console.is_terminal:
                 return
-            before, began = now, at
+            before = now
+            began = at

@@ -125,10 +125,8 @@ async def _call_while_advancing(
     seconds: float = limits.ACTOR_CALL_TIMEOUT_SECONDS,
 ) -> Any:
     """Call a primary, and time out only after `seconds` in which it reports no new progress."""
-    task, seen = (
-        asyncio.ensure_future(call(actor, method, *arguments, seconds=limits.LONG_OPERATION_SECONDS)),
-        list[str](),
-    )
+    task = asyncio.ensure_future(call(actor, method, *arguments, seconds=limits.LONG_OPERATION_SECONDS))
+    seen = list[str]()
     try:
         while not (await asyncio.wait([task], timeout=seconds))[0]:
             progress = [step for one in await fetch_actor_statuses([actor], call) for step in one.progress]

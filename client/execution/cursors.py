@@ -52,7 +52,9 @@ class ServerCursorReader:
     def __init__(
         self, router: Router, answer: Answer, seconds: float, loop: asyncio.AbstractEventLoop
     ) -> None:
-        self._database_name, self._batch_timeout_seconds, self._loop = router.name, seconds, loop
+        self._database_name = router.name
+        self._batch_timeout_seconds = seconds
+        self._loop = loop
         self._batch_fetcher = CursorBatchFetcher(router, answer.served_by, answer.cursor)
         self._error: Error | None = None
         self.is_complete = False
@@ -124,9 +126,11 @@ class _RowStreamBase:
     def __init__(
         self, router: Router, asked: TimedQueryResponse, seconds: float, loop: asyncio.AbstractEventLoop
     ) -> None:
-        answer, first = asked.answer, asked.answer.results[0]
+        answer = asked.answer
+        first = asked.answer.results[0]
         self._cursor_reader = ServerCursorReader(router, answer, seconds, loop) if answer.cursor else None
-        self._first_batch, self._is_closed = first.rows, False
+        self._first_batch = first.rows
+        self._is_closed = False
         empty = msgspec.structs.replace(answer, results=[Rows(first.columns, [], first.meta)])
         self.columns: tuple[str, ...] = first.columns
         self.meta: Meta = results_from_response(empty, asked.round_trip_ms, asked.attempts)[0].meta
@@ -142,7 +146,8 @@ class _RowStreamBase:
     def _take_first_batch(self) -> RowBatch:
         if self._is_closed:
             raise ParameterError("cannot read rows, because the stream is closed", "Run the statement again.")
-        first, self._first_batch = self._first_batch, []
+        first = self._first_batch
+        self._first_batch = []
         return first
 
     def _iterate_rows_with_keepalive(self, batch: RowBatch) -> Iterator[tuple[Value, ...]]:
@@ -181,7 +186,8 @@ class RowStream(_RowStreamBase, BlockingIterator):
 
     def close(self) -> None:
         """Stop the statement and discard the unread rows. Do nothing if the stream is already closed."""
-        self._first_batch, self._is_closed = [], True
+        self._first_batch = []
+        self._is_closed = True
         if self._cursor_reader is not None:
             self._cursor_reader.close()
 
@@ -209,7 +215,8 @@ class AsyncRowStream(_RowStreamBase, AsyncioIterator):
 
     async def close(self) -> None:
         """Stop the statement and discard the unread rows. See `RowStream.close`."""
-        self._first_batch, self._is_closed = [], True
+        self._first_batch = []
+        self._is_closed = True
         if self._cursor_reader is not None:
             await self._cursor_reader.close_and_wait()
 

@@ -89,7 +89,8 @@ def build_executemany_statement(sql: str, rows: Iterable[object]) -> Statement:
     Invalid SQL text or values raise the same errors as on the server. An empty `rows` raises no error
     here, but the caller must not send that statement, because the server rejects it.
     """
-    text, given = build_validated_statement(Mode.RUN, sql).sql, list[tuple[Value, ...]]()
+    text = build_validated_statement(Mode.RUN, sql).sql
+    given = list[tuple[Value, ...]]()
     for row in rows:
         try:
             given.append(row if row.__class__ is tuple else _order_parameter_values(text, row))

@@ -19,7 +19,8 @@ class SessionLock:
     """A first-in, first-out lock. Tasks on one event loop can wait for it. Other threads can only try to take it."""
 
     def __init__(self, name: str, owner: str = "session") -> None:
-        self._database_name, self._owner = name, owner
+        self._database_name = name
+        self._owner = owner
         self._lock = threading.Lock()
         self._waiters: deque[asyncio.Future[None]] = deque()
         self._loop: asyncio.AbstractEventLoop | None = None

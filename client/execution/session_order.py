@@ -61,8 +61,12 @@ class SessionExecutor:
         *,
         only_reads: bool = False,
     ) -> None:
-        self.router, self.database_id, self.seconds = router, database_id, seconds
-        self.state, self.dialect, self.only_reads = state, dialect, only_reads
+        self.router = router
+        self.database_id = database_id
+        self.seconds = seconds
+        self.state = state
+        self.dialect = dialect
+        self.only_reads = only_reads
         self.config = router.config
         self.doubts: dict[bytes, Query] = {}
         self.recalls = (0, 0) if dialect is Dialect.RAYLITE else None
@@ -134,7 +138,8 @@ class SessionExecutor:
         """
         if not self._query_order_lock.try_acquire():
             left = await self._query_order_lock.acquire(left)
-        request, reply = None, None
+        request = None
+        reply = None
         try:
             if self.doubts:
                 left = await self.resolve_in_doubt_writes(left)

@@ -55,13 +55,14 @@ class TransactionExecutor:
 
     def __init__(self, session: SessionExecutor, *, speculative: bool = False) -> None:
         self._is_speculative = speculative
-        self.router, self._default_timeout_seconds, self._session = session.router, session.seconds, session
-        self.database_id, self.config = session.database_id, session.config
+        self.router = session.router
+        self._default_timeout_seconds = session.seconds
+        self._session = session
+        self.database_id = session.database_id
+        self.config = session.config
         self.database_name = session.router.name
-        self._transaction_id, self._sent_query_count = (
-            machine.current_machine.secure_random_bytes(_TRANSACTION_ID_BYTES),
-            0,
-        )
+        self._transaction_id = machine.current_machine.secure_random_bytes(_TRANSACTION_ID_BYTES)
+        self._sent_query_count = 0
         self._query_order_lock = SessionLock(self.database_name, "transaction")
         self._abort_error: Error | None = None
         self._statement_interrupted_error = TransactionLost(
@@ -179,7 +180,8 @@ class TransactionExecutor:
     def _release_connection(self) -> None:
         # While a query runs, its thread may still be about to send on the connection.
         if self._first_request is not None and self._query_order_lock.try_acquire():
-            request, self._first_request = self._first_request, None
+            request = self._first_request
+            self._first_request = None
             self._query_order_lock.release()
             request.release_connection()
 
@@ -197,7 +199,8 @@ class TransactionExecutor:
 
     def _build_next_query(self, mode: Mode, statements: tuple[Statement, ...], seconds: float) -> Query:
         """Build the transaction's next query."""
-        seen, step = self._session.state.text, self._sent_query_count
+        seen = self._session.state.text
+        step = self._sent_query_count
         self._sent_query_count += 1
         return (SpeculativeQuery if self._is_speculative else Query)(
             self.database_id, mode, statements, seen, seconds, primary=True,
@@ -210,7 +213,8 @@ class TransactionExecutor:
         if isinstance(response, Answer):  # a failed statement is undone, with its violations
             self._has_deferred_violation = response.has_deferred_violation
         elif response.rolled_back_on_conflict:
-            self.was_rolled_back_on_conflict, self._has_deferred_violation = True, False
+            self.was_rolled_back_on_conflict = True
+            self._has_deferred_violation = False
         if response.bookmark:  # an error has one only if it has waited for the quorum
             self._has_unconfirmed_results = self._is_speculative and isinstance(response, Answer)
 
@@ -228,7 +232,9 @@ class TransactionExecutor:
         )  # the transaction counts as lost unless a response arrives
         self._is_commit_sent = mode is Mode.COMMIT
         self._has_applied_writes = None if self._is_commit_sent else False
-        reply, request, is_on_event_loop = None, None, False
+        reply = None
+        request = None
+        is_on_event_loop = False
         try:
             request = self.router.create_request(self._build_next_query(mode, statements, seconds))
             self._first_request = self._first_request if request.query.step else request
@@ -243,7 +249,8 @@ class TransactionExecutor:
                     request.query, asked.answer, self._session.recalls
                 )
         except Invalid:
-            self._abort_error, self._has_applied_writes = None, False
+            self._abort_error = None
+            self._has_applied_writes = False
             if (
                 reply is None and self._sent_query_count == 1
             ):  # nothing was sent, so the next query begins the transaction
@@ -254,21 +261,18 @@ class TransactionExecutor:
                 self._session.record_in_doubt_write(request.query)
                 self._send_rollback()  # COMMIT may never arrive, and other writes wait while the transaction is open
                 raise
-            is_first, self._has_applied_writes = self._sent_query_count == 1, False
+            is_first = self._sent_query_count == 1
+            self._has_applied_writes = False
             if not isinstance(error, TransactionLost):  # otherwise the primary has already rolled back
                 self._send_rollback()
             if is_first and not error.may_have_applied:  # a retry begins a new transaction
-                self._transaction_id, self._sent_query_count, self._abort_error = (
-                    machine.current_machine.secure_random_bytes(_TRANSACTION_ID_BYTES),
-                    0,
-                    None,
-                )
+                self._transaction_id = machine.current_machine.secure_random_bytes(_TRANSACTION_ID_BYTES)
+                self._sent_query_count = 0
+                self._abort_error = None
                 raise
             reason = error.reason if isinstance(error, TransactionLost | OutcomeUnknown) else error.summary
-            self._abort_error, self._has_unconfirmed_results = (
-                TransactionLost(self.router.name, reason),
-                False,
-            )
+            self._abort_error = TransactionLost(self.router.name, reason)
+            self._has_unconfirmed_results = False
             # Without COMMIT nothing can have been applied, so the traceback must not suggest otherwise.
             raise self._abort_error from (None if isinstance(error, OutcomeUnknown) else error)
         except BaseException as interrupt:  # a cancellation or an interrupt

@@ -40,7 +40,8 @@ _MEMORY_LIMIT_HEADROOM_BYTES: Final = 4 << 30
 
 def main(config_json: str, parent: PipeToParent) -> NoReturn:
     """Run the functions of `Database.call` that the primary sends, until the primary closes the socket or exits."""
-    config, pid = msgspec.json.decode(config_json, type=Config), os.getpid()
+    config = msgspec.json.decode(config_json, type=Config)
+    pid = os.getpid()
     machine.current_machine.limit_address_space_growth(
         config.function_memory_bytes + _MEMORY_LIMIT_HEADROOM_BYTES
     )

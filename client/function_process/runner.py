@@ -84,7 +84,8 @@ class FunctionRunner:
     """
 
     def __init__(self, channel: MessageChannel[MessageToProcess], config: Config) -> None:
-        self._channel_to_primary, self._config = channel, config
+        self._channel_to_primary = channel
+        self._config = config
         self._channel_to_primary_lock = threading.RLock()
         self._function_cache: dict[bytes, _UnpickledFunction] = {}
         self._print_quota_bytes_left = -1
@@ -99,7 +100,8 @@ class FunctionRunner:
             invoke := self._next_queued_function_call or self._channel_to_primary.receive(),
             RunFunctionRequest,
         ):
-            self._next_queued_function_call, began = None, boottime()
+            self._next_queued_function_call = None
+            began = boottime()
             finished = run(invoke)
             is_usual = not (
                 finished.failure
@@ -132,7 +134,8 @@ class FunctionRunner:
                 pickled = self._call_function(invoke, executor)
             finally:
                 with self._channel_to_primary_lock:  # waits for a query of another thread
-                    executor.has_ended, self._print_quota_bytes_left = True, -1
+                    executor.has_ended = True
+                    self._print_quota_bytes_left = -1
         except _FunctionPickleError as failed:
             reason, advice = failed.args
             failure = reason, _format_traceback(failed.__cause__), advice

@@ -45,7 +45,9 @@ class _CandidateIndexRecorder:
 
 class _ConstraintRecordingVirtualTable:
     def __init__(self, module: _CandidateIndexRecorder, name: str, columns: list[str]) -> None:
-        self._index_recorder, self._name, self._columns = module, name, columns
+        self._index_recorder = module
+        self._name = name
+        self._columns = columns
 
     def BestIndexObject(self, index_info: apsw.IndexInfo) -> bool:
         """Record as candidate indexes the columns by which SQLite's planner wants to search or sort this table."""
@@ -77,9 +79,11 @@ def suggest_indexes(texts: Iterable[str], schema: Sequence[tuple[str, str]]) -> 
 
     `schema` has the name and SQL of every schema object, in the order of creation.
     """
-    module, made = _CandidateIndexRecorder(), apsw.Connection(":memory:")
+    module = _CandidateIndexRecorder()
+    made = apsw.Connection(":memory:")
     made.create_module("asked", module, use_bestindex_object=True)  # type: ignore[arg-type]  # only to be planned for
-    plain, recording = cast_to_typed_connection(apsw.Connection(":memory:")), cast_to_typed_connection(made)
+    plain = cast_to_typed_connection(apsw.Connection(":memory:"))
+    recording = cast_to_typed_connection(made)
     register_sql_functions(plain)
     register_sql_functions(recording)
     for name, sql in schema:

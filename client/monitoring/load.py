@@ -68,7 +68,8 @@ def actor_query_rates(
     found: list[ActorQueryRates] = []
     for one in now:
         if one.role in ("primary", "replica", "host") and one.actor != REGISTRY_ACTOR_NAME:
-            old, new = earlier.get((one.actor, one.pid), one.work), one.work
+            old = earlier.get((one.actor, one.pid), one.work)
+            new = one.work
             if (
                 new.queries < old.queries or new.refused < old.refused
             ):  # a hosted primary or replica restarted in the same process
@@ -78,10 +79,8 @@ def actor_query_rates(
                 new.rows_written - old.rows_written, new.errors - old.errors + new.refused - old.refused,
             )  # fmt: skip
             queries, seconds, read, written, failed = (max(0, count) / elapsed for count in did)
-            name, lag_ms = (
-                one.actor if one.role == "host" else database_of_actor(one.actor),
-                one.lag_ms or 0.0,
-            )
+            name = one.actor if one.role == "host" else database_of_actor(one.actor)
+            lag_ms = one.lag_ms or 0.0
             found.append(
                 ActorQueryRates(
                     name, one.region, one.role, queries, seconds, read, written, failed, lag_ms, host
@@ -130,11 +129,10 @@ def query_load_per_database(found: Iterable[ActorQueryRates]) -> list[DatabaseQu
         if one.role == "replica":
             load.replica_query_fraction += one.queries_per_second
         else:
-            load.region, load.host_actor_name = one.region, one.host_actor_name
+            load.region = one.region
+            load.host_actor_name = one.host_actor_name
     for load in by_database.values():
         if load.queries_per_second:
-            load.replica_query_fraction, load.seconds = (
-                load.replica_query_fraction / load.queries_per_second,
-                load.seconds / load.queries_per_second,
-            )
+            load.replica_query_fraction = load.replica_query_fraction / load.queries_per_second
+            load.seconds = load.seconds / load.queries_per_second
     return sorted(by_database.values(), key=lambda one: (-one.queries_per_second, one.database))

@@ -33,7 +33,8 @@ class BlockingHandle:
     """
 
     def __init__(self, executor: QueryExecutor, seconds: float) -> None:
-        self._executor, self._seconds = executor, seconds
+        self._executor = executor
+        self._seconds = seconds
 
     def _resolve_timeout(self, timeout: float | None) -> float:
         return resolve_timeout_seconds(timeout, self._seconds, self._executor.config)
@@ -52,7 +53,8 @@ class BlockingHandle:
             Unreachable: There was no transaction, and no write was sent.
             OutcomeUnknown: There was no transaction, and a write was sent.
         """
-        seconds, permit = self._resolve_timeout(timeout), RevocableWritePermit()
+        seconds = self._resolve_timeout(timeout)
+        permit = RevocableWritePermit()
         if isinstance(self._executor, FunctionQueryExecutor):
             return run_without_event_loop(ask(seconds, permit))
         try:

@@ -57,7 +57,8 @@ def drain_node(
     """
     if isinstance(timeout, bool) or not isinstance(timeout, int | float) or not timeout >= 0:
         raise ParameterError(f"the timeout must be a number of seconds, at least 0, not {timeout!r}")
-    node_id, deadline = _resolve_node_id(node), boottime() + timeout
+    node_id = _resolve_node_id(node)
+    deadline = boottime() + timeout
     status = background.run(_ask_registry(lambda registry: registry.start_node_drain(node_id)))
     while True:
         if progress is not None:

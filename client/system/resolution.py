@@ -25,10 +25,8 @@ async def resolve_log_conflicts(call: ActorMethodCaller, name: str, *, take_cold
         take_cold_storage: Supersede a conflicting history in cold storage, instead of only reporting it.
     """
     actor = REGISTRY_ACTOR_NAME if name == REGISTRY_DATABASE_NAME else primary_actor_name(name)
-    registry, primary = (
-        make_actor_proxy(RegistryMethods, call, REGISTRY_ACTOR_NAME),
-        make_actor_proxy(PrimaryMethods, call, actor, limits.RECOVERY_TIMEOUT_SECONDS),
-    )
+    registry = make_actor_proxy(RegistryMethods, call, REGISTRY_ACTOR_NAME)
+    primary = make_actor_proxy(PrimaryMethods, call, actor, limits.RECOVERY_TIMEOUT_SECONDS)
     if actor != REGISTRY_ACTOR_NAME:
         await registry.wake(name)
     followers: tuple[str, ...] = ()

@@ -222,7 +222,8 @@ def _virtual_table_statements(tables: Sequence[_DumpedTable]) -> Iterator[str]:
         return
     yield "PRAGMA writable_schema=ON;"
     for table in tables:
-        name, sql = apsw.format_sql_value(table.name), apsw.format_sql_value(table.sql)
+        name = apsw.format_sql_value(table.name)
+        sql = apsw.format_sql_value(table.sql)
         yield f"INSERT INTO sqlite_schema(type,name,tbl_name,rootpage,sql)VALUES('table',{name},{name},0,{sql});"
     yield "PRAGMA writable_schema=RESET;"
 

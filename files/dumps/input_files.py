@@ -53,7 +53,8 @@ def prepare_import_file(path: Path, name: str, folder: Path, check: Callable[[],
             size = os.fstat(file.fileno()).st_size
             _check_import_size_limit(name, size)
             return PreparedImportFile(path, content.file_format, size)
-        copy, size = folder / "converted", 0
+        copy = folder / "converted"
+        size = 0
         with translate_temp_file_os_errors(copy), copy.open("xb") as target:
             for block in content.read_blocks():
                 check()
@@ -127,7 +128,9 @@ class _DecompressedInput:
     def read_blocks(self) -> Iterator[bytes]:
         """Yield the content, with text converted to UTF-8."""
         is_utf8 = self._text_encoding.startswith("utf-8")
-        decoder, block, line = codecs.getincrementaldecoder(self._text_encoding)(), self._first_block, 1
+        decoder = codecs.getincrementaldecoder(self._text_encoding)()
+        block = self._first_block
+        line = 1
         while True:
             try:
                 converted = block if is_utf8 else decoder.decode(block, final=not block).encode()

@@ -56,7 +56,9 @@ def _unused_line_break_placeholder(value: str, name: str) -> str:
 
     It does not occur in `value` and cannot arise by substitution, so `replace()` restores the exact text.
     """
-    placeholder, number = name, 0
+    placeholder = name
+    number = 0
     while placeholder in value:
-        placeholder, number = f"({name}{number})", number + 1
+        placeholder = f"({name}{number})"
+        number = number + 1
     return placeholder

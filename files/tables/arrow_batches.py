@@ -59,7 +59,8 @@ class ArrowToSqliteConverter:
     """
 
     def __init__(self, target: TargetTable, options: TableLoadOptions) -> None:
-        self._target_table, self._load_options = target, options
+        self._target_table = target
+        self._load_options = options
         self.user_notes: dict[str, str] = {}
 
     def batches_from_arrow_stream(
@@ -219,7 +220,8 @@ class ArrowToSqliteConverter:
 
     def _convert_decimal_column(self, name: str, column: Any) -> ColumnValues:
         """Convert a decimal column to numbers if SQLite can keep its full precision, and otherwise to text."""
-        kind, wanted = column.type, self._target_table.target_type_for_column(name, self._load_options)
+        kind = column.type
+        wanted = self._target_table.target_type_for_column(name, self._load_options)
         text = column.cast(pa.string())  # Arrow's direct cast to a double can be off by one bit
         if kind.scale == 0 and kind.precision <= _MAX_EXACT_INTEGER_DIGITS:
             return convert_int64_array(text.cast(pa.int64()))

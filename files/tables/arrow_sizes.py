@@ -82,7 +82,8 @@ def leaf_arrays(column: Any) -> Iterator[Any]:
 
 def _value_sizes_bytes(array: Any) -> Any:
     """Return a NumPy array with the size in bytes of each value in an Arrow array."""
-    kind, count = array.type, len(array)
+    kind = array.type
+    count = len(array)
     if not count:
         return np.zeros(0, np.int64)
     if pa.types.is_dictionary(kind):

@@ -90,7 +90,8 @@ class ColumnValues(msgspec.Struct, frozen=True):
     @classmethod
     def from_values(cls, values: Sequence[Value]) -> ColumnValues:
         """Build a column from SQLite values, and record which storage classes occur among them."""
-        kinds, types = ValueKinds.NONE, set(map(type, values))
+        kinds = ValueKinds.NONE
+        types = set(map(type, values))
         for python_type in types:
             kinds |= _VALUE_KIND_BY_PYTHON_TYPE.get(python_type, ValueKinds.NONE)
         if int in types and any(type(one) is int and abs(one) > MAX_INTEGER_EXACT_AS_REAL for one in values):
@@ -117,7 +118,8 @@ class RowEncoder:
     """
 
     def __init__(self, target: TargetTable, options: TableLoadOptions | None = None) -> None:
-        self.target_table, self._load_options = target, options or TableLoadOptions()
+        self.target_table = target
+        self._load_options = options or TableLoadOptions()
         self._converters_by_column: dict[str, ColumnConverter | None] = {}
         self.encoded_row_count = 0
         self.value_kinds_by_column: dict[str, ValueKinds] = {}

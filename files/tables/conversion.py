@@ -67,7 +67,8 @@ class ColumnConverter:
     """
 
     def __init__(self, name: str, wanted: TargetColumnType) -> None:
-        self.name, self.target_type = name, wanted
+        self.name = name
+        self.target_type = wanted
         self._decimal_separator: str | None = None
         self.user_notes: dict[str, str] = {}
         self._vector_size_bytes = 0
@@ -85,7 +86,8 @@ class ColumnConverter:
             return values
         if self.target_type is TargetColumnType.BOOLEAN and _BOOLEAN_BY_COMMON_SPELLING.keys() >= set(values):
             return [_BOOLEAN_BY_COMMON_SPELLING[one] for one in values]
-        convert, converted = _CONVERTER_BY_TARGET_TYPE[self.target_type], list[Value]()
+        convert = _CONVERTER_BY_TARGET_TYPE[self.target_type]
+        converted = list[Value]()
         for value in values:
             try:
                 is_nan = isinstance(value, float) and math.isnan(value)

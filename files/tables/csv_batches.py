@@ -40,7 +40,10 @@ class CsvBatchReader:
     def __init__(
         self, file: TextFile, target: TargetTable, options: TableLoadOptions, notes: list[str]
     ) -> None:
-        self._file, self._target_table, self._load_options, self._user_notes = file, target, options, notes
+        self._file = file
+        self._target_table = target
+        self._load_options = options
+        self._user_notes = notes
 
     def read_batches(
         self, named: Format | None, scratch: Path, report: Callable[[Step], None]

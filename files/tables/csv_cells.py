@@ -45,7 +45,8 @@ class LineReader:
     """Reads a text file by single lines or by blocks of lines. `file_name` is the file's name in error messages."""
 
     def __init__(self, text: TextIO, file_name: str) -> None:
-        self._text_stream, self.file_name = text, file_name
+        self._text_stream = text
+        self.file_name = file_name
         self._pushback_buffer = io.StringIO(newline="")
 
     def skip_lines(self, count: int) -> None:
@@ -102,14 +103,13 @@ class CsvCellReader:
     """
 
     def __init__(self, lines: LineReader, layout: CsvLayout) -> None:
-        self._line_reader, self._csv_layout = lines, layout
+        self._line_reader = lines
+        self._csv_layout = layout
         self._lines_consumed = layout.preamble_line_count
         self.is_every_field_quoted = self.has_unquoted_empty_field = False
         self.empty_text_column_indexes: set[int] = set()
-        self._parses_quotes, self._tracks_quoted_columns = (
-            layout.uses_quotes is not False,
-            layout.uses_quotes is None,
-        )
+        self._parses_quotes = layout.uses_quotes is not False
+        self._tracks_quoted_columns = layout.uses_quotes is None
         self.empty_row_count = self.first_multiline_row_line_number = self._parsed_row_count = 0
         self.quoted_column_indexes: set[int] = set()
         delimiter = re.escape(layout.delimiter)
@@ -176,7 +176,8 @@ class CsvCellReader:
             block = block.replace("\r\n", "\n").replace("\r", "\n")
         if self._empty_row_pattern.search(f"\n{block}" if block[-1] == "\n" else f"\n{block}\n"):
             return None
-        data, names = block.encode(), [str(at) for at in range(self._csv_layout.column_count)]
+        data = block.encode()
+        names = [str(at) for at in range(self._csv_layout.column_count)]
         try:
             table = pyarrow.csv.read_csv(
                 cast("BinaryIO", pa.BufferReader(data)),
@@ -200,7 +201,8 @@ class CsvCellReader:
             """Return the last of `lines`, unless it gives its row too many fields."""
             nonlocal field_count, counted_row
             if counted_row != start:
-                field_count, counted_row = 0, start
+                field_count = 0
+                counted_row = start
             in_quotes = start < len(lines) - 1
             if ('"' in line) if in_quotes else (len(line) >= _MAX_FIELDS_PER_ROW or '"' in line):
                 field_count += len(
@@ -300,7 +302,8 @@ class CsvCellReader:
 
     def _find_quoted_cells(self, cells: Sequence[str], text: str) -> list[bool]:
         """Return for each cell of a row whether it was quoted, which Python's CSV parser does not report."""
-        found, at = [], 0
+        found = []
+        at = 0
         for cell in cells:
             while self._csv_layout.has_space_after_delimiter and text.startswith(" ", at):
                 at += 1

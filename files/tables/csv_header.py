@@ -43,7 +43,8 @@ def check_header_is_not_data(layout: CsvLayout, file: str) -> list[str]:
     alike = [
         name for name, cells in zip(header, columns, strict=True) if _header_cell_looks_like_data(name, cells)
     ]
-    line, text = layout.preamble_line_count + 1, quote_for_message(layout.delimiter.join(header))
+    line = layout.preamble_line_count + 1
+    text = quote_for_message(layout.delimiter.join(header))
     if (
         is_number(header[0])
         or any(map(_DECIMAL_NUMBER_PATTERN.fullmatch, header))
@@ -67,7 +68,8 @@ def check_header_is_not_data(layout: CsvLayout, file: str) -> list[str]:
 def column_names_from_header(header: Sequence[str], target: TargetTable, notes: list[str]) -> list[str]:
     """Return a distinct name for each column of a header. A message about each generated name is added to `notes`."""
     given = [one.strip().lstrip("\ufeff") for one in header]
-    reserved, taken = set(map(casefold_identifier, given)), set[bytes]()
+    reserved = set(map(casefold_identifier, given))
+    taken = set[bytes]()
     names = []
     for position, (raw, trimmed) in enumerate(zip(header, given, strict=True), 1):
         name = raw if target.column(raw) else trimmed or f"column_{position}"

@@ -83,8 +83,10 @@ class CsvLayout(NamedTuple):
 
         Unlike the CSV reader, this needs no memory for the remaining fields.
         """
-        delimiter, in_quotes = re.escape(self.delimiter), r'(?>(?:[^"]++|"")*)"?+'
-        spaces, unquoted = " *+" * self.has_space_after_delimiter, f"[^{delimiter}]*+{delimiter}"
+        delimiter = re.escape(self.delimiter)
+        in_quotes = r'(?>(?:[^"]++|"")*)"?+'
+        spaces = " *+" * self.has_space_after_delimiter
+        unquoted = f"[^{delimiter}]*+{delimiter}"
         field = re.compile(spaces + f'(?>(?:"{in_quotes})?)' * (self.uses_quotes is not False) + unquoted)
         found = (re.compile(in_quotes + unquoted) if starts_in_quotes else field).match(line)
         offsets: list[int] = []
@@ -141,7 +143,9 @@ def detect_layout(
     """
     delimiters = options.delimiter or usual + CANDIDATE_DELIMITERS.replace(usual, "")
     if lines and (hint := _EXCEL_SEP_DIRECTIVE_PATTERN.fullmatch(lines[0])):
-        lines, skipped, delimiters = lines[1:], skipped + 1, options.delimiter or hint[1]
+        lines = lines[1:]
+        skipped = skipped + 1
+        delimiters = options.delimiter or hint[1]
     candidates = [_evaluate_delimiter(lines, delimiter, options, target) for delimiter in delimiters]
     merit = max(one.score for one in candidates)
     tied = [one.layout for one in candidates if one.score == merit]
@@ -222,7 +226,8 @@ def _evaluate_delimiter(
         layout = layout._replace(has_space_after_delimiter=True)
         rows = _parse_sample_rows(lines, layout) or rows
         at = _find_header_or_first_row(rows, options, target)
-    header, table = rows[at], rows[at:]
+    header = rows[at]
+    table = rows[at:]
     used = max(max(row.non_empty_columns) + 1 for row in table) if options.header else len(header.cells)
     width = min(used, len(header.cells))
     layout = layout._replace(
@@ -266,7 +271,8 @@ def _count_comment_rows(rows: Sequence[_SampleRow]) -> int:
     marked = next((at for at, row in enumerate(rows) if not row.cells[0].startswith("#")), 0)
     if len(rows) < 2:
         return 0
-    last, following = rows[max(0, marked - 1)], rows[max(1, marked)]
+    last = rows[max(0, marked - 1)]
+    following = rows[max(1, marked)]
     is_prose = _has_space_after_delimiters(last) and not any(cell.startswith(" ") for cell in following.cells)
     is_complete = not any(re.fullmatch(NULL_MARKER_PATTERN, cell.strip()) for cell in following.cells[1:])
     heads_numbers = (
@@ -331,7 +337,8 @@ def _count_title_rows(rows: Sequence[_SampleRow]) -> int:
 
 
 def _is_header_below_title(rows: Sequence[_SampleRow], at: int, columns: int) -> bool:
-    header, above = rows[at], rows[at - 1]
+    header = rows[at]
+    above = rows[at - 1]
     if is_number(header.cells[0]):
         return False
     if not header.has_number and any(row.has_number for row in rows[at + 1 :]):

@@ -34,7 +34,8 @@ def choose_number_formats(columns: Sequence[ColumnProfile], delimiter: str, deci
     proven_by_file = {_unambiguous_decimal_separator(one, delimiter) for one in columns if one.is_numeric} - {
         ""
     }
-    notes, assumed = list[str](), dict[str, list[str]]()
+    notes = list[str]()
+    assumed = dict[str, list[str]]()
     for column in columns:
         if column.possible_number_formats == {NumberFormat.HEX_BLOB} and column.non_null_cell_count:
             column.chosen_number_format = NumberFormat.HEX_BLOB
@@ -92,10 +93,8 @@ def _usable_number_formats(
     the file's columns use unambiguously. An empty result means that the column is loaded as text.
     Raise `ParameterError` if a separator could mark either thousands or a fraction.
     """
-    with_point, with_comma = (
-        column.possible_number_formats & DECIMAL_POINT_FORMATS,
-        column.possible_number_formats & DECIMAL_COMMA_FORMATS,
-    )
+    with_point = column.possible_number_formats & DECIMAL_POINT_FORMATS
+    with_comma = column.possible_number_formats & DECIMAL_COMMA_FORMATS
     if not (with_point and with_comma and (column.cells_with_comma_count or column.has_cell_with_period)):
         is_doubtful = NumberFormat.INTEGER_IN_DECIMAL_COMMA_LOCALE in with_comma or not with_point
         is_text = is_doubtful and not column.must_be_numeric and "," not in proven_by_file

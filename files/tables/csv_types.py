@@ -85,7 +85,8 @@ class ColumnProfile:
 
     def __init__(self, name: str, wanted: TargetColumnType | None, decimal: str | None) -> None:
         """Start an empty profile. `wanted` is the type that the table or the caller requires, if any."""
-        self.name, self.target_type = name, wanted
+        self.name = name
+        self.target_type = wanted
         self.chosen_number_format: NumberFormat | None = None
         self.possible_number_formats = (
             set(NumberFormat)
@@ -114,10 +115,8 @@ class ColumnProfile:
 
     def observe_cells(self, cells: Any) -> None:
         """Update the profile with the column's next cells."""
-        first_row, self._observed_row_count = (
-            self._observed_row_count + 1,
-            self._observed_row_count + len(cells),
-        )
+        first_row = self._observed_row_count + 1
+        self._observed_row_count = self._observed_row_count + len(cells)
         if self._first_non_null_cell == "" and cells.null_count < len(cells):
             self._first_non_null_cell = cells.drop_null()[0].as_py()
         if self._has_leading_zero and not self.must_be_numeric:

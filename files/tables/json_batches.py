@@ -70,18 +70,12 @@ class _JsonScanner:
     """
 
     def __init__(self, text: TextIO, name: str) -> None:
-        self._text_stream, self._file_name = text, name
-        (
-            self._buffer,
-            self._buffer_offset,
-            self._buffer_start_character_offset,
-            self._buffer_start_line_number,
-        ) = (
-            "",
-            0,
-            0,
-            1,
-        )
+        self._text_stream = text
+        self._file_name = name
+        self._buffer = ""
+        self._buffer_offset = 0
+        self._buffer_start_character_offset = 0
+        self._buffer_start_line_number = 1
 
     @property
     def consumed_character_count(self) -> int:
@@ -153,18 +147,14 @@ class _JsonScanner:
         more = self._text_stream.read(max(_READ_BLOCK_CHARACTERS, pending))
         if more:
             self._buffer_start_line_number += self._buffer.count("\n", 0, self._buffer_offset)
-            self._buffer, self._buffer_start_character_offset, self._buffer_offset = (
-                self._buffer[self._buffer_offset :] + more,
-                self.consumed_character_count,
-                0,
-            )
+            self._buffer = self._buffer[self._buffer_offset :] + more
+            self._buffer_start_character_offset = self.consumed_character_count
+            self._buffer_offset = 0
         return bool(more)
 
     def _syntax_error(self, problem: str, at: int, advice: str = "") -> ParameterError:
-        line, rest = (
-            self._buffer_start_line_number + self._buffer.count("\n", 0, at),
-            self._buffer[at : at + 100],
-        )
+        line = self._buffer_start_line_number + self._buffer.count("\n", 0, at)
+        rest = self._buffer[at : at + 100]
         if not rest:
             return ParameterError(
                 f"{self._file_name} ends too early, in line {line}", "Check that the file is complete."
@@ -192,7 +182,8 @@ def read_json_batches(
         columns = _ColumnBatchBuilder(target, options, notes)
         block: list[JsonObject] = []
         keys: set[str] = set()
-        end, empty = _READ_BLOCK_CHARACTERS, 0
+        end = _READ_BLOCK_CHARACTERS
+        empty = 0
         for record in extract_rows_from_envelope(
             scanner.read_top_level_objects(), target, options.key, notes, is_object=is_object
         ):
@@ -206,7 +197,9 @@ def read_json_batches(
                 or len(block) * len(keys) > limits.MAX_VALUES_PER_TABLE_LOAD_CHUNK
             ):
                 yield columns.build_batch(block)
-                block, keys, end = [], set(), scanner.consumed_character_count + _READ_BLOCK_CHARACTERS
+                block = []
+                keys = set()
+                end = scanner.consumed_character_count + _READ_BLOCK_CHARACTERS
                 check_empty_row_limit(file.display_name, empty, columns.converted_row_count)
                 file.report_progress()
         yield columns.build_batch(block)
@@ -219,7 +212,9 @@ class _ColumnBatchBuilder:
     """Converts JSON objects to batches of columns. Keys that differ only in case are one column, as in SQLite."""
 
     def __init__(self, target: TargetTable, options: TableLoadOptions, notes: list[str]) -> None:
-        self._target_table, self._load_options, self._user_notes = target, options, notes
+        self._target_table = target
+        self._load_options = options
+        self._user_notes = notes
         self._column_decoders_by_json_key: dict[str, _JsonColumnDecoder] = {}
         self._columns_by_casefolded_name: dict[bytes, _JsonColumnDecoder] = {}
         self.converted_row_count = 0
@@ -279,7 +274,9 @@ class _JsonColumnDecoder:
     """Decodes the JSON values of one column. `RowEncoder` then converts them to the column's type."""
 
     def __init__(self, name: str, wanted: TargetColumnType | None, notes: list[str]) -> None:
-        self.name, self._target_type, self._user_notes = name, wanted, notes
+        self.name = name
+        self._target_type = wanted
+        self._user_notes = notes
         self._has_seen_first_value = False
         self._noted_problems: set[str] = set()
         self._uses_base64_or_byte_arrays: bool | None = None
@@ -325,7 +322,8 @@ class _JsonColumnDecoder:
         if self._target_type is TargetColumnType.TEXT:
             return [_raw_json_number_to_text(one) if type(one) is msgspec.Raw else one for one in found]
         numbers: list[Any] = [one for one in found if type(one) is msgspec.Raw]
-        reals, written = list(map(float, numbers)), b",".join(numbers)
+        reals = list(map(float, numbers))
+        written = b",".join(numbers)
         # Most long numbers are floats that a program printed, and print the same again.
         if msgspec.json.encode(reals)[1:-1] != written and _MAYBE_TOO_PRECISE_PATTERN.search(written):
             if self._target_type in (TargetColumnType.INTEGER, TargetColumnType.NUMERIC):

@@ -33,7 +33,9 @@ class TableExportFile:
     _temporary_file: BinaryIO
 
     def __init__(self, path: Path, table_format: Format, stop: CancellationToken) -> None:
-        self._path, self._format, self._cancellation_token = path, table_format, stop
+        self._path = path
+        self._format = table_format
+        self._cancellation_token = stop
         self._file_exit_stack = contextlib.ExitStack()
 
     def __enter__(self) -> Self:

@@ -58,7 +58,10 @@ class ParquetBatchReader:
     def __init__(
         self, path: Path, name: str, source: ArrowToSqliteConverter, advance: Callable[[float], None]
     ) -> None:
-        self._path, self._file_name, self._arrow_converter, self._on_progress = path, name, source, advance
+        self._path = path
+        self._file_name = name
+        self._arrow_converter = source
+        self._on_progress = advance
 
     def read_batches(self) -> Iterator[ColumnBatch]:
         """Yield the rows. Raise `ParameterError` if the file is corrupt, and `LimitExceeded` if it is too large."""
@@ -91,7 +94,8 @@ class ParquetBatchReader:
     def _read_arrow_record_batches(self, reader: Any) -> Iterator[pa.RecordBatch]:
         groups = [self._estimate_row_group_size(number) for number in range(self._metadata.num_row_groups)]
         self._check_decoded_size_limit(groups, len(reader.schema_arrow))
-        int96, done = self._int96_timestamp_columns(reader.schema_arrow), 0
+        int96 = self._int96_timestamp_columns(reader.schema_arrow)
+        done = 0
         is_from_arrow = (self._metadata.created_by or "").startswith("parquet-cpp")
         for number, group in enumerate(groups):
             stored = self._metadata.row_group(number)
@@ -140,7 +144,8 @@ class ParquetBatchReader:
                     advice = "Store large values outside the database."
                     raise LimitExceeded(what, average, limits.VALUE_BYTES, "bytes", advice)
                 least += size
-        most, repetitive = 0, []
+        most = 0
+        repetitive = []
         reader = self._open_reader_keeping_dictionaries(number)
         for at, chunk in enumerate(chunks):
             width = (

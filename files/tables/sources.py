@@ -59,7 +59,9 @@ class TableSourceReader:
     def __init__(
         self, target: TargetTable, options: TableLoadOptions, report: Callable[[Step], None]
     ) -> None:
-        self._target_table, self._load_options, self._on_progress = target, options, report
+        self._target_table = target
+        self._load_options = options
+        self._on_progress = report
         self._arrow_converter = ArrowToSqliteConverter(target, options)
         self.user_notes: list[str] = []
 
@@ -112,7 +114,8 @@ class TableSourceReader:
 
     def _check_content(self, file: TextFile, named: Format | None) -> Format:
         """Return the format to read a file in. Raise `ParameterError` if its content has another than `named`."""
-        name, head = file.display_name, file.read_first_bytes(SIGNATURE_BYTES)
+        name = file.display_name
+        head = file.read_first_bytes(SIGNATURE_BYTES)
         signature = identify_format(head)
         options = self._load_options
         insists_on_csv = named in (Format.CSV, Format.TSV) and (options.kind or options.skip_lines)

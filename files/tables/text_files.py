@@ -48,7 +48,9 @@ class TextFile:
     """
 
     def __init__(self, path: Path, display_name: str, advance: Callable[[int], None]) -> None:
-        self.path, self.display_name, self._on_progress = path, display_name, advance
+        self.path = path
+        self.display_name = display_name
+        self._on_progress = advance
         self._encoding = "utf-8"
         self._raw_file: BinaryIO | None = None
 
@@ -119,7 +121,8 @@ class TextFile:
 
     def _first_undecodable_line(self, encoding: str) -> int:
         """Return the number of the first line that the encoding cannot decode, or 0 if there is none."""
-        decoder, line = codecs.getincrementaldecoder(encoding)(), 1
+        decoder = codecs.getincrementaldecoder(encoding)()
+        line = 1
         with self._open_decompressed_stream() as file:
             while True:
                 block = file.read(_READ_BLOCK_BYTES)

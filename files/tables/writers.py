@@ -39,7 +39,9 @@ class CsvWriter:
     """Writes a table as CSV or TSV. NULL becomes an empty field, and empty text becomes `""`."""
 
     def __init__(self, file: BinaryIO, columns: Sequence[str], delimiter: str, escape_formulas: bool) -> None:
-        self._file, self._delimiter, self._escape_formulas = file, delimiter, escape_formulas
+        self._file = file
+        self._delimiter = delimiter
+        self._escape_formulas = escape_formulas
         self.write([columns])
 
     def write(self, rows: Rows) -> None:
@@ -66,7 +68,9 @@ class JsonWriter:
     """Writes a table as a JSON array with one object for each row, or as JSON Lines if `as_lines` is set."""
 
     def __init__(self, file: BinaryIO, columns: Sequence[str], *, as_lines: bool) -> None:
-        self._file, self._column_names, self._is_json_lines = file, columns, as_lines
+        self._file = file
+        self._column_names = columns
+        self._is_json_lines = as_lines
         self._has_written_rows = False
 
     def write(self, rows: Rows) -> None:
@@ -103,7 +107,9 @@ class ParquetWriter:
     """
 
     def __init__(self, file: BinaryIO, columns: dict[str, ColumnType], spool: BinaryIO) -> None:
-        self._file, self._declared_types_by_column, self._buffered_rows_temp_file = file, columns, spool
+        self._file = file
+        self._declared_types_by_column = columns
+        self._buffered_rows_temp_file = spool
         self._value_kinds_by_column = dict.fromkeys(columns, ValueKinds.NONE)
 
     def write(self, rows: Rows) -> None:
@@ -142,7 +148,8 @@ class ParquetWriter:
         self._buffered_rows_temp_file.seek(0)
         with pyarrow.parquet.ParquetWriter(self._file, schema) as writer:
             while self._buffered_rows_temp_file.tell() < end:
-                group, group_end = [], min(end, self._buffered_rows_temp_file.tell() + _ROW_GROUP_BYTES)
+                group = []
+                group_end = min(end, self._buffered_rows_temp_file.tell() + _ROW_GROUP_BYTES)
                 while self._buffered_rows_temp_file.tell() < group_end:
                     check()
                     length = int.from_bytes(self._buffered_rows_temp_file.read(CHUNK_LENGTH_FIELD_BYTES))

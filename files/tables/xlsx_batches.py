@@ -63,13 +63,11 @@ class XlsxSource:
     def __init__(
         self, path: Path, name: str, target: TargetTable, options: TableLoadOptions, notes: list[str]
     ) -> None:
-        self._path, self._file_name, self._target_table, self._load_options, self._warnings_for_user = (
-            path,
-            name,
-            target,
-            options,
-            notes,
-        )
+        self._path = path
+        self._file_name = name
+        self._target_table = target
+        self._load_options = options
+        self._warnings_for_user = notes
         self._warned_column_problems: set[tuple[str, str]] = set()
 
     def read_batches(self, advance: Callable[[float], None]) -> Iterator[ColumnBatch]:
@@ -88,7 +86,8 @@ class XlsxSource:
         self._warn_about_merged_and_hidden_cells(sheet, names, top)
 
     def _choose_sheet(self) -> Sheet:
-        sheets, chosen = self._workbook.sheets, self._load_options.sheet
+        sheets = self._workbook.sheets
+        chosen = self._load_options.sheet
         advice = "Name one with `sheet=` or `--sheet`."
         if chosen is not None:
             if found := [one for one in sheets if one.name.casefold() == chosen.casefold()]:
@@ -176,7 +175,9 @@ class XlsxSource:
             number: self._target_table.target_type_for_column(name, self._load_options)
             for number, name in names.items()
         }
-        block, size, last = list[dict[int, Value]](), 0, dict[int, Value]()
+        block = list[dict[int, Value]]()
+        size = 0
+        last = dict[int, Value]()
         for row in rows:
             if outside := [one for one in row if one.column not in names and str(one.value).strip()]:
                 raise ParameterError(
@@ -199,7 +200,8 @@ class XlsxSource:
                 or len(block) * len(names) >= limits.MAX_VALUES_PER_TABLE_LOAD_CHUNK
             ):
                 yield _rows_to_column_batch(block, names)
-                block, size = [], 0
+                block = []
+                size = 0
         yield _rows_to_column_batch(block, names)
         self._warnings_for_user += csv_header.warnings_about_totals_row(
             [str(last.get(one, "")) for one in names]
@@ -325,7 +327,8 @@ def _detect_header_and_columns(
     rows: dict[int, dict[int, str]], options: TableLoadOptions, target: TargetTable
 ) -> CsvLayout:
     """Detect the header row and the columns of a sheet, by applying CSV layout detection to its rows as TSV."""
-    numbers, lines = _used_column_numbers(rows), ["\n"] * max(rows)
+    numbers = _used_column_numbers(rows)
+    lines = ["\n"] * max(rows)
     for number, row in rows.items():
         cells = (
             row.get(one, "").strip()[:_MAX_SAMPLED_CELL_CHARACTERS].translate(_TSV_SEPARATORS_TO_SPACES)

@@ -76,7 +76,9 @@ class Sheet:
     """
 
     def __init__(self, name: str, part: str, is_hidden: bool) -> None:
-        self.name, self.path_in_archive, self.is_hidden = name, part, is_hidden
+        self.name = name
+        self.path_in_archive = part
+        self.is_hidden = is_hidden
         self.hidden_row_count = 0
         self.last_merged_range_by_column: dict[str, str] = {}
 
@@ -102,7 +104,8 @@ class Workbook:
     """
 
     def __init__(self, file: BinaryIO, name: str, advance: Callable[[float], None]) -> None:
-        self._file_name, self._on_progress = name, advance
+        self._file_name = name
+        self._on_progress = advance
         self._package = package = Package(file, name)
         main = package.find("/", "officeDocument", ".main+xml", "/xl/workbook.xml")
         other = next((what for part, what in _OTHER_FORMAT_BY_PART.items() if part in package), None)
@@ -110,7 +113,9 @@ class Workbook:
             raise ParameterError(
                 f"{name} is {other or 'a ZIP archive'}, not an .xlsx workbook", _SAVE_AS_XLSX_OR_CSV_ADVICE
             )
-        book, links, folder = package.parse(main), package.relationships(main), posixpath.dirname(main)
+        book = package.parse(main)
+        links = package.relationships(main)
+        folder = posixpath.dirname(main)
         is_1904 = any(one.get("date1904") in _XML_TRUE for one in book.findall("{*}workbookPr"))
         self.serial_date_epoch = MAC_EPOCH if is_1904 else WINDOWS_EPOCH
         self.needs_recalculation = any(
@@ -133,7 +138,8 @@ class Workbook:
     def rows(self, sheet: Sheet) -> Generator[list[Cell]]:
         """Yield the non-blank cells of each row of a sheet, skipping empty rows."""
         parser: Any = WorkSheetParser(None, self._shared_string_table, data_only=True)  # type: ignore[arg-type]
-        last, sheet.hidden_row_count = 0, 0
+        last = 0
+        sheet.hidden_row_count = 0
         with _translate_workbook_errors(self._file_name):
             for _, element in self._stream_xml_elements(
                 sheet.path_in_archive, limits.TRANSFER_BYTES, depth=3
@@ -155,7 +161,9 @@ class Workbook:
                         yield row
 
     def _build_cell(self, sheet: Sheet, element: Element, parsed: dict[str, Any]) -> Cell | None:
-        value, style, stored_type = parsed["value"], parsed["style_id"] or 0, element.get("t")
+        value = parsed["value"]
+        style = parsed["style_id"] or 0
+        stored_type = element.get("t")
         is_formula = element.find(f"{_SHEET_XML_NAMESPACE}f") is not None
         if isinstance(value, str) and stored_type != "s":
             value = _decode_excel_escapes(value)
@@ -172,7 +180,8 @@ class Workbook:
 
     def _read_number_formats(self, part: str) -> dict[int, str]:
         """Return the number format of each cell style that has a known one."""
-        codes, used = BUILTIN_FORMATS | LOCALE_FORMAT_BY_ID, []
+        codes = BUILTIN_FORMATS | LOCALE_FORMAT_BY_ID
+        used = []
         for parent, element in self._stream_xml_elements(
             part, limits.MAX_EXCEL_SHARED_STRINGS_BYTES, depth=3
         ):
@@ -207,7 +216,8 @@ class Workbook:
         """
         file, size = self._package.open(part, limit_bytes)
         parser: Any = XMLPullParser(("start", "end"))
-        parents, held_bytes = list[Element](), 0
+        parents = list[Element]()
+        held_bytes = 0
         with file:
             while block := file.read(_READ_BLOCK_BYTES):
                 self._on_progress(file.tell() / size)

@@ -67,7 +67,8 @@ class FormatSection(NamedTuple):
 
     def display(self, number: int) -> str:
         """Return a whole number that is not negative as Excel displays it, without the spaces around it."""
-        digits, shown = list(str(number or "")), []
+        digits = list(str(number or ""))
+        shown = []
         remaining = sum(token.lower() in _PADDING_BY_PLACEHOLDER for token in self.tokens)
         for token in reversed(self.tokens):
             padding = _PADDING_BY_PLACEHOLDER.get(token.lower())

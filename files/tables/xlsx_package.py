@@ -40,7 +40,8 @@ class Package:
     """
 
     def __init__(self, file: BinaryIO, name: str) -> None:
-        self._archive, self._file_name = zipfile.ZipFile(file), name
+        self._archive = zipfile.ZipFile(file)
+        self._file_name = name
         self._entries: dict[str, dict[str, zipfile.ZipInfo]] = {}
         for entry in self._archive.infolist():
             self._entries.setdefault(_lookup_key(_entry_name(entry)), {})[entry.filename] = entry

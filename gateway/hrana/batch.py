@@ -141,8 +141,10 @@ async def _plan_transaction(
     kind = parse_control(build_validated_statement(Mode.RUN, stream.resolve_sql(steps[begin].stmt)).sql)
     if kind not in _BEGINS:
         return None
-    assumed, statements = ChainMap({begin: True}, succeeded), dict[int, Statement]()
-    classify, stored_characters = cache(_classify), 0
+    assumed = ChainMap({begin: True}, succeeded)
+    statements = dict[int, Statement]()
+    classify = cache(_classify)
+    stored_characters = 0
     for index in range(begin + 1, len(steps)):
         await access.before_step()
         stmt = steps[index].stmt
@@ -159,7 +161,8 @@ async def _plan_transaction(
             break
         if kind is Control.BEGIN_READ_ONLY and keyword not in READ_KEYWORDS:
             break
-        statements[index], assumed[index] = await _bind(stream, stmt, access), True
+        statements[index] = await _bind(stream, stmt, access)
+        assumed[index] = True
     return None
 
 

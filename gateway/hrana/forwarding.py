@@ -96,7 +96,8 @@ class Forwarder:
 
     async def _run_query(self, message: x.RunQuery) -> Answer | Failure:
         self._check_database(message.database_id)
-        access, config = self.access, self.target.router.config
+        access = self.access
+        config = self.target.router.config
         may_write = access.may_write
         max_seconds = config.max_query_seconds if may_write else config.query_seconds
 
@@ -124,7 +125,8 @@ class Forwarder:
             raise Unreachable("the gateway", "it has disconnected from raylite") from error
 
     async def _transfer(self, message: x.Transfer) -> t.TransferReply | None:
-        request, config = message.to_message(), self.target.router.config
+        request = message.to_message()
+        config = self.target.router.config
         if not isinstance(request, t.TransferRequest) or any(
             isinstance(one, int | float) and one < 0 for one in message.fields.values()
         ):
@@ -184,7 +186,8 @@ def _validated(query: Query) -> Query:
         is_valid = is_valid and (query.watch is None or (query.mode is Mode.RUN and not query.at))
     else:
         if query.transaction:
-            is_valid, needs_key = query.mode not in (Mode.SETTLE, Mode.SCRIPT), query.mode is Mode.COMMIT
+            is_valid = query.mode not in (Mode.SETTLE, Mode.SCRIPT)
+            needs_key = query.mode is Mode.COMMIT
         else:
             is_valid = not query.step and query.mode not in (Mode.COMMIT, Mode.ROLLBACK)
             needs_key = query.mode is not Mode.SCRIPT

@@ -61,7 +61,9 @@ class Pipeline:
     """Runs the requests of one pipeline on its stream."""
 
     def __init__(self, stream: Stream, access: Access) -> None:
-        self._stream, self._access, self._memory = stream, access, access.ticket.memory
+        self._stream = stream
+        self._access = access
+        self._memory = access.ticket.memory
         self._body_bytes = self._memory.amount
 
     async def run(self, requests: Sequence[m.StreamRequest]) -> list[Json]:
@@ -212,7 +214,8 @@ async def _stream_results(
     stream: Stream, steps: Sequence[m.Step], results: dict[int, Executed], access: Access
 ) -> AsyncGenerator[bytes]:
     """Yield the entries of the steps that one query has run. Only a step that ran alone can have a server cursor."""
-    indexes, executed = [*results], [*results.values()]
+    indexes = [*results]
+    executed = [*results.values()]
     ends = [encode_lines([{"type": "step_end", **_counters(one.rows)}]) for one in executed]
 
     def begin(at: int) -> bytes:
@@ -222,12 +225,15 @@ async def _stream_results(
     with ExitStack() as stack:
         reader = None
         if (answer := executed[0].partial_answer) is not None:
-            session, memory = stream.session, access.ticket.memory
+            session = stream.session
+            memory = access.ticket.memory
             reader = ServerCursorReader(session.router, answer, session.seconds, asyncio.get_running_loop())
             stack.callback(reader.close)
             memory.grow(limits.CURSOR_BATCH_BYTES)  # the reader fetches one batch ahead
             stack.callback(memory.add, -limits.CURSOR_BATCH_BYTES)
-        batches, at, unsent = [one.rows.rows for one in executed], 0, begin(0)
+        batches = [one.rows.rows for one in executed]
+        at = 0
+        unsent = begin(0)
         while True:
             async with aclosing(encode_in_parts(access.ticket, batches, _encode_row_entries)) as parts:
                 async for lines in parts:

@@ -76,7 +76,8 @@ class HranaRoutes:
     """An ASGI application with the routes below `/db/NAME`. It belongs to one event loop."""
 
     def __init__(self, databases: DatabaseFinder, authorizer: Authorizer) -> None:
-        self._databases, self._authorizer = databases, authorizer
+        self._databases = databases
+        self._authorizer = authorizer
         self._streams = StreamTable()
         self._leftover_pragmas = LeftoverPragmas()
 
@@ -144,7 +145,8 @@ class HranaRoutes:
         entry = self._open_stream(access, target, body.baton)
         async with self._streams.use(entry):
             results = await cancel_on_disconnect(access.request, Pipeline(entry.stream, access).run(requests))
-        baton, session = None if entry.stream.is_closed else entry.baton, entry.stream.session
+        baton = None if entry.stream.is_closed else entry.baton
+        session = entry.stream.session
         response = JsonResponse({"baton": baton, "base_url": None, "results": results})
         if bookmark := FIRST_PRIMARY if session.doubts else session.bookmark:
             response.headers[BOOKMARK_HEADER] = bookmark

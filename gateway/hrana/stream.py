@@ -96,7 +96,8 @@ class _PrimaryTransaction:
     """An interactive transaction, which takes the primary's writer with its first statement."""
 
     def __init__(self, session: SessionExecutor, pragmas: PragmaSettings, *, read_only: bool = False) -> None:
-        self._executor, self._is_read_only = TransactionExecutor(session), read_only
+        self._executor = TransactionExecutor(session)
+        self._is_read_only = read_only
         self._unsent_pragmas = tuple(map(Statement, pragmas.changed_pragma_sql_by_name.values()))
 
     @property
@@ -136,7 +137,8 @@ class _OptimisticReadTransaction:
     was_rolled_back_on_conflict = False
 
     def __init__(self, session: SessionExecutor) -> None:
-        self._session, self._bookmark = session, ""
+        self._session = session
+        self._bookmark = ""
 
     def check_deferred_constraints(self) -> None:
         """Do nothing, because the transaction cannot write."""
@@ -180,7 +182,8 @@ class Stream:
         )
         self.is_closed = False
         self._commit_error: ConstraintError | None = None
-        self._may_write, self._pragmas = may_write, PragmaSettings()
+        self._may_write = may_write
+        self._pragmas = PragmaSettings()
         self._schema_pragmas = schema_pragmas
         self._transaction: _PrimaryTransaction | _OptimisticReadTransaction | None = None
         self._stored_sql: dict[int, str] = {}
@@ -334,7 +337,8 @@ class Stream:
         await transaction.commit()
 
     def _roll_back(self) -> None:
-        transaction, self._transaction = self._transaction, None
+        transaction = self._transaction
+        self._transaction = None
         self._pragmas.on_transaction_end()
         if transaction is not None:
             transaction.roll_back()
@@ -342,7 +346,8 @@ class Stream:
 
 def _merge_named_arguments(statement: Statement, named: dict[str, Value]) -> tuple[Value, ...]:
     """Return the value of each parameter. A named argument takes precedence over a positional one."""
-    values, unused = [*statement.params], set(named)
+    values = [*statement.params]
+    unused = set(named)
     for index, name in enumerate(parameter_names(statement.sql)):
         # Some drivers put a colon before every name, whatever prefix the SQL uses.
         spellings = (name, name[1:], f":{name[1:]}") if name else ()

@@ -17,7 +17,9 @@ from raylite.protocol import limits
 from raylite.protocol.errors import Unauthorized
 from raylite.protocol.tokens import Rule, Scope
 
-_READ, _WRITE, _ADMIN = Scope.READ, Scope.WRITE, Scope.ADMIN
+_READ = Scope.READ
+_WRITE = Scope.WRITE
+_ADMIN = Scope.ADMIN
 
 
 class Rules:
@@ -56,7 +58,9 @@ class Access:
     """
 
     def __init__(self, request: Request, authorizer: Authorizer, name: str) -> None:
-        self.request, self.name, self.database = request, name, ""
+        self.request = request
+        self.name = name
+        self.database = ""
         self.ticket = ticket_of(request.scope)
         self._authorizer = authorizer
         self._grants: dict[tuple[Scope, str], str] = {}
@@ -80,7 +84,8 @@ class Access:
     async def require(self, rule: Rule) -> None:
         """Raise `Unauthorized` unless the client may also do this."""
         if not await self.permits(rule):
-            scope, where = rule.on_all or rule.on_database[-1], " for all databases" if rule.on_all else ""
+            scope = rule.on_all or rule.on_database[-1]
+            where = " for all databases" if rule.on_all else ""
             advice = f"Use a token from `raylite token create --scope {scope}`."
             raise Unauthorized("the gateway", f"{rule.what} requires the `{scope}` scope{where}", advice)
 

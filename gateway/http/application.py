@@ -129,7 +129,8 @@ class RestApi:
         is_stopping: Callable[[], bool],
     ) -> None:
         self._is_closed = False
-        guard, self._import_export_directory = EndpointGuard(authorizer), ImportExportDirectory(spool_dir)
+        guard = EndpointGuard(authorizer)
+        self._import_export_directory = ImportExportDirectory(spool_dir)
         self._export_routes = ExportRoutes(management, self._import_export_directory)
         self._import_routes = ImportRoutes(management, self._import_export_directory)
         endpoints = EndpointRegistry(guard)

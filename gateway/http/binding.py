@@ -69,7 +69,8 @@ class D1BindingRoutes:
     """An ASGI application with the routes that a Cloudflare Worker's D1 database binding calls."""
 
     def __init__(self, databases: DatabaseFinder, authorizer: Authorizer) -> None:
-        self._database_finder, self._authorizer = databases, authorizer
+        self._database_finder = databases
+        self._authorizer = authorizer
 
     def routes(self) -> list[Route]:
         """Return the routes, each of which has this object as its handler."""
@@ -140,7 +141,8 @@ def parse_d1_binding_request(request: Request) -> D1BindingRequest:
     miniflare sends the URL in a header, and adds a prefix to the names of the other headers.
     """
     miniflare_url = request.headers.get(_MINIFLARE_URL_HEADER)
-    path, parameters = request.scope["path"], request.scope["query_string"].decode("latin-1")
+    path = request.scope["path"]
+    parameters = request.scope["query_string"].decode("latin-1")
     if miniflare_url is not None:
         try:
             path, parameters = urlsplit(miniflare_url)[2:4]

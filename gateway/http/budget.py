@@ -77,7 +77,8 @@ class Budget:
     def cpu_share(self, client: Client, now: float) -> float:
         """Return the part of the event loop's time that a client may use, and note that the client is active."""
         if client is not self._last_client:
-            self._last_client, self._last_switch_at = client, now
+            self._last_client = client
+            self._last_switch_at = now
         return 1 / (2 + self.paused_clients) if self.is_contended(now) else _SHARE_OF_ONLY_CLIENT
 
     def is_contended(self, now: float) -> bool:
@@ -94,12 +95,15 @@ class Client:
     """
 
     def __init__(self, budget: Budget, name: str) -> None:
-        self.budget, self.name = budget, name
+        self.budget = budget
+        self.name = name
         self.exports = asyncio.Semaphore(limits.HTTP_CLIENT_EXPORTS)
         self._cpu = Meter(_CPU_BURST_SECONDS)
         self._rate = Meter(max(0.0, _RATE_BURST_SECONDS - budget.seconds_per_request))
         self._rejections = Meter(_REJECTION_BURST_SECONDS)
-        self._paused, self._thread, self._reserving = asyncio.Lock(), asyncio.Lock(), asyncio.Lock()
+        self._paused = asyncio.Lock()
+        self._thread = asyncio.Lock()
+        self._reserving = asyncio.Lock()
         self._slice_began = math.inf
         self._iteration_seconds = 0.0
 
@@ -218,7 +222,8 @@ class _MeteredCoroutine(Coroutine[Any, Any, ResultT]):
     """
 
     def __init__(self, work: Coroutine[Any, Any, ResultT], client: Client) -> None:
-        self._work, self._client = work, client
+        self._work = work
+        self._client = client
 
     def __await__(self) -> Generator[Any, Any, ResultT]:
         return self
@@ -257,7 +262,8 @@ class Ticket:
     """
 
     def __init__(self, client: Client, who: str) -> None:
-        self.client, self.who = client, who
+        self.client = client
+        self.who = who
         self.slot = Hold(client.budget.requests, client.name)
         self.memory = Hold(client.budget.memory, client.name)
 

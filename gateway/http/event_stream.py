@@ -68,13 +68,17 @@ class EventStream(Response):
     def __init__(
         self, access: Access, events: EncodedEventGenerator, is_stopping: Callable[[], bool]
     ) -> None:
-        self.status_code, self.background = 200, None
+        self.status_code = 200
+        self.background = None
         self.init_headers(_RESPONSE_HEADERS)
-        self._access, self._events, self._is_stopping = access, events, is_stopping
+        self._access = access
+        self._events = events
+        self._is_stopping = is_stopping
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Send the event stream, or an HTTP error response if producing the first event fails."""
-        request, ticket = Request(scope, receive), self._access.ticket
+        request = Request(scope, receive)
+        ticket = self._access.ticket
         try:
             async with aclosing(self._events):
                 self._raise_if_stopping()
@@ -101,7 +105,8 @@ class EventStream(Response):
 
         Return the encoded `error` event for the caller to send, or empty bytes after a disconnect.
         """
-        clock, client = asyncio.get_running_loop().time, self._access.ticket.client
+        clock = asyncio.get_running_loop().time
+        client = self._access.ticket.client
         disconnect = asyncio.create_task(wait_for_disconnect(request))
         producing: asyncio.Task[bytes] | None = None
         sent_at = clock()
@@ -124,7 +129,8 @@ class EventStream(Response):
                     self._raise_if_stopping()
                     await self._access.check_again()
                     if producing.done():
-                        chunk, producing = producing.result(), None
+                        chunk = producing.result()
+                        producing = None
                 except ERRORS_WITH_HTTP_RESPONSE as error:
                     return _encode_error_event(error)
                 except Exception:

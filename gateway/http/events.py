@@ -88,7 +88,8 @@ class EventStreamRoutes:
     """The routes of live queries and of the change feed."""
 
     def __init__(self, databases: DatabaseFinder, is_stopping: Callable[[], bool]) -> None:
-        self._database_finder, self._is_stopping = databases, is_stopping
+        self._database_finder = databases
+        self._is_stopping = is_stopping
 
     def register(self, endpoints: EndpointRegistry) -> None:
         """Register the `watch` and `changes` endpoints."""
@@ -198,14 +199,16 @@ async def _stream_live_query(
 ) -> EncodedEventGenerator:
     idle_seconds = 0.0  # the first item must not wait for a change
     while True:
-        asked, idle_seconds = await poller.wait_for_changed_result(idle_seconds), math.inf
+        asked = await poller.wait_for_changed_result(idle_seconds)
+        idle_seconds = math.inf
         yield b"" if asked is None else await _encode_live_query_event(ticket, poller, asked, groups)
 
 
 async def _encode_live_query_event(
     ticket: Ticket, poller: LiveQueryPoller, asked: TimedQueryResponse, groups: Sequence[StatementGroup]
 ) -> bytes:
-    bookmark, before = poller.mark_result_consumed(asked), ticket.memory.amount
+    bookmark = poller.mark_result_consumed(asked)
+    before = ticket.memory.amount
     (data,) = await encode_d1_results(ticket, asked, groups, "", bookmark=bookmark)
     ticket.memory.add(before - ticket.memory.amount)  # the event counts again while it is sent
     return encode_server_sent_event("result", data, f"{bookmark}.{poller.last_result_digest.hex()}")

@@ -49,12 +49,10 @@ class TrackedSqlExport:
     def __init__(
         self, entry: DatabaseEntry, path: Path, job: ImportExportJob[Exported], spool: ImportExportDirectory
     ) -> None:
-        self.database_catalogue_entry, self.path, self.job, self._import_export_directory = (
-            entry,
-            path,
-            job,
-            spool,
-        )
+        self.database_catalogue_entry = entry
+        self.path = path
+        self.job = job
+        self._import_export_directory = spool
         self.is_downloaded = False
 
     @property
@@ -86,7 +84,8 @@ class _Download(FileResponse):
         super().__init__(
             export.path, headers={"cache-control": "no-store"}, media_type=_SQL_MEDIA_TYPE, filename=name
         )
-        self._export, self._access = export, access
+        self._export = export
+        self._access = access
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         async def send_if_permitted(message: Message) -> None:
@@ -104,7 +103,8 @@ class ExportRoutes:
     """The endpoints that start, poll and download exports."""
 
     def __init__(self, management: DatabaseManager, spool: ImportExportDirectory) -> None:
-        self._database_manager, self._import_export_directory = management, spool
+        self._database_manager = management
+        self._import_export_directory = spool
         self._exports: ExpiringTransferStore[TrackedSqlExport] = ExpiringTransferStore(
             "export", "Start a new export."
         )
@@ -168,8 +168,10 @@ class ExportRoutes:
         return _Download(export, access)
 
     async def _start_export(self, access: Access, entry: DatabaseEntry, options: DumpOptions) -> str:
-        database, spool = await self._database_manager.open(entry.database_id), self._import_export_directory
-        path, ticket = await spool.allocate_file_path(), access.ticket
+        database = await self._database_manager.open(entry.database_id)
+        spool = self._import_export_directory
+        path = await spool.allocate_file_path()
+        ticket = access.ticket
 
         async def work(disk: Hold, watch: ProgressCallback) -> Exported:
             with write_audit_record_on_exit(ticket.who, Rules.EXPORT_SQL.audit, entry.name):

@@ -63,8 +63,10 @@ class AdmissionMiddleware:
         allowed_origins: Collection[str] = (),
     ) -> None:
         self.budget = Budget(rate)
-        self._application, self._authorizer = application, authorizer
-        self._is_loopback_only, self._allowed_origins = local, allowed_origins
+        self._application = application
+        self._authorizer = authorizer
+        self._is_loopback_only = local
+        self._allowed_origins = allowed_origins
         self._unidentified = Pool(
             "the gateway's requests that wait for a login", limits.HTTP_REQUESTS, "requests"
         )
@@ -83,7 +85,8 @@ class AdmissionMiddleware:
         if scope["path"] == "/health":
             await self._application(scope, receive, send)
             return
-        address, headers = request.client.host if request.client else "", request.headers
+        address = request.client.host if request.client else ""
+        headers = request.headers
         try:
             with self._unidentified.take(headers.get("authorization") or headers.get("cookie") or address):
                 who = await identify(self._authorizer, request)
@@ -125,7 +128,8 @@ class AdmissionMiddleware:
             uncounted = max(0, len(body) - ticket.memory.amount)
             ticket.memory.add(uncounted)
             for at in range(0, len(body) or 1, _RESPONSE_CHUNK_BYTES):
-                part, end = message, at + _RESPONSE_CHUNK_BYTES
+                part = message
+                end = at + _RESPONSE_CHUNK_BYTES
                 if len(body) > _RESPONSE_CHUNK_BYTES:
                     has_more = end < len(body) or message.get("more_body", False)
                     part = {"type": message["type"], "body": body[at:end], "more_body": has_more}

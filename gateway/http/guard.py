@@ -118,13 +118,15 @@ class EndpointGuard:
     async def _handle_and_audit(
         self, request: Request, rule: Rule, max_body_bytes: int, handler: RequestHandler
     ) -> Response:
-        outcome, is_denied = _AUDIT_TEXT_REQUEST_INTERRUPTED, False
+        outcome = _AUDIT_TEXT_REQUEST_INTERRUPTED
+        is_denied = False
         try:
             response = await self._authorize_and_call_handler(request, rule, max_body_bytes, handler)
             outcome = log.AUDIT_OUTCOME_SUCCEEDED
         except ERRORS_WITH_HTTP_RESPONSE as error:
             status, _, outcome = error_status_code_and_message(error)
-            is_denied, response = status in _ACCESS_DENIED_HTTP_STATUSES, error_response(error)
+            is_denied = status in _ACCESS_DENIED_HTTP_STATUSES
+            response = error_response(error)
         except Exception as error:
             # This is a bug in raylite. Clients retry a 500 automatically, and the request may have been a
             # write.

@@ -82,12 +82,10 @@ class TrackedImportUpload:
         self, entry: DatabaseEntry, etag: str, path: Path, spool: ImportExportDirectory, disk: Hold
     ) -> None:
         self.disk = disk
-        self.database_catalogue_entry, self.etag, self.path, self._import_export_directory = (
-            entry,
-            etag,
-            path,
-            spool,
-        )
+        self.database_catalogue_entry = entry
+        self.etag = etag
+        self.path = path
+        self._import_export_directory = spool
         self.is_upload_in_progress = self.is_uploaded = False
         self.import_job: ImportExportJob[CompletedImport] | None = None
 
@@ -119,7 +117,8 @@ class ImportRoutes:
     """The endpoints that upload, start and poll imports."""
 
     def __init__(self, management: DatabaseManager, spool: ImportExportDirectory) -> None:
-        self._database_manager, self._import_export_directory = management, spool
+        self._database_manager = management
+        self._import_export_directory = spool
         self._uploads: ExpiringTransferStore[TrackedImportUpload] = ExpiringTransferStore(
             "import", _IMPORT_NOT_FOUND_ADVICE
         )
@@ -182,7 +181,8 @@ class ImportRoutes:
                 400,
                 "the file cannot be uploaded, because another upload of it is in flight or its import has started.",
             )
-        upload.is_upload_in_progress, upload.is_uploaded = True, False
+        upload.is_upload_in_progress = True
+        upload.is_uploaded = False
         try:
             await _receive_upload(request, upload, access)
             upload.is_uploaded = True
@@ -197,7 +197,8 @@ class ImportRoutes:
         return Response(headers={"etag": f'"{upload.etag}"'})
 
     async def _create_upload(self, request: Request, entry: DatabaseEntry, body: Init) -> dict[str, str]:
-        spool, base = self._import_export_directory, external_base_url(request)
+        spool = self._import_export_directory
+        base = external_base_url(request)
         path = await spool.allocate_file_path()
         key = self._uploads.add(
             access_of(request), partial(TrackedImportUpload, entry, body.etag.lower(), path, spool)

@@ -72,7 +72,8 @@ class SchemaPragmas:
     """The settings for one stream's schema statements: its own, and those that were left over when it opened."""
 
     def __init__(self, leftovers: LeftoverPragmas, owner: Owner) -> None:
-        self._leftovers, self._owner = leftovers, owner
+        self._leftovers = leftovers
+        self._owner = owner
         self._inherited = leftovers.switched_by(owner)
         self._is_switched_by_name: dict[str, bool] = {}
 

@@ -56,7 +56,9 @@ def browser_refusal(headers: Headers, origins: Collection[str], *, local: bool) 
 
     That access is a cookie, or with `local` the visitor's machine. CORS alone would only hide the response.
     """
-    host, origin, site = headers.get("host", ""), headers.get("origin"), headers.get("sec-fetch-site")
+    host = headers.get("host", "")
+    origin = headers.get("origin")
+    site = headers.get("sec-fetch-site")
     # Any other name may have resolved to another machine when the page was loaded (DNS rebinding).
     if local and not _names_loopback(host):
         return (

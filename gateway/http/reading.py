@@ -43,7 +43,9 @@ class RejectedRequest(Exception):
 
     def __init__(self, http_status: int, error_message: str, api_error_code: int = 0) -> None:
         super().__init__(http_status, error_message, api_error_code)
-        self.http_status, self.error_message, self.api_error_code = http_status, error_message, api_error_code
+        self.http_status = http_status
+        self.error_message = error_message
+        self.api_error_code = api_error_code
 
 
 def bearer_token(request: Request) -> str:
@@ -82,11 +84,13 @@ async def read_body(request: Request, max_body_bytes: int, *, has_typed_values: 
 
     Raises `RejectedRequest` if it exceeds `max_body_bytes` or the client's share, is too slow or is incomplete.
     """
-    ticket, declared = ticket_of(request.scope), request.headers.get("content-length", "")
+    ticket = ticket_of(request.scope)
+    declared = request.headers.get("content-length", "")
     announced = int(declared) if declared.isdecimal() and len(declared) < 20 else 0
     if announced > max_body_bytes:
         raise _body_too_large_error(max_body_bytes)
-    client, memory = ticket.client, ticket.memory
+    client = ticket.client
+    memory = ticket.memory
     with rejecting(503):
         # Reserve the likely need at once, or several large bodies could each get half way and then be refused.
         likely = min(_LIKELY_BYTES_PER_BODY_BYTE * announced, client.budget.memory.capacity * 7 // 16)
@@ -95,7 +99,8 @@ async def read_body(request: Request, max_body_bytes: int, *, has_typed_values: 
         finally:
             client.charge(_RECEIVING_SECONDS_PER_BYTE * announced)
         body = await _receive_body(request, max_body_bytes)
-        containers, items = 0, len(body) // 2
+        containers = 0
+        items = len(body) // 2
         if len(body) > _UNMEASURED_BODY_BYTES:
             shape = JsonShape()
             for at in range(0, len(body), _MEASURED_BLOCK_BYTES):
@@ -103,7 +108,8 @@ async def read_body(request: Request, max_body_bytes: int, *, has_typed_values: 
                 shape.feed(body[at : at + _MEASURED_BLOCK_BYTES])
             if shape.containers > (most := max_body_bytes // limits.HTTP_BODY_BYTES_PER_CONTAINER):
                 raise LimitExceeded("the request body", shape.containers, most, "arrays and objects")
-            containers, items = shape.containers - shape.typed_values * has_typed_values, shape.items
+            containers = shape.containers - shape.typed_values * has_typed_values
+            items = shape.items
         needed = (
             _COPIES_OF_BODY * len(body) + _BYTES_PER_JSON_ITEM * items + _BYTES_PER_CONTAINER * containers
         )
@@ -114,7 +120,9 @@ async def read_body(request: Request, max_body_bytes: int, *, has_typed_values: 
 
 
 async def _receive_body(request: Request, max_body_bytes: int) -> bytes:
-    ticket, parts, size = ticket_of(request.scope), list[bytes](), 0
+    ticket = ticket_of(request.scope)
+    parts = list[bytes]()
+    size = 0
     try:
         async with ticket.waiting_for_client(limits.HTTP_BODY_SECONDS):
             async for part in request.stream():
@@ -170,7 +178,8 @@ async def stream_body(request: Request, max_body_bytes: int) -> AsyncGenerator[b
 
     Raises `RejectedRequest` if it exceeds `max_body_bytes`, stalls or is incomplete.
     """
-    stream, size = request.stream(), 0
+    stream = request.stream()
+    size = 0
     while True:
         part = await _read_next_body_part(stream)
         if part is None:

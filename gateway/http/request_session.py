@@ -115,7 +115,8 @@ async def encode_d1_results(
     Each string is a group of statements. A result has the rows of the group's last statement, and the summed changes of
     all its statements. Raise the errors of `encode_results`.
     """
-    results, has_arrays = asked.answer.results, results_format == ROWS_AND_COLUMNS_FORMAT
+    results = asked.answer.results
+    has_arrays = results_format == ROWS_AND_COLUMNS_FORMAT
     ends = [*accumulate(len(one.statements) for one in groups)]
     first_by_last = {end - 1: begin for begin, end in pairwise([0, *ends])}
     for index, one in enumerate(results):

@@ -117,7 +117,9 @@ def split_into_statement_groups(sent: Iterable[SqlWithParams]) -> list[Statement
         InvalidQueryRequest: The request has no statement, uses VACUUM, has an invalid parameter, or exceeds
             a limit.
     """
-    entries, groups, remaining = list(sent), list[StatementGroup](), limits.BATCH_STATEMENTS
+    entries = list(sent)
+    groups = list[StatementGroup]()
+    remaining = limits.BATCH_STATEMENTS
     if len(entries) > remaining:
         raise InvalidQueryRequest(_TOO_MANY_STATEMENTS_MESSAGE)
     for entry in entries:

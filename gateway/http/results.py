@@ -75,7 +75,8 @@ class JsonResponse(Response):
 
     def __init__(self, content: object, status: int = 200, headers: Mapping[str, str] | None = None) -> None:
         self._parts = deque(encode_json(content))
-        self.status_code, self.background = status, None
+        self.status_code = status
+        self.background = None
         self.init_headers({**(headers or {}), "content-length": str(sum(map(len, self._parts)))})
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -96,7 +97,8 @@ class JsonResponse(Response):
     def _take_block(self) -> tuple[bytes, int]:
         """Remove the next bytes to send. Also return the size of the parts that end in them, and so are freed."""
         block: list[Part] = []
-        room, freed_bytes = _PART_BYTES, 0
+        room = _PART_BYTES
+        freed_bytes = 0
         while self._parts and room:
             part = self._parts.popleft()
             if len(part) > room:
@@ -130,7 +132,8 @@ async def encode_results(
         LimitExceeded, Overloaded: The results do not fit the client's share, and the query changed nothing.
         OutcomeUnknown: They do not fit, and the query changed something.
     """
-    batches, column_count = [one.rows for one in results], sum(len(one.columns) for one in results)
+    batches = [one.rows for one in results]
+    column_count = sum(len(one.columns) for one in results)
     if _is_small(batches, column_count):
         small = [
             msgspec.json.encode(build(index, convert(one, one.rows))) for index, one in enumerate(results)
@@ -192,7 +195,9 @@ async def encode_in_parts(
                 yield encode(index, rows)
             yield None
         return
-    client, memory, held = ticket.client, ticket.memory, 0
+    client = ticket.client
+    memory = ticket.memory
+    held = 0
 
     def hold(size_bytes: int) -> None:
         nonlocal held

@@ -32,7 +32,8 @@ class TokenAuthorizer:
         fetch: Callable[[], Awaitable[Sequence[Token]]],
         database_id: Callable[[str], Awaitable[str]],
     ) -> None:
-        self._fetch_tokens, self._look_up_database_id = fetch, database_id
+        self._fetch_tokens = fetch
+        self._look_up_database_id = database_id
         self._cached_tokens_by_id: dict[str, Token] = {}
         self._has_fetched_tokens = False
         self._last_token_fetch_started_at = float("-inf")

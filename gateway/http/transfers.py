@@ -141,7 +141,8 @@ class ImportExportJob(Generic[JobResultT]):
 
     def take_progress_messages(self) -> list[str]:
         """Return the latest progress message, if there is a new one since the last call."""
-        step, self._unreported_progress = self._unreported_progress, None
+        step = self._unreported_progress
+        self._unreported_progress = None
         if step is None:
             return []
         return [f"{step.name}: {step.done:,}" + (f" of {step.total:,}" if step.total else "") + " bytes"]
@@ -209,7 +210,8 @@ class ExpiringTransferStore(Generic[ImportOrExportT]):
     """
 
     def __init__(self, kind: str, missing_advice: str) -> None:
-        self._import_or_export_label, self._transfer_not_found_advice = kind, missing_advice
+        self._import_or_export_label = kind
+        self._transfer_not_found_advice = missing_advice
         self._stored: dict[str, _StoredTransfer[ImportOrExportT]] = {}
 
     def add(self, access: Access, make: Callable[[Hold], ImportOrExportT]) -> str:
@@ -218,7 +220,8 @@ class ExpiringTransferStore(Generic[ImportOrExportT]):
         `make` gets the hold that must count the transfer's file. Raises `Overloaded`, without calling `make`, if the
         client has used up its share of the slots or of the disk.
         """
-        client, key = access.ticket.client, secrets.token_hex(RANDOM_TRANSFER_ID_BYTES)
+        client = access.ticket.client
+        key = secrets.token_hex(RANDOM_TRANSFER_ID_BYTES)
         with ExitStack() as holds:
             slot = holds.enter_context(client.budget.transfers.take(client.name))
             disk = holds.enter_context(client.budget.disk.take(client.name))

@@ -36,7 +36,9 @@ def split_executemany_rows(
             so that the transaction is not rolled back as idle.
     """
     chunk: list[tuple[Value, ...]] = []
-    done, size, due = 0, 0, boottime() + limits.EXECUTEMANY_FLUSH_SECONDS
+    done = 0
+    size = 0
+    due = boottime() + limits.EXECUTEMANY_FLUSH_SECONDS
     is_slow = not isinstance(rows, list | tuple)
     for parameters in rows:
         try:

@@ -107,8 +107,10 @@ class Cursor(NotJsonEncodable):
     )
 
     def __init__(self, connection: Connection, sql: str = "", rows: Rows | None = None) -> None:
-        self.connection, self.row_factory = connection, connection.row_factory
-        self.arraysize, self.lastrowid = 1, cast("int | None", None)
+        self.connection = connection
+        self.row_factory = connection.row_factory
+        self.arraysize = 1
+        self.lastrowid = cast("int | None", None)
         self._closed = False
         self._buffered_rows: RowBatch = []
         self._next_row_index: int = 0
@@ -127,7 +129,8 @@ class Cursor(NotJsonEncodable):
         return self
 
     def __next__(self) -> Any:
-        connection, index = self.connection, self._next_row_index
+        connection = self.connection
+        index = self._next_row_index
         if (
             index < len(self._buffered_rows)
             and not (self.row_factory or self._has_raw_text)
@@ -242,7 +245,8 @@ class Cursor(NotJsonEncodable):
             self._next_row_index : None if count is None else self._next_row_index + count
         ]
         self._next_row_index += len(found)
-        text, make = self.connection.text_factory, row_factory(self.row_factory)
+        text = self.connection.text_factory
+        make = row_factory(self.row_factory)
         if text is not str or self._has_raw_text:
             found = _apply_text_factory(found, text, "latin-1" if self._has_raw_text else "utf-8")
         return found if make is None else [make(self, row) for row in found]
@@ -300,7 +304,9 @@ class Cursor(NotJsonEncodable):
     def _discard_rows(self) -> None:
         if self._server_cursor_reader is not None:
             self._server_cursor_reader.close()
-        self._buffered_rows, self._next_row_index, self._server_cursor_reader = [], 0, None
+        self._buffered_rows = []
+        self._next_row_index = 0
+        self._server_cursor_reader = None
 
     def _set_result(self, sql: str, rows: Rows, *, wrote: bool) -> None:
         self._buffered_rows = rows.rows
@@ -341,10 +347,15 @@ class Connection:
     # _last_commit_error: the error of the latest commit.
     # _resolved_unknown_writes: the value of `Seen.unsure` at the last query. A difference sends a query to the primary.
 
-    Warning, Error = errors.Warning, errors.Error
-    InterfaceError, DatabaseError, DataError = errors.InterfaceError, errors.DatabaseError, errors.DataError
-    OperationalError, IntegrityError = errors.OperationalError, errors.IntegrityError
-    InternalError, ProgrammingError = errors.InternalError, errors.ProgrammingError
+    Warning = errors.Warning
+    Error = errors.Error
+    InterfaceError = errors.InterfaceError
+    DatabaseError = errors.DatabaseError
+    DataError = errors.DataError
+    OperationalError = errors.OperationalError
+    IntegrityError = errors.IntegrityError
+    InternalError = errors.InternalError
+    ProgrammingError = errors.ProgrammingError
     NotSupportedError = errors.NotSupportedError
 
     __slots__ = (
@@ -379,9 +390,11 @@ class Connection:
         isolation_level: str | None = "",
         autocommit: bool | int = LEGACY_TRANSACTION_CONTROL,
     ) -> None:
-        self.timeout, self.total_changes = max(resolve_timeout(session, timeout), _MIN_TIMEOUT_SECONDS), 0
+        self.timeout = max(resolve_timeout(session, timeout), _MIN_TIMEOUT_SECONDS)
+        self.total_changes = 0
         self.text_factory: Callable[[bytes], Any] = str
-        self._session, self._shared_bookmark = session, seen or Seen()
+        self._session = session
+        self._shared_bookmark = seen or Seen()
         self._handled_in_doubt_write_count = 0
         self._closed = False
         self._last_commit_error: BaseException | None = None
@@ -390,11 +403,13 @@ class Connection:
         self._server_cursors: weakref.WeakSet[ServerCursorReader] = weakref.WeakSet()
         self._latest_request_in_transaction: object = None
         self._transaction: Transaction | None = None
-        self._transaction_lock, self._commit_lock = threading.RLock(), threading.RLock()
+        self._transaction_lock = threading.RLock()
+        self._commit_lock = threading.RLock()
         self._uncommitted_write_tracker = UncommittedWriteTracker()
         self._open_savepoint_names: list[str] = []
         self._row_factory: RowFactory | None = None
-        self._isolation_level, self._autocommit = normalize_isolation_level(isolation_level), autocommit
+        self._isolation_level = normalize_isolation_level(isolation_level)
+        self._autocommit = autocommit
 
     def __repr__(self) -> str:
         state = ", closed" if self._closed else ", in a transaction" if self.in_transaction else ""
@@ -663,14 +678,12 @@ class Connection:
         rows = self._run_transaction_control(text, words) or self._run_client_side_pragma(sql)
         if rows is not None:
             return rows, False, None
-        answer, later = (
-            self._run_statements(
-                [text if words[0] in _IMPLICIT_BEGIN_KEYWORDS else with_server_cursor_enabled(text)],
-                Mode.RUN,
-                words[0],
-            ),
-            None,
+        answer = self._run_statements(
+            [text if words[0] in _IMPLICIT_BEGIN_KEYWORDS else with_server_cursor_enabled(text)],
+            Mode.RUN,
+            words[0],
         )
+        later = None
         if answer.cursor:
             later = ServerCursorReader(self._router, answer, self.timeout, background.loop)
             with self._transaction_lock:
@@ -804,7 +817,8 @@ class Connection:
         with self._transaction_lock:
             if since is not None and self._latest_request_in_transaction is not since:
                 return
-            transaction, self._last_commit_error = self._take_and_clear_transaction(), None
+            transaction = self._take_and_clear_transaction()
+            self._last_commit_error = None
         if transaction is not None:
             with errors.translate_to_dbapi_errors():
                 end(transaction)
@@ -828,7 +842,8 @@ class Connection:
                 transaction._async_transaction.executor.check_deferred_constraints()  # pyright: ignore[reportPrivateUsage]
 
     def _take_and_clear_transaction(self) -> Transaction | None:
-        transaction, self._transaction = self._transaction, None
+        transaction = self._transaction
+        self._transaction = None
         self._open_savepoint_names.clear()
         self._uncommitted_write_tracker.clear()
         self._pragma_settings.on_transaction_end()
@@ -880,7 +895,8 @@ class Connection:
 
     def _run_transaction_control(self, text: Statement, words: list[str]) -> Rows | None:
         """Run BEGIN, COMMIT, ROLLBACK or a savepoint statement. Return None for any other statement."""
-        first, begins = words[0], self._transaction is None and self._autocommit is not False
+        first = words[0]
+        begins = self._transaction is None and self._autocommit is not False
         ends = first in ("COMMIT", "END") or (first == "ROLLBACK" and "TO" not in words)
         if first == "BEGIN" or ends:
             check_single_transaction_command(text.sql, first)
@@ -896,7 +912,8 @@ class Connection:
                 Transaction.rollback
             ) if first == "ROLLBACK" else self._commit_or_raise_earlier_failure()
         elif first in ("SAVEPOINT", "RELEASE", "ROLLBACK"):
-            name, names = parse_savepoint_name(text.sql), self._open_savepoint_names
+            name = parse_savepoint_name(text.sql)
+            names = self._open_savepoint_names
             if first == "RELEASE" and names[:1] == [name] and name not in names[1:]:
                 self._check_deferred_constraints()  # this RELEASE commits, and a failure must keep the savepoint
             self._run_statements([text], Mode.RUN, first)
@@ -949,7 +966,8 @@ class Connection:
                 raise errors.OperationalError(_PREVIOUS_COMMIT_FAILED_MESSAGE) from self._last_commit_error
             self._last_commit_error = None
             alone = self._transaction is None and not self._should_begin_transaction(word)
-        seen, unsure = self._shared_bookmark.bookmark, self._shared_bookmark.unsure
+        seen = self._shared_bookmark.bookmark
+        unsure = self._shared_bookmark.unsure
         with self._updating_shared_bookmark():
             if seen > self.bookmark:
                 self._session.see(seen)
@@ -972,7 +990,8 @@ class Connection:
         a statement in autocommit mode needs a transaction, which other threads do not share.
         """
         with self._transaction_lock:
-            transaction, is_new = self._transaction, self._transaction is None
+            transaction = self._transaction
+            is_new = self._transaction is None
             is_own = is_new and not self._should_begin_transaction(word)
             if transaction is None:
                 transaction = self._session.transaction()

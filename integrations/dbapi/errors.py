@@ -34,7 +34,8 @@ class Error(sqlite3.Error):
 
     def __init__(self, message: str, sqlite_errorcode: int = 0, may_have_applied: bool = False) -> None:
         super().__init__(message, sqlite_errorcode, may_have_applied)
-        self.message, self.sqlite_errorcode = message, sqlite_errorcode
+        self.message = message
+        self.sqlite_errorcode = sqlite_errorcode
         self.may_have_applied = may_have_applied
         names = {**apsw.mapping_result_codes, **apsw.mapping_extended_result_codes}
         self.sqlite_errorname = str(names.get(sqlite_errorcode, "")) if sqlite_errorcode else ""
@@ -109,7 +110,8 @@ _DBAPI_ERROR_CLASSES: Final[tuple[tuple[type[own.Error], type[Error]], ...]] = (
 )
 """The DB-API class for each raylite error class. The first match wins, and the default is `OperationalError`."""
 
-_SQLITE_TOOBIG, _SQLITE_MISMATCH = 18, 20
+_SQLITE_TOOBIG = 18
+_SQLITE_MISMATCH = 20
 _ERROR_CLASS_BY_SQLITE_CODE: Final[dict[int, type[Error]]] = {
     _SQLITE_TOOBIG: DataError,
     _SQLITE_MISMATCH: IntegrityError,

@@ -34,7 +34,9 @@ def rewrite_like_to_glob(statement: Statement) -> Statement:
         if token.kind is TokenKind.PARAMETER:
             numbers.setdefault(token.start if token.text == "?" else token.text, len(numbers))
     has_numbered = any(isinstance(key, str) and key.startswith("?") for key in numbers)
-    params, parts, copied = [*statement.params], list[str](), 0
+    params = [*statement.params]
+    parts = list[str]()
+    copied = 0
     for index, token in enumerate(found, 1):
         if token.text.upper() != "LIKE":
             continue
@@ -65,7 +67,9 @@ def _parse_like_operand(following: Sequence[Token]) -> tuple[Token, str | None, 
     length = 4 if is_call else 1
     if not following:
         raise _unsupported_pattern_error()
-    pattern, operand_end, escape = following[2 if is_call else 0], following[length - 1].end, None
+    pattern = following[2 if is_call else 0]
+    operand_end = following[length - 1].end
+    escape = None
     if words[length : length + 1] == ["ESCAPE"]:
         length += 2
         if len(following) < length or following[length - 1].kind is not TokenKind.STRING:
@@ -84,7 +88,8 @@ def _unquote_literal(literal: Token) -> str:
 
 def _like_pattern_to_glob(pattern: str, escape: str | None) -> str:
     """Translate a LIKE pattern to a GLOB pattern."""
-    parts, characters = list[str](), iter(pattern)
+    parts = list[str]()
+    characters = iter(pattern)
     for character in characters:
         if character != escape and character in _LIKE_TO_GLOB_WILDCARDS:
             parts.append(_LIKE_TO_GLOB_WILDCARDS[character])

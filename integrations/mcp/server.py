@@ -45,7 +45,9 @@ class Tools:
     """The tools for the databases that match `selection`, which is a name or a pattern, alone or in a URL."""
 
     def __init__(self, selection: str, *, may_write: bool) -> None:
-        self._selection, self._pattern, self._may_write = selection, database_name(selection), may_write
+        self._selection = selection
+        self._pattern = database_name(selection)
+        self._may_write = may_write
         self._own_forks: dict[str, Database] = {}
 
     def list_databases(self, pattern: str = "*") -> dict[str, Any]:
@@ -101,10 +103,8 @@ class Tools:
 
 def build_server(selection: str, *, may_fork: bool, may_write: bool) -> MCPServer:
     """Return a server that has only the permitted tools. See `Tools` for `selection`."""
-    server, tools = (
-        MCPServer("raylite", version=RELEASE, log_level="WARNING"),
-        Tools(selection, may_write=may_write),
-    )
+    server = MCPServer("raylite", version=RELEASE, log_level="WARNING")
+    tools = Tools(selection, may_write=may_write)
 
     def add(tool: Callable[..., object], *, reads_only: bool = False, destroys: bool = False) -> None:
         @functools.wraps(tool)
@@ -126,7 +126,8 @@ def build_server(selection: str, *, may_fork: bool, may_write: bool) -> MCPServe
 
 
 def _format_result(result: Result) -> dict[str, Any]:
-    rows, size = list[list[object]](), 0
+    rows = list[list[object]]()
+    size = 0
     for row in result.rows[:MAX_ROWS]:
         cells = [*map(_format_value, row)]
         if (size := size + len(str(cells))) > MAX_RESULT_CHARACTERS:

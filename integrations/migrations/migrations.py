@@ -167,7 +167,8 @@ async def select_pending_migrations(
     names = {one.name for one in found}
     known = applied | names
     newest = max(filter(_is_top_level_sql_file, applied & names), key=_natural_sort_key, default=None)
-    missing, warnings = [], []
+    missing = []
+    warnings = []
     for migration in found:
         if migration.name in applied:
             continue
@@ -397,7 +398,8 @@ def _write_copy_with_bookkeeping_sql(migration: Migration, target: Path) -> Migr
     unclosed comment at the end of the migration would hide it.
     """
     text = read_sql_as_utf8(migration.path, limits.TRANSFER_BYTES)
-    name, checksum = migration.name.replace("'", "''"), _normalized_sql_checksum(text)
+    name = migration.name.replace("'", "''")
+    checksum = _normalized_sql_checksum(text)
     record = (
         f"{_CREATE_MIGRATIONS_TABLE_SQL} INSERT INTO \"{MIGRATIONS_TABLE}\" (name) VALUES ('{name}'); "
         f"{_CREATE_CHECKSUMS_TABLE_SQL} "

@@ -23,7 +23,8 @@ class StagingTableDatasink(Datasink[str]):
     """
 
     def __init__(self, database: str, staging: StagingTable) -> None:
-        self._database_name, self._staging_table = database, staging
+        self._database_name = database
+        self._staging_table = staging
         self.staged_rows_receipts: list[StagedRowsReceipt] = []
 
     def get_name(self) -> str:

@@ -104,7 +104,9 @@ def query_databases_in_name_range(
     A database's error is recorded in a chunk's summary instead of being raised. The remaining databases
     are then left out, unless `fan_out.skip_failed_databases` is set.
     """
-    summary, pieces, size = FanOutSummary(), list[msgspec.Raw](), 0
+    summary = FanOutSummary()
+    pieces = list[msgspec.Raw]()
+    size = 0
     entries = iterate_databases_matching_glob(
         fan_out.database_name_pattern, names.start_exclusive, names.end_inclusive
     )
@@ -127,7 +129,9 @@ def query_databases_in_name_range(
             for piece in _encode_rows(database, result.columns, result.rows):
                 if pieces and size + len(piece) > MAX_RESULT_CHUNK_BYTES:
                     yield _encode_result_chunk(summary, pieces)
-                    summary, pieces, size = FanOutSummary(), [], 0
+                    summary = FanOutSummary()
+                    pieces = []
+                    size = 0
                 pieces.append(msgspec.Raw(piece))
                 size += len(piece)
     yield _encode_result_chunk(summary, pieces)

@@ -33,7 +33,8 @@ class FanOutSource(Datasource):
 
     def __init__(self, fan_out: FanOutQuery, ranges: Sequence[DatabaseNameRange]) -> None:
         super().__init__()  # type: ignore[no-untyped-call] # Ray leaves it untyped
-        self._fan_out_query, self._database_name_ranges = fan_out, ranges
+        self._fan_out_query = fan_out
+        self._database_name_ranges = ranges
 
     def get_name(self) -> str:
         """Return the name that Ray's progress bars and dashboard show."""

@@ -23,7 +23,8 @@ from raylite.protocol.sql.tokens import quote_identifier
 IntOrFloat = int | float
 _COLUMNS_PER_TYPE_AND_RANGE_QUERY = 400
 """The number of columns that one statement summarizes, because a SQLite result has at most 2,000 columns."""
-_HAS_REAL_FLAG, _HAS_LARGE_INTEGER_FLAG = 1, 2
+_HAS_REAL_FLAG = 1
+_HAS_LARGE_INTEGER_FLAG = 2
 """Flags for a column that has REAL values, and for one with integers too large to convert to REAL exactly."""
 _MIXED_COLUMN_TYPES_ADVICE = "Use CAST in the query to give the column a single type."
 
@@ -91,7 +92,8 @@ def plan_partitioned_read(
     """
     if not 1 <= count <= limits.BATCH_STATEMENTS:
         raise ParameterError(f"parallelism must be between 1 and {limits.BATCH_STATEMENTS:,}, not {count}")
-    bookmark, given = _fetch_primary_bookmark(database), tuple(params)
+    bookmark = _fetch_primary_bookmark(database)
+    given = tuple(params)
     inner = f"SELECT * FROM (\n{sql.rstrip().rstrip(';')}\n)"
     if count == 1:
         return PartitionedReadPlan(
@@ -149,7 +151,8 @@ def _column_type_and_range_sql(name: str) -> str:
     They are the type of its minimum, the type of its maximum, a bit mask of `_HAS_REAL_FLAG` and
     `_HAS_LARGE_INTEGER_FLAG`, its lowest number and its highest number.
     """
-    it, exact = quote_identifier(name), 1 << 53
+    it = quote_identifier(name)
+    exact = 1 << 53
     number = f"CASE WHEN typeof({it}) IN ('integer', 'real') THEN {it} END"
     large = f"max(typeof({it}) = 'integer' AND {it} NOT BETWEEN -{exact} AND {exact})"
     kinds = f"max(typeof({it}) = 'real') * {_HAS_REAL_FLAG} + {large} * {_HAS_LARGE_INTEGER_FLAG}"
@@ -158,7 +161,8 @@ def _column_type_and_range_sql(name: str) -> str:
 
 def _column_from_type_and_range(name: str, facts: Sequence[Value]) -> TypedResultColumn:
     kinds = {str(facts[0]), str(facts[1])}
-    low, high = facts[3], facts[4]
+    low = facts[3]
+    high = facts[4]
     if kinds <= {ColumnKind.INTEGER, ColumnKind.REAL}:
         assert isinstance(low, IntOrFloat), "its type says so"
         assert isinstance(high, IntOrFloat), "its type says so"
@@ -209,7 +213,8 @@ def partition_where_clauses(
 
     Each row meets exactly one of the conditions.
     """
-    it, cuts = quote_identifier(column.name), _partition_boundaries(column, count)
+    it = quote_identifier(column.name)
+    cuts = _partition_boundaries(column, count)
     if not cuts:
         return [("", ())]
     between = [(f"WHERE {it} >= ? AND {it} < ?", pair) for pair in pairwise(cuts)]
@@ -222,7 +227,8 @@ def partition_where_clauses(
 
 def _partition_boundaries(column: TypedResultColumn, count: int) -> list[IntOrFloat]:
     """Return the values, in ascending order, that divide a column's range into at most `count` equal partitions."""
-    low, high = column.min_value, column.max_value
+    low = column.min_value
+    high = column.max_value
     if low is None or high is None:
         return []
     if isinstance(low, int) and isinstance(high, int):

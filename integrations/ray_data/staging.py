@@ -79,11 +79,9 @@ class StagingTable:
 
         After `drop`, this fails and stores nothing.
         """
-        attempt, encoder, chunks = (
-            machine.token_hex(_TABLE_AND_ATTEMPT_ID_BYTES),
-            RowEncoder(self.target_table, self.load_options),
-            0,
-        )
+        attempt = machine.token_hex(_TABLE_AND_ATTEMPT_ID_BYTES)
+        encoder = RowEncoder(self.target_table, self.load_options)
+        chunks = 0
         insert = database.prepare(
             f"INSERT OR IGNORE INTO {self.name} (attempt, number, chunk) VALUES (?, ?, ?)"
         )

@@ -80,7 +80,8 @@ class TaskQueue(TaskProcessorAdapter):
 
     def __init__(self, config: TaskProcessorConfig) -> None:
         super().__init__()  # type: ignore[no-untyped-call]  # Ray's
-        self._config, self._handlers_by_task_name = config, dict[str, Callable[..., Any]]()
+        self._config = config
+        self._handlers_by_task_name = dict[str, Callable[..., Any]]()
         self._worker_threads: list[threading.Thread] = []
         self._stop_event = (
             threading.Event()
@@ -258,11 +259,9 @@ class TaskQueue(TaskProcessorAdapter):
             self._worker_threads.pop().join(max(0.0, until - time.monotonic()))
 
     def _run_worker_loop(self, stopping: threading.Event) -> None:
-        poll_session, pause, cleaned_at = (
-            self._database.with_session(),
-            _POLL_INTERVAL_RANGE_SECONDS[0],
-            -_TASK_PURGE_INTERVAL_SECONDS,
-        )
+        poll_session = self._database.with_session()
+        pause = _POLL_INTERVAL_RANGE_SECONDS[0]
+        cleaned_at = -_TASK_PURGE_INTERVAL_SECONDS
         while not stopping.wait(pause):
             try:
                 if time.monotonic() - cleaned_at > _TASK_PURGE_INTERVAL_SECONDS:
@@ -373,7 +372,8 @@ class TaskQueue(TaskProcessorAdapter):
 
     def _record_failure(self, task: dict[str, Any], error: BaseException) -> None:
         text = "".join(traceback.format_exception_only(error)).strip()  # works even if `str(error)` raises
-        is_unknown, config = task["name"] not in self._handlers_by_task_name, self._config
+        is_unknown = task["name"] not in self._handlers_by_task_name
+        config = self._config
         if not is_unknown and task["attempts"] < self._max_attempts:
             seconds = min(2.0 ** (task["attempts"] - 1), _MAX_TASK_RETRY_DELAY_SECONDS)
             self._store_task_attempt_status(task, "RETRY", json.dumps(text), seconds)

@@ -78,7 +78,8 @@ def choose_followers(
     4. Prefer the followers in `preferred`, which have the log already.
     5. Order by a hash of the database id and the follower's name, to spread databases over followers.
     """
-    left, chosen = list(sites), list(beside)
+    left = list(sites)
+    chosen = list(beside)
     while left and len(chosen) < count + len(beside):
         used = [Counter(map(domain, chosen)) for domain in FAILURE_DOMAIN_KEY_FUNCTIONS]
         best = min(
@@ -101,7 +102,8 @@ def followers_sharing_nodes(
     `sites` has the locations of all followers. If a member is not among them, the result is empty, because
     the missing member must be replaced first.
     """
-    found, stay = list[str](), [site for site in sites if site.follower in members]
+    found = list[str]()
+    stay = [site for site in sites if site.follower in members]
     best = min((site.suitability for site in sites), default=NodeSuitability.GOOD)
     left = [site for site in sites if site.follower not in members and site.suitability is best]
     if len(stay) < len(members):
@@ -161,7 +163,8 @@ def tolerated_failure_domain_losses(
         domain: Returns a follower's node, zone or region, and so selects what is counted.
         members: The number of the database's followers including lost ones, or None if none is lost.
     """
-    needed, left = majority(len(sites) if members is None else members), len(sites)
+    needed = majority(len(sites) if members is None else members)
+    left = len(sites)
     for lost, (_, held) in enumerate(Counter(map(domain, sites)).most_common()):
         left -= held
         if left < needed:

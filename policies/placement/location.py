@@ -115,7 +115,8 @@ def follower_regions(entry: DatabaseEntry, with_nodes: Iterable[str], regions: R
     """
     if entry.durability != REGIONAL:
         return entry.allowed_regions
-    home, usable = entry.moving_to or entry.region, only_allowed(with_nodes, entry.allowed_regions)
+    home = entry.moving_to or entry.region
+    usable = only_allowed(with_nodes, entry.allowed_regions)
     return (regions.nearest(home, usable) or min(usable, default=home),)
 
 
@@ -131,10 +132,8 @@ def plan_follower_swaps(
     wanted = choose_followers(
         entry.database_id, candidates, entry.moving_to or entry.region, regions, preferred=members
     )
-    leaving, joining = (
-        [one for one in members if one not in wanted],
-        [one for one in wanted if one not in members],
-    )
+    leaving = [one for one in members if one not in wanted]
+    joining = [one for one in wanted if one not in members]
     return [*zip(leaving, joining, strict=False)]
 
 

@@ -52,10 +52,8 @@ class BusyDatabaseTracker:
         for actor, rate in busy:
             if rate >= BUSY_THRESHOLD_QUERIES_PER_SECOND:
                 period = self._busy_periods.setdefault(database_of_actor(actor), _BusyPeriod(now, now, rate))
-                period.last_busy_at, period.queries_per_second = (
-                    now,
-                    0.9 * period.queries_per_second + 0.1 * rate,
-                )
+                period.last_busy_at = now
+                period.queries_per_second = 0.9 * period.queries_per_second + 0.1 * rate
 
     def persistently_busy_databases(self, now: float) -> list[tuple[str, float]]:
         """Return the databases that have been busy long enough to get their own actors, busiest first.

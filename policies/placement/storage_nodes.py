@@ -190,7 +190,8 @@ def node_preference_tiers(
     """
 
     def cost(node: Node) -> tuple[bool, bool, bool, int, bool]:
-        is_avoided, is_far = node.id == avoid, bool(region) and node.region != region
+        is_avoided = node.id == avoid
+        is_far = bool(region) and node.region != region
         return is_avoided and strictly, is_far, is_avoided, node.suitability, off_head and node.head
 
     return [[node for node in serving if cost(node) <= level] for level in sorted(set(map(cost, serving)))]
@@ -222,7 +223,8 @@ def _best_node_to_add(candidates: Sequence[Node], have: Sequence[Node]) -> Node:
 
     Ties go to nodes that cost nothing to keep: first workers that are not autoscaled, then the head.
     """
-    zones, regions = Counter((one.region, one.zone) for one in have), Counter(one.region for one in have)
+    zones = Counter((one.region, one.zone) for one in have)
+    regions = Counter(one.region for one in have)
     return min(
         candidates,
         key=lambda node: (zones[node.region, node.zone], regions[node.region], node.autoscaled, node.head),

@@ -20,7 +20,9 @@ class MissingExtra(NotAllowed, ModuleNotFoundError):
 
     def __init__(self, what: str, extra: str, name: str) -> None:
         super().__init__(what, f"Install raylite with its `{extra}` extra: pip install 'raylite[{extra}]'")
-        self.args, self.extra, self.name = (what, extra, name), extra, name
+        self.args = (what, extra, name)
+        self.extra = extra
+        self.name = name
 
     def _format_summary(self) -> str:
         return f"{self.what} needs the package {self.name}, which is not installed"

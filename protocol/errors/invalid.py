@@ -25,7 +25,9 @@ class StatementError(Invalid):
 
     def __init__(self, message: str, code: int = 1, offset: int = -1) -> None:
         super().__init__(message, code, offset)
-        self.message, self.code, self.offset = message, code, offset
+        self.message = message
+        self.code = code
+        self.offset = offset
 
     def _format_summary(self) -> str:
         at = f" at offset {self.offset}" if self.offset >= 0 else ""
@@ -53,7 +55,9 @@ class NotAllowed(Invalid):
 
     def __init__(self, what: str, instead: str) -> None:
         super().__init__(what, instead)
-        self.what, self.instead, self.advice = what, instead, instead
+        self.what = what
+        self.instead = instead
+        self.advice = instead
 
     def _format_summary(self) -> str:
         return f"{self.what} is not allowed"
@@ -93,7 +97,10 @@ class LimitExceeded(Invalid):
 
     def __init__(self, what: str, size: int | float, limit: int | float, unit: str, advice: str = "") -> None:
         super().__init__(what, size, limit, unit)
-        self.what, self.size, self.limit, self.unit = what, size, limit, unit
+        self.what = what
+        self.size = size
+        self.limit = limit
+        self.unit = unit
         self._override_default_advice(advice)
 
     def _format_summary(self) -> str:
@@ -134,7 +141,9 @@ class FunctionError(Invalid):
 
     def __init__(self, function: str, reason: str, traceback: str = "", advice: str = "") -> None:
         super().__init__(function, reason, traceback)
-        self.function, self.reason, self.traceback = function, reason, traceback
+        self.function = function
+        self.reason = reason
+        self.traceback = traceback
         self._override_default_advice(advice)
 
     def _format_summary(self) -> str:
@@ -157,7 +166,8 @@ class BookmarkError(Invalid):
 
     def __init__(self, bookmark: str, reason: str, advice: str = "") -> None:
         super().__init__(bookmark, reason)
-        self.bookmark, self.reason = bookmark, reason
+        self.bookmark = bookmark
+        self.reason = reason
         self._override_default_advice(advice)
 
     def _format_summary(self) -> str:
@@ -179,7 +189,8 @@ class ChangeCursorError(Invalid):
 
     def __init__(self, cursor: str, reason: str, advice: str = "") -> None:
         super().__init__(cursor, reason)
-        self.cursor, self.reason = cursor, reason
+        self.cursor = cursor
+        self.reason = reason
         self._override_default_advice(advice)
 
     def _format_summary(self) -> str:
@@ -198,7 +209,8 @@ class DatabaseNotFound(Invalid):
 
     def __init__(self, name: str, other: str = "") -> None:
         super().__init__(name, other)
-        self.name, self.other = name, other
+        self.name = name
+        self.other = other
         if other:
             self.advice = "Connect again to use the new database."
         elif is_database_id(name):
@@ -265,7 +277,9 @@ class ForeignDirectory(Invalid):
 
     def __init__(self, directory: str, owner: str, asked: str) -> None:
         super().__init__(directory, owner, asked)
-        self.directory, self.owner, self.asked = directory, owner, asked
+        self.directory = directory
+        self.owner = owner
+        self.asked = asked
 
     def _format_summary(self) -> str:
         return f"{self.directory} belongs to {self.owner}, not to {self.asked}"
@@ -281,7 +295,8 @@ class InvalidName(Invalid):
 
     def __init__(self, name: str, rule: str) -> None:
         super().__init__(name, rule)
-        self.name, self.rule = name, rule
+        self.name = name
+        self.rule = rule
 
     def _format_summary(self) -> str:
         return f"{self.name!r} is not a valid name: {self.rule}"
@@ -300,7 +315,10 @@ class UnsupportedVersion(Invalid):
 
     def __init__(self, what: str, found: str, supported: str, advice: str) -> None:
         super().__init__(what, found, supported, advice)
-        self.what, self.found, self.supported, self.advice = what, found, supported, advice
+        self.what = what
+        self.found = found
+        self.supported = supported
+        self.advice = advice
 
     def _format_summary(self) -> str:
         return f"{self.what} has {self.found}, but {self.supported}"

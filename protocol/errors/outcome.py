@@ -20,7 +20,9 @@ class PartlyApplied(Error):
 
     def __init__(self, kind: str, cause: str, kept: str) -> None:
         super().__init__(kind, cause, kept)
-        self.kind, self.cause, self.kept = kind, cause, kept
+        self.kind = kind
+        self.cause = cause
+        self.kept = kept
 
     def _format_summary(self) -> str:
         return f"{self.cause.removesuffix('.')}. {self.kept}"
@@ -43,7 +45,8 @@ class OutcomeUnknown(Error):
 
     def __init__(self, database: str, reason: str) -> None:
         super().__init__(database, reason)
-        self.database, self.reason = database, reason
+        self.database = database
+        self.reason = reason
 
     def _format_summary(self) -> str:
         return f"{self.database}: {self.reason}"
@@ -100,7 +103,9 @@ class Corrupt(Error):
 
     def __init__(self, what: str, where: str, reason: str, advice: str = "") -> None:
         super().__init__(what, where, reason)
-        self.what, self.where, self.reason = what, where, reason
+        self.what = what
+        self.where = where
+        self.reason = reason
         self._override_default_advice(advice)
 
     def _format_summary(self) -> str:

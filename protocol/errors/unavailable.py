@@ -27,7 +27,9 @@ class NoQuorum(Unavailable):
 
     def __init__(self, database: str, answering: int, needed: int) -> None:
         super().__init__(database, answering, needed)
-        self.database, self.answering, self.needed = database, answering, needed
+        self.database = database
+        self.answering = answering
+        self.needed = needed
 
     def _format_summary(self) -> str:
         if self.answering >= self.needed:
@@ -51,7 +53,8 @@ class NotPrimary(Unavailable):
 
     def __init__(self, database: str, epoch: int) -> None:
         super().__init__(database, epoch)
-        self.database, self.epoch = database, epoch
+        self.database = database
+        self.epoch = epoch
 
     def _format_summary(self) -> str:
         return f"the contacted actor (epoch {self.epoch}) is not the current primary of database {self.database!r}"
@@ -70,7 +73,8 @@ class Unreachable(Unavailable):
 
     def __init__(self, what: str, reason: str, advice: str = "") -> None:
         super().__init__(what, reason)
-        self.what, self.reason = what, reason
+        self.what = what
+        self.reason = reason
         self._override_default_advice(advice)
 
     def _format_summary(self) -> str:
@@ -90,7 +94,8 @@ class DrainIncomplete(Unavailable):
 
     def __init__(self, node: str, reason: str) -> None:
         super().__init__(node, reason)
-        self.node, self.reason = node, reason
+        self.node = node
+        self.reason = reason
 
     def _format_summary(self) -> str:
         return f"node {self.node} is not drained: {self.reason}"
@@ -133,7 +138,8 @@ class Overloaded(Unavailable):
 
     def __init__(self, what: str, limit: int, advice: str = "") -> None:
         super().__init__(what, limit)
-        self.what, self.limit = what, limit
+        self.what = what
+        self.limit = limit
         self._override_default_advice(advice)
 
     def _format_summary(self) -> str:
@@ -172,7 +178,8 @@ class TransactionLost(Unavailable):
 
     def __init__(self, database: str, reason: str) -> None:
         super().__init__(database, reason)
-        self.database, self.reason = database, reason
+        self.database = database
+        self.reason = reason
 
     def _format_summary(self) -> str:
         return f"the transaction on database {self.database!r} was rolled back: {self.reason}"
@@ -191,7 +198,8 @@ class CursorLost(Unavailable):
 
     def __init__(self, database: str, reason: str) -> None:
         super().__init__(database, reason)
-        self.database, self.reason = database, reason
+        self.database = database
+        self.reason = reason
 
     def _format_summary(self) -> str:
         return f"a cursor on database {self.database!r} was lost: {self.reason}"
@@ -211,7 +219,8 @@ class StorageFull(Unavailable):
 
     def __init__(self, what: str, message: str) -> None:
         super().__init__(what, message)
-        self.what, self.message = what, message
+        self.what = what
+        self.message = message
 
     def _format_summary(self) -> str:
         return f"{self.what}: {self.message}"
@@ -231,7 +240,8 @@ class Unauthorized(Unavailable):
 
     def __init__(self, what: str, reason: str = "", advice: str = "") -> None:
         super().__init__(what, reason)
-        self.what, self.reason = what, reason
+        self.what = what
+        self.reason = reason
         self._override_default_advice(advice)
 
     def _format_summary(self) -> str:

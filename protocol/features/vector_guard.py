@@ -58,14 +58,16 @@ def vector_object_names_in(sql: str) -> Iterator[str]:
     must be values: in a query or row change, after `=` or in a list that precedes any FROM.
     """
     has_values = first_word(sql) in _SELECT_AND_DML_KEYWORDS
-    previous, has_from = "", False
+    previous = ""
+    has_from = False
     for token in tokens(sql):
         is_value = has_values and (previous == "=" or (previous in ("(", ",") and not has_from))
         if not (token.kind is TokenKind.STRING and is_value) and is_vector_index_object(
             name := unquote_token(token)
         ):
             yield name.lower()
-        previous, has_from = token.text, has_from or token.text.upper() == "FROM"
+        previous = token.text
+        has_from = has_from or token.text.upper() == "FROM"
 
 
 def creates_index_ddl_requests_table(sql: str) -> bool:

@@ -178,7 +178,8 @@ class QueryResult(msgspec.Struct):
             self.query_duration_ms, self.total_changes, int(self.last_insert_rowid), self.changed_db,
             self.size_after, self.rows_read, self.rows_written, self.affected_row_count,
         )  # fmt: skip
-        names, types = tuple(one.name for one in self.cols), tuple(one.decltype for one in self.cols)
+        names = tuple(one.name for one in self.cols)
+        types = tuple(one.decltype for one in self.cols)
         return Rows(names, [*map(decode_values, self.rows)], meta, types)
 
 

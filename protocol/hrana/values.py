@@ -75,7 +75,8 @@ def decode_values(values: Iterable[TypedValue]) -> tuple[Value, ...]:
 
 
 def _decode_value(typed: TypedValue) -> Value:
-    kind, value = typed.type, typed.value
+    kind = typed.type
+    value = typed.value
     if isinstance(value, str):
         if kind == "text":
             return value

@@ -41,7 +41,8 @@ def statement_keywords(statements: Iterable[Statement]) -> list[str | None]:
 
     A WITH clause takes a Python step for each parenthesis, so only the start of a query's SQL is scanned.
     """
-    left, keywords = _MAX_SCANNED_CHARACTERS, list[str | None]()
+    left = _MAX_SCANNED_CHARACTERS
+    keywords = list[str | None]()
     for statement in statements:
         sql = statement.sql
         if len(sql) > left:

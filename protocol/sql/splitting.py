@@ -90,9 +90,13 @@ def read_sql_file_statements(file: BinaryIO, name: str) -> Iterator[SqlFileState
         StatementError: The file has a NUL character or invalid UTF-8, or is a truncated raylite export.
         OSError: The file cannot be read.
     """
-    line, end, head, in_export = 1, 0, "", False
+    line = 1
+    end = 0
+    head = ""
+    in_export = False
     for number, text in enumerate(_split_blocks_into_statements(_read_text_blocks(file))):
-        sql, size = text if number else text.removeprefix("\ufeff"), _utf8_size(text)
+        sql = text if number else text.removeprefix("\ufeff")
+        size = _utf8_size(text)
         end += size
         if number < 2:
             head += text[:_MAX_DUMP_HEADER_CHARACTERS]
@@ -154,7 +158,8 @@ def _split_blocks_into_statements(blocks: Iterator[str]) -> Iterator[str]:
     for block in blocks:
         pending += block
         while True:
-            pending, start = _terminate_comments_at_lone_cr(pending), 0
+            pending = _terminate_comments_at_lone_cr(pending)
+            start = 0
             while (end := find_statement_end_offset(pending, start)) is not None:
                 yield pending[start:end]
                 start = end
@@ -176,7 +181,8 @@ def _read_long_statement(text: str, blocks: Iterator[str]) -> tuple[str, str]:
     if len(text) > limit:
         return text, ""
     parts: list[str] = []
-    length, opener = 0, ""
+    length = 0
+    opener = ""
     for block in chain((text,), blocks):
         # The opener puts the scanner back into the quote or comment in which the previous block ended.
         scanned = _terminate_comments_at_lone_cr(opener + block)
@@ -188,7 +194,8 @@ def _read_long_statement(text: str, blocks: Iterator[str]) -> tuple[str, str]:
             return "".join([*parts, scanned[len(opener) : stop + 1]]), scanned[stop + 1 :]
         if block:
             parts.append(scanned[len(opener) :])
-        length, opener = length + len(block), _open_quote_or_comment_delimiter(scanned[stop:])
+        length = length + len(block)
+        opener = _open_quote_or_comment_delimiter(scanned[stop:])
         if length > limit:
             break
     return "".join(parts), ""
@@ -231,7 +238,8 @@ def _terminate_comments_at_lone_cr(sql: str) -> str:
 
 def _non_utf8_literals_to_blob_casts(sql: str) -> str:
     """Rewrite each string that is not valid UTF-8 as a cast of its bytes."""
-    parts, start = [], 0
+    parts = []
+    start = 0
     for token in tokens_of_kinds(sql, TokenKind.STRING):
         if _INVALID_UTF8_REGEX.search(token.text) and token.end < len(sql):
             data = token.text[1:-1].replace("''", "'").encode(errors="surrogateescape")

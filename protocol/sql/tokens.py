@@ -117,7 +117,8 @@ def unquote_token(token: Token) -> str:
     """Return the value of a string or quoted name, or the text of any other token."""
     if token.kind not in (TokenKind.STRING, TokenKind.QUOTED_NAME):
         return token.text
-    quote, inner = token.text[0], token.text[1:-1]
+    quote = token.text[0]
+    inner = token.text[1:-1]
     return inner if quote == "[" else inner.replace(quote * 2, quote)
 
 

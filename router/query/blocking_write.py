@@ -33,13 +33,16 @@ class BlockingWriteRequest(WriteRequest):
         socket: BlockingSocket,
     ) -> None:
         super().__init__(query, destination, permit)
-        self._route, self._primary, self._socket = route, route.primary, socket
+        self._route = route
+        self._primary = route.primary
+        self._socket = socket
 
     async def begin(self) -> QueryReply | None:
         """Send the write, and return its reply if it succeeds soon. See `QueryRequest.begin`."""
         self._claim_permit()
         self._start_clock_and_span()
-        query, self._attempt_count = self._query, 1
+        query = self._query
+        self._attempt_count = 1
         outcome: Answer | Failure | Error | None
         try:
             try:

@@ -41,12 +41,15 @@ class CursorBatchFetcher:
     """
 
     def __init__(self, router: Router, actor: str, cursor: str) -> None:
-        self._database_name, self._serving_actor_name, self._cursor_id = router.name, actor, cursor
+        self._database_name = router.name
+        self._serving_actor_name = actor
+        self._cursor_id = cursor
         self._transport, self._route_directory = router.transport_and_route_directory()
         self.was_read_since_lease_renewal = False
         self._prefetched_batch: CursorBatch | None = None
         self._terminal_error: Error | None = None
-        self._batch_arrived_event, self._batch_taken_event = asyncio.Event(), asyncio.Event()
+        self._batch_arrived_event = asyncio.Event()
+        self._batch_taken_event = asyncio.Event()
         self._fetch_task: asyncio.Task[None] | None = None
         self._close_task: asyncio.Task[None] | None = None
 
@@ -73,7 +76,8 @@ class CursorBatchFetcher:
                 advice = "Add an index or set a longer timeout. If the query is usually fast, run `raylite status`."
                 what = "the wait for the cursor's next rows"
                 raise LimitExceeded(what, seconds, seconds, "seconds or more", advice) from None
-        batch, self._prefetched_batch = self._prefetched_batch, None
+        batch = self._prefetched_batch
+        self._prefetched_batch = None
         if batch is None:
             raise self._terminal_error or CursorLost(self._database_name, "the cursor was closed")
         self._batch_arrived_event.clear()
@@ -134,7 +138,8 @@ class CursorBatchFetcher:
         A broken connection loses no rows, so retry for `CURSOR_RECONNECT_TIMEOUT_SECONDS`, and only then
         raise `CursorLost`.
         """
-        loop, request = asyncio.get_running_loop(), FetchCursorBatchRequest(self._cursor_id, number)
+        loop = asyncio.get_running_loop()
+        request = FetchCursorBatchRequest(self._cursor_id, number)
         give_up_at = None
         while True:
             try:
@@ -154,16 +159,15 @@ class CursorBatchFetcher:
             give_up_at = None
 
     async def _renew_lease_until_batch_taken(self) -> None:
-        interval, idle = limits.CURSOR_LEASE_SECONDS / _RENEWALS_PER_CURSOR_LEASE_PERIOD, 0.0
+        interval = limits.CURSOR_LEASE_SECONDS / _RENEWALS_PER_CURSOR_LEASE_PERIOD
+        idle = 0.0
         while True:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(interval):
                     await self._batch_taken_event.wait()
                 return
-            idle, self.was_read_since_lease_renewal = (
-                0.0 if self.was_read_since_lease_renewal else idle + interval,
-                False,
-            )
+            idle = 0.0 if self.was_read_since_lease_renewal else idle + interval
+            self.was_read_since_lease_renewal = False
             if idle >= limits.CURSOR_IDLE_SECONDS:
                 reason = f"the program read no row from it for {limits.CURSOR_IDLE_SECONDS:g} s"
                 raise CursorLost(self._database_name, reason)

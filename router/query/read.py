@@ -55,7 +55,9 @@ def try_read_on_calling_thread(
         or not destination.fast_statement_cache.is_fast(query.statements)
     ):
         return None
-    began, answer, span = boottime(), None, None
+    began = boottime()
+    answer = None
+    span = None
     if not query.expect_read:
         query = msgspec.structs.replace(query, expect_read=True)
     if tracing.OPENTELEMETRY_SDK_MODULE in sys.modules:
@@ -178,7 +180,8 @@ class ReadRequest(QueryRequest):
             super()._handle_final_response(answer)
 
     def _resend_to_write_connection(self) -> None:
-        query, destination = self._query, self._routing_state
+        query = self._query
+        destination = self._routing_state
         destination.fast_statement_cache.mark_slow(query.statements)
         if self._is_cancelled or self.reply.done():
             self._set_reply_exception(Cancelled("the query"))

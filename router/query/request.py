@@ -103,7 +103,8 @@ class QueryRequest(abc.ABC):
     _started_at_boottime: float
 
     def __init__(self, query: Query, destination: DatabaseRoutingState) -> None:
-        self._query, self._routing_state = query, destination
+        self._query = query
+        self._routing_state = destination
 
     @property
     def query(self) -> Query:
@@ -130,14 +131,17 @@ class QueryRequest(abc.ABC):
         """Send the query from the event loop. The request then continues even if its caller stops waiting."""
         self._start_clock_and_span()
         self._create_reply_future()
-        query, destination = self._query, self._routing_state
-        route, attempt = destination.route_directory.cached_route(destination.database_name), None
+        query = self._query
+        destination = self._routing_state
+        route = destination.route_directory.cached_route(destination.database_name)
+        attempt = None
         if route is not None and route.database_id == query.database:
             attempt = destination.transport.send_if_connected(self._choose_first_actor(route), query)
         if attempt is None:
             self._start_retry_task()
         else:
-            self._route, self._attempt_count = route, 1
+            self._route = route
+            self._attempt_count = 1
             self._watch_first_attempt(attempt)
 
     def release_connection(self) -> None:  # noqa: B027 - only a blocking write borrows a connection
@@ -173,15 +177,11 @@ class QueryRequest(abc.ABC):
         The reply future, the deadline and the count of attempts carry over.
         """
         self._loop = previous._loop
-        self.reply, self._attempt_count, self._route = (
-            previous.reply,
-            previous._attempt_count,
-            previous._route,
-        )
-        self._started_at_loop_time, self._started_at_boottime = (
-            previous._started_at_loop_time,
-            previous._started_at_boottime,
-        )
+        self.reply = previous.reply
+        self._attempt_count = previous._attempt_count
+        self._route = previous._route
+        self._started_at_loop_time = previous._started_at_loop_time
+        self._started_at_boottime = previous._started_at_boottime
         self._last_error = Unreachable("the primary", "no time was left to send the query to the writer")
         self._start_retry_task()
 

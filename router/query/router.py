@@ -41,8 +41,11 @@ class Router:
         directory: RouteDirectory,
         config: Config = DEFAULT_CONFIG,
     ) -> None:
-        self.name, self.region, self.config = name, region, config
-        self._transport, self._route_directory = transport, directory
+        self.name = name
+        self.region = region
+        self.config = config
+        self._transport = transport
+        self._route_directory = directory
         self._routing_state = DatabaseRoutingState(name, transport, directory, FastStatementCache())
 
     async def run_query(self, query: Query, permit: RevocableWritePermit | None = None) -> QueryReply:
@@ -85,7 +88,8 @@ class Router:
 
     def create_request(self, query: Query, permit: RevocableWritePermit | None = None) -> QueryRequest:
         """Return the request for a query, without sending it."""
-        needs_writer, state = query.transaction or query.key, self._routing_state
+        needs_writer = query.transaction or query.key
+        state = self._routing_state
         if not needs_writer and (query.at or query.only_reads or query.watch or looks_like_read(query)):
             return ReadRequest(query, state, permit)
         if calling_thread.may_block() and query.mode in BLOCKING_WRITE_MODES:

@@ -31,7 +31,8 @@ async def send_long_poll(router: Router, query: Query) -> tuple[Answer, int]:
         Unavailable: No primary or replica could serve the poll within `query.seconds`.
         Error: The query failed, or the database was deleted.
     """
-    deadline, attempts = boottime() + query.seconds, 0
+    deadline = boottime() + query.seconds
+    attempts = 0
     for failures in count():
         try:
             reply = await router.run_query(query)
@@ -80,7 +81,8 @@ async def wait_for_commit(
         DatabaseNotFound: The database was deleted.
         BookmarkError: The bookmark is not in the database's history.
     """
-    until, retry = boottime() + seconds, retry_seconds or router.config.query_seconds
+    until = boottime() + seconds
+    retry = retry_seconds or router.config.query_seconds
     while True:
         wait = max(0.0, min(until - boottime(), limits.LIVE_QUERY_LONG_POLL_SECONDS))
         query = Query(

@@ -93,14 +93,13 @@ class WriteRequest(QueryRequest):
         self, query: Query, destination: DatabaseRoutingState, permit: RevocableWritePermit | None = None
     ) -> None:
         self._permit = permit
-        key, since = query.key, query.since
+        key = query.key
+        since = query.since
         if key:
             self._write_outcome_state = WriteAttemptState.IN_DOUBT
         elif query.mode is Mode.COMMIT or not (query.transaction or query.mode is Mode.SCRIPT):
-            key, since = (
-                machine.current_machine.secure_random_bytes(IDEMPOTENCY_KEY_BYTES),
-                max(destination.newest_seen_bookmark, query.bookmark),
-            )
+            key = machine.current_machine.secure_random_bytes(IDEMPOTENCY_KEY_BYTES)
+            since = max(destination.newest_seen_bookmark, query.bookmark)
         number = query.number or next(query_id_counter)
         query = msgspec.structs.replace(query, key=key, since=since, number=number, expect_read=False)
         super().__init__(query, destination)
@@ -157,10 +156,8 @@ class WriteRequest(QueryRequest):
         Raise the error of an attempt that got no response and cannot be retried. Raise `OutcomeUnknown` if
         retries must stop while an attempt may have committed.
         """
-        self._write_outcome_state, self._actor_of_pending_attempt = (
-            self._write_outcome_state.next_state(WriteAttemptEvent.SENT),
-            actor,
-        )
+        self._write_outcome_state = self._write_outcome_state.next_state(WriteAttemptEvent.SENT)
+        self._actor_of_pending_attempt = actor
         try:
             outcome: Answer | Failure | Error = await response
         except Error as raised:
@@ -180,10 +177,8 @@ class WriteRequest(QueryRequest):
             if not retry and isinstance(error, NoReply):
                 raise self._outcome_unknown_error(error.summary) from error
         elif isinstance(error, NON_RETRYABLE_WRITE_ERRORS):
-            self._write_outcome_state, retry = (
-                self._write_outcome_state.next_state(WriteAttemptEvent.ANSWERED),
-                False,
-            )
+            self._write_outcome_state = self._write_outcome_state.next_state(WriteAttemptEvent.ANSWERED)
+            retry = False
         else:
             self._write_outcome_state = self._write_outcome_state.next_state(WriteAttemptEvent.REJECTED)
             retry = self._is_transient_error(error)

@@ -63,7 +63,8 @@ class GatewayClient:
         token = os.environ.get(TOKEN_VARIABLE, "") if token is None else token
         if not (isinstance(token, str) and token.isascii() and token.strip().isprintable()):
             raise ParameterError("the token must be a str of printable ASCII characters")
-        self.url, parts = url, urlsplit(url)
+        self.url = url
+        parts = urlsplit(url)
         self._headers = {"authorization": f"Bearer {token.strip()}"} if token.strip() else {}
         is_direct = parts.hostname in _LOOPBACK_HOSTS or proxy_bypass(parts.netloc)
         self._proxy = None if is_direct else getproxies().get(parts.scheme)

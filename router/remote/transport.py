@@ -64,7 +64,8 @@ class GatewayTransport:
     """Sends one database's requests to a gateway, which is the only actor on the database's route."""
 
     def __init__(self, gateway: GatewayClient, name: str, database_id: str) -> None:
-        self._gateway, self._name = gateway, name
+        self._gateway = gateway
+        self._name = name
         self._route: DatabaseRoute | None = DatabaseRoute(database_id, gateway.url, [gateway.url])
         self._cancellations: set[asyncio.Task[None]] = set()
 
@@ -195,7 +196,9 @@ class GatewayRouter(Router):
     ) -> None:
         transport = GatewayTransport(gateway, name, database_id)
         super().__init__(name, region, transport, transport, config)
-        self.gateway, self.database_id, self.url = gateway, database_id, str(DatabaseUrl(gateway.url, name))
+        self.gateway = gateway
+        self.database_id = database_id
+        self.url = str(DatabaseUrl(gateway.url, name))
 
     async def look_up(self, *, locate: bool = False) -> x.Opened:
         """Look up the database. Raise `DatabaseNotFound` if another one has its name now."""

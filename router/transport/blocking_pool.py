@@ -63,7 +63,8 @@ class BorrowedConnection:
     """The use of a pooled connection for one query. Implements `BlockingSocket`."""
 
     def __init__(self, pool: BlockingConnectionPool, connection: BlockingConnection | None) -> None:
-        self._pool, self._connection = pool, connection
+        self._pool = pool
+        self._connection = connection
         self._unreleased = [connection] if connection else []  # `pop` is atomic
 
     def send(self, query: Query, seconds: float) -> None:

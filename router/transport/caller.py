@@ -55,12 +55,12 @@ class ClientTransport:
         *,
         streams: bool,
     ) -> None:
-        self.region, self._actor_client, self._uses_direct_connections = region, peers, streams
+        self.region = region
+        self._actor_client = peers
+        self._uses_direct_connections = streams
         self._route_cache = RouteCache(routing, region, settings.regions)
-        self._routing_table_watcher, self._replica_start_requester = (
-            routing,
-            ReplicaStartRequester(peers.call),
-        )
+        self._routing_table_watcher = routing
+        self._replica_start_requester = ReplicaStartRequester(peers.call)
         self._connection_pool = ConnectionPool(settings, region, peers, self._route_cache.round_trip_samples)
         self._local_replica_readers = LocalReplicaReaders(settings, routing, region, peers.call)
         self.local_replica_file = (

@@ -39,7 +39,8 @@ class ConnectionPool:
     def __init__(
         self, settings: Settings, region: str, peers: PeerActorClient, round_trips: RoundTripSamples
     ) -> None:
-        self._actor_client, self._round_trip_samples = peers, round_trips
+        self._actor_client = peers
+        self._round_trip_samples = round_trips
         self._client_identity = Identity(
             f"{CLIENT_NAME_PREFIX}{os.getpid()}", region, settings.connection_auth_key
         )
@@ -173,7 +174,8 @@ class ConnectionPool:
         """Close all connections."""
         for task in (*self._ping_tasks,):
             task.cancel()
-        dials, self._dial_tasks = list(self._dial_tasks.values()), {}
+        dials = list(self._dial_tasks.values())
+        self._dial_tasks = {}
         for dial in dials:
             dial.cancel()
         await asyncio.gather(*dials, return_exceptions=True)

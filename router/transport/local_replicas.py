@@ -52,7 +52,9 @@ class LocalReplicaReaders:
     def __init__(
         self, settings: Settings, routing: RoutingTableWatcher, region: str, call: ActorMethodCaller
     ) -> None:
-        self._settings, self._routing_table_watcher, self._client_region = settings, routing, region
+        self._settings = settings
+        self._routing_table_watcher = routing
+        self._client_region = region
         self._replica_lookups_by_database_id: BoundedStringKeyCache[_CachedReplicaLookup] = (
             BoundedStringKeyCache(_MAX_CACHED_REPLICA_LOOKUPS)
         )
@@ -69,11 +71,9 @@ class LocalReplicaReaders:
         """
         if route.nearest_actor_shares_process:
             return None
-        replica_actor_name, now, cached = (
-            route.actors_nearest_first[0],
-            boottime(),
-            self._replica_lookups_by_database_id.get(route.database_id),
-        )
+        replica_actor_name = route.actors_nearest_first[0]
+        now = boottime()
+        cached = self._replica_lookups_by_database_id.get(route.database_id)
         if (
             cached is not None
             and now - cached.last_read_sent_to_actor_at > self._idle_timer_reset_interval_seconds
@@ -89,10 +89,8 @@ class LocalReplicaReaders:
                 return cached.reader
             if now < cached.not_found_cached_until:
                 return None
-        reader, called_at = (
-            self._open_replica_if_local(route.database_id, replica_actor_name),
-            cached.last_read_sent_to_actor_at if cached else now,
-        )
+        reader = self._open_replica_if_local(route.database_id, replica_actor_name)
+        called_at = cached.last_read_sent_to_actor_at if cached else now
         self._replica_lookups_by_database_id.put(
             route.database_id,
             _CachedReplicaLookup(
@@ -105,7 +103,8 @@ class LocalReplicaReaders:
 
     def _open_replica_if_local(self, database_id: str, replica_actor_name: str) -> ReplicaFileReader | None:
         """Open the replica if it is in this region and its directory is on this node."""
-        settings, entry = self._settings, self._routing_table_watcher.cached_route(database_id)
+        settings = self._settings
+        entry = self._routing_table_watcher.cached_route(database_id)
         if entry is None or ActorPlacement(replica_actor_name, self._client_region) not in entry.replicas:
             return None
         directory = primary_or_replica_directory(database_id, f"replica-{self._client_region}")

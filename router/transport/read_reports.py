@@ -23,7 +23,8 @@ class InProcessReadReporter:
     """
 
     def __init__(self, call: ActorMethodCaller) -> None:
-        self._call_actor_method, self._loop = call, asyncio.get_running_loop()
+        self._call_actor_method = call
+        self._loop = asyncio.get_running_loop()
         self.tracked_replica_readers: dict[ReplicaFileReader, tuple[str, str]] = {}
         self._report_tasks_by_reader: dict[ReplicaFileReader, asyncio.Task[None]] = {}
         self._closing_event = asyncio.Event()
@@ -60,10 +61,8 @@ class InProcessReadReporter:
 
     async def _send_read_counts(self, reader: ReplicaFileReader) -> bool:
         """Send a file's read counts to its replica. Return whether there were any reads."""
-        (actor, database_id), counts = (
-            self.tracked_replica_readers[reader],
-            reader.unreported_read_counter.take_unreported_read_counts(),
-        )
+        (actor, database_id) = self.tracked_replica_readers[reader]
+        counts = reader.unreported_read_counter.take_unreported_read_counts()
         if counts.queries:
             with contextlib.suppress(Error):
                 await self._call_actor_method(

@@ -54,7 +54,8 @@ class ReplicaStartRequester:
     """
 
     def __init__(self, call: ActorMethodCaller) -> None:
-        self._call_actor_method, self._loop = call, asyncio.get_running_loop()
+        self._call_actor_method = call
+        self._loop = asyncio.get_running_loop()
         self._next_request_at_by_replica: BoundedStringKeyCache[float] = BoundedStringKeyCache(
             MAX_CACHED_ROUTES_PER_CLIENT
         )

@@ -28,11 +28,9 @@ class RouteCache:
     """
 
     def __init__(self, routing: RoutingTableWatcher, region: str, regions: Regions) -> None:
-        self._routing_table_watcher, self._client_region, self._inter_region_latencies = (
-            routing,
-            region,
-            regions,
-        )
+        self._routing_table_watcher = routing
+        self._client_region = region
+        self._inter_region_latencies = regions
         self.ranked_routes_by_database: dict[str, DatabaseRoute] = {}
         self._invalidation_count = 0
         self._cached_round_trips_ms: list[Mapping[str, float]] = []
@@ -45,10 +43,8 @@ class RouteCache:
         Return None if no route is known, or if the registry and the routing actor disagree about it. Any thread may
         call this.
         """
-        changes, record = (
-            self._invalidation_count,
-            self._routing_table_watcher.route_records_by_name.get(name),
-        )
+        changes = self._invalidation_count
+        record = self._routing_table_watcher.route_records_by_name.get(name)
         if record is None or record.routing_actor_contradicts_registry or (entry := record.route) is None:
             return None
         record.is_recently_used = True
@@ -73,7 +69,8 @@ class RouteCache:
         )
 
     def _build_ranked_route(self, entry: RouteEntry, health: Mapping[str, ActorHealth]) -> DatabaseRoute:
-        routing, shortest_ms_by_actor = self._routing_table_watcher, self._cached_round_trips_ms
+        routing = self._routing_table_watcher
+        shortest_ms_by_actor = self._cached_round_trips_ms
         if not shortest_ms_by_actor:
             shortest_ms_by_actor.append(self.round_trip_samples.shortest_ms_by_actor())
         copies = build_routing_candidates(entry, health, shortest_ms_by_actor[0], routing.unresponsive_hosts)

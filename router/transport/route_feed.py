@@ -31,8 +31,12 @@ class RouteSubscription:
     def __init__(
         self, call: ActorMethodCaller, names: Collection[str], apply: Callable[[RouteChanges], None]
     ) -> None:
-        self._call_actor_method, self._subscribed_database_names, self._on_route_changes = call, names, apply
-        self._subscription_id, self._routing_table_version, self._update_sequence_number = "", 0, 0
+        self._call_actor_method = call
+        self._subscribed_database_names = names
+        self._on_route_changes = apply
+        self._subscription_id = ""
+        self._routing_table_version = 0
+        self._update_sequence_number = 0
         self._unsent_subscription_changes: dict[str, None] = {}
         self._database_names_changed_event = asyncio.Event()
         self.is_connected = False
@@ -45,7 +49,8 @@ class RouteSubscription:
             if len(self._unsent_subscription_changes) > 2 * len(
                 self._subscribed_database_names
             ):  # the routing actor is down: start again when it is back
-                self._subscription_id, self._unsent_subscription_changes = "", {}
+                self._subscription_id = ""
+                self._unsent_subscription_changes = {}
 
     async def poll_route_changes_forever(self) -> None:
         """Long-poll the routing actor for route changes, and apply them. Run until cancelled."""
@@ -68,7 +73,8 @@ class RouteSubscription:
                     dict.fromkeys(self._subscribed_database_names),
                 )
                 self._database_names_changed_event.set()
-            self._routing_table_version, self.is_connected = changes.response_sequence_number, True
+            self._routing_table_version = changes.response_sequence_number
+            self.is_connected = True
             self._on_route_changes(changes)
             await asyncio.sleep(PAUSE_BETWEEN_POLLS_SECONDS)
 
@@ -78,7 +84,8 @@ class RouteSubscription:
             await self._database_names_changed_event.wait()
             await asyncio.sleep(SUBSCRIPTION_BATCH_DELAY_SECONDS)
             self._database_names_changed_event.clear()
-            batch, self._unsent_subscription_changes = self._unsent_subscription_changes, {}
+            batch = self._unsent_subscription_changes
+            self._unsent_subscription_changes = {}
             if not batch:
                 continue
             add = [name for name in batch if name in self._subscribed_database_names]

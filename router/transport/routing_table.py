@@ -92,7 +92,9 @@ class RoutingTableWatcher:
     """
 
     def __init__(self, settings: Settings, peers: PeerActorClient) -> None:
-        self._settings, self._actor_client, self._loop = settings, peers, asyncio.get_running_loop()
+        self._settings = settings
+        self._actor_client = peers
+        self._loop = asyncio.get_running_loop()
         self.route_records_by_name: dict[str, CachedRouteState] = {}
         self.routing_policy: RoutingPolicy = Nearest(settings.regions)
         self.unresponsive_hosts: frozenset[str] = frozenset()
@@ -103,10 +105,8 @@ class RoutingTableWatcher:
         self._route_eviction_candidates: deque[str] = deque()
         self._route_conflict_check_due_by_name: OrderedDict[str, float] = OrderedDict()
         self._route_conflict_event = asyncio.Event()
-        self._registry_lookup_budget, self._registry_lookup_semaphore = (
-            RegistryLookupBudget(),
-            asyncio.Semaphore(MAX_REGISTRY_LOOKUPS_IN_FLIGHT),
-        )
+        self._registry_lookup_budget = RegistryLookupBudget()
+        self._registry_lookup_semaphore = asyncio.Semaphore(MAX_REGISTRY_LOOKUPS_IN_FLIGHT)
         self._dead_replica_files_closed_at = -math.inf
         self._route_change_subscription = RouteSubscription(
             peers.call, self.route_records_by_name.keys(), self._apply_route_changes
@@ -160,7 +160,8 @@ class RoutingTableWatcher:
 
         Also look up the route in the registry, if the rate limit for lookups allows it.
         """
-        record, now = self._get_or_create_route_record(name), self._loop.time()
+        record = self._get_or_create_route_record(name)
+        now = self._loop.time()
         if record.route is None and had_route and now >= record.may_skip_backoff_again_at:
             record.may_skip_backoff_again_at = (
                 now + MIN_ROUTE_RECHECK_INTERVAL_SECONDS
@@ -174,7 +175,8 @@ class RoutingTableWatcher:
         record = self.route_records_by_name.get(name)
         if record is not None and record.failed_primary is not None:
             self._registry_lookup_budget.refund_rate_limit_token(record.failed_primary)
-            record.failed_primary, record.next_registry_recheck_at = None, -math.inf
+            record.failed_primary = None
+            record.next_registry_recheck_at = -math.inf
 
     async def report_unresponsive_primary(self, name: str) -> None:
         """Report an unresponsive primary to the registry, unless its process has just been reported. Never raise."""
@@ -281,15 +283,14 @@ class RoutingTableWatcher:
 
         Return None if no route is cached, a lookup is already running, or the rate limit forbids one.
         """
-        route, now = record.route, self._loop.time()
+        route = record.route
+        now = self._loop.time()
         if route is None or record.registry_lookup_task is not None or now < record.next_registry_recheck_at:
             return None
         if not self._registry_lookup_budget.try_take_token(route.primary, now):
             return None
-        record.failed_primary, record.next_registry_recheck_at = (
-            route.primary,
-            now + MIN_ROUTE_RECHECK_INTERVAL_SECONDS,
-        )
+        record.failed_primary = route.primary
+        record.next_registry_recheck_at = now + MIN_ROUTE_RECHECK_INTERVAL_SECONDS
         return self._start_or_join_registry_lookup(name, record)
 
     def _start_or_join_registry_lookup(self, name: str, record: CachedRouteState) -> asyncio.Task[RouteEntry]:
@@ -381,10 +382,8 @@ class RoutingTableWatcher:
             record.health_by_actor = {
                 actor: changes.health_by_actor[actor] for actor in actors if actor in changes.health_by_actor
             }
-            record.last_route_from_routing_actor, record.routing_actor_update_count = (
-                route,
-                record.routing_actor_update_count + 1,
-            )
+            record.last_route_from_routing_actor = route
+            record.routing_actor_update_count = record.routing_actor_update_count + 1
             record.routing_actor_contradicts_registry = _may_be_stale_route(route, record, now)
             if record.routing_actor_contradicts_registry:
                 self._schedule_route_conflict_check(name)
@@ -420,7 +419,8 @@ class RoutingTableWatcher:
                 await self._resolve_route_conflict(name, self.route_records_by_name[name])
 
     async def _resolve_route_conflict(self, name: str, record: CachedRouteState) -> None:
-        before, route = (record.registry_responded_at, record.routing_actor_update_count), None
+        before = (record.registry_responded_at, record.routing_actor_update_count)
+        route = None
         try:
             with contextlib.suppress(DatabaseNotFound):
                 entry = await self._actor_client.registry_proxy().lookup(name)

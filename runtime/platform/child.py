@@ -101,7 +101,8 @@ class MessageChannel(Generic[ReceivedMessageT]):
     """
 
     def __init__(self, pipe: Pipe, codec: MessageCodec[ReceivedMessageT]) -> None:
-        self._pipe, self._codec = pipe, codec
+        self._pipe = pipe
+        self._codec = codec
         self._receive_buffer = bytearray()
 
     def send(self, *messages: object, check: Callable[[], None] | None = None) -> None:
@@ -119,7 +120,9 @@ class MessageChannel(Generic[ReceivedMessageT]):
 
     def receive(self, check: Callable[[], None] | None = None) -> ReceivedMessageT:
         """Return the next message. Raise `ValueError` if it is invalid, and `LimitExceeded` if it is too large."""
-        received, codec, wanted = self._receive_buffer, self._codec, _DEFAULT_PIPE_READ_BYTES
+        received = self._receive_buffer
+        codec = self._codec
+        wanted = _DEFAULT_PIPE_READ_BYTES
         if not received:
             received += self._pipe.receive(wanted)
         while True:
@@ -159,7 +162,8 @@ class ChildProcess:
         runs_user_code: bool,
         environment: Mapping[str, str] | None = None,
     ) -> None:
-        self._is_process_group_leader, self._is_killed = runs_user_code, False
+        self._is_process_group_leader = runs_user_code
+        self._is_killed = False
         options, directory = ([], "") if runs_user_code else (["-S"], _PACKAGE_DIRECTORY)
         command = [
             sys.executable,

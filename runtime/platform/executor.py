@@ -29,11 +29,9 @@ class DaemonThreadPoolExecutor(Executor):
     def __init__(
         self, max_workers: int, name: str, idle_seconds: float = _THREAD_IDLE_TIMEOUT_SECONDS
     ) -> None:
-        self._max_workers, self._thread_name_prefix, self._idle_timeout_seconds = (
-            max_workers,
-            name,
-            idle_seconds,
-        )
+        self._max_workers = max_workers
+        self._thread_name_prefix = name
+        self._idle_timeout_seconds = idle_seconds
         self._is_shut_down = False
         self._reset_workers_and_queue()
 
@@ -118,7 +116,8 @@ class ConcurrencyLimitedExecutor(Executor):
     """
 
     def __init__(self, pool: Executor, limit: int = 1) -> None:
-        self._shared_pool, self._max_running_calls = pool, limit
+        self._shared_pool = pool
+        self._max_running_calls = limit
         self._lock = threading.Lock()
         self._queued_calls: deque[tuple[Future[Any], Callable[[], Any]]] = deque()
         self._running_call_count = 0

@@ -12,7 +12,8 @@ _running: Final[dict[object, tuple[str, str]]] = {}
 @contextmanager
 def track(database_id: str, step: str, total: int, unit: str = "pages") -> Generator[Callable[[int], None]]:
     """List an operation during the block. Yield a function that takes the amount done since its last call."""
-    key, done = object(), 0
+    key = object()
+    done = 0
 
     def advance(amount: int) -> None:
         nonlocal done

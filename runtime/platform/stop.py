@@ -15,7 +15,8 @@ class CancellationToken:
 
     def __init__(self, seconds: float) -> None:
         self._loop = asyncio.get_running_loop()
-        self._started_at, self._timeout_seconds = self._loop.time(), seconds
+        self._started_at = self._loop.time()
+        self._timeout_seconds = seconds
         self._is_cancelled = False
 
     def cancel(self) -> None:

@@ -83,7 +83,8 @@ def record_server_spans(query: Query, actor: str, arrived: float, finished: floa
 
 def _to_unix_nanoseconds(**moments: float) -> Iterator[tuple[str, int]]:
     """Convert times on the monotonic clock (`boottime`) to nanoseconds since 1970, which spans use."""
-    wall_ns, now = 1000 * wall_us(), boottime()
+    wall_ns = 1000 * wall_us()
+    now = boottime()
     for name, moment in moments.items():
         yield name, wall_ns - int(1e9 * (now - moment))
 

@@ -52,4 +52,5 @@ async def fetch_database_page(
         entries += page.entries
         if len(page.entries) < count or len(entries) == limit:
             return PageOfDatabaseEntries(tuple(entries), page.total_matches)
-        after, offset = entries[-1].name, 0
+        after = entries[-1].name
+        offset = 0

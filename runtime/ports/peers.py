@@ -51,7 +51,8 @@ class PeerActorClient:
     def __init__(
         self, call_process: ActorMethodCaller, is_lookup_slow: Callable[[str], bool] = lambda _: False
     ) -> None:
-        self.call_top_level_actor, self._should_ask_routing_actor = call_process, is_lookup_slow
+        self.call_top_level_actor = call_process
+        self._should_ask_routing_actor = is_lookup_slow
         self._host_by_actor: BoundedStringKeyCache[str] = BoundedStringKeyCache(_MAX_CACHED_ACTOR_LOCATIONS)
         self._actors_to_look_up: dict[str, None] = {}
         self._lookup_batch_task: asyncio.Task[None] | None = None
@@ -120,11 +121,9 @@ class PeerActorClient:
     async def _run_host_lookup_batch(self) -> None:
         async with self._lookup_lock:
             await asyncio.sleep(self._last_host_lookup_at + _HOST_LOOKUP_BATCH_SECONDS - boottime())
-            actors, self._actors_to_look_up, self._lookup_batch_task = (
-                tuple(self._actors_to_look_up),
-                {},
-                None,
-            )
+            actors = tuple(self._actors_to_look_up)
+            self._actors_to_look_up = {}
+            self._lookup_batch_task = None
             with contextlib.suppress(Error):  # the last known locations stay
                 hosts = await self.registry_proxy(
                     limits.LIVENESS_CHECK_TIMEOUT_SECONDS

@@ -46,7 +46,9 @@ class BlockingConnection:
         seconds: float,
     ) -> None:
         """Connect within `seconds`. Raise `Unauthorized` for a wrong key, and `Unreachable` for other failures."""
-        self._actor_name, self._creator_pid, self._last_request_number = endpoint.actor, os.getpid(), 0
+        self._actor_name = endpoint.actor
+        self._creator_pid = os.getpid()
+        self._last_request_number = 0
         self._simulated_delay_seconds = distance(identity.region, endpoint.region) if distance else 0.0
         self._frame_parser = FrameParser(limits.MAX_HANDSHAKE_FRAME_BYTES)
         self._deadline = boottime() + seconds

@@ -83,17 +83,16 @@ class MultiplexedChannel(asyncio.Transport):
 
     def __init__(self, shared_socket: Multiplexer, number: int) -> None:
         super().__init__()
-        self.channel_number, self.buffered_bytes = number, 0
+        self.channel_number = number
+        self.buffered_bytes = 0
         self._multiplexer = shared_socket
         self._send_backlog: deque[memoryview] | None = (
             None  # an empty deque is larger than the rest of a channel
         )
         self._send_backlog_head_offset = 0
-        self._send_credit_bytes, self._credit_owed_to_peer_bytes, self._bytes_received_while_paused = (
-            FLOW_CONTROL_WINDOW_BYTES,
-            0,
-            0,
-        )
+        self._send_credit_bytes = FLOW_CONTROL_WINDOW_BYTES
+        self._credit_owed_to_peer_bytes = 0
+        self._bytes_received_while_paused = 0
         self._is_reading = True
         self._is_writing_paused = self._is_closing = self._is_closed = False
 
@@ -103,7 +102,8 @@ class MultiplexedChannel(asyncio.Transport):
         """Send bytes. The caller must not change them afterwards."""
         if self._is_closing:
             return
-        size, shared_socket = len(data), self._multiplexer
+        size = len(data)
+        shared_socket = self._multiplexer
         if self._send_backlog is None:
             if (
                 size <= MAX_DATA_FRAME_PAYLOAD_BYTES
@@ -224,7 +224,9 @@ class MultiplexedChannel(asyncio.Transport):
         if not self._is_closed:
             self._is_closed = self._is_closing = True
             self._add_buffered_bytes(-self.buffered_bytes)
-            self._send_backlog, self._send_backlog_head_offset, self._bytes_received_while_paused = None, 0, 0
+            self._send_backlog = None
+            self._send_backlog_head_offset = 0
+            self._bytes_received_while_paused = 0
             self._multiplexer.remove_channel(self, reason)
 
     def _add_buffered_bytes(self, size: int) -> None:

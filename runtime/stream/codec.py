@@ -100,7 +100,8 @@ class FrameParser:
     )
 
     def __init__(self, limit: int) -> None:
-        self.max_frame_bytes, self.accepts_compressed = limit, False
+        self.max_frame_bytes = limit
+        self.accepts_compressed = False
         self._decompression: tuple[FrameDecompressor, FrameParser] | None = None
         self._received_bytes: bytes | bytearray = b""
         self._parse_offset = 0
@@ -108,13 +109,12 @@ class FrameParser:
     def feed(self, data: bytes) -> None:
         """Add received bytes to the buffer."""
         if self._parse_offset == len(self._received_bytes):
-            self._received_bytes, self._parse_offset = data, 0
+            self._received_bytes = data
+            self._parse_offset = 0
             return
         if self._parse_offset or not isinstance(self._received_bytes, bytearray):
-            self._received_bytes, self._parse_offset = (
-                bytearray(memoryview(self._received_bytes)[self._parse_offset :]),
-                0,
-            )
+            self._received_bytes = bytearray(memoryview(self._received_bytes)[self._parse_offset :])
+            self._parse_offset = 0
         self._received_bytes += data
 
     def next_frame(self) -> Frame | None:
@@ -139,11 +139,13 @@ class FrameParser:
                 raise ProtocolViolation(f"invalid compressed frame: {error}") from error
 
     def _split_next_frame(self) -> Frame | None:
-        data, at = self._received_bytes, self._parse_offset
+        data = self._received_bytes
+        at = self._parse_offset
         available = len(data) - at
         if available < _FRAME_LENGTH_FIELD_BYTES:
             if not available:
-                self._received_bytes, self._parse_offset = b"", 0
+                self._received_bytes = b""
+                self._parse_offset = 0
             return None
         (length,) = _FRAME_LENGTH_STRUCT.unpack_from(data, at)
         if not _MIN_FRAME_LENGTH <= length <= self.max_frame_bytes:

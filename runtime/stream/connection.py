@@ -101,7 +101,8 @@ class WriteBatcher:
     def flush(self) -> None:
         """Write all queued frames. If one connection raises, the others are flushed in the next turn of the loop."""
         if self._buffers_to_flush:
-            queued, self._buffers_to_flush = deque(self._buffers_to_flush), []
+            queued = deque(self._buffers_to_flush)
+            self._buffers_to_flush = []
             try:
                 while queued:
                     queued.popleft().flush()
@@ -137,12 +138,10 @@ class SendBuffer:
         self._compressor = compressor
         self.is_writing_paused = False
         self.last_sent_request_number = 0
-        self._loop, self._transport, self._write_batcher, self._simulated_delay_seconds = (
-            loop,
-            transport,
-            write_batcher,
-            delay,
-        )
+        self._loop = loop
+        self._transport = transport
+        self._write_batcher = write_batcher
+        self._simulated_delay_seconds = delay
         self._buffer = bytearray()
         self._last_queued_request_number = 0
         self._writes_in_simulated_delay: deque[tuple[float, int, bytearray]] = deque()
@@ -192,7 +191,8 @@ class SendBuffer:
         """Hand the queued frames to the transport, or start their simulated delay."""
         if not self._buffer:
             return
-        data, self._buffer = self._buffer, bytearray()
+        data = self._buffer
+        self._buffer = bytearray()
         if self._simulated_delay_seconds:
             self._writes_in_simulated_delay.append(
                 (self._loop.time() + self._simulated_delay_seconds, self._last_queued_request_number, data)
@@ -212,7 +212,8 @@ class SendBuffer:
             [*(data for _, _, data in self._writes_in_simulated_delay), self._buffer]
         )
         self._writes_in_simulated_delay.clear()
-        self._simulated_delay_seconds, self.bytes_in_simulated_delay = 0.0, 0
+        self._simulated_delay_seconds = 0.0
+        self.bytes_in_simulated_delay = 0
         self.flush()
 
     def discard_frames(self) -> None:
@@ -289,24 +290,23 @@ class Connection(asyncio.Protocol):
         on_crash: UnexpectedErrorCallback,
         *, write_batcher: WriteBatcher, delay: float = 0.0, compressor: FrameCompressor | None = None,
     ) -> None:  # fmt: skip
-        self.peer, self.unanswered_incoming_count, self.waits_for_peer_close = peer, 0, False
+        self.peer = peer
+        self.unanswered_incoming_count = 0
+        self.waits_for_peer_close = False
         loop = self._loop = asyncio.get_running_loop()
-        self._transport, self._frame_parser, self._request_handler, self._on_unexpected_error = (
-            transport,
-            frames,
-            handler,
-            on_crash,
-        )
-        self._write_batcher, self._send_buffer = (
-            write_batcher,
-            SendBuffer(loop, transport, write_batcher, delay, compressor),
-        )
+        self._transport = transport
+        self._frame_parser = frames
+        self._request_handler = handler
+        self._on_unexpected_error = on_crash
+        self._write_batcher = write_batcher
+        self._send_buffer = SendBuffer(loop, transport, write_batcher, delay, compressor)
         self._last_outgoing_request_number = self._last_handled_request_number = 0
         self._reply_waiters_by_request_number: dict[int, _ReplyCallbackOrFuture] = {}
         self._pong_futures: dict[int, asyncio.Future[None]] = {}
         self._replies_awaiting_buffer_space: deque[tuple[int, WireMessage | None, int]] = deque()
         self._handler_tasks: dict[asyncio.Future[WireMessage | None], None] = {}
-        self._is_reading, self._rejects_incoming_requests = True, False
+        self._is_reading = True
+        self._rejects_incoming_requests = False
         self._close_reason: str | None = None
         self._closed_future: asyncio.Future[str] = loop.create_future()
         self._transport_closed_event = asyncio.Event()
@@ -420,7 +420,8 @@ class Connection(asyncio.Protocol):
         if not self._rejects_incoming_requests:
             while self._replies_awaiting_buffer_space:
                 self._send_reply(*self._replies_awaiting_buffer_space.popleft())
-        self._request_handler, self._rejects_incoming_requests = reject, True
+        self._request_handler = reject
+        self._rejects_incoming_requests = True
 
     def abort_with_requests_undelivered(self, reason: str) -> None:
         """End a connection whose peer has received nothing. Pending requests fail with `Unreachable`."""
@@ -680,7 +681,8 @@ class Connection(asyncio.Protocol):
 
     def _mark_closed_and_fail_requests(self, reason: str) -> None:
         """Fail every pending request: with `Unreachable` if the peer cannot have run it, and otherwise `NoReply`."""
-        self._close_reason, last_sent = reason, self._send_buffer.last_sent_request_number
+        self._close_reason = reason
+        last_sent = self._send_buffer.last_sent_request_number
         self._frame_parser = FrameParser(0)
         self._send_buffer.discard_frames()
         self._replies_awaiting_buffer_space.clear()

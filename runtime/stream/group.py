@@ -32,7 +32,8 @@ class ConnectionGroup:
 
     def reject_incoming_requests(self, actor: str) -> None:
         """Make all present and future connections reject requests. See `Connection.reject_incoming_requests`."""
-        self.rejects_incoming_requests, self._actor_name = True, actor
+        self.rejects_incoming_requests = True
+        self._actor_name = actor
         for connection in self._connections:
             connection.reject_incoming_requests(actor, ACTOR_STOPPED_REASON)
 

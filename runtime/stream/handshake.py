@@ -176,7 +176,8 @@ class ClientHandshake:
     """The state of the authentication handshake on the side that opens the connection."""
 
     def __init__(self, identity: Identity, endpoint: Endpoint, *, is_multiplexed: bool = False) -> None:
-        self._identity, self._endpoint = identity, endpoint
+        self._identity = identity
+        self._endpoint = endpoint
         self._hello_payload = _encode_greeting(identity, endpoint.actor, is_multiplexed=is_multiplexed)
 
     def encode_hello(self) -> bytes:
@@ -199,7 +200,8 @@ class ClientHandshake:
             raise self._unreachable_error(_describe_version_mismatch(version, PROTOCOL), advice)
         if frame.kind != HANDSHAKE_WELCOME:
             raise ProtocolViolation(f"handshake failed: expected WELCOME, received frame kind {frame.kind}")
-        mac, welcome = bytes(frame.payload[:_MAC_BYTES]), bytes(frame.payload[_MAC_BYTES:])
+        mac = bytes(frame.payload[:_MAC_BYTES])
+        welcome = bytes(frame.payload[_MAC_BYTES:])
         greeting = _decode_greeting(welcome)
         key = self._identity.auth_key
         if not hmac.compare_digest(mac, _compute_mac(key, b"listener", self._hello_payload, welcome)):
@@ -236,11 +238,10 @@ class ServerHandshake:
     """
 
     def __init__(self, identity: Identity, find: Callable[[str], Identity | None] | None = None) -> None:
-        self.expected_actor_name, self.is_multiplexed = "", False
-        self._identity, self._find_identity_by_actor_name = (
-            identity,
-            find or {identity.actor_name: identity}.get,
-        )
+        self.expected_actor_name = ""
+        self.is_multiplexed = False
+        self._identity = identity
+        self._find_identity_by_actor_name = find or {identity.actor_name: identity}.get
         self._hello_payload = b""
         self._welcome_payload = b""
         self._peer = Peer("", "", "")
@@ -262,7 +263,8 @@ class ServerHandshake:
             raise ProtocolViolation(f"handshake failed: expected HELLO, received frame kind {frame.kind}")
         hello = bytes(frame.payload)
         greeting = _decode_greeting(hello)
-        self.expected_actor_name, self.is_multiplexed = greeting.expected_actor_name, greeting.is_multiplexed
+        self.expected_actor_name = greeting.expected_actor_name
+        self.is_multiplexed = greeting.is_multiplexed
         identity = self._find_identity_by_actor_name(self.expected_actor_name)
         if identity is None and self.expected_actor_name == self._identity.actor_name:
             raise _build_handshake_refused_error(ACTOR_STOPPED_REASON)
@@ -308,7 +310,8 @@ def tls_from_environment(environment: Mapping[str, str]) -> TlsContexts | None:
     """
     if environment.get("RAY_USE_TLS", "0").lower() not in ("1", "true"):
         return None
-    certificate, key = environment["RAY_TLS_SERVER_CERT"], environment["RAY_TLS_SERVER_KEY"]
+    certificate = environment["RAY_TLS_SERVER_CERT"]
+    key = environment["RAY_TLS_SERVER_KEY"]
     authority = environment["RAY_TLS_CA_CERT"]
     server = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=authority)
     client = ssl.create_default_context(ssl.Purpose.SERVER_AUTH, cafile=authority)

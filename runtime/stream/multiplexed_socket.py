@@ -62,12 +62,10 @@ class MultiplexedSocket(asyncio.Protocol):
     ) -> None:  # fmt: skip
         self.peer = peer
         loop = self._loop = asyncio.get_running_loop()
-        self._transport, self._frame_parser, self._write_batcher, self._find_actor = (
-            transport,
-            frames,
-            write_batcher,
-            find,
-        )
+        self._transport = transport
+        self._frame_parser = frames
+        self._write_batcher = write_batcher
+        self._find_actor = find
         frames.max_frame_bytes = wire.MAX_CHANNEL_FRAME_BYTES
         self._send_buffer = SendBuffer(loop, transport, write_batcher, delay, compressor)
         self._channels: dict[int, MultiplexedChannel] = {}
@@ -204,7 +202,8 @@ class MultiplexedSocket(asyncio.Protocol):
 
     def flush(self) -> None:
         """Write the queued frames, and a limited amount of the channels' buffered data, to the socket."""
-        self._is_flush_scheduled, budget = True, _MAX_BYTES_PER_FLUSH
+        self._is_flush_scheduled = True
+        budget = _MAX_BYTES_PER_FLUSH
         try:
             while self._channels_with_unsent_data and budget > 0 and not self._send_buffer.is_writing_paused:
                 budget -= self._channels_with_unsent_data.popitem(last=False)[1].send_data_frame()
@@ -277,7 +276,8 @@ class MultiplexedSocket(asyncio.Protocol):
         elif kind == PING:
             self.send_frame(PONG, number)
         elif kind == PONG and self._pending_ping_sent_at is not None:
-            began, self._pending_ping_sent_at = self._pending_ping_sent_at, None
+            began = self._pending_ping_sent_at
+            self._pending_ping_sent_at = None
             if self._on_ping_round_trip_ms is not None:
                 self._on_ping_round_trip_ms(1000 * (boottime() - began))
         else:

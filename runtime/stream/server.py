@@ -162,11 +162,9 @@ class Server:
         self._no_free_port_error: Unreachable | None = None
         self._wait_for_free_port_task: asyncio.Task[None] | None = None
         self.failed_handshake_count = 0
-        self._local_actor, self._connection_factory, self._find_hosted_actor = (
-            local_actor,
-            factory,
-            find_guest,
-        )
+        self._local_actor = local_actor
+        self._connection_factory = factory
+        self._find_hosted_actor = find_guest
         self._sockets_in_handshake: dict[_ServerHandshakeProtocol, None] = {}
         self._multiplexed_sockets: dict[MultiplexedSocket, None] = {}
         self._tcp_listener: asyncio.Server | None = None
@@ -208,7 +206,8 @@ class Server:
 
     async def _listen(self, host: str, tls: TlsContexts | None, *address: Any, **options: Any) -> None:
         """Start to accept connections. `address` and `options` are passed to asyncio's `create_server`."""
-        loop, identity = asyncio.get_running_loop(), self._local_actor.identity
+        loop = asyncio.get_running_loop()
+        identity = self._local_actor.identity
         accepted = partial(_ServerHandshakeProtocol, self, identity)
         if tls is not None:
             options |= {"ssl": tls.server, "ssl_handshake_timeout": limits.HANDSHAKE_TIMEOUT_SECONDS}
@@ -217,10 +216,8 @@ class Server:
         unix_socket = machine.current_machine.listen_on_unix_socket(host, bound) if tls is None else None
         if unix_socket is not None:
             self._unix_listener = await loop.create_unix_server(accepted, sock=unix_socket)
-        self._endpoint, self._no_free_port_error = (
-            Endpoint(host, bound, identity.actor_name, identity.region),
-            None,
-        )
+        self._endpoint = Endpoint(host, bound, identity.actor_name, identity.region)
+        self._no_free_port_error = None
 
     async def _try_listen_in_port_range(self, host: str, tls: TlsContexts | None, ports: range) -> bool:
         try:
@@ -495,7 +492,8 @@ class _ClientHandshakeProtocol(asyncio.Protocol, Generic[_ProtocolT]):
         opened: Callable[[asyncio.Transport, FrameParser, Peer], _ProtocolT],
         ready: asyncio.Future[_ProtocolT],
     ) -> None:  # fmt: skip
-        self._handshake, self._endpoint = handshake, endpoint
+        self._handshake = handshake
+        self._endpoint = endpoint
         self._create_post_handshake_protocol: Callable[[asyncio.Transport, FrameParser, Peer], _ProtocolT] = (
             opened
         )

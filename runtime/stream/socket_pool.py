@@ -48,7 +48,8 @@ class MultiplexedSocketPool:
         tls: TlsContexts | None = None, distance: RegionDelayFunction | None = None,
         round_trips: RoundTripTimeRecorder | None = None,
     ) -> None:  # fmt: skip
-        self._look_up_process_endpoint, self._round_trip_recorder = locate, round_trips
+        self._look_up_process_endpoint = locate
+        self._round_trip_recorder = round_trips
         self._connect_to_endpoint = partial(
             connect_multiplexed_socket, identity, tls=tls, distance=distance, write_batcher=write_batcher
         )
@@ -85,7 +86,8 @@ class MultiplexedSocketPool:
     async def stop(self) -> None:
         """Close all sockets of the pool, and refuse to open new ones."""
         self._is_stopped = True
-        dials, shared_sockets = [*self._dial_tasks.values()], [*self._sockets_by_endpoint.values()]
+        dials = [*self._dial_tasks.values()]
+        shared_sockets = [*self._sockets_by_endpoint.values()]
         for dial in dials:
             dial.cancel()
         for shared_socket in shared_sockets:

@@ -49,7 +49,9 @@ class FunctionCallGroup(GroupCommit):
     ) -> None:
         super().__init__(jobs)
         self.function_process = process
-        self._call_context, self._primary_file, self._error_if_write_attempted = context, file, refusal
+        self._call_context = context
+        self._primary_file = file
+        self._error_if_write_attempted = refusal
         self._unstarted_jobs = deque(
             jobs[1:]
         )  # the thread takes from the left, and the event loop from the right
@@ -85,7 +87,8 @@ class FunctionCallGroup(GroupCommit):
         The group stops taking further calls after `SLOW_QUERY_THRESHOLD_SECONDS`.
         """
         job: WriteJob | None = self.jobs[0]
-        evict_at, free_bytes = math.inf, limits.MAX_GROUP_COMMIT_RESULT_BYTES
+        evict_at = math.inf
+        free_bytes = limits.MAX_GROUP_COMMIT_RESULT_BYTES
         try:
             while job is not None:
                 free_bytes -= self._run_call(job, evict_at, free_bytes)
@@ -149,7 +152,8 @@ class FunctionCallGroup(GroupCommit):
 
     def _run_call(self, job: WriteJob, evict_at: float, free_bytes: int) -> int:
         """Run one function call, and return the size in bytes of its result and its recorded queries."""
-        call, file = job.query, self._primary_file
+        call = job.query
+        file = self._primary_file
         assert isinstance(call, Call), "the writer groups calls only with calls"
         result = file.find_result_by_idempotency_key(call)
         if result is None and call.number in cancelled_query_numbers:
@@ -196,13 +200,15 @@ class FunctionCallGroup(GroupCommit):
         return error
 
     def _build_transaction_query(self, mode: Mode, statements: tuple[Statement, ...], step: int) -> Query:
-        database, seconds = self.jobs[0].query.database, self._call_context.config.transaction_seconds
+        database = self.jobs[0].query.database
+        seconds = self._call_context.config.transaction_seconds
         return Query(
             database, mode, statements, "", seconds, transaction=FUNCTION_CALL_TRANSACTION_ID, step=step
         )
 
     def _commit_calls(self) -> None:
-        runs, file = self._completed_calls, self._primary_file
+        runs = self._completed_calls
+        file = self._primary_file
         has_written = any(execution.wrote for _, _, execution in runs)
         if self._is_interrupted or not runs:
             return
@@ -231,11 +237,11 @@ class FunctionCallGroup(GroupCommit):
 
         A commit's log entry also stores each call's result or error, for retries.
         """
-        file, before, error = self._primary_file, self._primary_file.newest_entry_position, None
-        calls, outcomes = (
-            [one[1].call for one in self._completed_calls],
-            [_result_to_store_for_retries(one[2]) for one in self._completed_calls],
-        )
+        file = self._primary_file
+        before = self._primary_file.newest_entry_position
+        error = None
+        calls = [one[1].call for one in self._completed_calls]
+        outcomes = [_result_to_store_for_retries(one[2]) for one in self._completed_calls]
         with file.store_query_outcomes_on_commit(calls, outcomes):
             if commit:
                 error = file.run_query_in_open_transaction(

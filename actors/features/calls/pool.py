@@ -38,10 +38,12 @@ class FunctionProcess:
     """
 
     def __init__(self, child: ChildProcessHandle) -> None:
-        self.os_process, self.message_channel = child, MessageChannel(child, FROM_PROCESS_CODEC)
+        self.os_process = child
+        self.message_channel = MessageChannel(child, FROM_PROCESS_CODEC)
         self.is_closed = False
         self.call_started_in_advance: Call | None = None
-        self.resident_bytes, self.memory_measured_at = 0, 0.0
+        self.resident_bytes = 0
+        self.memory_measured_at = 0.0
 
     def close(self) -> int | None:
         """Kill the process, and return its `Popen.returncode`."""
@@ -57,7 +59,8 @@ class FunctionProcessPool:
     """
 
     def __init__(self, config: Config, size: int) -> None:
-        self._config, self._max_processes = config, size
+        self._config = config
+        self._max_processes = size
         self._loop = asyncio.get_running_loop()
         self._idle_processes: list[tuple[FunctionProcess, float]] = []
         self._callbacks_awaiting_process: dict[ProcessAvailableCallback, None] = {}
@@ -135,7 +138,8 @@ class FunctionProcessPool:
         self._process_count -= 1
 
     def _end_idle_processes(self) -> None:
-        self._idle_process_stop_timer, now = None, boottime()
+        self._idle_process_stop_timer = None
+        now = boottime()
         while (
             self._idle_processes
             and self._idle_processes[0][1] + limits.CALL_IDLE_SECONDS <= now + PIPE_POLL_SECONDS
@@ -199,6 +203,7 @@ class FunctionProcessPool:
             return
         self._process_count -= 1
         if not self._process_count:  # otherwise the waiting borrowers get one of the others
-            waiting, self._callbacks_awaiting_process = self._callbacks_awaiting_process, {}
+            waiting = self._callbacks_awaiting_process
+            self._callbacks_awaiting_process = {}
             for borrower in waiting:
                 borrower(outcome)

@@ -27,14 +27,16 @@ class QueryRecording:
     """
 
     def __init__(self, limit_bytes: int) -> None:
-        self._limit_bytes, self.size_bytes = limit_bytes, 0
+        self._limit_bytes = limit_bytes
+        self.size_bytes = 0
         self._queries_and_results: list[tuple[bytes, bytes]] | None = [] if limit_bytes > 0 else None
 
     def add(self, query: Query, execution: ExecutionResult) -> None:
         """Record a query together with its results or error."""
         if self._queries_and_results is None:
             return
-        encoded, observed = _MSGPACK_ENCODER.encode(query), _encode_result_for_comparison(execution)
+        encoded = _MSGPACK_ENCODER.encode(query)
+        observed = _encode_result_for_comparison(execution)
         self._queries_and_results.append((encoded, observed))
         self.size_bytes += len(encoded) + len(observed)
         if self.size_bytes > self._limit_bytes:

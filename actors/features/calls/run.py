@@ -94,12 +94,13 @@ class FunctionCallRunner:
         refusal: Error | None,
         is_interrupted: Callable[[], bool],
     ) -> None:
-        self.call, self._call_context, self._primary_file, self._process = call, context, file, process
-        self.query_recording, self._error_if_write_attempted, self._is_interrupted = (
-            recording,
-            refusal,
-            is_interrupted,
-        )
+        self.call = call
+        self._call_context = context
+        self._primary_file = file
+        self._process = process
+        self.query_recording = recording
+        self._error_if_write_attempted = refusal
+        self._is_interrupted = is_interrupted
         self.should_commit_writes = self._has_written = False
         self._last_rowid_and_changes = call.recalls or (0, 0)
         self._printed_output = bytearray(), bytearray()
@@ -117,7 +118,8 @@ class FunctionCallRunner:
             evict_at: When to stop the function, roll back its savepoint and raise `CallEvictedFromGroupCommit`.
             following: The next call of the group, which is sent to the process in advance.
         """
-        self._started_at, self._evict_from_group_commit_at = boottime(), evict_at
+        self._started_at = boottime()
+        self._evict_from_group_commit_at = evict_at
         self._times_out_at = min(deadline, self._started_at + self._call_context.config.transaction_seconds)
         engine = self._primary_file.engine
         try:
@@ -127,7 +129,9 @@ class FunctionCallRunner:
             finally:
                 engine.end_subtransaction(keep=self.should_commit_writes)
         except Error as raised:
-            pickled, error, self.should_commit_writes = b"", raised.with_traceback(None), False
+            pickled = b""
+            error = raised.with_traceback(None)
+            self.should_commit_writes = False
         wrote = self.should_commit_writes and self._has_written
         meta = StatementMeta(
             self._sql_duration_ms, self._changed_row_count, self._last_rowid_and_changes[0], wrote,
@@ -140,11 +144,10 @@ class FunctionCallRunner:
 
     def _serve_function_queries(self, following: Call | None) -> FunctionFinishedMessage:
         """Start the user's function in the child process, and execute the queries that it sends until it ends."""
-        call, message_channel = self.call, self._process.message_channel
-        is_started, self._process.call_started_in_advance = (
-            self._process.call_started_in_advance is call,
-            None,
-        )
+        call = self.call
+        message_channel = self._process.message_channel
+        is_started = self._process.call_started_in_advance is call
+        self._process.call_started_in_advance = None
         offer = () if following is None else (self._build_invoke_message(following, following.seconds),)
         try:
             if not is_started:
@@ -201,7 +204,8 @@ class FunctionCallRunner:
         if self._error_that_caused_rollback is not None:
             reason = f"a statement failed: {self._error_that_caused_rollback.summary}"
             return error_to_failure(TransactionLost(self._call_context.database_name, reason))
-        call, now = self.call, boottime()
+        call = self.call
+        now = boottime()
         seconds = min(self._times_out_at - now, self._evict_from_group_commit_at - now, step.seconds)
         query = Query(
             call.database, step.query_mode, step.statements, "", seconds, number=call.number,
@@ -256,17 +260,16 @@ class FunctionCallRunner:
         """
         if self._fatal_error is not None:
             raise self._fatal_error
-        size, limit = len(finished.pickled_result), self._call_context.config.result_bytes
+        size = len(finished.pickled_result)
+        limit = self._call_context.config.result_bytes
         if finished.failure is None and size > limit:
             raise LimitExceeded("the function's pickled result", size, limit, "bytes", "Return less data.")
         if finished.should_commit_writes and self._error_that_caused_rollback is not None:
             raise self._error_that_caused_rollback
         if finished.should_commit_writes and self._primary_file.engine.has_deferred_foreign_key_violation:
             raise ConstraintError("FOREIGN KEY constraint failed", apsw.SQLITE_CONSTRAINT_FOREIGNKEY)
-        self.should_commit_writes, self._last_rowid_and_changes = (
-            finished.should_commit_writes,
-            finished.last_rowid_and_changes,
-        )
+        self.should_commit_writes = finished.should_commit_writes
+        self._last_rowid_and_changes = finished.last_rowid_and_changes
         if finished.failure is None:
             return finished.pickled_result, None
         error = FunctionError(self.call.function_name, *finished.failure)
@@ -295,12 +298,14 @@ class FunctionCallRunner:
 
     def _check_time_limit(self, now: float) -> None:
         if now >= self._times_out_at:
-            took, allowed = round(now - self._started_at, 3), round(self._times_out_at - self._started_at, 3)
+            took = round(now - self._started_at, 3)
+            allowed = round(self._times_out_at - self._started_at, 3)
             what = f"the run time of the function {self.call.function_name}"
             raise LimitExceeded(what, took, allowed, "seconds", _TIME_LIMIT_ADVICE)
 
     def _check_memory_limit(self, now: float) -> None:
-        process, limit = self._process, self._call_context.config.function_memory_bytes
+        process = self._process
+        limit = self._call_context.config.function_memory_bytes
         process.memory_measured_at, process.resident_bytes = now, process.os_process.resident_bytes()
         if process.resident_bytes > limit:
             what = f"the memory of the function {self.call.function_name}"
@@ -311,7 +316,8 @@ class FunctionCallRunner:
 
         Otherwise kill its process if it left a thread running, or more than half of that limit in use.
         """
-        limit, now = self._call_context.config.function_memory_bytes, boottime()
+        limit = self._call_context.config.function_memory_bytes
+        now = boottime()
         if finished.is_out_of_memory:
             what = f"the memory that the function {self.call.function_name} needs"
             raise LimitExceeded(what, limit, limit, "bytes or more", _MEMORY_LIMIT_ADVICE)

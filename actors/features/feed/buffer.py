@@ -34,7 +34,8 @@ class ChangeFeedBuffer:
 
     def __init__(self, folder: Path) -> None:
         self._spill_directory = folder
-        self._in_memory_record, self._record_entry_count = bytearray(), 0
+        self._in_memory_record = bytearray()
+        self._record_entry_count = 0
         self._table_of_last_change: FeedTable | None = None
         self._spill_file: IO[bytes] | None = None
 
@@ -46,12 +47,11 @@ class ChangeFeedBuffer:
 
         Raises `StorageFull` if the temporary file cannot be written.
         """
-        encoded, entries = msgspec.msgpack.encode(entry), 1
+        encoded = msgspec.msgpack.encode(entry)
+        entries = 1
         if table is not None and table is not self._table_of_last_change:
-            encoded, entries = (
-                msgspec.msgpack.encode(TableHeaderEntry(table.name, table.columns)) + encoded,
-                2,
-            )
+            encoded = msgspec.msgpack.encode(TableHeaderEntry(table.name, table.columns)) + encoded
+            entries = 2
         if (
             self._record_entry_count
             and _MSGPACK_ARRAY_HEADER.size + len(self._in_memory_record) + len(encoded)
@@ -82,17 +82,18 @@ class ChangeFeedBuffer:
     def clear(self) -> None:
         """Discard all entries."""
         self._reset_in_memory_record()
-        spool, self._spill_file = self._spill_file, None
+        spool = self._spill_file
+        self._spill_file = None
         if spool is not None:
             with contextlib.suppress(OSError):  # on a full disk, closing fails to write the buffered bytes
                 spool.close()
 
     def _split_record_into_parts(self) -> Iterator[tuple[bytes, bool]]:
-        record, step = (
+        record = (
             _MSGPACK_ARRAY_HEADER.pack(_MSGPACK_ARRAY_32_MARKER, self._record_entry_count)
-            + self._in_memory_record,
-            limits.MAX_CHANGE_FEED_ROW_BYTES,
+            + self._in_memory_record
         )
+        step = limits.MAX_CHANGE_FEED_ROW_BYTES
         for start in range(0, len(record), step):
             yield record[start : start + step], start + step < len(record)
 
@@ -106,7 +107,9 @@ class ChangeFeedBuffer:
         self._reset_in_memory_record()
 
     def _reset_in_memory_record(self) -> None:
-        self._in_memory_record, self._record_entry_count, self._table_of_last_change = bytearray(), 0, None
+        self._in_memory_record = bytearray()
+        self._record_entry_count = 0
+        self._table_of_last_change = None
 
     @contextlib.contextmanager
     def _translate_disk_errors(self) -> Generator[None]:

@@ -47,15 +47,11 @@ class ChangeFeedRecorder(EngineExtension):
     """
 
     def __init__(self, engine: Engine) -> None:
-        self._connection, self._internal_sql_runner, self._query_deadline = (
-            engine.connection,
-            engine.internal_sql_runner,
-            engine.deadline,
-        )
-        self._feed_store, self._feed_settings_planner = (
-            ChangeFeedStore(engine.connection, engine.internal_sql_runner),
-            FeedSettingsPlanner(engine.internal_sql_runner),
-        )
+        self._connection = engine.connection
+        self._internal_sql_runner = engine.internal_sql_runner
+        self._query_deadline = engine.deadline
+        self._feed_store = ChangeFeedStore(engine.connection, engine.internal_sql_runner)
+        self._feed_settings_planner = FeedSettingsPlanner(engine.internal_sql_runner)
         engine.query_tracer.change_counter = self._feed_store
         engine.extension_handlers_by_sql[ALTER_FEED_SQL] = self._create_settings_change_job
         self._change_buffer = ChangeFeedBuffer(Path(engine.path).parent)
@@ -72,7 +68,8 @@ class ChangeFeedRecorder(EngineExtension):
 
         The settings can change without a schema change. `before_write` reads them again.
         """
-        self.needs_write_hooks, self._schema_version = True, None
+        self.needs_write_hooks = True
+        self._schema_version = None
 
     def before_write(self) -> None:
         """Read the change feed's settings again if the schema version has changed, as it can in a rollback."""
@@ -193,7 +190,8 @@ class ChangeFeedRecorder(EngineExtension):
             raise _invalid_utf8_error(table) from None
 
     def _apply_feed_settings(self, settings: FeedSettings, schema_version: int) -> None:
-        is_on, connection = bool(settings.tables or settings.absent), self._connection
+        is_on = bool(settings.tables or settings.absent)
+        connection = self._connection
         if is_on != self._has_sqlite_hooks:
             connection.preupdate_hook(self._on_row_change if is_on else None)
             connection.set_commit_hook(self._has_pending_changes if is_on else None, id=ChangeFeedRecorder)
@@ -206,7 +204,9 @@ class ChangeFeedRecorder(EngineExtension):
             one.name: known.get(one.sql) or PreupdateRowCorrector(one, self._internal_sql_runner)
             for one in settings.tables
         }
-        self._feed_settings, self._schema_version, self.needs_write_hooks = settings, schema_version, is_on
+        self._feed_settings = settings
+        self._schema_version = schema_version
+        self.needs_write_hooks = is_on
 
     def _on_row_change(self, update: apsw.PreUpdate) -> None:
         """Buffer one row change for the change feed. This is SQLite's preupdate hook.

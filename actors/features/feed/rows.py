@@ -28,7 +28,8 @@ class PreupdateRowCorrector:
     """
 
     def __init__(self, table: FeedTable, internal: InternalSqlRunner) -> None:
-        self.table, self._internal_sql_runner = table, internal
+        self.table = table
+        self._internal_sql_runner = internal
         self._real_affinity_column_indexes: list[int] = []
         self._last_column_with_default = 0
         self._key_column_indexes: list[int] = []
@@ -61,7 +62,8 @@ class PreupdateRowCorrector:
         )[0]
 
     def _read_column_metadata(self) -> None:
-        table, name = self.table, apsw.format_sql_value(self.table.name)
+        table = self.table
+        name = apsw.format_sql_value(self.table.name)
         columns = self._internal_sql_runner.execute(f"PRAGMA main.table_xinfo({name})")
         defaults = [index for index, one in enumerate(columns) if str(one[4] or "NULL").upper() != "NULL"]
         if not defaults:

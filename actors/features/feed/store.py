@@ -70,7 +70,8 @@ class ChangeFeedStore:
     """
 
     def __init__(self, connection: Connection, internal: InternalSqlRunner) -> None:
-        self._connection, self._internal_sql_runner = connection, internal
+        self._connection = connection
+        self._internal_sql_runner = internal
         self._feed_table_change_count = self._last_user_change_count = 0
         self._total_changes_after_feed_write = -1
 
@@ -171,7 +172,9 @@ class ChangeFeedStore:
     @contextlib.contextmanager
     def _hide_from_change_counters(self) -> Generator[None]:
         connection = self._connection
-        row_id, changes, total = connection.last_insert_rowid(), self.changes(), connection.total_changes()
+        row_id = connection.last_insert_rowid()
+        changes = self.changes()
+        total = connection.total_changes()
         try:
             yield
         finally:

@@ -100,7 +100,8 @@ class FeedSettingsPlanner:
             NotAllowed: The feed can no longer record one of its tables.
         """
         tables: dict[bytes, FeedTable] = {}
-        entries, absent = [], [*settings.absent]
+        entries = []
+        absent = [*settings.absent]
         for old in settings.tables:
             is_renamed = rename is not None and rename.old_name == old.name
             new = self._read_table_definition(rename.new_name if rename and is_renamed else old.name, old)
@@ -144,7 +145,8 @@ class FeedSettingsPlanner:
         found = self._internal_sql_runner.execute_with_params(_TABLE_DEFINITION_SQL, name)
         if not found or found[0][1] != "table":
             return None
-        name, sql = str(found[0][0]), str(found[0][2])
+        name = str(found[0][0])
+        sql = str(found[0][2])
         if known is not None and known.sql == sql:
             return known
         if self._table_kind(name) != "table":
@@ -159,7 +161,8 @@ class FeedSettingsPlanner:
                     "Declare the column as STORED, or leave the table out of the feed with `disable_changes()`.",
                 )
         key = sorted((int(str(one[5])), str(one[1])) for one in columns if one[5])
-        names, types = [str(one[1]) for one in columns], [str(one[2]) for one in columns]
+        names = [str(one[1]) for one in columns]
+        types = [str(one[2]) for one in columns]
         return FeedTable(name, names, types, [column for _, column in key], sql)
 
     def _table_kind(self, name: str) -> str | None:

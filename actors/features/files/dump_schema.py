@@ -42,7 +42,8 @@ class DumpSchemaRestorer:
     """Carries out the statements of one SQL dump that restore virtual tables and SQLite's own tables."""
 
     def __init__(self, connection: Connection, internal: InternalSqlRunner) -> None:
-        self._connection, self._internal_sql_runner = connection, internal
+        self._connection = connection
+        self._internal_sql_runner = internal
         self._pending_virtual_tables: list[tuple[str, str]] = []
         self._virtual_table_sql_bytes = 0
         self._last_queued_virtual_table: str | None = None
@@ -88,7 +89,8 @@ class DumpSchemaRestorer:
 
         Their shadow tables are read-only from then on.
         """
-        pending, self._pending_virtual_tables = self._pending_virtual_tables, []
+        pending = self._pending_virtual_tables
+        self._pending_virtual_tables = []
         for name, sql in pending:
             check_vector_object_access(sql, readonly=False)
             try:
@@ -127,7 +129,8 @@ class DumpSchemaRestorer:
         )
 
     def _insert_schema_row(self, name: str, sql: str) -> None:
-        version, text = self._internal_sql_runner.select_integer(SCHEMA_VERSION_SQL), apsw.format_sql_value
+        version = self._internal_sql_runner.select_integer(SCHEMA_VERSION_SQL)
+        text = apsw.format_sql_value
         self._connection.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, 0)
         self._connection.config(apsw.SQLITE_DBCONFIG_WRITABLE_SCHEMA, 1)
         try:

@@ -39,7 +39,9 @@ class ImportForeignKeyChecker:
     def __init__(
         self, connection: Connection, internal: InternalSqlRunner, run: Callable[[str], None]
     ) -> None:
-        self._connection, self._internal_sql_runner, self._run_statement = connection, internal, run
+        self._connection = connection
+        self._internal_sql_runner = internal
+        self._run_statement = run
         self._is_enforcing = True
         self._is_enforcement_off_until_commit = self._file_has_disabled_foreign_keys = (
             self._needs_violation_check
@@ -79,7 +81,8 @@ class ImportForeignKeyChecker:
         tables are therefore checked before the import commits.
         """
         if self._is_enforcement_off_until_commit:
-            self._is_enforcement_off_until_commit, self._needs_violation_check = False, True
+            self._is_enforcement_off_until_commit = False
+            self._needs_violation_check = True
             self._set_enforcement(True)
 
     def run_imported_statement(self, word: str, sql: str) -> None:
@@ -87,11 +90,9 @@ class ImportForeignKeyChecker:
 
         `word` is the statement's first keyword.
         """
-        self._is_statement_compiled, self._statement_only_inserts, self._table_dropped_by_statement = (
-            False,
-            word in _INSERT_KEYWORDS,
-            None,
-        )
+        self._is_statement_compiled = False
+        self._statement_only_inserts = word in _INSERT_KEYWORDS
+        self._table_dropped_by_statement = None
         try:
             self._run_statement(sql)
         except apsw.SQLError:

@@ -51,7 +51,10 @@ class FileImport:
     def __init__(
         self, database: str, kind: TransferFormat, size: int, temp_file: ImportExportTempFile
     ) -> None:
-        self.database_id, self.file_format, self.size_bytes, self.temp_file = database, kind, size, temp_file
+        self.database_id = database
+        self.file_format = kind
+        self.size_bytes = size
+        self.temp_file = temp_file
         self.cancellation_token = CancellationToken(limits.IMPORT_EXPORT_TIMEOUT_SECONDS)
         self.file_load_state = FileLoadState(
             temp_file.path, kind, self.cancellation_token.raise_if_cancelled_or_expired
@@ -145,12 +148,10 @@ class ImportRequestHandler:
         runner: InternalWriteJobRunner,
         count: ImportCounter,
     ) -> None:
-        self._actor_name, self._region, self._upload_file_spool, self._job_runner = (
-            owner,
-            region,
-            spool,
-            runner,
-        )
+        self._actor_name = owner
+        self._region = region
+        self._upload_file_spool = spool
+        self._job_runner = runner
         self._count_import = count
         self._open_imports: ActiveImportsOrExports[FileImport] = ActiveImportsOrExports(owner)
         self.has_open_imports = self._open_imports.has_open_transfers
@@ -285,7 +286,8 @@ class PrimaryImportExportHandler:
         runner: InternalWriteJobRunner,
         count: ImportCounter,
     ) -> None:
-        self._actor_name, self._job_runner = name, runner
+        self._actor_name = name
+        self._job_runner = runner
         self._export_handler = ExportRequestHandler(name, spool, self._take_export_snapshot)
         self._import_handler = ImportRequestHandler(name, region, spool, runner, count)
 

@@ -68,7 +68,8 @@ def _run_load_job(
 
 
 def _load_sql_file(engine: Engine, load: FileLoadState, seconds: float) -> Error | None:
-    counter, location = engine.query_tracer.change_counter, ""
+    counter = engine.query_tracer.change_counter
+    location = ""
     changes_before = counter.total_changes()
 
     def run_file() -> None:
@@ -78,21 +79,17 @@ def _load_sql_file(engine: Engine, load: FileLoadState, seconds: float) -> Error
             for statement in _read_statements(load):
                 location = f"line {statement.line} of"
                 _run_statement(engine, transaction, statement)
-                location, load.applied_bytes, load.statement_count = (
-                    "",
-                    statement.end_byte_offset_in_file,
-                    engine.query_tracer.bulk_job_statement_count,
-                )
+                location = ""
+                load.applied_bytes = statement.end_byte_offset_in_file
+                load.statement_count = engine.query_tracer.bulk_job_statement_count
                 load.raise_if_aborted()
             location = "at the end of"
             transaction.prepare_commit()
 
     if (error := _run_load_job(engine, load, run_file, seconds)) is not None:
         return _add_error_location(error, f"{location} {load.file_name_in_errors}") if location else error
-    load.changed_row_count, load.rows_read = (
-        counter.total_changes() - changes_before,
-        engine.query_tracer.bulk_job_rows_scanned,
-    )
+    load.changed_row_count = counter.total_changes() - changes_before
+    load.rows_read = engine.query_tracer.bulk_job_rows_scanned
     return None
 
 

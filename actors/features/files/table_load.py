@@ -54,11 +54,9 @@ class TableLoader:
     """Inserts a file of uploaded rows into one table. Its SQL passes the same authorizer as any client's."""
 
     def __init__(self, engine: Engine) -> None:
-        self._engine, self._connection, self._cursor = (
-            engine,
-            engine.connection,
-            engine.cursor_without_exec_trace,
-        )
+        self._engine = engine
+        self._connection = engine.connection
+        self._cursor = engine.cursor_without_exec_trace
 
     def insert_rows_from_file(self, load: FileLoadState) -> None:
         """Insert the file's rows, and create the table if it is missing. A write transaction must be open.
@@ -92,7 +90,8 @@ class TableLoader:
 
     def _insert_row_chunk(self, table: str, chunk: RowChunk, rows_before: int) -> int:
         """Insert one chunk of uploaded rows, and return the number of rows."""
-        width, values = len(chunk.columns), chunk.values
+        width = len(chunk.columns)
+        values = chunk.values
         if not width or len(values) % width:
             raise ParameterError("the uploaded rows are malformed: a row is incomplete")
         if chunk.indexes_using_column_default:
@@ -102,7 +101,8 @@ class TableLoader:
         row = f"({','.join('?' * width)})"
         full = start + ",".join([row] * (step // width))
         for offset in range(0, len(values), step):
-            group, changes = values[offset : offset + step], self._connection.total_changes()
+            group = values[offset : offset + step]
+            changes = self._connection.total_changes()
             is_full = len(group) == step
             sql = full if is_full else start + ",".join([row] * (len(group) // width))
             try:
@@ -119,7 +119,8 @@ class TableLoader:
 
     def _insert_rows_using_defaults(self, table: str, chunk: RowChunk, rows_before: int) -> int:
         """Insert one row at a time, because SQLite applies a default only to a column that the statement omits."""
-        width, absent = len(chunk.columns), set(chunk.indexes_using_column_default)
+        width = len(chunk.columns)
+        absent = set(chunk.indexes_using_column_default)
         rows = len(chunk.values) // width
         statements: dict[tuple[int, ...], str] = {}
         for row in range(rows):

@@ -41,10 +41,8 @@ class SqlFileTransaction:
     """Runs the statements of one imported SQL file, inside the transaction that the import job has opened."""
 
     def __init__(self, engine: Engine) -> None:
-        self._authorizer, self._record_skipped_statement = (
-            engine.authorizer,
-            engine.query_tracer.record_emulated_statement,
-        )
+        self._authorizer = engine.authorizer
+        self._record_skipped_statement = engine.query_tracer.record_emulated_statement
         self._foreign_key_checker = ImportForeignKeyChecker(
             engine.connection, engine.internal_sql_runner, engine.run_statement
         )

@@ -156,8 +156,11 @@ class FileExport:
     """One export: a file to which a snapshot is being copied, or has been copied."""
 
     def __init__(self, snapshot: Snapshot, temp_file: ImportExportTempFile, stop: CancellationToken) -> None:
-        self.temp_file, self.size_bytes = temp_file, snapshot.size_bytes
-        self._cancellation_token, self._copied_bytes, self._file_digest = stop, 0, ""
+        self.temp_file = temp_file
+        self.size_bytes = snapshot.size_bytes
+        self._cancellation_token = stop
+        self._copied_bytes = 0
+        self._file_digest = ""
         self._copy_error: Error | None = None
         self._copy_task = asyncio.get_running_loop().create_task(self._copy_snapshot(snapshot))
 
@@ -217,7 +220,8 @@ class ExportRequestHandler:
         spool: ImportExportTempFolder,
         take: Callable[[StartExportRequest], Awaitable[SnapshotWithLogPosition]],
     ) -> None:
-        self._export_file_spool, self._take_snapshot = spool, take
+        self._export_file_spool = spool
+        self._take_snapshot = take
         self._open_exports: ActiveImportsOrExports[FileExport] = ActiveImportsOrExports(owner)
         self.has_open_exports = self._open_exports.has_open_transfers
 

@@ -116,7 +116,8 @@ class _LiveQuerySemaphores:
     """Two semaphores that let `width` fast live queries and `width` slow ones run at once."""
 
     def __init__(self, width: int) -> None:
-        self.fast_query_slots, self.slow_query_slots = asyncio.Semaphore(width), asyncio.Semaphore(width)
+        self.fast_query_slots = asyncio.Semaphore(width)
+        self.slow_query_slots = asyncio.Semaphore(width)
 
 
 class LongPollServer:
@@ -135,12 +136,12 @@ class LongPollServer:
         *,
         primary: bool,
     ) -> None:
-        self._actor_service, self._get_committed_position, self._is_primary = service, progress, primary
-        self._live_query_cpu_budget, self._database_idle_timer, self._loop = (
-            budget,
-            idleness,
-            asyncio.get_running_loop(),
-        )
+        self._actor_service = service
+        self._get_committed_position = progress
+        self._is_primary = primary
+        self._live_query_cpu_budget = budget
+        self._database_idle_timer = idleness
+        self._loop = asyncio.get_running_loop()
         self._poll_groups_by_query: dict[bytes, _LiveQueryPollGroup] = {}
         self._poll_groups_awaiting_commit: dict[_LiveQueryPollGroup, None] = {}
         self._waiting_poll_count = 0
@@ -201,7 +202,8 @@ class LongPollServer:
     def on_commit(self) -> None:
         """Wake the live queries that wait to run again, because a new commit has become visible to readers."""
         if self._poll_groups_awaiting_commit:
-            sleeping, self._poll_groups_awaiting_commit = self._poll_groups_awaiting_commit, {}
+            sleeping = self._poll_groups_awaiting_commit
+            self._poll_groups_awaiting_commit = {}
             for group in sleeping:
                 group.commit_or_new_poll_event.set()
 
@@ -272,7 +274,8 @@ class LongPollServer:
 
     async def _rerun_query(self, group: _LiveQueryPollGroup, position: str) -> _LiveQueryRun:
         """Run a group's live query once a concurrency slot is free. Fail it if the wait exceeds its timeout."""
-        semaphores, seconds = self._semaphores_by_is_read_only[group.query.only_reads], group.query.seconds
+        semaphores = self._semaphores_by_is_read_only[group.query.only_reads]
+        seconds = group.query.seconds
         due_at = group.waiting_to_run_since = group.waiting_to_run_since or boottime()
         waited = boottime() - due_at
         # A busy machine can make a fast query look slow, so it tries for a fast slot again at growing intervals.
@@ -285,10 +288,8 @@ class LongPollServer:
         ):
             run = await self._run_query_holding_semaphore(group, semaphores, semaphores.fast_query_slots)
         else:
-            run, group.is_query_slow = (
-                _LiveQueryRun(position, _connection_wait_timeout_failure(boottime() - due_at, seconds)),
-                False,
-            )
+            run = _LiveQueryRun(position, _connection_wait_timeout_failure(boottime() - due_at, seconds))
+            group.is_query_slow = False
         is_overloaded = (
             isinstance(run.response, Failure) and run.response.error_class_name == Overloaded.__name__
         )
@@ -318,7 +319,8 @@ class LongPollServer:
                 # A cancellation kills the child process. The start of the next one must not make this run look slow.
                 await self._run_read_query(replace(group.query, statements=(Statement("SELECT 1"),)))
             # A response's bookmark can be newer than what the read saw, so only the position before it is certain.
-            run, began = _LiveQueryRun(str(self._get_committed_position()[0])), boottime()
+            run = _LiveQueryRun(str(self._get_committed_position()[0]))
+            began = boottime()
 
             async def read() -> None:
                 run.response = await self._run_read_query(
@@ -346,7 +348,9 @@ class LongPollServer:
 
     def _deliver_result(self, group: _LiveQueryPollGroup, run: _LiveQueryRun) -> float:
         """Send a live query's new result to the polls that have a different one. Return the CPU cost in seconds."""
-        answer, digest, began = run.response, None, boottime()
+        answer = run.response
+        digest = None
+        began = boottime()
         if answer is None:
             return run.seconds
         # The elapsed time would include waits for a quorum, so it counts only if the statement itself failed.

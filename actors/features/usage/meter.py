@@ -35,19 +35,27 @@ class UsageMeter:
     )
 
     def __init__(self, outbox: UsageOutbox, database_id: str, region: str, role: str) -> None:
-        self._outbox, self._database_id, self._region, self._role = outbox, database_id, region, role
-        self._size, self._sample_ends_at = 0, -inf
+        self._outbox = outbox
+        self._database_id = database_id
+        self._region = region
+        self._role = role
+        self._size = 0
+        self._sample_ends_at = -inf
         self._sample: UsageSample | None = None
         self._totals_by_sql: dict[str, StatementTotals] = {}
 
     def record_request(self, statements: Sequence[Statement], results: Sequence[Rows], ms: float) -> None:
         """Count a request that has run, and each of its statements that succeeded."""
-        sample, size, index = self._current_sample(), 0, 0
+        sample = self._current_sample()
+        size = 0
+        index = 0
         for result in results:
-            sql, meta = statements[index].sql, result.meta
+            sql = statements[index].sql
+            meta = result.meta
             index += index + 1 < len(statements)  # a script is one statement with many results
             totals = self._totals_by_sql.get(sql) or self._find_totals(sample, sql)
-            read, written = meta.rows_read or 0, meta.rows_written or 0
+            read = meta.rows_read or 0
+            written = meta.rows_written or 0
             if written or meta.changed_db:
                 sample.write_queries += 1
                 sample.rows_written += written
@@ -65,7 +73,8 @@ class UsageMeter:
 
     def record_client_side_reads(self, counts: InProcessReadCounts) -> None:
         """Count reads that a client ran in its own process. Each enters the histograms with the report's averages."""
-        sample, ms = self._current_sample(), 0.0
+        sample = self._current_sample()
+        ms = 0.0
         for sql, reads in counts.totals_by_sql.items():
             sample.read_queries += reads.runs
             sample.rows_read += reads.rows_read
@@ -95,17 +104,16 @@ class UsageMeter:
         """Record a primary's size, if it is known and has changed."""
         if size_bytes not in (0, self._size):
             sample = self._current_sample()
-            sample.first_size, sample.max_size = (
-                sample.first_size or size_bytes,
-                max(sample.max_size, size_bytes),
-            )
+            sample.first_size = sample.first_size or size_bytes
+            sample.max_size = max(sample.max_size, size_bytes)
             self._size = sample.last_size = size_bytes
             sample.resized_us = wall_us()
 
     def _current_sample(self) -> UsageSample:
         if self._sample is None or boottime() >= self._sample_ends_at:
             hours, seconds = divmod(wall_seconds(), HOUR_SECONDS)
-            self._sample_ends_at, self._totals_by_sql = boottime() + HOUR_SECONDS - seconds, {}
+            self._sample_ends_at = boottime() + HOUR_SECONDS - seconds
+            self._totals_by_sql = {}
             self._sample = UsageSample(
                 self._database_id, int(hours) * HOUR_SECONDS, self._region, self._role, self._size, self._size
             )
@@ -113,7 +121,8 @@ class UsageMeter:
         return self._sample
 
     def _end_sample(self) -> None:
-        self._sample, self._totals_by_sql = None, {}
+        self._sample = None
+        self._totals_by_sql = {}
 
     def _add_reads(self, sample: UsageSample, sql: str, reads: StatementTotals) -> None:
         totals = self._totals_by_sql.get(sql) or self._find_totals(sample, sql)
@@ -125,7 +134,8 @@ class UsageMeter:
 
     def _find_totals(self, sample: UsageSample, sql: str) -> StatementTotals:
         """Return a statement's totals after a cache miss. Forget the cheaper half of too many statements."""
-        sql, most = sql[: limits.MAX_SQL_CHARACTERS_IN_STATS], limits.USAGE_STATEMENTS_PER_HOUR
+        sql = sql[: limits.MAX_SQL_CHARACTERS_IN_STATS]
+        most = limits.USAGE_STATEMENTS_PER_HOUR
         if (totals := self._totals_by_sql.get(sql)) is not None:
             return totals
         text = replace_literals_with_placeholders(sql.strip())

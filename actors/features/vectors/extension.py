@@ -43,7 +43,8 @@ class VectorExtension(EngineExtension):
 
     def run_index_maintenance_step(self, seconds: float, refusal: Error | None) -> ExecutionResult:
         """Run one step of the indexer in its own transaction. Set `has_indexing_work` if more work remains."""
-        connection, state = self._engine.connection, (self.has_indexing_work, self._may_have_indexes)
+        connection = self._engine.connection
+        state = (self.has_indexing_work, self._may_have_indexes)
 
         def step() -> None:
             nonlocal state

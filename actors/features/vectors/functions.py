@@ -63,11 +63,11 @@ class VectorSqlFunctions(EngineExtension):
     """
 
     def __init__(self, engine: Engine, on_backlog: Callable[[], None] = lambda: None) -> None:
-        self._connection, self._authorizer, self._path = engine.connection, engine.authorizer, engine.path
-        self._set_sql_profiling, self._on_indexing_backlog = (
-            engine.query_tracer.set_scanned_row_counting,
-            on_backlog,
-        )
+        self._connection = engine.connection
+        self._authorizer = engine.authorizer
+        self._path = engine.path
+        self._set_sql_profiling = engine.query_tracer.set_scanned_row_counting
+        self._on_indexing_backlog = on_backlog
         self._changed_row_count = 0
         vec1.load_extension_for_user_sql(engine.connection)
         create = engine.connection.create_scalar_function
@@ -95,7 +95,8 @@ class VectorSqlFunctions(EngineExtension):
 
         vec1 runs a statement for each bucket that it scans, and each callback would have to take the GIL.
         """
-        before, self._authorizer.is_bypassed = self._authorizer.is_bypassed, True
+        before = self._authorizer.is_bypassed
+        self._authorizer.is_bypassed = True
         self._set_sql_profiling(False)
         try:
             yield

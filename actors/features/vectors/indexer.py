@@ -237,10 +237,8 @@ class VectorIndexer:
 
         If it has been rebuilt before, drop the model instead, so that searches scan every row.
         """
-        request, problem = (
-            catalog.index_request_from_build(self._connection, build),
-            self._read_errors_by_build_id[build.id],
-        )
+        request = catalog.index_request_from_build(self._connection, build)
+        problem = self._read_errors_by_build_id[build.id]
         if case_folded_column_key(build) in self._columns_with_rebuilt_index:
             request = request.as_untrained_request()
         self._drop_index_build(build)

@@ -45,7 +45,9 @@ class VectorIndexScheduler:
         runner: InternalWriteJobRunner,
         spawn: SpawnTaskCallback,
     ) -> None:
-        self._database_id, self._job_runner, self._spawn_task = database_id, runner, spawn
+        self._database_id = database_id
+        self._job_runner = runner
+        self._spawn_task = spawn
         self._vector_extension = file.engine.get_extension(VectorExtension)
         self._is_running = False
         self._restart_event = asyncio.Event()
@@ -61,7 +63,8 @@ class VectorIndexScheduler:
 
     def restart(self) -> None:
         """Forget earlier failures and continue at once, because the database's limits or the requests have changed."""
-        self._status.stall_reason, self._vector_extension.has_new_request = "", False
+        self._status.stall_reason = ""
+        self._vector_extension.has_new_request = False
         self._restart_event.set()
         self.start_if_needed()
 

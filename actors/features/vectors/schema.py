@@ -26,7 +26,8 @@ _USER_TRIGGER_FIRES_FIRST_SQL: Final = f"""SELECT 1 FROM sqlite_schema
 def index_creation_statements(build: VectorIndexBuild) -> Iterator[str]:
     """Yield the SQL that creates the schema objects of an index version, except its triggers and its vec1 table."""
     # Besides tracking the names, this index makes VACUUM keep the rowids of a table without an INTEGER PRIMARY KEY.
-    table, column = quote_identifier(build.table), quote_identifier(build.column)
+    table = quote_identifier(build.table)
+    column = quote_identifier(build.column)
     yield f"CREATE INDEX {build.vec1_table_name}_anchor ON {table} ({column}) WHERE 0"
     if build.training_row_count:
         yield f"CREATE TABLE {build.unindexed_rowids_table} (id INTEGER PRIMARY KEY)"
@@ -76,22 +77,19 @@ def _drop_trigger_statements(build: VectorIndexBuild) -> Iterator[str]:
 
 
 def _create_trigger_statements(connection: Connection, build: VectorIndexBuild) -> Iterator[str]:
-    vec1_table_name, table, column = (
-        build.vec1_table_name,
-        quote_identifier(build.table),
-        quote_identifier(build.column),
-    )
-    new, is_changed = f"new.{column}", f"old.{column} IS NOT new.{column} OR old._rowid_ != new._rowid_"
+    vec1_table_name = build.vec1_table_name
+    table = quote_identifier(build.table)
+    column = quote_identifier(build.column)
+    new = f"new.{column}"
+    is_changed = f"old.{column} IS NOT new.{column} OR old._rowid_ != new._rowid_"
     check = (
         f"SELECT {VALIDATE_VECTOR_FUNCTION_NAME}({build.id}, typeof({new}), length({new}), "
         f"{squared_norm_sql(new, build.dimensions)});"
     )
     mark_new = mark_old = ""
     if build.training_row_count:
-        mark_new, mark_old = (
-            _mark_rows_for_reindexing_sql(build, "SELECT new._rowid_ AS id"),
-            _mark_rows_for_reindexing_sql(build, "SELECT old._rowid_ AS id"),
-        )
+        mark_new = _mark_rows_for_reindexing_sql(build, "SELECT new._rowid_ AS id")
+        mark_old = _mark_rows_for_reindexing_sql(build, "SELECT old._rowid_ AS id")
         yield f"CREATE TRIGGER {vec1_table_name}_delete AFTER DELETE ON {table} BEGIN {mark_old} END"
         yield from _unique_conflict_triggers_sql(connection, build)
     yield f"CREATE TRIGGER {vec1_table_name}_insert AFTER INSERT ON {table} BEGIN {check} {mark_new} END"

@@ -87,7 +87,8 @@ class Catalogue:
     """
 
     def __init__(self, database_id: str, run_query: CatalogueQueryRunner) -> None:
-        self._catalogue_database_id, self._run_query = database_id, run_query
+        self._catalogue_database_id = database_id
+        self._run_query = run_query
 
     async def migrate(self) -> None:
         """Create or migrate the catalogue's tables. See `schema.migrate`."""

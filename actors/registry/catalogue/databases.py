@@ -34,11 +34,9 @@ class DatabaseEntryStore:
     """
 
     def __init__(self, catalogue: Catalogue, on_in_doubt: Callable[[str], None]) -> None:
-        self.catalogue, self.awake_databases, self._on_write_in_doubt = (
-            catalogue,
-            AwakeDatabases(),
-            on_in_doubt,
-        )
+        self.catalogue = catalogue
+        self.awake_databases = AwakeDatabases()
+        self._on_write_in_doubt = on_in_doubt
         self._locks_by_name: dict[str, asyncio.Lock] = {}
         self._lock_refcounts_by_name: Counter[str] = Counter()
         self._possibly_stale_database_names: set[str] = set()

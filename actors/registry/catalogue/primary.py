@@ -48,7 +48,9 @@ class CataloguePrimary(Primary):
         )
         super().__init__(config, msgspec.structs.replace(settings, config=own), environment)
         self.query_responder.usage_recorder = None  # the catalogue is no tenant
-        self._registry, self._on_ready_for_queries, self._get_registry_problems = registrar, opened, problems
+        self._registry = registrar
+        self._on_ready_for_queries = opened
+        self._get_registry_problems = problems
 
     def _actor_name(self) -> str:
         return REGISTRY_ACTOR_NAME

@@ -48,17 +48,19 @@ class DrainCoordinator:
         settings: Settings,
         survey_soon: Callable[[], None],
     ) -> None:
-        self._catalogue_primary, self._follower_node_monitor, self._node_evacuator = (
-            primary,
-            surveyor,
-            evacuation,
-        )
-        self._follower_replacer, self._follower_log_audit, self._cluster = retirement, audit, cluster
-        self._settings, self._request_node_check = settings, survey_soon
+        self._catalogue_primary = primary
+        self._follower_node_monitor = surveyor
+        self._node_evacuator = evacuation
+        self._follower_replacer = retirement
+        self._follower_log_audit = audit
+        self._cluster = cluster
+        self._settings = settings
+        self._request_node_check = survey_soon
         self._drain_status_by_node: dict[str, DrainStatus] = {}
         self._draining_nodes_at_last_check: Mapping[str, bool] = {}
         self._next_drain_check_at = 0.0
-        self._drain_check_lock, self._drain_check_requested = asyncio.Lock(), asyncio.Event()
+        self._drain_check_lock = asyncio.Lock()
+        self._drain_check_requested = asyncio.Event()
 
     async def run(self) -> None:
         """Periodically look for draining nodes and advance their drains, until cancelled."""
@@ -137,18 +139,15 @@ class DrainCoordinator:
             await self._advance_node_drains(draining)
             if draining != self._draining_nodes_at_last_check:
                 self._request_node_check()
-            self._draining_nodes_at_last_check, self._next_drain_check_at = (
-                draining,
-                boottime() + limits.DRAINED_NODE_RECHECK_SECONDS,
-            )
+            self._draining_nodes_at_last_check = draining
+            self._next_drain_check_at = boottime() + limits.DRAINED_NODE_RECHECK_SECONDS
 
     async def _advance_node_drains(self, draining: Mapping[str, bool]) -> None:
         """Update the status of each draining node, and start the next actor moves and follower replacements."""
-        nodes, sites = (
-            await self._follower_node_monitor.live_nodes(),
-            self._follower_node_monitor.follower_locations,
-        )
-        alive, can_leave = {node.id for node in nodes}, self._has_node_to_move_to(nodes, draining)
+        nodes = await self._follower_node_monitor.live_nodes()
+        sites = self._follower_node_monitor.follower_locations
+        alive = {node.id for node in nodes}
+        can_leave = self._has_node_to_move_to(nodes, draining)
         actors = await self._find_actors_on_nodes(alive.intersection(draining), sites)
         statuses: dict[str, DrainStatus] = {}
         for node, by_ray in draining.items():
@@ -196,7 +195,8 @@ class DrainCoordinator:
 
         Stop those followers if no database uses them and no other actor is left on the node.
         """
-        followers, running = [site.follower for site in sites], {*found.actors}
+        followers = [site.follower for site in sites]
+        running = {*found.actors}
         if found.by_ray and not self._draining_nodes_at_last_check.get(
             found.node
         ):  # Ray forgets the notice when the node ends

@@ -65,18 +65,14 @@ class NodeEvacuator:
         settings: Settings,
         spawn: SpawnTaskCallback,
     ) -> None:
-        self._database_entry_store, self._database_mover, self._host_pool, self._follower_node_monitor = (
-            databases,
-            moves,
-            hosts,
-            surveyor,
-        )
-        self._route_publisher, self._cluster, self._settings, self._spawn_task = (
-            route_publisher,
-            cluster,
-            settings,
-            spawn,
-        )
+        self._database_entry_store = databases
+        self._database_mover = moves
+        self._host_pool = hosts
+        self._follower_node_monitor = surveyor
+        self._route_publisher = route_publisher
+        self._cluster = cluster
+        self._settings = settings
+        self._spawn_task = spawn
         self._moving_actors: set[str] = set()
         self._is_flushing_to_cold_storage = False
         self._hosted_move_semaphore = asyncio.Semaphore(_MAX_CONCURRENT_HOSTED_MOVES)
@@ -194,7 +190,8 @@ class NodeEvacuator:
             )
 
     async def _move_dedicated_actor(self, actor: str, node: str) -> None:
-        entry, destination = self._database_entry_store.find_active_database(database_of_actor(actor)), ""
+        entry = self._database_entry_store.find_active_database(database_of_actor(actor))
+        destination = ""
         self._check_has_other_node(entry.allowed_regions if entry else ())
         if (
             entry is not None
@@ -225,7 +222,8 @@ class NodeEvacuator:
         await self._host_pool.stop_empty_host(host.name)
 
     async def _move_hosted_actor(self, source: HostSupervisor, actor: str) -> None:
-        entry, node = self._database_entry_store.find_active_database(database_of_actor(actor)), ""
+        entry = self._database_entry_store.find_active_database(database_of_actor(actor))
+        node = ""
         if entry is None or not source.is_draining:
             return
         if actor == primary_actor_name(entry.name):

@@ -50,12 +50,12 @@ class DrainingFollowerReplacer:
         hibernation: Hibernator,
         cluster: Cluster,
     ) -> None:
-        self._catalogue_primary, self._database_entry_store, self._follower_node_monitor = (
-            primary,
-            databases,
-            surveyor,
-        )
-        self._database_waker, self._hibernator, self._cluster = waking, hibernation, cluster
+        self._catalogue_primary = primary
+        self._database_entry_store = databases
+        self._follower_node_monitor = surveyor
+        self._database_waker = waking
+        self._hibernator = hibernation
+        self._cluster = cluster
         self._concurrent_databases_semaphore = asyncio.Semaphore(_MAX_DATABASES_REPLACING_FOLLOWERS)
         self._spare_followers_already_probed: set[str] = set()
         self._followers_to_replace: Collection[str] = ()
@@ -127,21 +127,24 @@ class DrainingFollowerReplacer:
             if _followers_that_are_members(one.members, self._followers_to_replace)
         ]
         batch: Sequence[DatabaseEntry | None] = [None, *awake]
-        after, tried = "", {one.name for one in awake}
+        after = ""
+        tried = {one.name for one in awake}
         while batch:
             try:
                 await run_with_concurrency_limit(
                     self._concurrent_databases_semaphore, self._replace_in_database, batch
                 )
             except Error as error:
-                failure, self.last_error_message = failure or error, error.summary
+                failure = failure or error
+                self.last_error_message = error.summary
             batch = []
             while not batch and (
                 page := await self._database_entry_store.catalogue.list_databases_using_followers(
                     self._followers_to_replace, after, _DATABASES_PER_CATALOGUE_READ
                 )
             ):
-                after, batch = page[-1].name, [one for one in page if one.name not in tried]
+                after = page[-1].name
+                batch = [one for one in page if one.name not in tried]
         if failure is not None:
             raise failure
 

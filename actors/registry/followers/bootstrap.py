@@ -34,11 +34,9 @@ class LogBootstrapper:
     """
 
     def __init__(self, followers: FollowerClient, surveyor: FollowerNodeMonitor, regions: Regions) -> None:
-        self._follower_client, self._follower_node_monitor, self._region_coordinates = (
-            followers,
-            surveyor,
-            regions,
-        )
+        self._follower_client = followers
+        self._follower_node_monitor = surveyor
+        self._region_coordinates = regions
         self._background_bootstrap_tasks: set[asyncio.Task[Member | None]] = set()
         self._bootstrapped_members_by_database: BoundedStringKeyCache[Members | None] = BoundedStringKeyCache(
             _BOOTSTRAPPED_LOG_CACHE_SIZE
@@ -150,7 +148,8 @@ class LogBootstrapper:
             Unreachable: No quorum has created the log.
         """
         assert entry.members is not None, "members are written before the log is founded"
-        everyone, base = entry.members.current, log_start_after_fork_or_recovery(entry, entry.members)
+        everyone = entry.members.current
+        base = log_start_after_fork_or_recovery(entry, entry.members)
         left = {
             asyncio.create_task(
                 self._create_log_on_follower(

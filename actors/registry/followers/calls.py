@@ -25,7 +25,9 @@ class FollowerClient:
     """Sends requests to followers by name. `catalogue_id` is the id of the catalogue's database."""
 
     def __init__(self, ask: SendRequest, dial: ConnectToActor, catalogue_id: str) -> None:
-        self._send_request, self._connect_to_follower, self._catalogue_database_id = ask, dial, catalogue_id
+        self._send_request = ask
+        self._connect_to_follower = dial
+        self._catalogue_database_id = catalogue_id
         self._shared_connection_by_follower: dict[str, asyncio.Task[Connection]] = {}
 
     async def call_on_shared_connection(

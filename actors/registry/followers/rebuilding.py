@@ -72,8 +72,11 @@ class DatabaseRebuilder:
         rebuilt: RecoveryPoint | None,
         ask: FollowerRequestSender,
     ) -> None:
-        self._catalogue, self._settings, self._call_follower = catalogue, settings, ask
-        self._catalogue_database_id, self._catalogue_recovery_point = registry_id, rebuilt
+        self._catalogue = catalogue
+        self._settings = settings
+        self._call_follower = ask
+        self._catalogue_database_id = registry_id
+        self._catalogue_recovery_point = rebuilt
         self.last_error_message = ""
         self._recovery_point_by_database: dict[str, RecoveryPoint] = {}
 
@@ -99,10 +102,8 @@ class DatabaseRebuilder:
 
         A retry reuses the points that were read already, because each read takes about a second.
         """
-        entries, slots = (
-            await self._catalogue.list_databases(),
-            asyncio.Semaphore(limits.MAX_DATABASES_RECONCILED_AT_ONCE),
-        )
+        entries = await self._catalogue.list_databases()
+        slots = asyncio.Semaphore(limits.MAX_DATABASES_RECONCILED_AT_ONCE)
 
         async def read_point(entry: DatabaseEntry) -> None:
             async with slots:
@@ -252,7 +253,8 @@ class DatabaseRebuilder:
                 return
             chunks = chunks_before_clock_regression(found.chunks, last_us)
             segment = await asyncio.to_thread(archive.upload_segment, after, chunks)
-            after, last_us = segment.last_position, segment.last_timestamp_us
+            after = segment.last_position
+            last_us = segment.last_timestamp_us
 
     def _read_recovery_point_tolerating_corruption(self, entry: DatabaseEntry) -> RecoveryPoint:
         try:
@@ -310,7 +312,8 @@ class DatabaseRebuilder:
 
     async def build_recovery_report(self) -> RecoveryReport:
         """Return the recovered databases with their recovery points."""
-        entries, deleted = await self._catalogue.list_databases(), await self._catalogue.tombstone_ids()
+        entries = await self._catalogue.list_databases()
+        deleted = await self._catalogue.tombstone_ids()
         ids = [self._catalogue_database_id, *(one.database_id for one in entries)]
         known = (*ids, *deleted)
         own = self._catalogue_recovery_point and RebuiltDatabase(

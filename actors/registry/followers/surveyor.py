@@ -57,7 +57,9 @@ class FollowerNodeMonitor:
         self.followers_stopped_by_drain: set[str] = set()
         self._disk_problems: tuple[str, ...] = ()
         self._node_check_errors: tuple[str, ...] = ()
-        self._cluster, self._simulated_regions, self._get_monotonic_seconds = cluster, tuple(virtual), clock
+        self._cluster = cluster
+        self._simulated_regions = tuple(virtual)
+        self._get_monotonic_seconds = clock
         self._nodes_with_scanned_disks = {site.node for site in sites}
         self._follower_added_at: dict[str, float] = {}
         self._disk_scan_retries: dict[str, _DiskScanRetry] = {}
@@ -227,7 +229,8 @@ class FollowerNodeMonitor:
             await self._cluster.start_followers(available)
             if self._simulated_regions:
                 return
-            now, few = self._get_monotonic_seconds(), len(available) < limits.FOLLOWERS
+            now = self._get_monotonic_seconds()
+            few = len(available) < limits.FOLLOWERS
             self._too_few_followers_since = (self._too_few_followers_since or now) if few else None
             is_overdue = (
                 self._too_few_followers_since is not None
@@ -258,7 +261,8 @@ class FollowerNodeMonitor:
         return [node.id for node in unscanned if not node.draining and node.id not in waiting]
 
     async def _scan_disks_and_start_followers(self, growth: ExtraFollowerNodeRequest, *, spare: bool) -> None:
-        live, before = self._live_nodes_by_id, self._is_draining_by_follower_node()
+        live = self._live_nodes_by_id
+        before = self._is_draining_by_follower_node()
         if any(before.values()) and before != self._was_node_draining_at_last_scan:
             # A dead node may return with its journal, but a draining one will not.
             spare |= len(await self.available_follower_locations(cached=True)) < limits.FOLLOWERS
@@ -274,7 +278,8 @@ class FollowerNodeMonitor:
             for site in found.follower_locations
             if site not in self.follower_locations
         }
-        self.follower_locations, self._disk_problems = found.follower_locations, found.problems
+        self.follower_locations = found.follower_locations
+        self._disk_problems = found.problems
         self._update_nodes_eligible_for_actors()
         # A node that was lost or drained during the survey causes another one.
         self._was_node_draining_at_last_scan = (

@@ -33,15 +33,19 @@ class DatabaseDeleter:
         *,
         cold: bool,
     ) -> None:
-        self._database_entry_store, self._actor_reconciler, self._cluster = databases, reconciler, cluster
-        self._get_unix_time_us, self._has_cold_storage = clock_us, cold
+        self._database_entry_store = databases
+        self._actor_reconciler = reconciler
+        self._cluster = cluster
+        self._get_unix_time_us = clock_us
+        self._has_cold_storage = cold
 
     async def delete(self, name: str, database_id: str) -> None:
         """Delete a database once its primary has uploaded its last writes. See `Registry.delete`."""
         while True:
             seen = await self._database_entry_store.get(name, database_id)
             check_not_protected(name, seen.limits, "deleting")
-            database_id, instance = seen.database_id, self._actor_reconciler.find_tracked_primary_actor(name)
+            database_id = seen.database_id
+            instance = self._actor_reconciler.find_tracked_primary_actor(name)
             until = (
                 await self._quiesce_primary_and_upload_log(seen)
                 if self._has_cold_storage and not seen.is_hibernating

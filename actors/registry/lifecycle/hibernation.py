@@ -54,8 +54,12 @@ class Hibernator:
         spawn: SpawnTaskCallback,
         on_hibernated: Callable[[Members], None],
     ) -> None:
-        self._database_entry_store, self._actor_reconciler, self._cluster = databases, reconciler, cluster
-        self.hibernate_after_seconds, self._spawn_task, self._on_hibernated = seconds, spawn, on_hibernated
+        self._database_entry_store = databases
+        self._actor_reconciler = reconciler
+        self._cluster = cluster
+        self.hibernate_after_seconds = seconds
+        self._spawn_task = spawn
+        self._on_hibernated = on_hibernated
         self._closing_actors_by_host: dict[str, set[str]] = {}
         self._actor_close_semaphore_by_host: dict[str, asyncio.Semaphore] = {}
         self._actor_close_retry_times_by_host: dict[str, dict[str, float]] = {}
@@ -129,11 +133,9 @@ class Hibernator:
 
         If the host actor is nearly full, also close those that have been idle longest.
         """
-        awake, closing, kept = (
-            self._database_entry_store.awake_databases,
-            self._closing_actors_by_host.setdefault(host, set()),
-            {*self.actors_that_failed_to_close(host)},
-        )
+        awake = self._database_entry_store.awake_databases
+        closing = self._closing_actors_by_host.setdefault(host, set())
+        kept = {*self.actors_that_failed_to_close(host)}
         leaving = sum(awake.host_actor_running(actor) == host for actor in closing)
         excess = guest_count_to_evict(
             awake.used_and_reserved_slot_count(host) - leaving, report.max_hosted_actors

@@ -46,8 +46,13 @@ class Relocator:
         regions: Regions,
         spawn: SpawnTaskCallback,
     ) -> None:
-        self._databases, self._mover, self._waker, self._bootstrapper = databases, mover, waker, bootstrapper
-        self._cluster, self._regions, self._spawn_task = cluster, regions, spawn
+        self._databases = databases
+        self._mover = mover
+        self._waker = waker
+        self._bootstrapper = bootstrapper
+        self._cluster = cluster
+        self._regions = regions
+        self._spawn_task = spawn
         self._step_by_name: dict[str, str] = {}
         self._problem_by_name: dict[str, str] = {}
         self._slots = asyncio.Semaphore(_MAX_CONCURRENT_MOVES)
@@ -100,10 +105,8 @@ class Relocator:
                 await self._databases.commit_entry(msgspec.structs.replace(current, moving_to=""))
 
     async def _move_followers(self, entry: DatabaseEntry) -> None:
-        actor, candidates = (
-            primary_actor_name(entry.name),
-            await self._bootstrapper.candidate_followers(entry),
-        )
+        actor = primary_actor_name(entry.name)
+        candidates = await self._bootstrapper.candidate_followers(entry)
         seconds = limits.FOLLOWER_REPLACEMENT_TIMEOUT_SECONDS + limits.ACTOR_CALL_TIMEOUT_SECONDS
         primary = self._cluster.actor_proxy(Primary, actor, host=entry.primary_host_actor)
         await primary.wait_until_started()

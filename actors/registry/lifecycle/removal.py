@@ -46,7 +46,9 @@ class FollowerDataRemover:
 
     def __init__(self, catalogue: Catalogue, ask: SendDropRequest, *, cold: bool) -> None:
         self.may_have_databases_to_drop = True
-        self._catalogue, self._send_drop_request, self._has_cold_storage = catalogue, ask, cold
+        self._catalogue = catalogue
+        self._send_drop_request = ask
+        self._has_cold_storage = cold
         self._followers_that_confirmed_drop: dict[tuple[str, bool], set[str]] = {}
 
     async def drop_deleted_database_logs(self, present: Collection[str], now_us: int) -> None:
@@ -57,7 +59,8 @@ class FollowerDataRemover:
         if not self.may_have_databases_to_drop:
             return
         deleted = await self._catalogue.tombstones_awaiting_follower_drop()
-        self.may_have_databases_to_drop, responsive = bool(deleted), set(present)
+        self.may_have_databases_to_drop = bool(deleted)
+        responsive = set(present)
         for one in deleted:
             seconds = (now_us - one.deleted_us) / 1e6
             if (
@@ -131,9 +134,13 @@ class ColdStorageRemover:
         open_at: Callable[[str], Store] = open_store,
         is_foreign: Callable[[], Awaitable[bool]] | None = None,
     ) -> None:
-        self.last_error_message, self._is_store_unavailable = "", False
-        self._open_store_at_location, self._has_conflicting_catalogue_archive = open_at, is_foreign
-        self._catalogue, self._follower_data_remover, self._settings = catalogue, removal, settings
+        self.last_error_message = ""
+        self._is_store_unavailable = False
+        self._open_store_at_location = open_at
+        self._has_conflicting_catalogue_archive = is_foreign
+        self._catalogue = catalogue
+        self._follower_data_remover = removal
+        self._settings = settings
         self._get_unix_time_us = clock_us
 
     async def run(self) -> None:

@@ -35,7 +35,9 @@ class DatabaseWaker:
     def __init__(
         self, databases: DatabaseEntryStore, reconciler: DatabaseActorReconciler, spawn: SpawnTaskCallback
     ) -> None:
-        self._database_entry_store, self._actor_reconciler, self._spawn_task = databases, reconciler, spawn
+        self._database_entry_store = databases
+        self._actor_reconciler = reconciler
+        self._spawn_task = spawn
         self._pending_wakes_by_name: dict[str, WakeResultFuture] = {}
         self._wake_semaphore = asyncio.Semaphore(_MAX_CONCURRENT_WAKES)
 
@@ -46,10 +48,8 @@ class DatabaseWaker:
         actor instead of starting processes for it.
         """
         if name not in self._pending_wakes_by_name:
-            entry, instance = (
-                self._database_entry_store.find_active_database(name),
-                self._actor_reconciler.find_tracked_primary_actor(name),
-            )
+            entry = self._database_entry_store.find_active_database(name)
+            instance = self._actor_reconciler.find_tracked_primary_actor(name)
             if entry and instance and instance.is_started:
                 return entry
             if len(self._pending_wakes_by_name) >= _MAX_DATABASES_WAITING_TO_WAKE:

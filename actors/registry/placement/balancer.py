@@ -48,13 +48,12 @@ class PlacementBalancer:
         config: Config,
         spawn: SpawnTaskCallback,
     ) -> None:
-        self._database_entry_store, self._database_mover, self._cluster, self._follower_node_monitor = (
-            databases,
-            moves,
-            cluster,
-            surveyor,
-        )
-        self._config, self._spawn_task = config, spawn
+        self._database_entry_store = databases
+        self._database_mover = moves
+        self._cluster = cluster
+        self._follower_node_monitor = surveyor
+        self._config = config
+        self._spawn_task = spawn
         self._busy_database_tracker = promotion.BusyDatabaseTracker()
         self._pending_placement_checks: dict[str, None] = {}
         self._move_retry_at_by_database: dict[str, float] = {}
@@ -191,9 +190,11 @@ class PlacementBalancer:
         ]
         if not entries:
             return {}
-        began, before = boottime(), await self._fetch_query_counts(entries)
+        began = boottime()
+        before = await self._fetch_query_counts(entries)
         await asyncio.sleep(_QUERY_RATE_SAMPLE_SECONDS)
-        after, seconds = await self._fetch_query_counts(entries), boottime() - began
+        after = await self._fetch_query_counts(entries)
+        seconds = boottime() - began
         return {
             entry.name: max(
                 abs(after.get(one, 0) - before.get(one, 0)) for one in entry.host_actor_by_primary_or_replica

@@ -91,14 +91,16 @@ class HostSupervisor:
 
     def __init__(self, name: str, node: str, context: HostSupervisorDependencies) -> None:
         self.group = HostGroup.of_host(name)
-        self.name, self.region, self.node, self._dependencies = name, self.group.region, node, context
-        self.max_hosted_actors, self.has_unstoppable_actor, self.has_applied_full_assignments = (
-            0,
-            False,
-            False,
-        )
+        self.name = name
+        self.region = self.group.region
+        self.node = node
+        self._dependencies = context
+        self.max_hosted_actors = 0
+        self.has_unstoppable_actor = False
+        self.has_applied_full_assignments = False
         self.busiest_actor_query_rates: tuple[tuple[str, float], ...] = ()
-        self._cluster, self._awake_databases = context.cluster, context.databases.awake_databases
+        self._cluster = context.cluster
+        self._awake_databases = context.databases.awake_databases
         self._is_responding = self._are_actor_assignments_synced = False
         self._assignment_sync_request_id = 0
         self._assignment_sync_needed = asyncio.Event()
@@ -158,10 +160,8 @@ class HostSupervisor:
 
         If the request fails, the host actor is later sent the complete list of its assignments.
         """
-        change, done = (
-            HostActorAssignments(self._dependencies.message_version_counter.next_version(), start, stop),
-            asyncio.Event(),
-        )
+        change = HostActorAssignments(self._dependencies.message_version_counter.next_version(), start, stop)
+        done = asyncio.Event()
 
         async def send() -> None:
             try:
@@ -200,10 +200,8 @@ class HostSupervisor:
                 self._assignment_sync_needed.set()
                 await asyncio.sleep(_HOST_PROBE_INTERVAL_SECONDS)
             else:
-                self._are_actor_assignments_synced, self.has_applied_full_assignments = (
-                    not self._assignment_sync_needed.is_set(),
-                    True,
-                )
+                self._are_actor_assignments_synced = not self._assignment_sync_needed.is_set()
+                self.has_applied_full_assignments = True
                 self._dependencies.on_host_capacity_change()
 
     # Supervision
@@ -254,11 +252,9 @@ class HostSupervisor:
                 await self._relocate_if_partitioned(report)
 
     def _handle_load_report(self, report: HostActorLoadReport) -> None:
-        self.max_hosted_actors, self.busiest_actor_query_rates, self._is_responding = (
-            report.max_hosted_actors,
-            report.busiest_actor_query_rates,
-            True,
-        )
+        self.max_hosted_actors = report.max_hosted_actors
+        self.busiest_actor_query_rates = report.busiest_actor_query_rates
+        self._is_responding = True
         if report.full_list_request_id:
             self._assignment_sync_request_id = report.full_list_request_id
             self._assignment_sync_needed.set()
@@ -319,7 +315,8 @@ class HostSupervisor:
 
     async def _relocate_if_partitioned(self, report: HostActorLoadReport) -> None:
         """Move the host actor to another node if it cannot reach followers that the registry can reach."""
-        quorum, now = majority(limits.FOLLOWERS), boottime()
+        quorum = majority(limits.FOLLOWERS)
+        now = boottime()
         if len(report.unresponsive_followers) < quorum or now < self._next_relocation_allowed_at:
             self._cut_off_from_followers_since = None
             return

@@ -71,7 +71,8 @@ class HostPool:
             actors_that_failed_to_close,
             self.notify_slot_waiters,
         )
-        self._awake_databases, self._settings = databases.awake_databases, settings
+        self._awake_databases = databases.awake_databases
+        self._settings = settings
         self._supervisors: dict[str, HostSupervisor] = {}
         self._capacity_changed_event = asyncio.Event()
         self._last_eviction_poll_at_by_host: dict[str, float] = {}
@@ -134,7 +135,8 @@ class HostPool:
             Unreachable: No host actor of the region responds.
         """
         in_region = await self._nodes_in_region(group.region)
-        is_primary, began = actor == primary_actor_name(database_of_actor(actor)), boottime()
+        is_primary = actor == primary_actor_name(database_of_actor(actor))
+        began = boottime()
         while True:
             loads = self._host_occupancies(group)
             if needs_another_host_actor(
@@ -154,7 +156,8 @@ class HostPool:
 
     async def has_room_on_another_host(self, host: HostSupervisor) -> bool:
         """Return whether another host actor in the same region has a free slot, or a new one can be started."""
-        nodes, loads = await self._nodes_in_region(host.region), self._host_occupancies(host.group)
+        nodes = await self._nodes_in_region(host.region)
+        loads = self._host_occupancies(host.group)
         can_start = self._choose_node_for_new_host(host.group, nodes) is not None
         return can_start or any(
             one.name != host.name and one.primary_and_replica_count < (one.max_primaries_and_replicas or 1)
@@ -172,7 +175,8 @@ class HostPool:
         return [one for one in nodes if one.region == region]
 
     def _choose_node_for_new_host(self, group: HostGroup, nodes: list[Node]) -> str | None:
-        ids, head = [one.id for one in nodes], next((one.id for one in nodes if one.head), "")
+        ids = [one.id for one in nodes]
+        head = next((one.id for one in nodes if one.head), "")
         staying = [one for one in self._host_occupancies(group) if not self[one.name].is_draining]
         return choose_node_for_host_actor(staying, ids, self._settings.config.hosts_per_node, head)
 
@@ -188,7 +192,8 @@ class HostPool:
             self._supervisors[name] = HostSupervisor(name, node, self._supervisor_dependencies)
 
     async def _wait_for_free_host_slot(self, actor: str, group: HostGroup, waited_seconds: float) -> None:
-        loads, changed = self._host_occupancies(group), self._capacity_changed_event
+        loads = self._host_occupancies(group)
+        changed = self._capacity_changed_event
         if all(one.max_primaries_and_replicas for one in loads) and waited_seconds >= _FREE_SLOT_WAIT_SECONDS:
             raise Overloaded(
                 f"The hosts of region {group.region!r} are full, and none of their databases is idle.",

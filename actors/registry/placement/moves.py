@@ -57,13 +57,12 @@ class DatabaseMover:
         monitor: FollowerNodeMonitor,
         regions: Regions,
     ) -> None:
-        self._follower_node_monitor, self._regions = monitor, regions
-        self._database_entry_store, self._actor_reconciler, self._host_pool, self._cluster = (
-            databases,
-            reconciler,
-            hosts,
-            cluster,
-        )
+        self._follower_node_monitor = monitor
+        self._regions = regions
+        self._database_entry_store = databases
+        self._actor_reconciler = reconciler
+        self._host_pool = hosts
+        self._cluster = cluster
 
     async def move_to_dedicated_actors(self, name: str) -> bool:
         """Move a database from a shared host actor to dedicated actors, and return whether it moved.
@@ -218,7 +217,8 @@ class DatabaseMover:
         The destination downloads the database first. Raises an `Error` if the move must be tried again, for example
         because an import is running.
         """
-        actor, group = primary_actor_name(seen.name), HostGroup(seen.moving_to, seen.allowed_regions)
+        actor = primary_actor_name(seen.name)
+        group = HostGroup(seen.moving_to, seen.allowed_regions)
         source = (await self._cluster.actor_process_state(seen.primary_host_actor or actor)).node
         if await self._has_arrived(seen, source):
             return
@@ -267,7 +267,8 @@ class DatabaseMover:
         Raises an `Error` if the move must wait: the download failed, or the primary's current node may hold the
         only evidence of a lost write.
         """
-        actor, state = primary_actor_name(entry.name), ""
+        actor = primary_actor_name(entry.name)
+        state = ""
         primary = self._cluster.actor_proxy(Primary, actor, host=entry.primary_host_actor)
         with contextlib.suppress(Error):  # a silent primary moves too, and the followers have its whole log
             state = (await primary.status()).state
@@ -308,7 +309,8 @@ class DatabaseMover:
         Raises:
             Unreachable: The primary is running a script or an import, whose client could not learn the outcome.
         """
-        until, is_drained = boottime() + seconds, True
+        until = boottime() + seconds
+        is_drained = True
         with contextlib.suppress(Error):
             while not await self._drain_primary_queries(entry):
                 if boottime() >= until:

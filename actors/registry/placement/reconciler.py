@@ -75,18 +75,16 @@ class DatabaseActorReconciler:
         before_kill: Callable[[str], Awaitable[None]],
     ) -> None:
         self._before_kill = before_kill
-        self._database_entry_store, self._awake_databases, self._cluster, self._host_pool = (
-            databases,
-            databases.awake_databases,
-            cluster,
-            hosts,
-        )
-        self._follower_node_monitor, self._log_bootstrapper, self._database_rebuilder = (
-            surveyor,
-            bootstrapper,
-            rebuilding,
-        )
-        self._route_publisher, self._config, self._spawn_task = route_publisher, config, spawn
+        self._database_entry_store = databases
+        self._awake_databases = databases.awake_databases
+        self._cluster = cluster
+        self._host_pool = hosts
+        self._follower_node_monitor = surveyor
+        self._log_bootstrapper = bootstrapper
+        self._database_rebuilder = rebuilding
+        self._route_publisher = route_publisher
+        self._config = config
+        self._spawn_task = spawn
         self._tracked_actors_by_database: dict[str, list[TrackedDatabaseActor]] = {}
         self._needs_reconcile_by_database: dict[str, bool] = {}
         self._error_message_by_database: dict[str, str] = {}
@@ -177,10 +175,8 @@ class DatabaseActorReconciler:
                 async with self._reconcile_semaphore, self._database_entry_store.lock_database_name(name):
                     await self.reconcile(name)
             except Error as error:
-                self._error_message_by_database[name], self._needs_reconcile_by_database[name] = (
-                    error.summary,
-                    True,
-                )
+                self._error_message_by_database[name] = error.summary
+                self._needs_reconcile_by_database[name] = True
                 await asyncio.sleep(
                     _RECONCILE_RETRY_BACKOFF.delay_seconds(attempt, machine.current_machine.random())
                 )
@@ -256,10 +252,8 @@ class DatabaseActorReconciler:
             entry.name
         )  # after the commit, a later registry would take them for wanted
         entry = await self.ensure_log_bootstrapped(entry)
-        nodes, regions = (
-            await self._follower_node_monitor.nodes_eligible_for_actors(cached=True),
-            await self._follower_node_monitor.regions(cached=True),
-        )
+        nodes = await self._follower_node_monitor.nodes_eligible_for_actors(cached=True)
+        regions = await self._follower_node_monitor.regions(cached=True)
         entry, actor = (
             entry_with_added_replica_regions(entry, regions).with_state(DatabaseState.ACTIVE),
             primary_actor_name(entry.name),
@@ -356,10 +350,8 @@ class DatabaseActorReconciler:
             entry = await self.start_hosted_replica(entry, region)
 
     async def _start_actor(self, entry: DatabaseEntry, actor: str) -> None:
-        host_actor_name, instances = (
-            entry.hosts_by_actor.get(actor, ""),
-            self._tracked_actors_by_database.setdefault(entry.name, []),
-        )
+        host_actor_name = entry.hosts_by_actor.get(actor, "")
+        instances = self._tracked_actors_by_database.setdefault(entry.name, [])
         instance = next(
             (one for one in instances if (one.actor_name, one.host_actor_name) == (actor, host_actor_name)),
             None,
@@ -405,10 +397,8 @@ class DatabaseActorReconciler:
         return True
 
     async def _stop_unwanted_actors(self, name: str, only: str = "") -> None:
-        entry, instances = (
-            self._awake_databases.entries_by_name.get(name),
-            self._tracked_actors_by_database.get(name, []),
-        )
+        entry = self._awake_databases.entries_by_name.get(name)
+        instances = self._tracked_actors_by_database.get(name, [])
         wanted = (
             {
                 (actor, host, entry.database_id)

@@ -34,15 +34,14 @@ class RoutePublisher:
         versions: MessageVersionCounter,
         detector: FailureDetector,
     ) -> None:
-        self._awake_databases, self._cluster, self._message_version_counter, self._failure_detector = (
-            awake,
-            cluster,
-            versions,
-            detector,
-        )
+        self._awake_databases = awake
+        self._cluster = cluster
+        self._message_version_counter = versions
+        self._failure_detector = detector
         self._delivered_table_version = 0
         self._changed_database_names: dict[str, None] = {}
-        self._routes_changed_event, self._publish_lock = asyncio.Event(), asyncio.Lock()
+        self._routes_changed_event = asyncio.Event()
+        self._publish_lock = asyncio.Lock()
 
     def mark_route_changed(self, name: str) -> None:
         """Mark a database's route as changed, so that it is sent to the routing actor soon."""
@@ -79,11 +78,9 @@ class RoutePublisher:
         Raises an `Error` if they cannot be delivered.
         """
         async with self._publish_lock:
-            since, changed, entries = (
-                0 if whole else self._delivered_table_version,
-                self._changed_database_names,
-                self._awake_databases.entries_by_name,
-            )
+            since = 0 if whole else self._delivered_table_version
+            changed = self._changed_database_names
+            entries = self._awake_databases.entries_by_name
             if since and not changed:
                 return
             routes = {
@@ -98,7 +95,8 @@ class RoutePublisher:
                 base_version=since,
                 removed_databases=gone,
             )
-            self._changed_database_names, self._delivered_table_version = {}, 0
+            self._changed_database_names = {}
+            self._delivered_table_version = 0
             await self._cluster.publish_routing_table(table)
             self._delivered_table_version = table.version
 

@@ -32,7 +32,9 @@ class ActorStartQueue:
     """
 
     def __init__(self, cluster: Cluster, retry: Callable[[str], None], spawn: SpawnTaskCallback) -> None:
-        self._cluster, self._on_start_slot_available, self._spawn_task = cluster, retry, spawn
+        self._cluster = cluster
+        self._on_start_slot_available = retry
+        self._spawn_task = spawn
         self._max_concurrent_starts = 1
         self._waiting_actors: dict[str, None] = {}
         self._starting_actors: dict[str, object] = {}
@@ -42,7 +44,8 @@ class ActorStartQueue:
 
         An actor without a slot is queued. Free a slot with `release_slot_when_up` or `remove`.
         """
-        self._max_concurrent_starts, self._waiting_actors[actor] = max_starts, None
+        self._max_concurrent_starts = max_starts
+        self._waiting_actors[actor] = None
         if actor not in self._actors_allowed_to_start():
             return False
         del self._waiting_actors[actor]

@@ -12,7 +12,8 @@ class MessageVersionCounter:
     """
 
     def __init__(self) -> None:
-        self.epoch, self._issued_version_count = 0, 0
+        self.epoch = 0
+        self._issued_version_count = 0
 
     def next_version(self) -> int:
         """Return a message version that is higher than any issued by this registry or an earlier one."""

@@ -42,7 +42,8 @@ async def find_missing_logs(
             expected.setdefault(one.follower, []).append((entry.database_id, one.incarnation))
 
     async def check(follower: str, holdings: list[tuple[str, str]]) -> set[str] | None:
-        found, left = set[str](), iter(holdings)
+        found = set[str]()
+        left = iter(holdings)
         while part := tuple(islice(left, limits.HIBERNATED_LOGS_PER_AUDIT_REQUEST)):
             try:
                 answer = await ask(follower, m.FindMissingLogsRequest("", part))
@@ -90,13 +91,12 @@ class FollowerLogAudit:
         max_repairs: Callable[[], Awaitable[int]],
         clock: Callable[[], float] = boottime,
     ) -> None:
-        (
-            self._fetch_catalogue_page,
-            self._get_followers_on_live_nodes,
-            self._send_check_logs_request,
-            self._repair_database,
-        ) = page, present, ask, repair
-        self._get_max_concurrent_repairs, self._now_seconds = max_repairs, clock
+        self._fetch_catalogue_page = page
+        self._get_followers_on_live_nodes = present
+        self._send_check_logs_request = ask
+        self._repair_database = repair
+        self._get_max_concurrent_repairs = max_repairs
+        self._now_seconds = clock
         self._last_audited_database_name = ""
         self._silent_since_by_follower: dict[str, float] = {}
         self._last_repair_time_by_database: dict[str, float] = {}
@@ -141,7 +141,8 @@ class FollowerLogAudit:
 
     async def scan_all_databases(self) -> None:
         """Check every database's follower logs once, without pauses or repairs, and then set `first_scan_done`."""
-        after, silent = "", set[str]()
+        after = ""
+        silent = set[str]()
 
         async def ask(follower: str, message: m.FindMissingLogsRequest) -> object:
             # a silent follower causes only one timeout
@@ -176,7 +177,8 @@ class FollowerLogAudit:
         before all repairs had started. The next call then checks the same page.
         """
         entries = await self._fetch_catalogue_page(self._last_audited_database_name, DATABASES_PER_AUDIT_PAGE)
-        found, now = await find_missing_logs(self._send_check_logs_request, entries), self._now_seconds()
+        found = await find_missing_logs(self._send_check_logs_request, entries)
+        now = self._now_seconds()
         self._record_followers_holding_logs(entries, found)
         responding = {one for one, lost in found.items() if lost is not None}
         silent = dict.fromkeys(found, now) | self._silent_since_by_follower
@@ -189,10 +191,8 @@ class FollowerLogAudit:
             if now - since >= limits.FOLLOWER_GONE_SECONDS
         }
         present = await self._get_followers_on_live_nodes() if gone else set[str]()
-        slots, until = (
-            asyncio.Semaphore(await self._get_max_concurrent_repairs()),
-            now + limits.HIBERNATED_LOG_AUDIT_PAUSE_SECONDS,
-        )
+        slots = asyncio.Semaphore(await self._get_max_concurrent_repairs())
+        until = now + limits.HIBERNATED_LOG_AUDIT_PAUSE_SECONDS
 
         to_repair: list[tuple[DatabaseEntry, list[str]]] = []
         for entry in entries:
@@ -225,8 +225,6 @@ class FollowerLogAudit:
             entries[-1].name if len(entries) == DATABASES_PER_AUDIT_PAGE else ""
         )
         if not self._last_audited_database_name:
-            self._follower_sets_seen_last_pass, self._follower_sets_seen_this_pass = (
-                self._follower_sets_seen_this_pass,
-                set(),
-            )
+            self._follower_sets_seen_last_pass = self._follower_sets_seen_this_pass
+            self._follower_sets_seen_this_pass = set()
         return True

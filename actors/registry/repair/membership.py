@@ -36,8 +36,12 @@ class MembershipRepair:
         hibernation: Hibernator,
         spawn: SpawnTaskCallback,
     ) -> None:
-        self._database_entry_store, self._cluster, self._log_bootstrapper = databases, cluster, bootstrapper
-        self._database_waker, self._database_hibernator, self._spawn_task = waking, hibernation, spawn
+        self._database_entry_store = databases
+        self._cluster = cluster
+        self._log_bootstrapper = bootstrapper
+        self._database_waker = waking
+        self._database_hibernator = hibernation
+        self._spawn_task = spawn
         self._bootstrapping_database_ids: set[str] = set()
 
     async def is_former_member(self, follower: str, entry: DatabaseEntry) -> bool:
@@ -87,13 +91,12 @@ class MembershipRepair:
         use, because one lost disk can affect thousands of databases.
         """
         await self._database_waker.wake(entry.name)
-        until, is_late = boottime() + limits.REHIBERNATE_AFTER_REPAIR_SECONDS, False
+        until = boottime() + limits.REHIBERNATE_AFTER_REPAIR_SECONDS
+        is_late = False
         while not is_late:
             await asyncio.sleep(limits.FOLLOWER_REJOIN_DELAY_SECONDS / 4)
-            is_late, current = (
-                boottime() >= until,
-                self._database_entry_store.awake_databases.find_by_id(entry.database_id),
-            )
+            is_late = boottime() >= until
+            current = self._database_entry_store.awake_databases.find_by_id(entry.database_id)
             if current is None:
                 return
             with contextlib.suppress(Error):  # the primary is not up yet, or the replacement is silent too

@@ -32,12 +32,11 @@ class FailureReportHandler:
         membership: MembershipRepair,
         lookup: Callable[[str], Awaitable[DatabaseEntry]],
     ) -> None:
-        self._database_entry_store, self._actor_reconciler, self._actor_supervisor = (
-            databases,
-            reconciler,
-            supervision,
-        )
-        self._membership_repair, self._look_up_database = membership, lookup
+        self._database_entry_store = databases
+        self._actor_reconciler = reconciler
+        self._actor_supervisor = supervision
+        self._membership_repair = membership
+        self._look_up_database = lookup
 
     async def on_primary_missing(self, name: str) -> bool:
         """Handle a report of an unreachable primary. Return whether the primary was replaced."""

@@ -74,7 +74,9 @@ class FailureDetector:
         sites: Callable[[], Sequence[FollowerLocation]],
         limit_seconds: float = limits.ACTOR_START_TIMEOUT_SECONDS,
     ) -> None:
-        self._cluster, self._get_follower_locations, self._hang_limit_seconds = cluster, sites, limit_seconds
+        self._cluster = cluster
+        self._get_follower_locations = sites
+        self._hang_limit_seconds = limit_seconds
         self._last_replacement_by_actor: dict[str, tuple[int, float]] = {}
         """The backoff of each actor, and the time of its last replacement."""
 
@@ -116,7 +118,9 @@ class FailureDetector:
         )
 
     async def _wait_for_failure(self, actor: str, responded: asyncio.Event) -> ActorFailure:
-        watched, since, silent_at_cpu = None, boottime(), math.inf
+        watched = None
+        since = boottime()
+        silent_at_cpu = math.inf
         while True:
             await asyncio.sleep(
                 min(
@@ -124,14 +128,14 @@ class FailureDetector:
                     _MAX_LIVENESS_CHECK_PAUSE_SECONDS,
                 )
             )
-            process, backoff = (
-                await self._cluster.actor_process_state(actor),
-                self.failure_timeout_multiplier(actor),
-            )
+            process = await self._cluster.actor_process_state(actor)
+            backoff = self.failure_timeout_multiplier(actor)
             if process == ActorProcessState():
                 return ActorFailure(RestartCause.CRASH, process)
             if process != watched:  # it has started, or has been restarted
-                watched, since, silent_at_cpu = process, boottime(), math.inf
+                watched = process
+                since = boottime()
+                silent_at_cpu = math.inf
             progress, is_node_lost = await self._probe_process_via_followers(process)
             seconds = (
                 limits.PROCESS_START_TIMEOUT_SECONDS if process.is_starting else self._hang_limit_seconds

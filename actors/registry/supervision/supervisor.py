@@ -37,7 +37,8 @@ StartReplacementActor = Callable[[str, bool], Awaitable[None]]
 
 FOLLOWER_PROBE_TIMEOUT_SECONDS = 2.0
 """Time that a follower has to answer a probe. It does not depend on the length of a lease."""
-_STATE_OPEN, _STATE_OVER = "open", "over"
+_STATE_OPEN = "open"
+_STATE_OVER = "over"
 
 
 class ActorSupervisor:
@@ -60,22 +61,13 @@ class ActorSupervisor:
         found: BootstrapDatabaseLog,
         config: Config = DEFAULT_CONFIG,
     ) -> None:
-        self._cluster, self._get_primary_config, self._primary_lease_seconds = (
-            cluster,
-            config_of,
-            config.lease_seconds,
-        )
-        (
-            self._fetch_follower_log_status,
-            self._failure_detector,
-            self._lock_database_entry,
-            self._create_log_on_followers,
-        ) = (
-            inspect,
-            detector,
-            locked_entry,
-            found,
-        )
+        self._cluster = cluster
+        self._get_primary_config = config_of
+        self._primary_lease_seconds = config.lease_seconds
+        self._fetch_follower_log_status = inspect
+        self._failure_detector = detector
+        self._lock_database_entry = locked_entry
+        self._create_log_on_followers = found
         self._actors_being_diagnosed: set[str] = set()
 
     async def replace_primary_if_failed(self, entry: DatabaseEntry) -> bool:
@@ -141,7 +133,8 @@ class ActorSupervisor:
             self._actors_being_diagnosed.remove(actor)
 
     async def _detect_primary_failure(self, entry: DatabaseEntry, members: Members) -> ActorFailure | None:
-        actor, state = primary_actor_name(entry.name), ""
+        actor = primary_actor_name(entry.name)
+        state = ""
 
         async def has_no_lease() -> bool:
             return await has_primary_lease_expired(

@@ -33,11 +33,15 @@ class UsageCollector:
         host_names: Callable[[], Iterable[str]],
         clock_us: Callable[[], int],
     ) -> None:
-        self._catalogue, self._awake_databases = databases.catalogue, databases.awake_databases
-        self._cluster, self._host_names, self._clock_us = cluster, host_names, clock_us
+        self._catalogue = databases.catalogue
+        self._awake_databases = databases.awake_databases
+        self._cluster = cluster
+        self._host_names = host_names
+        self._clock_us = clock_us
         self._stored_by_actor: BoundedStringKeyCache[ReportId] = BoundedStringKeyCache(_REMEMBERED_ACTORS)
         self._write_slots = asyncio.Semaphore(_CONCURRENT_REPORT_WRITES)
-        self._read_lock, self._reader_count = asyncio.Lock(), 0
+        self._read_lock = asyncio.Lock()
+        self._reader_count = 0
 
     async def run(self) -> None:
         """Collect from all actors periodically, and prune once an hour, until cancelled."""

@@ -90,7 +90,8 @@ def build_statement(query: UsageQuery, current_hour: int) -> Statement:
         if one.operator in ("eq", "gt", "geq")
     ]
     first = int(max([oldest_kept_hour(current_hour), *bounds])) // HOUR_SECONDS * HOUR_SECONDS
-    hours, ids = f"hour >= {first}", "TRUE"
+    hours = f"hour >= {first}"
+    ids = "TRUE"
     if query.database_ids is not None:  # the keys begin with the hour, so SQLite seeks each hour separately
         hours = (
             f"hour IN (SELECT value FROM json_each({bind([*range(first, current_hour + 1, HOUR_SECONDS)])}))"

@@ -113,7 +113,8 @@ async def prune(catalogue: Catalogue, current_hour: int) -> None:
 
     Each transaction covers one hour, so that other changes of the catalogue do not wait long.
     """
-    run, oldest = catalogue.run_statement, oldest_kept_hour(current_hour)
+    run = catalogue.run_statement
+    oldest = oldest_kept_hour(current_hour)
     hours: UsageRows = await run(
         "SELECT DISTINCT hour FROM usage_hours WHERE hour < ? ORDER BY hour", current_hour
     )

@@ -87,7 +87,8 @@ def _referenced_objects(value: Any) -> list[Any] | None:
     """Return the objects that a value refers to directly, or None if they cannot be listed or are too many."""
     kind = type(value)
     if kind is FunctionType:
-        code, names = value.__code__, value.__globals__
+        code = value.__code__
+        names = value.__globals__
         parts = [code, value.__qualname__, value.__defaults__, value.__kwdefaults__, value.__dict__ or None]
         parts += [names.get(name, _MISSING_OR_REPEATED_MARKER) for name in _global_names_used_by_code(code)]
         try:

@@ -18,7 +18,8 @@ _SOURCE_FILE_CACHE_SIZE: Final = 4096
 
 def is_user_module(module: ModuleType) -> bool:
     """Return whether a module is `__main__`, or Python source outside the standard library and installed packages."""
-    name, file = module.__name__, vars(module).get("__file__")
+    name = module.__name__
+    file = vars(module).get("__file__")
     if name == "__main__":
         return True
     return isinstance(file, str) and name.partition(".")[0] != "raylite" and _is_user_source_file(file)

@@ -112,7 +112,8 @@ def _pickle_exported_method_by_name(method: Any) -> Any:
 
     Pickling by value would copy the caller's random generator, and so give the same numbers in every call.
     """
-    owner, name = method.__self__, getattr(method, "__name__", "")
+    owner = method.__self__
+    name = getattr(method, "__name__", "")
     module = None if isinstance(owner, ModuleType) else defining_module(type(owner))
     if module is not None and vars(module).get(name) is method and not is_user_module(module):
         return getattr, (module, name)

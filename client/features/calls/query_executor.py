@@ -41,9 +41,12 @@ class FunctionQueryExecutor(TransactionExecutor):
         config: Config,
         exchange: BlockingQuerySender,
     ) -> None:
-        self.database_name, self.database_id, self.config = database_name, database_id, config
+        self.database_name = database_name
+        self.database_id = database_id
+        self.config = config
         self.router = cast("Router", None)  # only cursors need one, and a function gets all rows at once
-        self.last_rowid_and_changes, self._send_to_primary = recalls, exchange
+        self.last_rowid_and_changes = recalls
+        self._send_to_primary = exchange
         self.requested_commit_or_rollback: Mode | None = None
         self.has_ended = False
 
@@ -85,12 +88,14 @@ class FunctionQueryExecutor(TransactionExecutor):
     async def commit(self, seconds: float | None) -> None:
         """Reject further queries, and have the primary commit when the `Database.call` function ends."""
         self.check_transaction_open()
-        self.requested_commit_or_rollback, self.has_ended = Mode.COMMIT, True
+        self.requested_commit_or_rollback = Mode.COMMIT
+        self.has_ended = True
 
     def roll_back(self) -> None:
         """Reject further queries, and have the primary roll back when the `Database.call` function ends."""
         if not self.has_ended:
-            self.requested_commit_or_rollback, self.has_ended = Mode.ROLLBACK, True
+            self.requested_commit_or_rollback = Mode.ROLLBACK
+            self.has_ended = True
 
 
 def run_without_event_loop(work: Coroutine[object, object, ResultT]) -> ResultT:

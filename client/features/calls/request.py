@@ -98,10 +98,8 @@ class RemoteFunctionCall:
         assert isinstance(executor, PrimaryExecutor | SessionExecutor), (
             "only databases and sessions have `call`"
         )
-        left, statements = (
-            resolve_timeout_seconds(seconds, executor.seconds, executor.config),
-            (Statement(placeholder_sql_for_function_call(self._function_name)),),
-        )
+        left = resolve_timeout_seconds(seconds, executor.seconds, executor.config)
+        statements = (Statement(placeholder_sql_for_function_call(self._function_name)),)
         code = self._pickled_function
         build = partial(
             Call,
@@ -144,7 +142,8 @@ class RemoteFunctionCall:
             raise FunctionError(self._function_name, reason) from error
 
     def _pickle_function_cached(self, function: Callable[..., object], key: int) -> _PickledFunction:
-        captures, known = collect_captured_objects(function), _pickled_function_cache.get(key)
+        captures = collect_captured_objects(function)
+        known = _pickled_function_cache.get(key)
         if known is not None and are_same_captured_objects(known.captured_objects, captures):
             return known
         code = self._pickle_function(function, with_own_code=True)._replace(captured_objects=captures)

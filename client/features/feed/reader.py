@@ -120,7 +120,9 @@ class FeedReader:
     def __init__(
         self, executor: QueryExecutor, after: str | None, *, follow: bool, seconds: float | None
     ) -> None:
-        self._query_executor, self._waits_for_new_changes, self._timeout_seconds = executor, follow, seconds
+        self._query_executor = executor
+        self._waits_for_new_changes = follow
+        self._timeout_seconds = seconds
         self._database_history_id = empty_log_bookmark(executor.database_id).history
         self._feed_cursor = None if after is None else FeedCursor.parse(after)
         if self._feed_cursor is not None and self._feed_cursor.database_id_hash != self._database_history_id:
@@ -172,10 +174,8 @@ class FeedReader:
         if not self._waits_for_new_changes:
             self._last_feed_position_to_read = min(self._last_feed_position_to_read, newest)
         changes = self._decode_page([row for row in rows if row.position <= self._last_feed_position_to_read])
-        self._is_at_end, self.served_by = (
-            rows[-1].position >= min(newest, self._last_feed_position_to_read),
-            answer.served_by,
-        )
+        self._is_at_end = rows[-1].position >= min(newest, self._last_feed_position_to_read)
+        self.served_by = answer.served_by
         return changes
 
     async def _query_feed_or_raise(self, *statements: Statement) -> Answer:
@@ -202,7 +202,8 @@ class FeedReader:
             return False
         if session is not None:
             session.require_bookmark(bookmark)
-        self._latest_commit_bookmark, self._is_at_end = bookmark, False
+        self._latest_commit_bookmark = bookmark
+        self._is_at_end = False
         return True
 
     def _decode_page(self, rows: Sequence[_FeedRow]) -> list[Change]:
@@ -289,7 +290,8 @@ def _invalid_cursor_reason(cursor: FeedCursor, rows: Sequence[_FeedRow], oldest:
 def _changes_from_feed_entries(
     entries: Sequence[ChangeFeedEntry],
 ) -> Iterator[tuple[str, ChangeOperation, ValuesByColumnName | None, ValuesByColumnName | None, str]]:
-    table, columns = "", list[str]()
+    table = ""
+    columns = list[str]()
     for entry in entries:
         match entry:
             case RowChangeEntry(old, new):
@@ -302,7 +304,8 @@ def _changes_from_feed_entries(
                 )
                 yield table, op, before, after, ""
             case TableHeaderEntry():
-                table, columns = entry.table, entry.columns
+                table = entry.table
+                columns = entry.columns
             case SchemaChangeEntry():
                 current = entry.new or entry.old
                 yield (

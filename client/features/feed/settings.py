@@ -73,10 +73,8 @@ def build_retention_change(keep_seconds: object, keep_bytes: object) -> FeedSett
 
     Raise `ParameterError` if a limit is negative or is not a finite number.
     """
-    seconds, size = (
-        _validate_retention_limit("keep_seconds", keep_seconds),
-        _validate_retention_limit("keep_bytes", keep_bytes),
-    )
+    seconds = _validate_retention_limit("keep_seconds", keep_seconds)
+    size = _validate_retention_limit("keep_bytes", keep_bytes)
     return FeedSettingsChange(
         keep_seconds=seconds, keep_bytes=None if size is None else int(min(size, limits.DATABASE_BYTES))
     )

@@ -78,8 +78,10 @@ class AsyncSnapshot(AsyncioIterator):
     def __init__(
         self, stream: AsyncRowStream, tables: Sequence[FeedTable], cursor: str, first: RowBatch
     ) -> None:
-        self._row_stream, self._buffered_rows = stream, deque(first)
-        self._table_definitions, self._current_table_index = tables, -1
+        self._row_stream = stream
+        self._buffered_rows = deque(first)
+        self._table_definitions = tables
+        self._current_table_index = -1
         self.cursor = cursor
         self.tables: dict[str, ValuesByColumnName] = {one.name: msgspec.structs.asdict(one) for one in tables}
 
@@ -131,10 +133,8 @@ class Snapshot(BlockingIterator):
     """
 
     def __init__(self, inner: AsyncSnapshot, seconds: float) -> None:
-        self._async_snapshot, self._timeout_seconds = (
-            inner,
-            seconds + limits.SYNC_CALL_WAIT_PAST_TIMEOUT_SECONDS,
-        )
+        self._async_snapshot = inner
+        self._timeout_seconds = seconds + limits.SYNC_CALL_WAIT_PAST_TIMEOUT_SECONDS
         self.cursor: str = inner.cursor
         self.tables: dict[str, ValuesByColumnName] = inner.tables
 

@@ -57,8 +57,11 @@ class Exporter:
         stop: CancellationToken,
         progress: ProgressCallback,
     ) -> None:
-        self._router, self._database_id, self._min_bookmark = router, database_id, bookmark
-        self._cancellation_token, self._on_progress = stop, progress
+        self._router = router
+        self._database_id = database_id
+        self._min_bookmark = bookmark
+        self._cancellation_token = stop
+        self._on_progress = progress
 
     async def run(self, path: Path, kind: TransferFormat, selection: DumpSelection) -> Exported:
         """Export to a file or a stream. Nothing is written there until the whole export is on this machine."""
@@ -78,7 +81,8 @@ class Exporter:
             else:
                 await run_on_thread(partial(self._make_sqlite_file_portable, image), self._cancellation_token)
             if has_gzip_suffix(path):
-                plain, ready = ready, destination.new_temporary_path()
+                plain = ready
+                ready = destination.new_temporary_path()
                 await run_on_thread(
                     partial(self._compress_file_with_gzip, plain, ready), self._cancellation_token
                 )

@@ -53,12 +53,10 @@ class Importer:
     def __init__(
         self, router: Router, database_id: str, stop: CancellationToken, progress: ProgressCallback
     ) -> None:
-        self._router, self._database_id, self._cancellation_token, self._on_progress = (
-            router,
-            database_id,
-            stop,
-            progress,
-        )
+        self._router = router
+        self._database_id = database_id
+        self._cancellation_token = stop
+        self._on_progress = progress
 
     async def run(self, path: Path, name: str | None = None) -> ImportedFile:
         """Import a SQL or SQLite file. Error messages call it `name`, which defaults to its path.

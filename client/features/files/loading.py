@@ -49,7 +49,8 @@ async def load_table(
     require_extra("loading a table", "files", "pyarrow")
     stop = _cancellation_token_for_timeout(executor, timeout)
     target = await describe_table(executor, table, stop.seconds_left)
-    encoder, report = RowEncoder(target, options), partial(_report_progress, stop, progress)
+    encoder = RowEncoder(target, options)
+    report = partial(_report_progress, stop, progress)
     with temporary_folder() as folder:
         upload = folder / "rows"
         notes = await run_on_thread(

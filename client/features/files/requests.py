@@ -31,7 +31,9 @@ class TransferRequestSender:
     """Sends the requests of one export or import to one primary or replica, until the transfer's deadline."""
 
     def __init__(self, router: Router, target_actor_name: str, stop: CancellationToken) -> None:
-        self.router, self.target_actor_name, self.cancellation_token = router, target_actor_name, stop
+        self.router = router
+        self.target_actor_name = target_actor_name
+        self.cancellation_token = stop
 
     async def send_read_only_request(self, request: TransferRequest, kind: type[ResultT]) -> ResultT:
         """Send a request that changes no data, and return the response.

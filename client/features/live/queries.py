@@ -74,8 +74,10 @@ class LiveQueryPoller:
     def __init__(
         self, session: SessionExecutor, statement: Statement, seconds: float, digest: bytes = b""
     ) -> None:
-        self.session, self.last_result_digest = session, digest
-        self._timeout_seconds, self._last_seen_bookmark = seconds, ""
+        self.session = session
+        self.last_result_digest = digest
+        self._timeout_seconds = seconds
+        self._last_seen_bookmark = ""
         self._query = session.build_read_query(statement, seconds)
         if not _LAST_ROWID_OR_CHANGES_PATTERN.search(
             statement.sql
@@ -88,11 +90,13 @@ class LiveQueryPoller:
         Return None if the result does not change within `idle_seconds`. A result counts as new until it is
         marked as consumed, so an interrupted caller loses nothing.
         """
-        session, until = self.session, boottime() + idle_seconds
+        session = self.session
+        until = boottime() + idle_seconds
         while True:
             if session.doubts:
                 await session.resolve_in_doubt_writes(self._timeout_seconds)
-            state, began = session.state, boottime()
+            state = session.state
+            began = boottime()
             # If only the session's next read must use the primary, force a new run. A long poll may reuse an old one.
             after = "" if state.needs_primary and not state.always_primary else self._last_seen_bookmark
             wait = max(0.0, min(until - began, limits.LIVE_QUERY_LONG_POLL_SECONDS)) if after else 0.0
@@ -120,10 +124,8 @@ class LiveQueryPoller:
         """Mark a result as delivered to the consumer, and return the result's bookmark. Any thread may call this."""
         answer = asked.answer
         self.session.advance_bookmark(answer.bookmark)
-        self.last_result_digest, self._last_seen_bookmark = (
-            hash_query_results(answer.results),
-            answer.next_poll_bookmark,
-        )
+        self.last_result_digest = hash_query_results(answer.results)
+        self._last_seen_bookmark = answer.next_poll_bookmark
         return answer.bookmark
 
 
@@ -137,7 +139,8 @@ class _LiveQueryBase:
         self._poller = LiveQueryPoller(
             session, statement, resolve_timeout_seconds(seconds, session.seconds, executor.config)
         )
-        self._sql, self._idle_timeout_seconds = statement.sql, _validate_idle_timeout(idle_seconds)
+        self._sql = statement.sql
+        self._idle_timeout_seconds = _validate_idle_timeout(idle_seconds)
         self._next_result_waiter = NextItemWaiter(
             "another thread or task is already waiting for this live query",
             "Call `watch()` once for each consumer.",

@@ -29,8 +29,10 @@ async def fetch_usage(
     """Return the usage of databases in each hour that overlaps a period. The period excludes `until_us`."""
     start = [] if since_us is None else [Comparison("hour", "gt", since_us / 1e6 - HOUR_SECONDS)]
     end = [] if until_us is None else [Comparison("hour", "lt", until_us / 1e6)]
-    ids, period = tuple(names_by_id), Junction((*start, *end))
-    by_time, most = (("ms", True),), limits.MAX_STATEMENTS_IN_STATS
+    ids = tuple(names_by_id)
+    period = Junction((*start, *end))
+    by_time = (("ms", True),)
+    most = limits.MAX_STATEMENTS_IN_STATS
     hour_rows, size_rows, *statement_rows = await read(
         [
             UsageQuery("hours", ids, period, ("database_id", "hour", "region", "role", "max_size", *_COUNTS)),
@@ -41,7 +43,8 @@ async def fetch_usage(
             ),
         ]
     )
-    hours, sizes = defaultdict[str, list[UsageHour]](list), {row[0]: row[1] for row in size_rows}
+    hours = defaultdict[str, list[UsageHour]](list)
+    sizes = {row[0]: row[1] for row in size_rows}
     for database_id, hour, region, role, size, *counts in hour_rows:
         counts[-1] /= 1000
         hours[database_id].append(

@@ -132,11 +132,10 @@ class _ColumnIndexManager:
         config = executor.config
         self._timeout_seconds = resolve_timeout_seconds(timeout, config.max_query_seconds, config)
         self._cancellation_token = CancellationToken(self._timeout_seconds)
-        self._primary_query_executor, self._session = (
-            executor,
-            new_session_on_same_database(executor, initial_session_state(FIRST_PRIMARY)),
-        )
-        self._table, self._column = table, column
+        self._primary_query_executor = executor
+        self._session = new_session_on_same_database(executor, initial_session_state(FIRST_PRIMARY))
+        self._table = table
+        self._column = column
         self._quoted_column_name = f"t.{quote_identifier(column)}"
         self._from_where_not_null_sql = (
             f"FROM {quote_identifier(table)} AS t WHERE {self._quoted_column_name} IS NOT NULL"
@@ -197,7 +196,8 @@ class _ColumnIndexManager:
         chosen = await self._run_select(
             f"SELECT t._rowid_ {self._from_where_not_null_sql} ORDER BY random() LIMIT ?", size
         )
-        rowids, step = [rowid for (rowid,) in chosen], _TRAINING_SAMPLE_BATCH_BYTES // vector_bytes
+        rowids = [rowid for (rowid,) in chosen]
+        step = _TRAINING_SAMPLE_BATCH_BYTES // vector_bytes
         fetch = (
             f"SELECT {self._quoted_column_name} FROM json_each(?) AS j CROSS JOIN {quote_identifier(self._table)} AS t "
             f"ON t._rowid_ = j.value WHERE {valid_vector_condition_sql(self._quoted_column_name, request.dimensions)}"

@@ -51,7 +51,8 @@ def build_search_statement(
     names = None if columns is None else tuple(columns)
     if isinstance(columns, str) or not all(isinstance(one, str) for one in names or ()):
         raise ParameterError(f"`columns` must be a list of column names, not {columns!r}")
-    k, given = operator.index(k), _bind_filter_parameters(where, params)
+    k = operator.index(k)
+    given = _bind_filter_parameters(where, params)
     tuned = max(k, TOP_K_FOR_INDEX_TUNING)
     neighbours = tuned if where is None else _FILTER_OVERFETCH_FACTOR * tuned
     own = (
@@ -107,7 +108,8 @@ def _bind_filter_parameters(where: str | None, params: Parameters) -> tuple[Valu
     if where is not None and not (isinstance(where, str) and where.strip()):
         raise ParameterError(f"`where` must be an SQL condition, not {where!r}")
     given = bind_statement(where or "1", params).params
-    count, names = 0, set()
+    count = 0
+    names = set()
     for _, marker, _ in tokens_of_kinds(where or "", TokenKind.PARAMETER):
         if marker[1:].isdigit() and marker[0] == "?":
             count = max(count, int(marker[1:]))

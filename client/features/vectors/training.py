@@ -59,7 +59,8 @@ def train_vec1_model(
         check: Polled during the work. It raises to stop the training.
     """
     held_out = min(_MAX_HELD_OUT_QUERIES, len(sample) // 8)
-    queries, vectors = sample[:held_out], sample[held_out:]
+    queries = sample[:held_out]
+    vectors = sample[held_out:]
     buckets = min(
         round(1.6 * math.sqrt(rows)),
         len(vectors) // _MIN_SAMPLE_VECTORS_PER_IVF_BUCKET,
@@ -147,7 +148,8 @@ def _find_exact_nearest_neighbours(
         offsets = np.zeros(1, np.float32)
     else:
         centre = vectors.mean(axis=0)  # a large common offset would swamp the differences
-        queries, vectors = queries - centre, vectors - centre
+        queries = queries - centre
+        vectors = vectors - centre
         offsets = np.einsum("ij,ij->i", vectors, vectors) / 2
     found: list[set[int]] = []
     for start in range(0, len(queries), _QUERY_VECTORS_PER_BATCH):
@@ -169,7 +171,9 @@ class _RecallEvaluator:
         k: int,
         check: Callable[[], None],
     ) -> None:
-        self._connection, self._neighbours_per_query, self._raise_if_stopped = connection, k, check
+        self._connection = connection
+        self._neighbours_per_query = k
+        self._raise_if_stopped = check
         self._queries_and_true_neighbours = [
             (query.tobytes(), rowids) for query, rowids in zip(queries, nearest, strict=True)
         ]
@@ -181,7 +185,8 @@ class _RecallEvaluator:
         Their order is ignored, because a real search reranks them by exact distance.
         """
         self._raise_if_stopped()
-        settings, found = f"{{k:{oversampling * self._neighbours_per_query},nprobe:{probes}}}", 0
+        settings = f"{{k:{oversampling * self._neighbours_per_query},nprobe:{probes}}}"
+        found = 0
         for query, nearest in self._queries_and_true_neighbours:
             candidates = self._connection.execute(
                 "SELECT json_group_array(rowid) FROM sample(?, ?)", (query, settings)

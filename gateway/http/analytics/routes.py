@@ -34,7 +34,9 @@ class GraphqlRoutes:
     """Runs GraphQL requests on threads, because building a large response would block the gateway's queries."""
 
     def __init__(self, management: DatabaseManager, guard: EndpointGuard, authorizer: Authorizer) -> None:
-        self._management, self._guard, self._authorizer = management, guard, authorizer
+        self._management = management
+        self._guard = guard
+        self._authorizer = authorizer
 
     def register(self, endpoints: EndpointRegistry) -> None:
         """Register the endpoint."""
@@ -53,7 +55,8 @@ class GraphqlRoutes:
         The datasets are `d1AnalyticsAdaptiveGroups`, `d1QueriesAdaptiveGroups` and `d1StorageAdaptiveGroups`. Requires
         the `read` scope. A token for one database sees only that database.
         """
-        loop, reads = asyncio.get_running_loop(), count(1)
+        loop = asyncio.get_running_loop()
+        reads = count(1)
         deadline = loop.time() + limits.USAGE_READ_SECONDS
 
         def read(query: UsageQuery) -> UsageRows:

@@ -64,7 +64,8 @@ def _column_field(kind: gql.GraphQLScalarType, column: str) -> gql.GraphQLField:
 
 
 def _dataset_field(name: str, dataset: AnalyticsDataset) -> gql.GraphQLField:
-    prefix, fields = f"AccountD{name[1:]}", {"count": _column_field(_UINT64, dataset.count)}
+    prefix = f"AccountD{name[1:]}"
+    fields = {"count": _column_field(_UINT64, dataset.count)}
     for group, columns in dataset.groups.items():
         leaves = {leaf: _column_field(_scalar(group, leaf), column) for leaf, column in columns.items()}
         fields[group] = gql.GraphQLField(

@@ -99,7 +99,8 @@ def fsync_file_data(descriptor: int) -> None:
 
 def preallocate_file(descriptor: int, offset: int, size: int) -> None:
     """Extend a file to at least `offset + size` bytes, and reserve disk blocks for the new part."""
-    start, end = os.fstat(descriptor).st_size, offset + size
+    start = os.fstat(descriptor).st_size
+    end = offset + size
     if start >= end:
         return
     try:
