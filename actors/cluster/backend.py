@@ -23,31 +23,31 @@ class RayConnection:
     """This process's connection to Ray. Implements `RayBackend`. Only one thread at a time may connect or close.
 
     Attributes:
-        _cluster_name: The name of the connected cluster. See `nodes.cluster_name`.
-        _cluster_address: The address of the cluster that was last connected.
-        _owns_ray_connection: Whether raylite called `ray.init`, and must therefore call `ray.shutdown`.
-        _started_ray_node_join_info: How to join the Ray node that this process started.
-        _locked_data_directory: The data directory that this process has locked for an embedded node.
+        _name: The name of the connected cluster. See `nodes.cluster_name`.
+        _address: The address of the cluster that was last connected.
+        _owns_connection: Whether raylite called `ray.init`, and must therefore call `ray.shutdown`.
+        _join_info: How to join the Ray node that this process started.
+        _locked_directory: The data directory that this process has locked for an embedded node.
     """
 
     actor_client = ray_calls.actor_client
     send_as_ray_call = staticmethod(ray_actors.send_request)
 
     def __init__(self) -> None:
-        self._cluster_name = self._cluster_address = ""
-        self._owns_ray_connection = False
-        self._started_ray_node_join_info: system.ClusterFile | None = None
-        self._locked_data_directory: DataDirectory | None = None
+        self._name = self._address = ""
+        self._owns_connection = False
+        self._join_info: system.ClusterFile | None = None
+        self._locked_directory: DataDirectory | None = None
 
     @property
     def is_connected(self) -> bool:
         """Whether this process is still connected to the Ray cluster that `connect` joined."""
-        return nodes.cluster_name() == self._cluster_name
+        return nodes.cluster_name() == self._name
 
     @property
     def owns_local_ray_node(self) -> bool:
         """Whether this process has started a Ray node."""
-        return self._started_ray_node_join_info is not None
+        return self._join_info is not None
 
     def can_join_cluster(self, path: Path, *, use_current: bool) -> bool:
         """Return whether there is a Ray cluster to join, so that this process need not start a node.
@@ -70,11 +70,11 @@ class RayConnection:
         """Connect this process to Ray unless it is connected already. Remember the cluster's name and address."""
         if not nodes.is_connected():
             self._init_ray(address or os.environ.get("RAY_ADDRESS"), path, cold, dashboard)
-        self._cluster_name, self._cluster_address = nodes.cluster_name(), nodes.address()
+        self._name, self._address = nodes.cluster_name(), nodes.address()
 
     def _init_ray(self, address: str | None, path: Path, cold: str, dashboard: bool) -> None:
         system.check_not_ray_client(address or "")
-        self._owns_ray_connection = True
+        self._owns_connection = True
         recorded = system.read_cluster_file(path)
         if (
             recorded is not None
@@ -90,14 +90,14 @@ class RayConnection:
         if address is None:
             directory = DataDirectory(path)
             directory.lock()
-            self._locked_data_directory = directory
+            self._locked_directory = directory
             if (recorded := system.read_cluster_file(path)) is not None:  # read again, now under the lock
                 recorded.raise_if_processes_remain(path)
         self._start_local_ray_node(dashboard)
 
     def _start_local_ray_node(self, dashboard: bool) -> None:
         system.connect_or_start_ray("local", dashboard=dashboard)
-        self._started_ray_node_join_info = system.ClusterFile(
+        self._join_info = system.ClusterFile(
             nodes.address(), ray_private.cluster_auth_token(), (), python_prefix=sys.prefix
         )
 
@@ -107,7 +107,7 @@ class RayConnection:
 
     def start_system(self, path: Path, options: SystemStartOptions) -> Settings:
         """Start a raylite system, or join the one that another process is starting. Return its settings."""
-        is_embedded = self._locked_data_directory is not None
+        is_embedded = self._locked_directory is not None
         start = partial(
             system.start_system,
             virtual=options.simulated_region_names
@@ -120,39 +120,37 @@ class RayConnection:
             retention_seconds=options.retention_seconds,
             overrides=options.config_overrides,
         )
-        if self._started_ray_node_join_info is None:  # otherwise it was checked before the node started
+        if self._join_info is None:  # otherwise it was checked before the node started
             data_format.check_stored_format_versions(
                 path, cold_location.absolute_cold_storage_address(options.cold_storage_location)
             )
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
-        if self._locked_data_directory is None:
+        if self._locked_directory is None:
             with nodes.cluster_lock("the start of the system", limits.BOOTSTRAP_WAIT_SECONDS):
                 return system.running_system_settings() or start(DataDirectory(path))
-        settings = start(self._locked_data_directory)
-        assert self._started_ray_node_join_info is not None, "the owner of a directory has started a node"
-        system.write_cluster_file(path, self._started_ray_node_join_info)
+        settings = start(self._locked_directory)
+        assert self._join_info is not None, "the owner of a directory has started a node"
+        system.write_cluster_file(path, self._join_info)
         return settings
 
     def previous_cluster_address(self) -> str:
         """Return the address of the cluster that was last connected, if something still listens there."""
-        return self._cluster_address if system.is_listening(self._cluster_address) else ""
+        return self._address if system.is_listening(self._address) else ""
 
     def keep_ray_connected_on_close(self) -> None:
         """Give up ownership of the Ray connection, so that `close` does not call `ray.shutdown`."""
-        self._owns_ray_connection = False
+        self._owns_connection = False
 
     def flush_to_cold_storage(self) -> str:
         """Upload all acknowledged writes to cold storage before the Ray node that this process started stops.
 
         Does nothing if it started no node. Return a warning if the upload fails, and "" otherwise.
         """
-        if (
-            self._started_ray_node_join_info is None or not self.is_connected
-        ):  # the program may have shut Ray down itself
+        if self._join_info is None or not self.is_connected:  # the program may have shut Ray down itself
             return ""
         from raylite.actors.cluster import final_upload  # noqa: PLC0415 - it imports the primary's code
 
-        report = final_upload.upload_in_subprocess(self._started_ray_node_join_info, closing=True)
+        report = final_upload.upload_in_subprocess(self._join_info, closing=True)
         return str(report) if report.reason else ""
 
     def close(self) -> None:
@@ -160,16 +158,16 @@ class RayConnection:
 
         The shutdown also stops a Ray node that this process started.
         """
-        if self._owns_ray_connection:
+        if self._owns_connection:
             system.disconnect_from_ray()
-            self._owns_ray_connection = False
-        node = self._started_ray_node_join_info
-        self._started_ray_node_join_info = None
-        if self._locked_data_directory is not None:
+            self._owns_connection = False
+        node = self._join_info
+        self._join_info = None
+        if self._locked_directory is not None:
             if node is not None:
-                system.remove_cluster_file(self._locked_data_directory.path, node)
-            self._locked_data_directory.unlock()
-            self._locked_data_directory = None
+                system.remove_cluster_file(self._locked_directory.path, node)
+            self._locked_directory.unlock()
+            self._locked_directory = None
 
     async def node_names(self) -> list[NodeIdentifiers]:
         """Return the id, IP address and host name of every node that Ray lists, alive or dead."""

@@ -84,12 +84,7 @@ def _system_record_from_cold_storage(address: str) -> SystemRecord:
         )
     probe.check_conditional_writes(store)
     return SystemRecord(
-        SYSTEM_JSON_FORMAT_VERSION,
-        token_hex(16),
-        owner.registry_id,
-        token_hex(32),
-        owner.system_id,
-        rebuilt,
+        SYSTEM_JSON_FORMAT_VERSION, token_hex(16), owner.registry_id, token_hex(32), owner.system_id, rebuilt
     )
 
 

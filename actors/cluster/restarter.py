@@ -199,7 +199,7 @@ class Restarter:
         self._on_restart = report
         self._backend = actors
         self._watched_processes: dict[bytes, _WatchedProcess] = {}
-        self._failure_counts_by_actor: dict[str, int] = {}
+        self._failure_counts: dict[str, int] = {}
 
     def run(self) -> NoReturn:
         """Watch for dead actors and restart them, forever. Blocks while Ray's head node is down."""
@@ -218,9 +218,7 @@ class Restarter:
             key: self._watched_processes[key] for key in keys if key in self._watched_processes
         }
         names = {_actor_name_and_id_from_gcs_key(key)[0] for key in keys}
-        self._failure_counts_by_actor = {
-            name: count for name, count in self._failure_counts_by_actor.items() if name in names
-        }
+        self._failure_counts = {name: count for name, count in self._failure_counts.items() if name in names}
         for key in keys:
             if key not in self._watched_processes:
                 name, actor_id = _actor_name_and_id_from_gcs_key(key)
@@ -244,8 +242,8 @@ class Restarter:
 
         `is_first` resets the count of consecutive failures, so that the restart is immediate.
         """
-        earlier = 0 if is_first else self._failure_counts_by_actor.get(name, 0)
-        self._failure_counts_by_actor[name] = earlier + 1
+        earlier = 0 if is_first else self._failure_counts.get(name, 0)
+        self._failure_counts[name] = earlier + 1
         return (
             RESTART_BACKOFF.delay_seconds(earlier - 1, machine.current_machine.random()) if earlier else 0.0
         )

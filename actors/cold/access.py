@@ -37,14 +37,14 @@ class FencedStore:
 
     def __init__(self, address: str, connect: Callable[[], Store], is_fenced: Callable[[], bool]) -> None:
         self._path_or_url = address
-        self._connect_to_store = connect
+        self._connect = connect
         self._is_fenced = is_fenced
-        self._connected_store: Store | None = None
+        self._store: Store | None = None
 
     @property
     def path_or_url(self) -> str:
         """The store's path or URL, for messages."""
-        return self._connected_store.path_or_url if self._connected_store else self._path_or_url
+        return self._store.path_or_url if self._store else self._path_or_url
 
     def put(self, name: str, data: bytes) -> None:
         """Create an object unless its name is taken. See `Store.put`."""
@@ -71,11 +71,11 @@ class FencedStore:
         return self._get_connected_store().now()
 
     def _get_connected_store(self) -> Store:
-        if self._connected_store is None and not self._is_fenced():
-            self._connected_store = self._connect_to_store()
-        if self._connected_store is None or self._is_fenced():
+        if self._store is None and not self._is_fenced():
+            self._store = self._connect()
+        if self._store is None or self._is_fenced():
             raise StoreFencedError
-        return self._connected_store
+        return self._store
 
 
 class RevocableArchiveAccess:
@@ -112,9 +112,9 @@ class ArchiveJobRunner:
     """
 
     def __init__(self, access: RevocableArchiveAccess, executor: Executor) -> None:
-        self._archive_access = access
+        self._access = access
         self._executor = executor
-        self._pending_job_count = 0
+        self._pending_count = 0
 
     def now(self) -> float:
         """Return the time in seconds on a monotonic clock."""
@@ -139,23 +139,23 @@ class ArchiveJobRunner:
         """
 
         def checked() -> ResultT:
-            self._archive_access.check_not_fenced()
+            self._access.check_not_fenced()
             try:
                 return job()
             except StoreFencedError:
                 raise _primary_stopped_error() from None
 
-        self._archive_access.check_not_fenced()
-        if self._pending_job_count >= _MAX_QUEUED_ARCHIVE_JOBS:
+        self._access.check_not_fenced()
+        if self._pending_count >= _MAX_QUEUED_ARCHIVE_JOBS:
             raise Overloaded(
                 f"{_MAX_QUEUED_ARCHIVE_JOBS:,} requests to cold storage are already waiting",
                 _MAX_QUEUED_ARCHIVE_JOBS,
             )
-        self._pending_job_count += 1
+        self._pending_count += 1
         try:
             return await asyncio.get_running_loop().run_in_executor(self._executor, checked)
         finally:
-            self._pending_job_count -= 1
+            self._pending_count -= 1
 
 
 def describe_error_for_status(error: Error) -> str:

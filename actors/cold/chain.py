@@ -65,10 +65,10 @@ class SegmentChainFinder:
     """
 
     def __init__(self, names: Iterable[SegmentName], read_index: SegmentIndexReader) -> None:
-        self._segment_index_reader = read_index
+        self._reader = read_index
         self.corrupt_segments: dict[SegmentName, str] = {}
-        self._log_digests_by_segment: dict[SegmentName, frozenset[bytes]] = {}
-        self._segment_names = sorted(
+        self._digests: dict[SegmentName, frozenset[bytes]] = {}
+        self._names = sorted(
             names,
             key=lambda one: (
                 one.after_position.epoch,
@@ -76,12 +76,8 @@ class SegmentChainFinder:
                 one.end_position_sort_key,
             ),
         )
-        self._segment_start_positions = [
-            (one.after_position.epoch, one.after_position.sequence) for one in self._segment_names
-        ]
-        self._prefix_max_of_segment_ends = list(
-            accumulate((one.end_position_sort_key[:2] for one in self._segment_names), max)
-        )
+        self._starts = [(one.after_position.epoch, one.after_position.sequence) for one in self._names]
+        self._prefix_max_ends = list(accumulate((one.end_position_sort_key[:2] for one in self._names), max))
 
     def find_longest_chain(self, start: Bookmark) -> SegmentChain:
         """Return the longest unbroken sequence of log segments that continues from the complete log entry `start`."""
@@ -159,24 +155,24 @@ class SegmentChainFinder:
         There are normally at most two, unless segments overlap.
         """
         here = (position.epoch, position.sequence)
-        at = bisect_right(self._segment_start_positions, here) - 1
-        while at >= 0 and self._prefix_max_of_segment_ends[at] >= here:
-            if self._segment_names[at].end_position_sort_key[:2] >= here:
-                yield self._segment_names[at]
+        at = bisect_right(self._starts, here) - 1
+        while at >= 0 and self._prefix_max_ends[at] >= here:
+            if self._names[at].end_position_sort_key[:2] >= here:
+                yield self._names[at]
             at -= 1
 
     def _find_overlapping_segment_starts(
         self, name: SegmentName, position: Bookmark
     ) -> Iterable[tuple[Bookmark, LogPositionSortKey]]:
         """Yield the positions after `position`, inside the segment `name`, at which other segments start."""
-        first = bisect_left(self._segment_start_positions, (position.epoch, position.sequence))
-        end = bisect_right(self._segment_start_positions, name.end_position_sort_key[:2])
-        starts = {one.after_position.digest: one.after_position for one in self._segment_names[first:end]}
+        first = bisect_left(self._starts, (position.epoch, position.sequence))
+        end = bisect_right(self._starts, name.end_position_sort_key[:2])
+        starts = {one.after_position.digest: one.after_position for one in self._names[first:end]}
         for digest in (position.digest, name.after_position.digest, name.last_position.digest):
             starts.pop(digest, None)
         if not starts or not self._segment_contains_position(name, position, needs_index=True):
             return
-        index = self._segment_index_reader(name)
+        index = self._reader(name)
         for indexed in index.log_chunks[index.count_chunks_up_to(position) :]:
             if indexed.position.digest in starts:
                 yield (
@@ -190,13 +186,13 @@ class SegmentChainFinder:
         if not needs_index and position.digest in (name.after_position.digest, name.last_position.digest):
             return True
         try:
-            if name not in self._log_digests_by_segment:
-                index = self._segment_index_reader(name)
+            if name not in self._digests:
+                index = self._reader(name)
                 if len(index.log_chunks) > _MAX_CACHED_DIGESTS_PER_SEGMENT:
                     return index.count_chunks_up_to(position) is not None
                 positions = (index.after_position, *(one.position for one in index.log_chunks))
-                self._log_digests_by_segment[name] = frozenset(one.digest for one in positions)
-            return position.digest in self._log_digests_by_segment[name]
+                self._digests[name] = frozenset(one.digest for one in positions)
+            return position.digest in self._digests[name]
         except Corrupt as error:
             self.corrupt_segments[name] = error.summary
             return False

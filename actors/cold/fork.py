@@ -101,10 +101,7 @@ def _build_fork_manifest(archive: Archive, plan: RestorePlan, fork_id: str) -> M
             after = segment_range.last_position
             part = []
     state = SnapshotState(
-        fork_id,
-        fork_start_position(fork_id, plan.target_position),
-        time_us,
-        archive.page_count_after(plan),
+        fork_id, fork_start_position(fork_id, plan.target_position), time_us, archive.page_count_after(plan)
     )
     return Manifest(state, parent.chunks, tuple(tails), str(plan.target_position))
 

@@ -305,10 +305,10 @@ class TimeoutCallRunner:
     """
 
     def __init__(self, what: str, max_hanging: int = MAX_HUNG_OBJECT_STORE_CALLS) -> None:
-        self._store_name_for_errors = what
-        self._max_hanging_calls = max_hanging
+        self._store_name = what
+        self._max_hanging = max_hanging
         self._lock = threading.Lock()
-        self._hanging_call_count = 0
+        self._hanging_count = 0
 
     def run(self, call: Callable[[], ResultT], seconds: float) -> ResultT:
         """Run `call` on a pooled thread, and return its result or raise its error.
@@ -316,14 +316,14 @@ class TimeoutCallRunner:
         Raise `Unreachable` if it takes longer than `seconds`.
         """
         with self._lock:
-            if self._hanging_call_count >= self._max_hanging_calls:
+            if self._hanging_count >= self._max_hanging:
                 raise Unreachable(
-                    self._store_name_for_errors,
-                    f"{self._hanging_call_count} earlier requests timed out and have still not returned",
+                    self._store_name,
+                    f"{self._hanging_count} earlier requests timed out and have still not returned",
                 )
         running = BackgroundCall(call, self._on_call_ended, _REQUEST_EXECUTOR.submit)
         if not running.done_event.wait(seconds) and self._abandon_call(running):
-            raise Unreachable(self._store_name_for_errors, f"no response within {seconds:g} s")
+            raise Unreachable(self._store_name, f"no response within {seconds:g} s")
         return running.result()
 
     def _abandon_call(self, running: BackgroundCall[ResultT]) -> bool:
@@ -332,14 +332,14 @@ class TimeoutCallRunner:
             if running.done_event.is_set():
                 return False
             running.is_abandoned = True
-            self._hanging_call_count += 1
+            self._hanging_count += 1
             return True
 
     def _on_call_ended(self, running: BackgroundCall[ResultT]) -> None:
         with self._lock:
             running.done_event.set()
             if running.is_abandoned:
-                self._hanging_call_count -= 1
+                self._hanging_count -= 1
 
 
 def _mark_call_done(running: BackgroundCall[ResultT]) -> None:
@@ -369,7 +369,7 @@ class BackgroundCall(Generic[ResultT]):
         self.is_abandoned = False
         self._function = call
         self._on_ended = ended
-        self._return_value_holder: list[ResultT] = []
+        self._result: list[ResultT] = []
         self._error: BaseException | None = None
         start(self._run)
 
@@ -382,11 +382,11 @@ class BackgroundCall(Generic[ResultT]):
         """Return the call's result or raise its error. `done_event` must be set."""
         if self._error is not None:
             raise self._error
-        return self._return_value_holder[0]
+        return self._result[0]
 
     def _run(self) -> None:
         try:
-            self._return_value_holder.append(self._function())
+            self._result.append(self._function())
         except BaseException as error:  # noqa: BLE001 - raised again in the thread that waits
             self._error = error
         finally:

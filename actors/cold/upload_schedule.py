@@ -63,28 +63,24 @@ class UploadSchedule:
     def __init__(self, waiting_limit: int = COLD_WAITING_BYTES) -> None:
         self.archived_position: Bookmark | None = None
         self.pending_upload_bytes = 0
-        self._last_archived_chunk_position: Bookmark | None = None
-        self._max_pending_upload_bytes = waiting_limit
-        self._upload_pending_since: float | None = None
+        self._archived_position: Bookmark | None = None
+        self._max_pending_bytes = waiting_limit
+        self._pending_since: float | None = None
         self._is_attempt_running = False
-        self._bytes_committed_after_upload_began = 0
-        self._first_commit_after_upload_began_at: float | None = None
-        self._flush_target_position: Bookmark | None = None
+        self._next_batch_bytes = 0
+        self._next_batch_since: float | None = None
+        self._flush_target: Bookmark | None = None
         self._failure_count = 0
         self._retry_at = 0.0
         self._failure_reason = ""
-        self._archive_state_read_deferred_until = 0.0
+        self._read_deferred_until = 0.0
 
     def on_bytes_committed(self, size: int, now: float) -> None:
         """Record that another `size` bytes of log chunks are committed."""
         self.pending_upload_bytes += size
-        self._bytes_committed_after_upload_began += size
-        self._first_commit_after_upload_began_at = (
-            now
-            if self._first_commit_after_upload_began_at is None
-            else self._first_commit_after_upload_began_at
-        )
-        self._upload_pending_since = now if self._upload_pending_since is None else self._upload_pending_since
+        self._next_batch_bytes += size
+        self._next_batch_since = now if self._next_batch_since is None else self._next_batch_since
+        self._pending_since = now if self._pending_since is None else self._pending_since
 
     def expedite_upload(self, position: Bookmark) -> None:
         """Make the upload of the log up to the committed entry `position` due without waiting for more writes.
@@ -92,23 +88,23 @@ class UploadSchedule:
         A fork or a shutdown needs this, for example.
         """
         if not self.is_archived(position):
-            self._flush_target_position = position
+            self._flush_target = position
 
     def defer_reading_archive_state(self, until: float) -> None:
         """Postpone the check of where the archived log ends to the time `until`, unless an upload becomes urgent."""
-        self._archive_state_read_deferred_until = until
+        self._read_deferred_until = until
 
     def next_attempt_at(self) -> float | None:
         """Return the time at which the next upload or inspection is due, or None if nothing is scheduled."""
         if self._is_attempt_running:
             return None
-        if self._flush_target_position or self.pending_upload_bytes >= COLD_SEGMENT_BYTES:
+        if self._flush_target or self.pending_upload_bytes >= COLD_SEGMENT_BYTES:
             return self._retry_at
         if self.archived_position is None:
-            return max(self._retry_at, self._archive_state_read_deferred_until)
-        if self._upload_pending_since is None:
+            return max(self._retry_at, self._read_deferred_until)
+        if self._pending_since is None:
             return None
-        return max(self._retry_at, self._upload_pending_since + COLD_SEGMENT_SECONDS)
+        return max(self._retry_at, self._pending_since + COLD_SEGMENT_SECONDS)
 
     def begin_due_upload_action(self, now: float) -> ReadArchiveStateAction | UploadSegmentAction | None:
         """Start the upload or inspection that is due and return it as an action, or return None if nothing is due.
@@ -119,14 +115,12 @@ class UploadSchedule:
         if due is None or due > now:
             return None
         self._is_attempt_running = True
-        self._bytes_committed_after_upload_began = 0
-        self._first_commit_after_upload_began_at = None
-        if self._last_archived_chunk_position is None:
+        self._next_batch_bytes = 0
+        self._next_batch_since = None
+        if self._archived_position is None:
             return ReadArchiveStateAction()
         # after a failure, a smaller segment may upload in time
-        return UploadSegmentAction(
-            self._last_archived_chunk_position, COLD_SEGMENT_BYTES >> min(self._failure_count, 2)
-        )
+        return UploadSegmentAction(self._archived_position, COLD_SEGMENT_BYTES >> min(self._failure_count, 2))
 
     def on_archive_state_read(
         self, archived: Bookmark, end: Bookmark, waiting_bytes: int, now: float
@@ -142,12 +136,12 @@ class UploadSchedule:
         self._is_attempt_running = False
         self._retry_at = 0.0
         self.archived_position = archived
-        self._last_archived_chunk_position = end
+        self._archived_position = end
         self.pending_upload_bytes = max(self.pending_upload_bytes, waiting_bytes)
         if not self.pending_upload_bytes:
             self._record_success()
-        elif self._upload_pending_since is None:
-            self._upload_pending_since = now
+        elif self._pending_since is None:
+            self._pending_since = now
 
     def on_segment_uploaded(
         self, end: Bookmark, complete: Bookmark | None, size: int, *, drained: bool
@@ -158,15 +152,15 @@ class UploadSchedule:
         that was committed when the attempt began.
         """
         self._record_success()
-        self._last_archived_chunk_position = end
+        self._archived_position = end
         self.archived_position = complete or self.archived_position
         if drained:
-            self.pending_upload_bytes = self._bytes_committed_after_upload_began
-            self._upload_pending_since = self._first_commit_after_upload_began_at
+            self.pending_upload_bytes = self._next_batch_bytes
+            self._pending_since = self._next_batch_since
         else:
             self.pending_upload_bytes = max(0, self.pending_upload_bytes - size)
-        if self._flush_target_position and (self.is_archived(self._flush_target_position) or not size):
-            self._flush_target_position = None
+        if self._flush_target and (self.is_archived(self._flush_target) or not size):
+            self._flush_target = None
 
     def on_attempt_failed(self, reason: str, now: float, jitter: float) -> None:
         """Record a failed upload or inspection, and back off. `jitter` is a random number from 0 to 1."""
@@ -175,29 +169,29 @@ class UploadSchedule:
         self._failure_count += 1
         self._failure_reason = reason
         # A failed attempt may have uploaded something, so the next attempt inspects the archive first.
-        self._last_archived_chunk_position = None
+        self._archived_position = None
 
     def force_rereading_archive_state(self) -> None:
         """Make the uploader find out where the archived log ends before its next upload, and cancel the backoff."""
-        self._last_archived_chunk_position = None
+        self._archived_position = None
         self._retry_at = 0.0
 
     @property
     def backpressure_error(self) -> Overloaded | None:
         """The error with which to reject writes because too many bytes await upload, or None."""
-        if self.pending_upload_bytes <= self._max_pending_upload_bytes:
+        if self.pending_upload_bytes <= self._max_pending_bytes:
             return None
         reason = self._failure_reason or "uploads are slower than the writes"
         return Overloaded(
-            f"writes are paused because more than {self._max_pending_upload_bytes:,} bytes are waiting for upload to "
+            f"writes are paused because more than {self._max_pending_bytes:,} bytes are waiting for upload to "
             f"cold storage ({reason})",
-            self._max_pending_upload_bytes,
+            self._max_pending_bytes,
             "Try again when uploads have caught up. See `raylite status`.",
         )
 
     def state(self, now: float) -> UploadState:
         """Return the status of the uploads."""
-        waited = 0.0 if self._upload_pending_since is None else now - self._upload_pending_since
+        waited = 0.0 if self._pending_since is None else now - self._pending_since
         return UploadState(
             str(self.archived_position or ""), self.pending_upload_bytes, waited, self._failure_reason
         )

@@ -117,10 +117,10 @@ class Uploader:
         self._on_archived = on_archived
         self.conflicting_archived_position: Bookmark | None = None
         self.archive_watcher: ArchiveWatcher | None = None
-        self._archive_state_read_at = -math.inf
+        self._state_read_at = -math.inf
         self._wake_event = asyncio.Event()
-        self._upload_attempt_ended_event = asyncio.Event()
-        self._last_archived_timestamp_us = self._consecutive_log_read_failures = self._upload_count = 0
+        self._attempt_ended = asyncio.Event()
+        self._archived_timestamp_us = self._log_read_failures = self._upload_count = 0
 
     def on_bytes_committed(self, size: int) -> None:
         """Record that another `size` bytes of log chunks are committed.
@@ -135,7 +135,7 @@ class Uploader:
     @property
     def last_archived_timestamp_us(self) -> int:
         """The timestamp of the newest archived log chunk in Unix microseconds, or 0 while that is unknown."""
-        return self._last_archived_timestamp_us
+        return self._archived_timestamp_us
 
     def state(self) -> UploadState:
         """Return the status of the uploads, including any conflict with the archive's history."""
@@ -216,8 +216,8 @@ class Uploader:
                 raise Unreachable(what, problem, advice)
             self.schedule.expedite_upload(position)
             self._wake_event.set()
-            self._upload_attempt_ended_event.clear()
-            await _wait_for_event(self._upload_attempt_ended_event, left)
+            self._attempt_ended.clear()
+            await _wait_for_event(self._attempt_ended, left)
 
     async def attempt_upload_if_due(self) -> None:
         """Upload one log segment, or find out where the archived log ends, if the schedule says that either is due."""
@@ -233,14 +233,14 @@ class Uploader:
                     problem, self._environment.now(), self._environment.random_fraction()
                 )
             self._archive.segment_reader.clear_cache()  # an idle database must not keep segments in memory
-            self._upload_attempt_ended_event.set()
+            self._attempt_ended.set()
 
     async def _read_archive_state_or_upload_segment(
         self, action: ReadArchiveStateAction | UploadSegmentAction
     ) -> str:
         """Inspect the archive or upload a segment. Return a description of the failure, or "" on success."""
-        is_fresh = self._environment.now() - self._archive_state_read_at < _ARCHIVE_STATE_TTL_SECONDS
-        self._archive_state_read_at = -math.inf
+        is_fresh = self._environment.now() - self._state_read_at < _ARCHIVE_STATE_TTL_SECONDS
+        self._state_read_at = -math.inf
         try:
             if isinstance(action, UploadSegmentAction) and not self._committed_log.estimate_bytes_after(
                 action.after_position
@@ -281,7 +281,7 @@ class Uploader:
         self.schedule.on_archive_state_read(
             archived, end, self._committed_log.estimate_bytes_after(archived), self._environment.now()
         )
-        self._archive_state_read_at = self._environment.now()
+        self._state_read_at = self._environment.now()
         self._on_archived(archived)
         if self.archive_watcher is not None:
             self.archive_watcher.on_archive_state_read(found)
@@ -293,7 +293,7 @@ class Uploader:
         database is uploaded first.
         """
         if archive_state is not None:
-            self._last_archived_timestamp_us = archive_state.last_timestamp_us
+            self._archived_timestamp_us = archive_state.last_timestamp_us
             if (
                 archive_state.segment_chain.ranges
             ):  # the segment's uploader may have died before it was durable
@@ -315,11 +315,11 @@ class Uploader:
                 action = msgspec.structs.replace(action, after_position=self.schedule.archived_position)
                 found, drained = await self._read_log_chunks(action)
         except Corrupt:
-            self._consecutive_log_read_failures += 1
-            if self._consecutive_log_read_failures >= MAX_UPLOAD_ATTEMPTS_WITH_LOG_GAP:
+            self._log_read_failures += 1
+            if self._log_read_failures >= MAX_UPLOAD_ATTEMPTS_WITH_LOG_GAP:
                 self.source_log_gap_event.set()
             raise
-        self._consecutive_log_read_failures = 0
+        self._log_read_failures = 0
         if not found:
             self.schedule.on_segment_uploaded(action.after_position, None, 0, drained=drained)
             return
@@ -328,7 +328,7 @@ class Uploader:
         )
         self._upload_count += 1
         drained = drained and len(chunks) == len(found)
-        self._last_archived_timestamp_us = index.log_chunks[-1].time_us
+        self._archived_timestamp_us = index.log_chunks[-1].time_us
         complete = next((one.position for one in reversed(index.log_chunks) if one.is_last_in_entry), None)
         size = sum(map(len, chunks))
         self.schedule.on_segment_uploaded(index.log_chunks[-1].position, complete, size, drained=drained)
@@ -336,7 +336,7 @@ class Uploader:
             self._on_archived(complete)
 
     def _append_to_archive(self, after: Bookmark, found: list[bytes]) -> tuple[list[bytes], SegmentIndex]:
-        chunks = chunks_before_clock_regression(found, self._last_archived_timestamp_us)
+        chunks = chunks_before_clock_regression(found, self._archived_timestamp_us)
         return chunks, self._archive.append_segment(after, chunks)
 
     async def _read_log_chunks(self, action: UploadSegmentAction) -> tuple[list[bytes], bool]:

@@ -66,10 +66,10 @@ class PeerCatchUp:
         commit_index: CommitIndex,
         sender: AppendSender,
     ) -> None:
-        self._chunk_window = window
+        self._window = window
         self._peers = peers
         self._commit_index = commit_index
-        self._append_sender = sender
+        self._sender = sender
 
     def start_fetching_chunks(
         self, peer: PeerProgress, after: Bookmark, now: float
@@ -79,7 +79,7 @@ class PeerCatchUp:
         If no follower can supply them, the next tick retries.
         """
         peer.start_catch_up(after, now)
-        peer.chunk_window_start_at_last_fetch = self._chunk_window.start_position
+        peer.chunk_window_start_at_last_fetch = self._window.start_position
         source = None if peer.is_disk_full else self._choose_source_follower(peer, after)
         if source is None:
             peer.record_failed_catch_up_fetch()
@@ -95,7 +95,7 @@ class PeerCatchUp:
             peer
             for peer in self._peers.values()
             if peer.state is PeerReplicationState.STREAMING
-            and peer.next_chunk_ordinal < self._chunk_window.first_chunk_ordinal
+            and peer.next_chunk_ordinal < self._window.first_chunk_ordinal
         ]
         return [
             fetch
@@ -135,8 +135,8 @@ class PeerCatchUp:
         if count == 0:
             peer.record_failed_catch_up_fetch()
             return []
-        self._append_sender.last_message_number += 1
-        number = self._append_sender.last_message_number
+        self._sender.last_message_number += 1
+        number = self._sender.last_message_number
         position = chunks[count - 1].position
         peer.record_catch_up_chunks_sent(number, position, now)
         commit_position = self._commit_position_capped_to_chunks(chunks[:count])
@@ -151,9 +151,9 @@ class PeerCatchUp:
 
         Only cold storage has the earlier entries.
         """
-        self._append_sender.last_message_number += 1
-        peer.record_catch_up_chunks_sent(self._append_sender.last_message_number, base.position, now)
-        return [SendResetLogBase(peer.id, self._append_sender.last_message_number, base)]
+        self._sender.last_message_number += 1
+        peer.record_catch_up_chunks_sent(self._sender.last_message_number, base.position, now)
+        return [SendResetLogBase(peer.id, self._sender.last_message_number, base)]
 
     def on_log_rebased_reply(
         self, peer: PeerProgress, reply: m.ResetLogBaseReply, now: float
@@ -164,11 +164,11 @@ class PeerCatchUp:
         ):
             return []
         peer.record_reply(now)
-        ordinal = self._chunk_window.chunk_ordinal_after_position(reply.position)
+        ordinal = self._window.chunk_ordinal_after_position(reply.position)
         if ordinal is None:
             return self.start_fetching_chunks(peer, reply.position, now)
         peer.start_streaming_from(ordinal, reply.position)
-        return self._append_sender.send_chunks_or_heartbeat(peer, now)
+        return self._sender.send_chunks_or_heartbeat(peer, now)
 
     def _commit_position_capped_to_chunks(self, chunks: Sequence[Chunk]) -> Bookmark:
         """Return the commit position to send with these chunks, capped at their last complete entry."""
@@ -182,10 +182,7 @@ class PeerCatchUp:
         The follower must have acknowledged both the position `after` and every chunk that the leader no longer
         keeps in memory.
         """
-        needed = max(
-            self._chunk_window.first_chunk_ordinal,
-            self._chunk_window.chunk_ordinal_after_position(after) or 0,
-        )
+        needed = max(self._window.first_chunk_ordinal, self._window.chunk_ordinal_after_position(after) or 0)
         sources = [
             one.follower_member
             for one in self._peers.values()
@@ -194,7 +191,7 @@ class PeerCatchUp:
             and one.acked_chunk_ordinal >= needed
             and one.state is PeerReplicationState.STREAMING
         ]
-        return sources[self._append_sender.last_message_number % len(sources)] if sources else None
+        return sources[self._sender.last_message_number % len(sources)] if sources else None
 
     def is_in_leader_log(self, position: Bookmark, matched: Bookmark) -> bool:
         """Return whether a position read from a follower is certainly in the leader's log.
@@ -202,4 +199,4 @@ class PeerCatchUp:
         The follower's log is known to match the leader's up to `matched`.
         """
         before = (position.epoch, position.sequence) <= (matched.epoch, matched.sequence)
-        return before or self._chunk_window.chunk_ordinal_after_position(position) is not None
+        return before or self._window.chunk_ordinal_after_position(position) is not None

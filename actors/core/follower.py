@@ -107,7 +107,7 @@ class FollowerLog:
         self.epoch_promise_and_lease = EpochPromiseAndLease(promised, started, lease_seconds)
         self.has_disk_space = True
         self.wall_clock_us = 0
-        self._leader_has_no_periodic_heartbeats = False
+        self._leader_omits_heartbeats = False
         self._last_join_request_at = started
         self._loaded_from_disk_at = started if recovered else None
 
@@ -143,7 +143,7 @@ class FollowerLog:
         """
         return (
             0.0
-            if self._leader_has_no_periodic_heartbeats
+            if self._leader_omits_heartbeats
             else self.epoch_promise_and_lease.seconds_since_lease_expired(now)
         )
 
@@ -345,7 +345,7 @@ class FollowerLog:
         lease_granted = self.epoch_promise_and_lease.renew_lease(
             message.epoch, message.leader_directory_id, now
         )
-        self._leader_has_no_periodic_heartbeats = message.omits_periodic_heartbeats
+        self._leader_omits_heartbeats = message.omits_periodic_heartbeats
         start = self.stored_log.log_index.count_chunks_through(message.previous_position)
         if start is None:
             return [*effects, SendReply(to, self._log_mismatch_reply(message))]
@@ -481,7 +481,7 @@ class EpochPromiseAndLease:
     def __init__(
         self, promised: int, started: float, lease_seconds: float = DEFAULT_CONFIG.lease_seconds
     ) -> None:
-        self._lease_duration_seconds = max(lease_seconds, m.MIN_LEASE_SECONDS)
+        self._lease_seconds = max(lease_seconds, m.MIN_LEASE_SECONDS)
         self.promised_epoch = promised
         self._lease = self._lease_assumed_after_restart(started)
         self.requests_awaiting_lease_expiry: list[PendingEpochPromiseRequest] = []
@@ -533,7 +533,7 @@ class EpochPromiseAndLease:
         """
         if self.requests_awaiting_lease_expiry:
             return False
-        self._lease = Lease(epoch, directory, now + self._lease_duration_seconds)
+        self._lease = Lease(epoch, directory, now + self._lease_seconds)
         return True
 
     def release_lease(self, epoch: int, now: float) -> None:

@@ -43,11 +43,11 @@ class CommitWaitQueue(Generic[WaiterT]):
         self.max_waiters = bound
         self.committed_sequence = -1
         self.close_error: Error | None = None
-        self._total_waiters_added = 0
-        self._waiter_heap: list[tuple[int, int, WaiterT]] = []
+        self._added_count = 0
+        self._heap: list[tuple[int, int, WaiterT]] = []
 
     def __len__(self) -> int:
-        return len(self._waiter_heap)
+        return len(self._heap)
 
     def enqueue_unless_committed(self, sequence: int, waiter: WaiterT) -> bool:
         """Return True if the entry `sequence` is already committed. Otherwise queue `waiter` and return False.
@@ -59,30 +59,30 @@ class CommitWaitQueue(Generic[WaiterT]):
             raise self.close_error
         if sequence <= self.committed_sequence:
             return True
-        if len(self._waiter_heap) >= self.max_waiters:
+        if len(self._heap) >= self.max_waiters:
             raise Overloaded(
                 f"the primary already has {self.max_waiters:,} responses that are waiting for a quorum of followers",
                 self.max_waiters,
             )
-        self._total_waiters_added += 1
-        heapq.heappush(self._waiter_heap, (sequence, self._total_waiters_added, waiter))
+        self._added_count += 1
+        heapq.heappush(self._heap, (sequence, self._added_count, waiter))
         return False
 
     def release_committed_waiters(self, sequence: int) -> list[WaiterT]:
         """Record that the log is committed up to `sequence`. Remove and return the released waiters, in order."""
         self.committed_sequence = max(self.committed_sequence, sequence)
         released: list[WaiterT] = []
-        while self._waiter_heap and self._waiter_heap[0][0] <= self.committed_sequence:
-            released.append(heapq.heappop(self._waiter_heap)[2])
+        while self._heap and self._heap[0][0] <= self.committed_sequence:
+            released.append(heapq.heappop(self._heap)[2])
         return released
 
     def remove_matching_waiters(self, chosen: Callable[[WaiterT], bool]) -> list[WaiterT]:
         """Remove the waiters that match the predicate `chosen`, such as expired ones, and return them in order."""
-        ordered = sorted(self._waiter_heap, key=lambda held: held[:2])
+        ordered = sorted(self._heap, key=lambda held: held[:2])
         dropped = [held[2] for held in ordered if chosen(held[2])]
         if dropped:
             # A sorted list is a heap.
-            self._waiter_heap = [held for held in ordered if not chosen(held[2])]
+            self._heap = [held for held in ordered if not chosen(held[2])]
         return dropped
 
     def close(self, error: Error) -> list[WaiterT]:
@@ -139,22 +139,22 @@ class QueryGate:
         self._leader = leader
         self._log_history = history
         # The read queue and the write queue hold WAITING_QUERIES each.
-        self._max_admitted_queries = 2 * limits.WAITING_QUERIES
+        self._max_admitted = 2 * limits.WAITING_QUERIES
         # Steps of open transactions may exceed the limit. The gate has a slot for every admitted query, because a
         # query that has already run can no longer be rejected.
-        self._responses_awaiting_commit: CommitWaitQueue[ResponseAwaitingCommit] = CommitWaitQueue(
-            self._max_admitted_queries + limits.WAITING_QUERIES
+        self._commit_waiters: CommitWaitQueue[ResponseAwaitingCommit] = CommitWaitQueue(
+            self._max_admitted + limits.WAITING_QUERIES
         )
         self.responses_awaiting_lease: list[ResponseAwaitingCommit] = []
         self._admitted_query_count = 0
         self._next_quorum_check_at = -math.inf
-        self._responsive_follower_count = 0
+        self._responsive_count = 0
         self._is_stopped = False
 
     @property
     def has_unreleased_responses(self) -> bool:
         """Whether a response waits for a commit or for the lease."""
-        return bool(self.responses_awaiting_lease or self._responses_awaiting_commit)
+        return bool(self.responses_awaiting_lease or self._commit_waiters)
 
     # Admission
 
@@ -178,11 +178,10 @@ class QueryGate:
             raise self._not_primary_error()
         if now >= self._next_quorum_check_at or self._leader.has_follower_low_on_space:
             self._check_quorum(now)
-        limit = self._responses_awaiting_commit.max_waiters if in_transaction else self._max_admitted_queries
+        limit = self._commit_waiters.max_waiters if in_transaction else self._max_admitted
         if self._admitted_query_count >= limit:
             raise Overloaded(
-                f"database {self.database_name!r} has reached its limit of {limit:,} queries in flight",
-                limit,
+                f"database {self.database_name!r} has reached its limit of {limit:,} queries in flight", limit
             )
         if bookmark is not None:
             self._check_bookmark(bookmark, now)
@@ -196,7 +195,7 @@ class QueryGate:
         """Raise `NoQuorum` if too few followers respond, or `StorageFull` if too few can store pending entries."""
         voters = self._leader.voters
         self._next_quorum_check_at = now
-        self._responsive_follower_count = voters.responsive_member_count(now)
+        self._responsive_count = voters.responsive_member_count(now)
         if not voters.has_responsive_quorum(now):
             raise self._no_quorum_error()
         if self._leader.commit_index.uncommitted_chunk_count and not voters.has_quorum_accepting_appends(now):
@@ -236,16 +235,12 @@ class QueryGate:
             return [self._error_response(waiting)]
         if waiting.required_commit_position.sequence <= self._leader.commit_position.sequence:
             return self._release_responses([waiting], now)
-        self._responses_awaiting_commit.enqueue_unless_committed(
-            waiting.required_commit_position.sequence, waiting
-        )
+        self._commit_waiters.enqueue_unless_committed(waiting.required_commit_position.sequence, waiting)
         return []
 
     def on_committed(self, position: Bookmark, now: float) -> list[SendQueryResponse]:
         """Release the responses that were waiting for the log to be committed up to `position`."""
-        return self._release_responses(
-            self._responses_awaiting_commit.release_committed_waiters(position.sequence), now
-        )
+        return self._release_responses(self._commit_waiters.release_committed_waiters(position.sequence), now)
 
     def release_reads_if_lease_valid(self, now: float) -> list[SendQueryResponse]:
         """Release the read responses that were waiting for the leader lease, if that lease is valid again."""
@@ -258,9 +253,7 @@ class QueryGate:
         with suppress(Error):
             self._check_quorum(now)
         late = [
-            *self._responses_awaiting_commit.remove_matching_waiters(
-                lambda one: self._has_response_timed_out(one, now)
-            )
+            *self._commit_waiters.remove_matching_waiters(lambda one: self._has_response_timed_out(one, now))
         ]
         late += [one for one in self.responses_awaiting_lease if self._has_response_timed_out(one, now)]
         self.responses_awaiting_lease = [
@@ -272,7 +265,7 @@ class QueryGate:
         """Fail all held responses: writes with `OutcomeUnknown`, reads with `NotPrimary`."""
         self._is_stopped = True
         waiting = [
-            *self._responses_awaiting_commit.close(self._not_primary_error()),
+            *self._commit_waiters.close(self._not_primary_error()),
             *self.responses_awaiting_lease,
         ]
         self.responses_awaiting_lease = []
@@ -332,7 +325,7 @@ class QueryGate:
 
     def _no_quorum_error(self) -> NoQuorum:
         return NoQuorum(
-            self.database_name, self._responsive_follower_count, majority(len(self._leader.members.current))
+            self.database_name, self._responsive_count, majority(len(self._leader.members.current))
         )
 
     def _storage_full_error(self) -> StorageFull:

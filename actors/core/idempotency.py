@@ -46,15 +46,13 @@ class IdempotencyKeys:
         self.evicted_through_sequence = floor
         self._max_keys = max_keys
         self._max_bytes = max_bytes
-        self._write_results_by_key: dict[bytes, tuple[int, bytes]] = {}
-        self._total_write_result_bytes = 0
+        self._results: dict[bytes, tuple[int, bytes]] = {}
+        self._total_bytes = 0
 
     @property
     def memory_bytes(self) -> int:
         """An estimate of the table's size in memory."""
-        return (
-            self._total_write_result_bytes + len(self._write_results_by_key) * _MEMORY_OVERHEAD_BYTES_PER_KEY
-        )
+        return self._total_bytes + len(self._results) * _MEMORY_OVERHEAD_BYTES_PER_KEY
 
     def add_encoded_write_results(self, sequence: int, outcomes: bytes) -> None:
         """Add the idempotency keys and write results that are encoded in the next log entry's header.
@@ -83,20 +81,17 @@ class IdempotencyKeys:
                     f"sequence number {sequence}",
                     f"a key's record is truncated to {len(keyed_outcome)} bytes",
                 )
-            _, before = self._write_results_by_key.pop(keyed_outcome[:IDEMPOTENCY_KEY_BYTES], (0, b""))
-            self._write_results_by_key[keyed_outcome[:IDEMPOTENCY_KEY_BYTES]] = sequence, keyed_outcome
-            self._total_write_result_bytes += len(keyed_outcome) - len(before)
-            while (
-                len(self._write_results_by_key) > self._max_keys
-                or self._total_write_result_bytes > self._max_bytes
-            ):
-                key = next(iter(self._write_results_by_key))
-                self.evicted_through_sequence, oldest = self._write_results_by_key.pop(key)
-                self._total_write_result_bytes -= len(oldest)
+            _, before = self._results.pop(keyed_outcome[:IDEMPOTENCY_KEY_BYTES], (0, b""))
+            self._results[keyed_outcome[:IDEMPOTENCY_KEY_BYTES]] = sequence, keyed_outcome
+            self._total_bytes += len(keyed_outcome) - len(before)
+            while len(self._results) > self._max_keys or self._total_bytes > self._max_bytes:
+                key = next(iter(self._results))
+                self.evicted_through_sequence, oldest = self._results.pop(key)
+                self._total_bytes -= len(oldest)
 
     def find_write_result(self, key: bytes) -> bytes | None:
         """Return the encoded result of the write with this key, or None if the key is unknown."""
-        found = self._write_results_by_key.get(key)
+        found = self._results.get(key)
         return found[1][IDEMPOTENCY_KEY_BYTES:] if found else None
 
     def may_have_evicted_keys_since(self, since: int) -> bool:
@@ -106,14 +101,14 @@ class IdempotencyKeys:
     def copy(self) -> IdempotencyKeys:
         """Return an independent copy of this table of idempotency keys."""
         other = type(self)(self.evicted_through_sequence, max_keys=self._max_keys, max_bytes=self._max_bytes)
-        other._write_results_by_key = dict(self._write_results_by_key)
-        other._total_write_result_bytes = self._total_write_result_bytes
+        other._results = dict(self._results)
+        other._total_bytes = self._total_bytes
         return other
 
     def encode(self) -> bytes:
         """Serialize the idempotency keys and their write results for storage on disk."""
         return msgspec.msgpack.encode(
-            _StoredKeys(self.evicted_through_sequence, list(self._write_results_by_key.values()))
+            _StoredKeys(self.evicted_through_sequence, list(self._results.values()))
         )
 
     @classmethod

@@ -45,22 +45,22 @@ class MembershipChange:
     Attributes:
         target_members: The new member set, while its new followers are catching up.
         _proposed_members: The membership whose log entry has been requested but not yet written.
-        _uncommitted_membership_entry_end: The leader's chunk number at which the newest membership entry
+        _pending_entry_end: The leader's chunk number at which the newest membership entry
             ends, or 0 once that entry is committed.
-        _awaits_first_commit_of_epoch: Nothing is committed in this epoch yet, so the only copy of the log
+        _awaits_first_commit: Nothing is committed in this epoch yet, so the only copy of the log
             that was chosen at the takeover may be on a follower that is no longer a member.
-        _has_logged_membership_this_epoch: A membership entry has been written in this epoch.
+        _has_logged_members: A membership entry has been written in this epoch.
     """
 
     def __init__(self, voters: Voters, commit_index: CommitIndex) -> None:
         self._voters = voters
         self._commit_index = commit_index
         self.target_members: tuple[Member, ...] = ()
-        self._committed_ordinal_at_start = 0
+        self._start_ordinal = 0
         self._proposed_members: Members | None = None
-        self._uncommitted_membership_entry_end = 0
-        self._awaits_first_commit_of_epoch = True
-        self._has_logged_membership_this_epoch = False
+        self._pending_entry_end = 0
+        self._awaits_first_commit = True
+        self._has_logged_members = False
 
     @property
     def pending_member_replacement(self) -> tuple[Member, Member] | None:
@@ -72,7 +72,7 @@ class MembershipChange:
     def in_progress(self) -> bool:
         """Whether a membership change may be unfinished or uncommitted, including one from an earlier leader."""
         changes = self.target_members or self._proposed_members or self._voters.members.incoming
-        return bool(changes or self._uncommitted_membership_entry_end or self._awaits_first_commit_of_epoch)
+        return bool(changes or self._pending_entry_end or self._awaits_first_commit)
 
     def start(self, following: tuple[Member, ...], now: float) -> list[ProposeMembers]:
         """Start a change to the member set `following`. New followers must first store what is committed now.
@@ -84,7 +84,7 @@ class MembershipChange:
         if is_in_log or not self._commit_index.has_committed_in_epoch:
             return []
         self.target_members = following if following != self._voters.members.current else ()
-        self._committed_ordinal_at_start = self._commit_index.committed_chunk_ordinal
+        self._start_ordinal = self._commit_index.committed_chunk_ordinal
         self._voters.drop_former_members(following)
         self._voters.add_followers(following, now)
         return self.propose_if_caught_up()
@@ -94,7 +94,7 @@ class MembershipChange:
         if (
             not self.target_members
             or self._proposed_members is not None
-            or self._uncommitted_membership_entry_end
+            or self._pending_entry_end
             or not self._are_new_followers_caught_up()
         ):
             return []
@@ -108,7 +108,7 @@ class MembershipChange:
         One such entry per epoch is enough, because it reaches every follower.
         """
         if (
-            self._has_logged_membership_this_epoch
+            self._has_logged_members
             or self._proposed_members is not None
             or not self._commit_index.has_committed_in_epoch
         ):
@@ -120,25 +120,20 @@ class MembershipChange:
 
         The entry ends at the chunk number `ordinal`.
         """
-        self._has_logged_membership_this_epoch = True
+        self._has_logged_members = True
         self._proposed_members = None
-        self._uncommitted_membership_entry_end = ordinal
+        self._pending_entry_end = ordinal
         self._voters.set_members(members, now)
 
     def on_commit_advanced(self) -> list[ProposeMembers]:
         """Take the next step of the membership change, if any, after the commit index has advanced."""
         following = self._voters.members.incoming
-        if self._uncommitted_membership_entry_end > self._commit_index.committed_chunk_ordinal:
+        if self._pending_entry_end > self._commit_index.committed_chunk_ordinal:
             return []
-        if not (
-            self._uncommitted_membership_entry_end
-            or self.target_members
-            or following
-            or self._awaits_first_commit_of_epoch
-        ):
+        if not (self._pending_entry_end or self.target_members or following or self._awaits_first_commit):
             return []
-        self._uncommitted_membership_entry_end = 0
-        self._awaits_first_commit_of_epoch = False
+        self._pending_entry_end = 0
+        self._awaits_first_commit = False
         if following:
             return self._propose_members(Members(following)) if self._proposed_members is None else []
         self._voters.drop_former_members(self.target_members)
@@ -149,7 +144,7 @@ class MembershipChange:
         newcomers = [member for member in self.target_members if member not in current]
         # Under steady writes, a follower farther away than the quorum never has the newest commit. Its lag is still
         # bounded, because only an acknowledgement within the leader's window of chunks counts.
-        committed = self._committed_ordinal_at_start
+        committed = self._start_ordinal
         return self.target_members != current and all(
             self._voters.acked_chunk_ordinal(one) >= committed and self._voters.can_join_takeover(one)
             for one in newcomers
@@ -212,7 +207,7 @@ class Leader:
         self.database_id = database_id
         self.epoch = adopted.epoch
         self.monotonic_to_unix_offset_us = adopted.clock_offset_us
-        self._has_refined_wall_clock_offset = False
+        self._has_refined_clock = False
         self.is_fenced = self.has_follower_low_on_space = False
         self.chunk_window = RecentLogChunkWindow(adopted.tail)
         self.peers: dict[str, PeerProgress] = {}
@@ -222,8 +217,8 @@ class Leader:
         self.commit_index = CommitIndex(self.chunk_window, self.voters, adopted.commit_position, now)
         self._membership_change = self._make_membership_change()
         self._flow_limits = bounds
-        self._append_sender = self._make_append_sender()
-        self._peer_catch_up = self._make_peer_catch_up()
+        self._sender = self._make_append_sender()
+        self._catch_up = self._make_peer_catch_up()
 
     def _make_voters(self, members: Members, now: float) -> Voters:
         return Voters(members, self.peers, self.chunk_window, now)
@@ -238,7 +233,7 @@ class Leader:
         return AppendSender(self.chunk_window, self.commit_index, self._flow_limits)
 
     def _make_peer_catch_up(self) -> PeerCatchUp:
-        return PeerCatchUp(self.chunk_window, self.peers, self.commit_index, self._append_sender)
+        return PeerCatchUp(self.chunk_window, self.peers, self.commit_index, self._sender)
 
     # State
 
@@ -311,7 +306,7 @@ class Leader:
         The follower's log must be known to match this leader's up to `matched`. For a follower chosen from
         `followers_with_matching_log`, pass the start position that `chunk_window` had at that time.
         """
-        return position.sequence <= self.commit_position.sequence and self._peer_catch_up.is_in_leader_log(
+        return position.sequence <= self.commit_position.sequence and self._catch_up.is_in_leader_log(
             position, matched
         )
 
@@ -333,16 +328,12 @@ class Leader:
                     chunk.new_members, self.chunk_window.end_chunk_ordinal, now
                 )
         if defer:
-            self._append_sender.deferred_chunk_count += len(chunks)
+            self._sender.deferred_chunk_count += len(chunks)
             return []
-        self._append_sender.deferred_chunk_count = 0
-        if self._append_sender.is_batch_full:
-            self._append_sender.batched_followers.clear()
-        return [
-            ship
-            for peer in self.peers.values()
-            for ship in self._append_sender.send_pending_chunks(peer, now)
-        ]
+        self._sender.deferred_chunk_count = 0
+        if self._sender.is_batch_full:
+            self._sender.batched_followers.clear()
+        return [ship for peer in self.peers.values() for ship in self._sender.send_pending_chunks(peer, now)]
 
     def change_members(self, following: tuple[Member, ...], now: float) -> Sequence[Effect]:
         """Start a membership change to the member set `following`.
@@ -354,7 +345,7 @@ class Leader:
     def on_follower_connected(self, peer_id: str, now: float) -> list[Effect]:
         """Handle a new connection to a follower by probing where its log ends."""
         peer = self.peers.get(peer_id)
-        return [] if peer is None else [self._append_sender.send_log_match_probe(peer, now)]
+        return [] if peer is None else [self._sender.send_log_match_probe(peer, now)]
 
     def add_replica(self, replica: str, committed: Bookmark, now: float) -> Sequence[Effect]:
         """Start replicating to a newly connected replica that has the log up to `committed`."""
@@ -362,10 +353,10 @@ class Leader:
         ordinal = self.chunk_window.chunk_ordinal_after_position(committed)
         if ordinal is not None:
             peer.start_streaming_from(ordinal, committed)
-            return self._append_sender.send_chunks_or_heartbeat(peer, now)
+            return self._sender.send_chunks_or_heartbeat(peer, now)
         if committed.sequence >= self.chunk_window.start_position.sequence:
             return self._drop_diverged_replica(peer)
-        return self._peer_catch_up.start_fetching_chunks(peer, committed, now)
+        return self._catch_up.start_fetching_chunks(peer, committed, now)
 
     def on_peer_disconnected(self, peer_id: str) -> None:
         """Handle a lost connection. A replica is forgotten, but a follower stays a member."""
@@ -391,26 +382,22 @@ class Leader:
         if peer is None:
             return []
         if first < self.chunk_window.first_chunk_ordinal:
-            return [self._append_sender.send_log_match_probe(peer, now)]
-        return self._peer_catch_up.start_fetching_chunks(
-            peer, self.chunk_window.position_before_chunk(first), now
-        )
+            return [self._sender.send_log_match_probe(peer, now)]
+        return self._catch_up.start_fetching_chunks(peer, self.chunk_window.position_before_chunk(first), now)
 
     def tick(self, now: float) -> list[Effect]:
         """Send batches and due heartbeats, and retry overdue requests. Call this at least ten times per lease."""
         self._update_clock_offset(now)
         self.has_follower_low_on_space = any(peer.has_low_disk_space for peer in self.peers.values())
         # This also lets the batched followers stand in for one that has stalled or failed.
-        effects: list[Effect] = [*self._append_sender.end_batch(self.peers.values(), now)]
+        effects: list[Effect] = [*self._sender.end_batch(self.peers.values(), now)]
         for peer in self.peers.values():
             if peer.is_reply_overdue(now):
-                effects.append(self._append_sender.send_log_match_probe(peer, now))
+                effects.append(self._sender.send_log_match_probe(peer, now))
             elif self._is_heartbeat_due(peer, now):
-                effects.append(self._append_sender.send_heartbeat(peer, now))
+                effects.append(self._sender.send_heartbeat(peer, now))
             elif peer.should_retry_catch_up_fetch() and peer.catch_up_fetch_start_position is not None:
-                effects += self._peer_catch_up.start_fetching_chunks(
-                    peer, peer.catch_up_fetch_start_position, now
-                )
+                effects += self._catch_up.start_fetching_chunks(peer, peer.catch_up_fetch_start_position, now)
         return effects
 
     def _is_heartbeat_due(self, peer: PeerProgress, now: float) -> bool:
@@ -427,11 +414,11 @@ class Leader:
         if middle is None or self.monotonic_to_unix_offset_us is None:
             return
         if (
-            not self._has_refined_wall_clock_offset
+            not self._has_refined_clock
             or abs(middle - self.monotonic_to_unix_offset_us) > MAX_FOLLOWER_CLOCK_SKEW_SECONDS * 1e6
         ):
             self.monotonic_to_unix_offset_us = middle
-            self._has_refined_wall_clock_offset = True
+            self._has_refined_clock = True
 
     # Replies
 
@@ -446,7 +433,7 @@ class Leader:
             case m.LogMismatch() if reply.epoch == self.epoch:
                 return self._on_log_mismatch(peer, reply, now)
             case m.ResetLogBaseReply() if reply.epoch == self.epoch:
-                return self._peer_catch_up.on_log_rebased_reply(peer, reply, now)
+                return self._catch_up.on_log_rebased_reply(peer, reply, now)
             case m.DiskFull() if reply.epoch == self.epoch:
                 return self._on_disk_full(peer, reply, now)
             case m.NoSuchLog():
@@ -475,7 +462,7 @@ class Leader:
             return []
         match reply:
             case m.ReadChunksReply() if reply.after_position == peer.catch_up_fetch_start_position:
-                return self._peer_catch_up.forward_chunks(peer, reply, chunks, now)
+                return self._catch_up.forward_chunks(peer, reply, chunks, now)
             case m.PositionNotFound() if reply.after_position == peer.catch_up_fetch_start_position:
                 return self._on_position_not_found(peer, reply, now)
             case m.ReadChunksReply() | m.PositionNotFound():  # the reply to an earlier fetch
@@ -497,7 +484,7 @@ class Leader:
             reply.after_position.sequence <= reply.log_base_position.sequence
             and reply.after_position != reply.log_base_position
         )
-        compacted = lags and self._peer_catch_up.is_in_leader_log(
+        compacted = lags and self._catch_up.is_in_leader_log(
             reply.log_base_position, peer.chunk_window_start_at_last_fetch
         )
         if peer.follower_member is None and (
@@ -505,7 +492,7 @@ class Leader:
         ):
             return self._drop_diverged_replica(peer)
         if peer.follower_member is not None and compacted and reply.log_base_metadata is not None:
-            return self._peer_catch_up.send_new_log_base(peer, reply.log_base_metadata, now)
+            return self._catch_up.send_new_log_base(peer, reply.log_base_metadata, now)
         peer.record_failed_catch_up_fetch()
         return []
 
@@ -522,7 +509,7 @@ class Leader:
         ordinal = self.chunk_window.chunk_ordinal_after_position(reply.match_position)
         if ordinal is None:
             peer.acked_position_while_lagging = reply.match_position
-            return self._peer_catch_up.on_append_acknowledged(peer, reply, now)
+            return self._catch_up.on_append_acknowledged(peer, reply, now)
         peer.acked_chunk_ordinal = max(peer.acked_chunk_ordinal, ordinal)
         if peer.state is not PeerReplicationState.STREAMING and peer.was_message_sent_since_probe(
             reply.message_number
@@ -531,7 +518,7 @@ class Leader:
         effects: list[Effect] = []
         if peer.follower_member is not None and ordinal > self.commit_index.committed_chunk_ordinal:
             effects += self._advance_commit(now)
-        effects += self._append_sender.send_pending_chunks(peer, now)
+        effects += self._sender.send_pending_chunks(peer, now)
         if not reply.log_has_membership and peer.follower_member in (
             *self.members.all_members,
             *self._membership_change.target_members,
@@ -550,12 +537,12 @@ class Leader:
             self.chunk_window.evict_to_byte_limit(
                 self._flow_limits.chunk_window_bytes, self.commit_index.committed_chunk_ordinal
             )
-            effects += self._peer_catch_up.start_fetches_for_lagging_peers(now)
+            effects += self._catch_up.start_fetches_for_lagging_peers(now)
         for peer in self.peers.values():
             if peer.follower_member is None and peer.state is PeerReplicationState.STREAMING:
-                effects += self._append_sender.send_chunks_or_heartbeat(peer, now)
+                effects += self._sender.send_chunks_or_heartbeat(peer, now)
         if not self.is_changing_members:
-            self._append_sender.start_batch(self.peers.values())
+            self._sender.start_batch(self.peers.values())
         return [*effects, *self._membership_change.on_commit_advanced()]
 
     def _on_log_mismatch(self, peer: PeerProgress, reply: m.LogMismatch, now: float) -> Sequence[Effect]:
@@ -567,12 +554,12 @@ class Leader:
             ordinal = self.chunk_window.chunk_ordinal_after_position(position)
             if ordinal is not None:
                 peer.start_streaming_from(ordinal, position)
-                return self._append_sender.send_pending_chunks(peer, now)
+                return self._sender.send_pending_chunks(peer, now)
         # Resume after chunks that were acknowledged late. Otherwise a large entry on a slow link would never complete.
         reached = peer.acked_position_while_lagging or reply.commit_position
         peer.acked_position_while_lagging = None
         after = max(reply.commit_position, reached, key=lambda position: position.sequence)
-        return self._peer_catch_up.start_fetching_chunks(peer, after, now)
+        return self._catch_up.start_fetching_chunks(peer, after, now)
 
     def _on_disk_full(self, peer: PeerProgress, reply: m.DiskFull, now: float) -> Sequence[Effect]:
         """Handle a peer's full disk: probe its log once, then send only heartbeats until it reports free space."""
@@ -583,11 +570,11 @@ class Leader:
             and peer.catch_up_fetch_start_position is not None
             and peer.was_message_sent_since_probe(reply.message_number)
         ):
-            return self._peer_catch_up.start_fetching_chunks(peer, peer.catch_up_fetch_start_position, now)
+            return self._catch_up.start_fetching_chunks(peer, peer.catch_up_fetch_start_position, now)
         if peer.state is PeerReplicationState.STREAMING and peer.was_message_sent_since_probe(
             reply.message_number
         ):
-            return [self._append_sender.send_log_match_probe(peer, now)]
+            return [self._sender.send_log_match_probe(peer, now)]
         return []
 
     def _is_outside_in_memory_log(self, position: Bookmark) -> bool:

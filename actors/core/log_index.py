@@ -42,8 +42,8 @@ class LogIndex:
         self._base_timestamp_us = base_us
         self.chunks: list[Chunk] = []
         self.chunk_journal_locations: list[JournalRecordLocation] = []
-        self._chunks_in_complete_entries = self._compacted_chunk_count = 0
-        self._chunk_count_by_position_digest: dict[bytes, int] = {base.digest: 0}
+        self._complete_chunk_count = self._compacted_chunk_count = 0
+        self._count_by_digest: dict[bytes, int] = {base.digest: 0}
         self._membership_history: list[tuple[int, Members]] = [] if members is None else [(-1, members)]
         self.epoch_table: list[tuple[int, int]] = list(epochs)
         for chunk in chunks:
@@ -59,12 +59,12 @@ class LogIndex:
     @property
     def last_entry_position(self) -> Bookmark:
         """The position of the last complete entry, or the position after which the log starts if there is none."""
-        return self.position_after_chunks(self._chunks_in_complete_entries)
+        return self.position_after_chunks(self._complete_chunk_count)
 
     @property
     def last_entry_timestamp_us(self) -> int:
         """The timestamp of the entry at `last_entry_position`, or 0 if the log has never had an entry."""
-        return self._timestamp_us_of_nth_chunk(self._chunks_in_complete_entries)
+        return self._timestamp_us_of_nth_chunk(self._complete_chunk_count)
 
     @property
     def members(self) -> Members | None:
@@ -84,7 +84,7 @@ class LogIndex:
 
     def count_chunks_through(self, position: Bookmark) -> int | None:
         """Return the number of chunks up to and including `position`, or None if it is not in this index."""
-        end = self._chunk_count_by_position_digest.get(position.digest)
+        end = self._count_by_digest.get(position.digest)
         return None if end is None else end - self._compacted_chunk_count
 
     def round_down_to_entry_end(self, count: int) -> int:
@@ -140,9 +140,9 @@ class LogIndex:
             )
         self.chunks.append(chunk)
         count = len(self.chunks)
-        self._chunk_count_by_position_digest[position.digest] = count + self._compacted_chunk_count
+        self._count_by_digest[position.digest] = count + self._compacted_chunk_count
         if chunk.is_last_in_entry:
-            self._chunks_in_complete_entries = count
+            self._complete_chunk_count = count
             if chunk.new_members is not None:
                 self._membership_history.append((count - 1, chunk.new_members))
         if not self.epoch_table or self.epoch_table[-1][0] != position.epoch:
@@ -151,10 +151,10 @@ class LogIndex:
     def compact(self, count: int, base: LogBase) -> None:
         """Drop the first `count` chunks from the index. `base` is their last entry, after which it then starts."""
         for position in (self.base_position, *(chunk.position for chunk in self.chunks[: count - 1])):
-            del self._chunk_count_by_position_digest[position.digest]
+            del self._count_by_digest[position.digest]
         del self.chunks[:count], self.chunk_journal_locations[:count]
         self._compacted_chunk_count += count
-        self._chunks_in_complete_entries -= count
+        self._complete_chunk_count -= count
         self.base_position = base.position
         self._base_timestamp_us = base.entry_unix_time_us
         later = [(at - count, members) for at, members in self._membership_history if at >= count]
@@ -163,9 +163,9 @@ class LogIndex:
     def truncate(self, count: int) -> None:
         """Truncate the index to its first `count` chunks."""
         for chunk in self.chunks[count:]:
-            del self._chunk_count_by_position_digest[chunk.position.digest]
+            del self._count_by_digest[chunk.position.digest]
         del self.chunks[count:], self.chunk_journal_locations[count:]
-        self._chunks_in_complete_entries = self.round_down_to_entry_end(count)
+        self._complete_chunk_count = self.round_down_to_entry_end(count)
         while self._membership_history and self._membership_history[-1][0] >= count:
             self._membership_history.pop()
         end = self.position_after_chunks(count)

@@ -89,7 +89,7 @@ class OnDemandPeerProgress(PeerProgress):
 class _OnDemandHeartbeatVoters(Voters):
     def _make_follower_progress(self, member: Member, now: float) -> PeerProgress:
         return OnDemandPeerProgress(
-            super()._make_follower_progress(member, now).id, member, self._chunk_window.start_position, now
+            super()._make_follower_progress(member, now).id, member, self._window.start_position, now
         )
 
 
@@ -139,9 +139,9 @@ class OnDemandHeartbeatLeader(Leader):
         effects: list[Effect] = []
         for peer in self.peers.values():
             if peer.is_reply_overdue(now):
-                effects.append(self._append_sender.send_log_match_probe(peer, now))
+                effects.append(self._sender.send_log_match_probe(peer, now))
             elif peer.follower_member is not None and peer.is_heartbeat_due(now):
-                effects.append(self._append_sender.send_heartbeat(peer, now))
+                effects.append(self._sender.send_heartbeat(peer, now))
         return effects
 
     def start_follower_connect_timeouts(self, now: float) -> None:
@@ -152,9 +152,9 @@ class OnDemandHeartbeatLeader(Leader):
 
     def broadcast_commit_position(self, now: float) -> list[Effect]:
         """Send the commit position to the peers that lack it, without waiting for the next tick."""
-        batches: list[Effect] = [*self._append_sender.end_batch(self.peers.values(), now)]
+        batches: list[Effect] = [*self._sender.end_batch(self.peers.values(), now)]
         return batches + [
-            self._append_sender.send_heartbeat(peer, now)
+            self._sender.send_heartbeat(peer, now)
             for peer in self.peers.values()
             if peer.state is PeerReplicationState.STREAMING
             and peer.sent_commit_position != self.commit_position
@@ -180,7 +180,7 @@ class OnDemandHeartbeatLeader(Leader):
             self.chunk_window.evict_to_byte_limit(
                 IDLE_LEADER_CHUNK_CACHE_BYTES, self.commit_index.committed_chunk_ordinal
             )
-            effects += self._peer_catch_up.start_fetches_for_lagging_peers(now)
+            effects += self._catch_up.start_fetches_for_lagging_peers(now)
         return effects
 
     def _is_heartbeat_due(self, peer: PeerProgress, now: float) -> bool:
@@ -196,5 +196,5 @@ class OnDemandHeartbeatLeader(Leader):
             peer.state is not PeerReplicationState.STREAMING
             or peer.sent_commit_position != self.commit_position
             or peer.has_low_disk_space
-            or peer in self._append_sender.batched_followers
+            or peer in self._sender.batched_followers
         )

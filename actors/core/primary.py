@@ -92,15 +92,15 @@ class PrimaryStateMachine:
         self.database_name = database_name
         self.primary_data_directory_id = directory
         self.phase = PrimaryPhase.TAKING_OVER
-        self._flow_control_limits = bounds
+        self._flow_limits = bounds
         self._leader_lease_seconds = lease_seconds
         self.takeover = self._make_takeover(members, jitter)
         self.leader: lead.Leader | None = None
         self.log_history: LogHistory | None = None
         self.query_response_gate: QueryGate | None = None
         self._connected_peer_ids: set[str] = set()
-        self._log_chosen_at_takeover_unavailable_since = math.inf
-        self._deferred_membership_proposals: list[Effect] = []
+        self._chosen_log_missing_since = math.inf
+        self._deferred_proposals: list[Effect] = []
 
     @property
     def epoch(self) -> int:
@@ -306,8 +306,8 @@ class PrimaryStateMachine:
         if self.phase is not PrimaryPhase.REPLAYING:
             return []
         self.phase = PrimaryPhase.OPEN
-        proposed = self._deferred_membership_proposals
-        self._deferred_membership_proposals = []
+        proposed = self._deferred_proposals
+        self._deferred_proposals = []
         return proposed
 
     def change_members(self, following: tuple[Member, ...], now: float) -> list[Effect]:
@@ -349,12 +349,10 @@ class PrimaryStateMachine:
             or self.leader is None
             or not self.leader.is_log_chosen_at_takeover_unavailable(now)
         ):
-            self._log_chosen_at_takeover_unavailable_since = math.inf
+            self._chosen_log_missing_since = math.inf
         else:
-            self._log_chosen_at_takeover_unavailable_since = min(
-                self._log_chosen_at_takeover_unavailable_since, now
-            )
-        return now - self._log_chosen_at_takeover_unavailable_since >= 2 * self._leader_lease_seconds
+            self._chosen_log_missing_since = min(self._chosen_log_missing_since, now)
+        return now - self._chosen_log_missing_since >= 2 * self._leader_lease_seconds
 
     def stop(self) -> Sequence[Effect]:
         """Stop the primary, and fail the query responses that still wait for a commit or the lease."""
@@ -401,7 +399,7 @@ class PrimaryStateMachine:
 
     def _make_leader(self, adopted: take.LogChosenAtTakeover, now: float) -> lead.Leader:
         kind = OnDemandHeartbeatLeader if self.omits_periodic_heartbeats else lead.Leader
-        return kind(self.database_id, adopted, now, self._flow_control_limits)
+        return kind(self.database_id, adopted, now, self._flow_limits)
 
     def _make_query_gate(self, leader: lead.Leader, history: LogHistory) -> QueryGate:
         return QueryGate(self.database_name, leader, history)
@@ -414,7 +412,7 @@ class PrimaryStateMachine:
         carried: list[Effect] = []
         for effect in effects:
             if isinstance(effect, ProposeMembers) and self.phase is not PrimaryPhase.OPEN:
-                self._deferred_membership_proposals.append(effect)
+                self._deferred_proposals.append(effect)
                 continue
             carried.append(effect)
             if isinstance(effect, lead.FencedByHigherEpoch):

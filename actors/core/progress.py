@@ -77,7 +77,7 @@ class PeerProgress:
         self._last_sent_at = float("-inf")
         self._inflight_messages: deque[tuple[int, int, float]] = deque()
         self._inflight_bytes = 0
-        self._has_catch_up_fetch_failed = False
+        self._has_fetch_failed = False
         self.log_has_membership = False
         self.has_no_log = self.has_low_disk_space = self.is_disk_full = False
         self.acked_position_while_lagging: Bookmark | None = None
@@ -143,7 +143,7 @@ class PeerProgress:
         """Return whether to retry a failed read, from another follower, of the chunks that this lagging peer lacks."""
         return (
             self.state is PeerReplicationState.CATCHING_UP
-            and self._has_catch_up_fetch_failed
+            and self._has_fetch_failed
             and not self.is_disk_full
         )
 
@@ -192,7 +192,7 @@ class PeerProgress:
 
         The next tick retries the read.
         """
-        self._has_catch_up_fetch_failed = True
+        self._has_fetch_failed = True
 
     def record_send(self, number: int, size: int, now: float) -> None:
         """Record that a message with `size` bytes of chunks was sent."""
@@ -240,5 +240,5 @@ class PeerProgress:
         self.state = state
         self._inflight_messages.clear()
         self._inflight_bytes = 0
-        self._has_catch_up_fetch_failed = False
+        self._has_fetch_failed = False
         self.catch_up_fetch_start_position = self.last_catch_up_position_sent = None

@@ -24,7 +24,7 @@ class Voters:
     ) -> None:
         self.members = members
         self._peers = peers
-        self._chunk_window = window
+        self._window = window
         self._followers: dict[Member, PeerProgress] = {}
         self.add_followers(members.all_members, now)
 
@@ -41,7 +41,7 @@ class Voters:
                 self._followers[member] = self._peers[peer.id] = peer
 
     def _make_follower_progress(self, member: Member, now: float) -> PeerProgress:
-        return PeerProgress(follower_peer_id(member), member, self._chunk_window.start_position, now)
+        return PeerProgress(follower_peer_id(member), member, self._window.start_position, now)
 
     def drop_former_members(self, newcomers: Iterable[Member]) -> None:
         """Stop tracking the followers that are neither members nor among the `newcomers` that are about to join."""
@@ -144,7 +144,7 @@ class CommitIndex:
     """
 
     def __init__(self, window: RecentLogChunkWindow, voters: Voters, position: Bookmark, now: float) -> None:
-        self._chunk_window = window
+        self._window = window
         self._voters = voters
         self.position = position
         self.committed_chunk_ordinal = 0
@@ -159,7 +159,7 @@ class CommitIndex:
             return False
         self.quorum_acked_chunk_ordinal = ordinal
         self.quorum_ack_advanced_at = now
-        while not (chunk := self._chunk_window.chunk_at_ordinal(ordinal - 1)).is_last_in_entry:
+        while not (chunk := self._window.chunk_at_ordinal(ordinal - 1)).is_last_in_entry:
             ordinal -= 1
             if ordinal == former:  # an earlier call has handled every entry that ends by here
                 return False
@@ -175,4 +175,4 @@ class CommitIndex:
     @property
     def uncommitted_chunk_count(self) -> int:
         """The number of chunks that are not yet committed."""
-        return self._chunk_window.end_chunk_ordinal - self.committed_chunk_ordinal
+        return self._window.end_chunk_ordinal - self.committed_chunk_ordinal

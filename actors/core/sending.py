@@ -63,19 +63,19 @@ class AppendSender:
     def __init__(
         self, window: RecentLogChunkWindow, commit_index: CommitIndex, bounds: ReplicationFlowLimits
     ) -> None:
-        self._chunk_window = window
+        self._window = window
         self._commit_index = commit_index
-        self._flow_control_limits = bounds
+        self._flow_limits = bounds
         self.last_message_number = self.deferred_chunk_count = 0
         self.batched_followers: list[PeerProgress] = []
-        self._batch_full_at_total_bytes = 0
+        self._batch_full_at_bytes = 0
 
     def start_batch(self, peers: Iterable[PeerProgress]) -> None:
         """Start to collect chunks for the followers that the latest commit did not need, unless a batch is open."""
-        batch_bytes = self._flow_control_limits.follower_batch_bytes
+        batch_bytes = self._flow_limits.follower_batch_bytes
         if batch_bytes and not self.batched_followers:
-            self._batch_full_at_total_bytes = self._chunk_window.total_added_bytes + batch_bytes
-            end = self._chunk_window.end_chunk_ordinal - self.deferred_chunk_count
+            self._batch_full_at_bytes = self._window.total_added_bytes + batch_bytes
+            end = self._window.end_chunk_ordinal - self.deferred_chunk_count
             self.batched_followers = [
                 peer
                 for peer in peers
@@ -87,7 +87,7 @@ class AppendSender:
     @property
     def is_batch_full(self) -> bool:
         """Whether the log has grown by more than `follower_batch_bytes` since the latest batch started."""
-        return self._chunk_window.total_added_bytes > self._batch_full_at_total_bytes
+        return self._window.total_added_bytes > self._batch_full_at_bytes
 
     def end_batch(self, peers: Iterable[PeerProgress], now: float) -> list[SendAppend]:
         """Return appends with the collected chunks. All followers then get each entry, until the next commit."""
@@ -107,25 +107,23 @@ class AppendSender:
         ahead = (
             peer.follower_member is not None
             or self._commit_index.uncommitted_chunk_count
-            > self._flow_control_limits.max_chunks_withheld_from_replicas
+            > self._flow_limits.max_chunks_withheld_from_replicas
         )
         limit = (
-            self._chunk_window.end_chunk_ordinal - self.deferred_chunk_count
+            self._window.end_chunk_ordinal - self.deferred_chunk_count
             if ahead
             else self._commit_index.committed_chunk_ordinal
         )
-        while peer.next_chunk_ordinal < limit and peer.can_send_chunks(
-            self._flow_control_limits.max_inflight_bytes
-        ):
+        while peer.next_chunk_ordinal < limit and peer.can_send_chunks(self._flow_limits.max_inflight_bytes):
             first = peer.next_chunk_ordinal
             previous = peer.position_before_next_chunk
             end = first + 1
-            last = self._chunk_window.chunk_at_ordinal(first)
+            last = self._window.chunk_at_ordinal(first)
             size = last.size_bytes
             while (
                 end < limit
-                and size + (following := self._chunk_window.chunk_at_ordinal(end)).size_bytes
-                <= self._flow_control_limits.max_append_bytes
+                and size + (following := self._window.chunk_at_ordinal(end)).size_bytes
+                <= self._flow_limits.max_append_bytes
             ):
                 end = end + 1
                 size = size + following.size_bytes
@@ -170,9 +168,9 @@ class AppendSender:
 
     def send_log_match_probe(self, peer: PeerProgress, now: float) -> SendAppend:
         """Return an empty append whose reply shows whether the peer holds the leader's whole log."""
-        end = self._chunk_window.end_chunk_ordinal
+        end = self._window.end_chunk_ordinal
         peer.enter_probing_state(
-            end, self._chunk_window.position_before_chunk(end), self.last_message_number + 1, now
+            end, self._window.position_before_chunk(end), self.last_message_number + 1, now
         )
         return self.send_heartbeat(peer, now)
 
@@ -183,4 +181,4 @@ class AppendSender:
         """
         if peer.follower_member is not None or end >= self._commit_index.committed_chunk_ordinal:
             return self._commit_index.position
-        return self._chunk_window.position_before_chunk(self._chunk_window.round_down_to_entry_end(end))
+        return self._window.position_before_chunk(self._window.round_down_to_entry_end(end))

@@ -97,25 +97,25 @@ class PrimaryTakeover:
         self.primary_data_directory_id = directory
         self.epoch = 0
         self.epoch_promises_by_member: dict[Member, m.EpochPromiseReply] = {}
-        self._follower_clock_offsets_us: dict[Member, int] = {}
+        self._clock_offsets_us: dict[Member, int] = {}
         self.chosen_follower_log: LogChosenAtTakeover | None = None
         self._highest_seen_epoch = 0
         self._last_message_number = 0
-        self._retry_jitter_fraction = jitter
+        self._jitter = jitter
         # A follower defers its answer until the old lease expires, so asking again sooner is useless.
-        self._promise_resend_seconds = 2 * lease_seconds
-        self._has_never_been_rejected = True
+        self._resend_seconds = 2 * lease_seconds
+        self._never_rejected = True
         self._next_attempt_at = 0.0
-        self._next_promise_request_at = 0.0
+        self._next_request_at = 0.0
         self.awaited_absent_members: tuple[Member, ...] = ()
         self.followers_with_diverged_log: tuple[Member, ...] = ()
         self.is_min_log_position_pending = False
         self.min_adoptable_log_position: Bookmark | None = None
         self._members_without_log: set[Member] = set()
-        self._members_promised_in_any_attempt: set[Member] = set()
-        self._latest_follower_restart_at = -math.inf
-        self._absent_member_wait_deadline: float | None = None
-        self._absent_member_wait_stage = _AbsentMemberWaitStage.WAITING_FOR_MEMBERS
+        self._ever_promised: set[Member] = set()
+        self._last_restart_at = -math.inf
+        self._wait_deadline: float | None = None
+        self._wait_stage = _AbsentMemberWaitStage.WAITING_FOR_MEMBERS
 
     @property
     def is_blocked_on_absent_members(self) -> bool:
@@ -124,7 +124,7 @@ class PrimaryTakeover:
         A log is too old if it ends before `min_adoptable_log_position`.
         """
         if (
-            self._absent_member_wait_stage is _AbsentMemberWaitStage.WAITING_FOR_MEMBERS
+            self._wait_stage is _AbsentMemberWaitStage.WAITING_FOR_MEMBERS
             or not self.awaited_absent_members
             or self.min_adoptable_log_position is None
         ):
@@ -163,9 +163,9 @@ class PrimaryTakeover:
             return []
         if self.epoch <= self._highest_seen_epoch and now >= self._next_attempt_at:
             self._propose_next_epoch(now)
-        if self.epoch <= self._highest_seen_epoch or now < self._next_promise_request_at:
+        if self.epoch <= self._highest_seen_epoch or now < self._next_request_at:
             return []
-        self._next_promise_request_at = now + self._promise_resend_seconds
+        self._next_request_at = now + self._resend_seconds
         return [
             self._build_epoch_promise_request(member)
             for member in self.members.all_members
@@ -179,7 +179,7 @@ class PrimaryTakeover:
         """
         if self.chosen_follower_log is None and members != self.members:
             self.members = members
-            self._next_promise_request_at = 0.0
+            self._next_request_at = 0.0
 
     def on_member_connected(self, member: Member) -> list[SendPromiseRequest]:
         """Resend the promise request to a member that has just connected, as an old connection may have lost it."""
@@ -196,18 +196,16 @@ class PrimaryTakeover:
         if self.chosen_follower_log is not None:
             return None
         if isinstance(reply, m.EpochPromiseReply):
-            self._members_promised_in_any_attempt.add(member)
+            self._ever_promised.add(member)
         match reply:
             case m.StaleEpoch():
                 self._on_promise_rejected(reply.epoch, now)
             case m.EpochPromiseReply() if reply.epoch == self.epoch:
                 self.epoch_promises_by_member[member] = reply
                 if reply.wall_clock_us:
-                    self._follower_clock_offsets_us[member] = reply.wall_clock_us - int(now * 1e6)
+                    self._clock_offsets_us[member] = reply.wall_clock_us - int(now * 1e6)
                 if reply.seconds_since_log_recovery is not None:
-                    self._latest_follower_restart_at = max(
-                        self._latest_follower_restart_at, now - reply.seconds_since_log_recovery
-                    )
+                    self._last_restart_at = max(self._last_restart_at, now - reply.seconds_since_log_recovery)
                 return self._try_adopt_log(now)
             case m.NoSuchLog():
                 self._members_without_log.add(member)
@@ -219,10 +217,10 @@ class PrimaryTakeover:
     def _propose_next_epoch(self, now: float) -> None:
         self.epoch = self._highest_seen_epoch + 1
         self.epoch_promises_by_member = {}
-        self._follower_clock_offsets_us = {}
+        self._clock_offsets_us = {}
         self.awaited_absent_members = ()
-        self._absent_member_wait_deadline = None
-        self._next_promise_request_at = now
+        self._wait_deadline = None
+        self._next_request_at = now
 
     def _build_epoch_promise_request(self, member: Member) -> SendPromiseRequest:
         self._last_message_number += 1
@@ -238,12 +236,8 @@ class PrimaryTakeover:
     def _on_promise_rejected(self, promised: int, now: float) -> None:
         if promised > self._highest_seen_epoch:
             self._highest_seen_epoch = promised
-            self._next_attempt_at = (
-                now
-                if self._has_never_been_rejected
-                else now + RETRY_DELAY_SECONDS * self._retry_jitter_fraction
-            )
-            self._has_never_been_rejected = False
+            self._next_attempt_at = now if self._never_rejected else now + RETRY_DELAY_SECONDS * self._jitter
+            self._never_rejected = False
 
     def _try_adopt_log(self, now: float) -> LogChosenAtTakeover | None:
         source, best = max(
@@ -260,7 +254,7 @@ class PrimaryTakeover:
         if best.members != self.members:
             newest = best.members
             if any(member not in self.members.all_members for member in newest.all_members):
-                self._next_promise_request_at = 0.0
+                self._next_request_at = 0.0
             self.members = newest
         commit_position = max(
             (self.epoch_promises_by_member[member].commit_position for member in supporters),
@@ -276,7 +270,7 @@ class PrimaryTakeover:
         self.awaited_absent_members = self._find_awaited_members()
         if self.awaited_absent_members and not self._may_adopt_without_absent_members(now):
             return None
-        clocks = sorted(self._follower_clock_offsets_us.values())
+        clocks = sorted(self._clock_offsets_us.values())
         clock_us = clocks[len(clocks) // 2] if clocks else None
         self.chosen_follower_log = LogChosenAtTakeover(
             self.epoch,
@@ -321,16 +315,16 @@ class PrimaryTakeover:
 
         This also moves the wait for those members to its next stage, if that is due.
         """
-        match self._absent_member_wait_stage:
+        match self._wait_stage:
             case _AbsentMemberWaitStage.WAITING_FOR_MEMBERS:
-                if self._absent_member_wait_deadline is None:
-                    self._absent_member_wait_deadline = max(
+                if self._wait_deadline is None:
+                    self._wait_deadline = max(
                         now + limits.MIN_FOLLOWER_WAIT_AFTER_RESTART_SECONDS,
-                        self._latest_follower_restart_at + limits.RESTART_WAIT_SECONDS,
+                        self._last_restart_at + limits.RESTART_WAIT_SECONDS,
                     )
-                if now >= self._absent_member_wait_deadline and not self.is_min_log_position_pending:
+                if now >= self._wait_deadline and not self.is_min_log_position_pending:
                     # Ask again: the evidence may come from a primary that took over after these promises.
-                    self._absent_member_wait_stage = _AbsentMemberWaitStage.WAITING_FOR_ADOPTABLE_LOG
+                    self._wait_stage = _AbsentMemberWaitStage.WAITING_FOR_ADOPTABLE_LOG
                     self._highest_seen_epoch = self.epoch
             case _AbsentMemberWaitStage.WAITING_FOR_ADOPTABLE_LOG:
                 if not self.is_blocked_on_absent_members:
@@ -338,17 +332,14 @@ class PrimaryTakeover:
                     # lets the table of epochs tell the histories apart. It is random, as a lost history may have one.
                     least = limits.MIN_EPOCHS_SKIPPED_ON_TAKEOVER
                     most = limits.MAX_EPOCHS_SKIPPED_ON_TAKEOVER
-                    self._absent_member_wait_stage = _AbsentMemberWaitStage.FINISHED
-                    self._highest_seen_epoch = (
-                        self.epoch + least + int((most - least) * self._retry_jitter_fraction)
-                    )
+                    self._wait_stage = _AbsentMemberWaitStage.FINISHED
+                    self._highest_seen_epoch = self.epoch + least + int((most - least) * self._jitter)
             case _AbsentMemberWaitStage.FINISHED:
-                if self._absent_member_wait_deadline is None:
-                    self._absent_member_wait_deadline = now + limits.RESTART_WAIT_SECONDS
+                if self._wait_deadline is None:
+                    self._wait_deadline = now + limits.RESTART_WAIT_SECONDS
                 # A member that promised in an earlier attempt is only slower, and may hold the longest log.
-                is_over = (
-                    now >= self._absent_member_wait_deadline
-                    or self._members_promised_in_any_attempt.isdisjoint(self.awaited_absent_members)
+                is_over = now >= self._wait_deadline or self._ever_promised.isdisjoint(
+                    self.awaited_absent_members
                 )
                 return is_over and not self.is_blocked_on_absent_members
         return False

@@ -58,7 +58,7 @@ TICK_INTERVAL_SECONDS = m.MIN_LEASE_SECONDS / 20
 class Follower(ActorService):
     """The actor that durably stores the replicated logs of many databases in one journal on its node's disk.
 
-    `_log_store` is None until the journal is open. `_journal_open_error` says why opening it failed.
+    `_log_store` is None until the journal is open. `_open_error` says why opening it failed.
     """
 
     def __init__(
@@ -78,16 +78,16 @@ class Follower(ActorService):
         self._journal_directory = self.data_subdirectory(directory)
         self._file_system = files
         self._log_store: LogStore | None = None
-        self._journal_open_error: Error | None = None
-        self._journal_open_attempted_event = asyncio.Event()
-        self._cold_storage_check_lock = asyncio.Lock()
-        self._next_cold_check_by_id_suffix: dict[str, float] = {}
-        self._cold_problem_by_id_suffix: dict[str, str] = {}
+        self._open_error: Error | None = None
+        self._open_attempted = asyncio.Event()
+        self._cold_check_lock = asyncio.Lock()
+        self._next_cold_checks: dict[str, float] = {}
+        self._cold_problems: dict[str, str] = {}
         self.spawn(self._open_journal_and_serve())
 
     async def endpoint(self) -> Endpoint:
         """Return the follower's address, once the journal is open or the first attempt to open it has failed."""
-        await self._journal_open_attempted_event.wait()
+        await self._open_attempted.wait()
         return await super().endpoint()
 
     async def prefetch_database_file(self, database_id: str) -> None:
@@ -114,9 +114,7 @@ class Follower(ActorService):
         if self.is_fenced:
             raise Unreachable(self.name, "the follower has stopped")
         if self._log_store is None:
-            raise self._journal_open_error or Unreachable(
-                self.name, "the follower has not opened its journal yet"
-            )
+            raise self._open_error or Unreachable(self.name, "the follower has not opened its journal yet")
         if isinstance(payload, m.FindMissingLogsRequest):
             return self._log_store.find_missing_logs(payload)
         if not isinstance(payload, m.FollowerRequest):
@@ -139,7 +137,7 @@ class Follower(ActorService):
         # One check at a time, because it may hang. The others wait: a hibernating primary asks only once.
         try:
             async with asyncio.timeout(limits.LOG_READ_TIMEOUT_SECONDS):
-                await self._cold_storage_check_lock.acquire()
+                await self._cold_check_lock.acquire()
         except TimeoutError:
             reason = "the follower is still checking its access to cold storage"
             raise Unreachable(self.name, reason) from None
@@ -147,13 +145,13 @@ class Follower(ActorService):
             if self._is_cold_check_due(payload.database_id):
                 await self._check_cold_storage_readable(payload.database_id)
         finally:
-            self._cold_storage_check_lock.release()
+            self._cold_check_lock.release()
         if self.is_fenced:
             raise Unreachable(self.name, "the follower has stopped")
         return await _await_reply_if_deferred(logs.receive(payload))
 
     def _is_cold_check_due(self, database: str) -> bool:
-        return boottime() >= self._next_cold_check_by_id_suffix.get(id_suffix_of(database), 0.0)
+        return boottime() >= self._next_cold_checks.get(id_suffix_of(database), 0.0)
 
     async def _check_cold_storage_readable(self, database: str) -> None:
         """Raise if this node cannot read the database's cold storage, and record the problem for `status`."""
@@ -161,10 +159,10 @@ class Follower(ActorService):
         try:
             await asyncio.to_thread(open_archive, self.settings, database)
         except Error as error:
-            self._cold_problem_by_id_suffix[suffix] = error.summary
+            self._cold_problems[suffix] = error.summary
             raise
-        self._cold_problem_by_id_suffix.pop(suffix, None)
-        self._next_cold_check_by_id_suffix[suffix] = boottime() + limits.LOG_COMPACTION_DELAY_SECONDS
+        self._cold_problems.pop(suffix, None)
+        self._next_cold_checks[suffix] = boottime() + limits.LOG_COMPACTION_DELAY_SECONDS
 
     async def _remove_database_files_then_reply(
         self, database: str, reply: WireMessage | DeferredReply[WireMessage]
@@ -201,15 +199,15 @@ class Follower(ActorService):
                     lease_seconds=self.settings.config.lease_seconds,
                 )
             except (ForeignDirectory, Corrupt, UnsupportedVersion) as error:
-                self._journal_open_error = error
-                self._journal_open_attempted_event.set()
+                self._open_error = error
+                self._open_attempted.set()
                 return
             except StorageFull as error:
-                self._journal_open_error = error
-                self._journal_open_attempted_event.set()
+                self._open_error = error
+                self._open_attempted.set()
                 await asyncio.sleep(limits.DISK_FULL_RETRY_SECONDS)
-        self._journal_open_error = None
-        self._journal_open_attempted_event.set()
+        self._open_error = None
+        self._open_attempted.set()
         self.spawn(self._report_silent_primaries(self._log_store))
         self.spawn(self._remove_unused_database_copies())
         self.spawn(self._remove_unused_fork_clones())
@@ -241,7 +239,7 @@ class Follower(ActorService):
             await asyncio.sleep(TICK_INTERVAL_SECONDS)
 
     def _disk_space_problems(self) -> list[str]:
-        full = self._log_store.disk_full_error if self._log_store else self._journal_open_error
+        full = self._log_store.disk_full_error if self._log_store else self._open_error
         if full is not None:
             return [_describe_journal_problem(full)]
         if self._log_store is None or self._log_store.has_disk_space:
@@ -281,7 +279,7 @@ class Follower(ActorService):
             await asyncio.sleep(seconds / 4)
             leaderless = logs.leaderless_databases(boottime(), seconds)
             for start in range(0, len(leaderless), limits.DATABASES_PER_MEMBERSHIP_CHECK):
-                if "" in self._cold_problem_by_id_suffix:  # current members cannot compact either
+                if "" in self._cold_problems:  # current members cannot compact either
                     break
                 asked = leaderless[start : start + limits.DATABASES_PER_MEMBERSHIP_CHECK]
                 with suppress(Error):  # the next round asks again
@@ -328,7 +326,7 @@ class Follower(ActorService):
         ]
         unseen = [
             f"the follower cannot compact its journal without cold storage: {problem}"
-            for problem in self._cold_problem_by_id_suffix.values()
+            for problem in self._cold_problems.values()
         ]
         conflicts = [
             f"data loss: this former follower of database {database} holds committed log entries up to "

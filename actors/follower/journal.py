@@ -94,12 +94,12 @@ class Journal:
         self._lock_descriptor = lock
         self._salts_by_segment = recovery.salts_by_segment
         self._current_segment = current
-        self._segment_capacity_bytes = segment_bytes
+        self._segment_bytes = segment_bytes
         self._make_segment_salt = salt
         self.newest_segment_number = current.header.number
         self.has_disk_space = True
-        self._is_next_segment_preallocated = False
-        self._last_scanned_range_and_index: tuple[UnindexedLogRange, StoredLog] | None = None
+        self._is_next_preallocated = False
+        self._last_scan: tuple[UnindexedLogRange, StoredLog] | None = None
         self._failure_reason = ""
         self.fsync_count = 0
         self.total_fsync_seconds = 0.0
@@ -239,14 +239,12 @@ class Journal:
 
         `has_disk_space` tells whether the allocation succeeded. After a failure, every call tries again.
         """
-        if not self._is_next_segment_preallocated and (
-            self._is_segment_nearly_full or not self.has_disk_space
-        ):
+        if not self._is_next_preallocated and (self._is_segment_nearly_full or not self.has_disk_space):
             with self._mark_broken_on_error("journal preallocation failed"):
-                self._is_next_segment_preallocated = segments.preallocate_next_segment(
+                self._is_next_preallocated = segments.preallocate_next_segment(
                     self._file_system, self._directory, self._next_segment_bytes
                 )
-            self.has_disk_space = self._is_next_segment_preallocated
+            self.has_disk_space = self._is_next_preallocated
 
     @property
     def _is_segment_nearly_full(self) -> bool:
@@ -257,7 +255,7 @@ class Journal:
 
     @property
     def _next_segment_bytes(self) -> int:
-        return _segment_bytes_after(self._current_segment.capacity_bytes, self._segment_capacity_bytes)
+        return _segment_bytes_after(self._current_segment.capacity_bytes, self._segment_bytes)
 
     def read_chunk(self, location: JournalRecordLocation) -> bytes:
         """Return the encoded chunk at this location. Raise `Corrupt` if it differs from what was written."""
@@ -279,10 +277,10 @@ class Journal:
         Returns None if the range does not contain `after`. This scans all segments of the range, unless the previous
         call used the same range. Only one thread may call it at a time. It raises `Corrupt` like `read_chunks`.
         """
-        if self._last_scanned_range_and_index is None or self._last_scanned_range_and_index[0] is not part:
-            self._last_scanned_range_and_index = None
+        if self._last_scan is None or self._last_scan[0] is not part:
+            self._last_scan = None
             try:
-                self._last_scanned_range_and_index = (
+                self._last_scan = (
                     part,
                     self._rebuild_index_for_log_range(database_id, part),
                 )
@@ -292,7 +290,7 @@ class Journal:
                     f"segments {part.first_journal_segment} to {part.last_journal_segment}",
                     "a segment file is missing",
                 ) from error
-        log = self._last_scanned_range_and_index[1]
+        log = self._last_scan[1]
         chosen = log.chunk_slice_after(after, limit)
         return None if chosen is None else self.read_chunks(log.log_index.chunk_journal_locations[chosen])
 
@@ -377,13 +375,13 @@ class Journal:
         try:
             descriptor = segments.create(self._file_system, self._directory, header, b"", [needed])
         except StorageFull:
-            self.has_disk_space = self._is_next_segment_preallocated = False
+            self.has_disk_space = self._is_next_preallocated = False
             raise
         self._salts_by_segment[header.number] = header.salt
         self._current_segment = WritableSegment(self._file_system, descriptor, header, set())
         self.newest_segment_number = header.number
         self.has_disk_space = True
-        self._is_next_segment_preallocated = False
+        self._is_next_preallocated = False
         old.close()
 
     def _read_chunk_record(self, descriptor: int, location: JournalRecordLocation) -> bytes:

@@ -63,12 +63,12 @@ class LogStore:
     """The logs of all databases on one follower. It handles their replication messages and writes them to one journal.
 
     Space is reserved before a log sees a request, so the in-memory state never gets ahead of the journal.
-    `_databases_with_deferred_promise` lists the databases with a deferred promise, so that a tick skips all others.
+    `_deferred_promises` lists the databases with a deferred promise, so that a tick skips all others.
     `_deleted_databases` lists deleted databases.
 
-    Most logs are idle, so periodic work never scans `_logs_by_database`. It uses `_journal_segment_pins`,
-    `_checkpoint_builder` and three subsets: `_logs_with_in_memory_index` has every log with chunks in memory,
-    `_logs_expecting_heartbeats` every log that expects heartbeats, and `_corrupt_logs_by_database` every discarded log.
+    Most logs are idle, so periodic work never scans `_logs`. It uses `_pins`, `_checkpoint_builder` and three subsets:
+    `_indexed_logs` has every log with chunks in memory, `_heartbeat_logs` every log that expects heartbeats, and
+    `_corrupt_logs` every discarded log.
 
     Attributes:
         disk_full_error: The latest out-of-space error, or None once there is space again.
@@ -89,10 +89,10 @@ class LogStore:
         self.journal = journal
         self._spawn_task = spawn
         self._on_fatal_error = crash
-        self._socket_write_batcher = write_batcher
+        self._batcher = write_batcher
         self._fatal_error: Error | None = None
         self._leader_lease_seconds = lease_seconds
-        self._logs_by_database = {
+        self._logs = {
             database: core.FollowerLog(
                 database,
                 found.incarnation,
@@ -110,16 +110,14 @@ class LogStore:
             one: None for one, found in journal.recovered_logs.items() if found.is_database_deleted
         }
         journal.recovered_logs.clear()
-        self._logs_with_in_memory_index = {
-            name: log for name, log in self._logs_by_database.items() if log.log_index.chunk_journal_locations
+        self._indexed_logs = {
+            name: log for name, log in self._logs.items() if log.log_index.chunk_journal_locations
         }
-        self._corrupt_logs_by_database = {
-            name: log for name, log in self._logs_by_database.items() if log.is_discarded_as_corrupt
-        }
-        self._logs_expecting_heartbeats: dict[str, core.FollowerLog] = {}
-        self._journal_segment_pins = NeededSegmentTracker()
+        self._corrupt_logs = {name: log for name, log in self._logs.items() if log.is_discarded_as_corrupt}
+        self._heartbeat_logs: dict[str, core.FollowerLog] = {}
+        self._pins = NeededSegmentTracker()
         self._checkpoint_builder = JournalCheckpointBuilder()
-        for log in self._logs_by_database.values():
+        for log in self._logs.values():
             self._on_log_changed(log)
         for database in self._deleted_databases:
             self._checkpoint_builder.mark_database_deleted(database)
@@ -127,14 +125,14 @@ class LogStore:
             journal.oldest_segment_number
         )  # later, encoding all entries would delay requests
         self.diverged_commits_by_database: dict[str, Bookmark] = {}
-        self._databases_with_deferred_promise: set[str] = set()
-        self._replies_awaiting_fsync: list[tuple[DeferredReply[WireMessage], WireMessage]] = []
+        self._deferred_promises: set[str] = set()
+        self._pending_replies: list[tuple[DeferredReply[WireMessage], WireMessage]] = []
         self._loop = asyncio.get_running_loop()
-        self._is_group_commit_scheduled = self._has_written_since_tick = False
-        self._newest_segment_at_last_tick = journal.newest_segment_number
-        self._may_have_deletable_segments = True
-        self._next_segment_deletion_at = self._next_segment_preallocation_at = 0.0
-        self._segment_scan_lock = asyncio.Lock()
+        self._is_commit_scheduled = self._has_written_since_tick = False
+        self._segment_at_last_tick = journal.newest_segment_number
+        self._may_delete_segments = True
+        self._next_deletion_at = self._next_preallocation_at = 0.0
+        self._scan_lock = asyncio.Lock()
         self._tick_needed = asyncio.Event()
 
     @property
@@ -145,21 +143,21 @@ class LogStore:
     @property
     def database_log_count(self) -> int:
         """The number of databases that have a log on this follower."""
-        return len(self._logs_by_database)
+        return len(self._logs)
 
     @property
     def corrupt_database_ids(self) -> list[str]:
         """The ids of the databases whose logs were discarded as corrupt."""
-        return [*self._corrupt_logs_by_database]
+        return [*self._corrupt_logs]
 
     def databases_with_silent_primary(self, now: float, seconds: float) -> list[str]:
         """Return the ids of the databases whose primary's lease expired at least `seconds` ago."""
-        self._logs_expecting_heartbeats = {
-            name: log for name, log in self._logs_expecting_heartbeats.items() if log.expects_heartbeats
+        self._heartbeat_logs = {
+            name: log for name, log in self._heartbeat_logs.items() if log.expects_heartbeats
         }
         return [
             name
-            for name, log in self._logs_expecting_heartbeats.items()
+            for name, log in self._heartbeat_logs.items()
             if log.seconds_since_lease_expired(now) >= seconds
         ]
 
@@ -172,10 +170,8 @@ class LogStore:
         return [
             database
             for database in chain(
-                sorted(self._corrupt_logs_by_database),
-                self._journal_segment_pins.databases_needing_older_segments(
-                    self.journal.newest_segment_number
-                ),
+                sorted(self._corrupt_logs),
+                self._pins.databases_needing_older_segments(self.journal.newest_segment_number),
             )
             if self.is_leaderless(database, now, seconds)
             and database not in self.diverged_commits_by_database
@@ -187,7 +183,7 @@ class LogStore:
         `history` describes the database's log in cold storage. If it lacks committed entries of this log, the
         log is kept instead, and listed in `diverged_commits_by_database`.
         """
-        log = self._logs_by_database[database]
+        log = self._logs[database]
         if history is not None and log.has_diverged_from(history):
             self.diverged_commits_by_database[database] = log.commit_position
             return
@@ -204,7 +200,7 @@ class LogStore:
         lacking = (
             name
             for (name, incarnation), committed in zip(payload.expected_incarnations, positions, strict=False)
-            if (log := self._logs_by_database.get(name)) is None
+            if (log := self._logs.get(name)) is None
             or log.is_discarded_as_corrupt
             or log.incarnation != incarnation
             or committed not in (None, log.commit_position)
@@ -213,7 +209,7 @@ class LogStore:
 
     def is_leaderless(self, database: str, now: float, seconds: float) -> bool:
         """Return whether the database has a log here that has had no leader for `seconds`."""
-        log = self._logs_by_database.get(database)
+        log = self._logs.get(database)
         return log is not None and log.leaderless_seconds(now) >= seconds
 
     def receive(self, payload: m.FollowerRequest) -> WireMessage | DeferredReply[WireMessage]:
@@ -223,7 +219,7 @@ class LogStore:
         """
         if self._fatal_error is not None:
             raise self._fatal_error
-        log = self._logs_by_database.get(payload.database_id)
+        log = self._logs.get(payload.database_id)
         reply: DeferredReply[WireMessage] = DeferredReply(loop=self._loop)
         if log is None and (
             payload.database_id in self._deleted_databases or not isinstance(payload, m.CreateLogRequest)
@@ -253,9 +249,9 @@ class LogStore:
                 log.has_disk_space, log.wall_clock_us = self.journal.has_disk_space, wall_us()
                 self._apply_effects(log, log.receive(payload, reply, boottime()))
                 if isinstance(payload, m.AppendRequest) and not payload.omits_periodic_heartbeats:
-                    self._logs_expecting_heartbeats[log.database_id] = log
+                    self._heartbeat_logs[log.database_id] = log
                 elif isinstance(payload, m.EpochPromiseRequest) and log.has_promise_awaiting_lease_expiry:
-                    self._databases_with_deferred_promise.add(log.database_id)
+                    self._deferred_promises.add(log.database_id)
                     self._tick_needed.set()
         except StorageFull as error:
             self.disk_full_error = error
@@ -280,41 +276,39 @@ class LogStore:
         """
         if self._fatal_error is not None:
             return
-        for database in sorted(self._databases_with_deferred_promise):
-            log = self._logs_by_database[database]
+        for database in sorted(self._deferred_promises):
+            log = self._logs[database]
             with suppress(StorageFull):  # the request stays deferred
                 self.journal.reserve_space(MAX_WRITE_BYTES_ON_FULL_DISK)
                 log.wall_clock_us = wall_us()
                 self._apply_effects(log, log.tick(now))
             if not log.has_promise_awaiting_lease_expiry:
-                self._databases_with_deferred_promise.discard(database)
+                self._deferred_promises.discard(database)
         if not self._has_written_since_tick:
             self.journal.write_sync_mark()
         self._has_written_since_tick = False
-        if self.journal.newest_segment_number > self._newest_segment_at_last_tick:
-            self._newest_segment_at_last_tick = self.journal.newest_segment_number
-            for log in self._logs_with_in_memory_index.values():
+        if self.journal.newest_segment_number > self._segment_at_last_tick:
+            self._segment_at_last_tick = self.journal.newest_segment_number
+            for log in self._indexed_logs.values():
                 log.stored_log.evict_index_before_segment(
-                    self._newest_segment_at_last_tick - limits.JOURNAL_SEGMENTS_INDEXED_IN_MEMORY + 1
+                    self._segment_at_last_tick - limits.JOURNAL_SEGMENTS_INDEXED_IN_MEMORY + 1
                 )
-            self._logs_with_in_memory_index = {
-                name: log
-                for name, log in self._logs_with_in_memory_index.items()
-                if log.log_index.chunk_journal_locations
+            self._indexed_logs = {
+                name: log for name, log in self._indexed_logs.items() if log.log_index.chunk_journal_locations
             }
-        if self.journal.has_disk_space or now >= self._next_segment_preallocation_at:
+        if self.journal.has_disk_space or now >= self._next_preallocation_at:
             self.journal.preallocate_segment_if_needed()
-            self._next_segment_preallocation_at = now + limits.JOURNAL_SPACE_CHECK_SECONDS
+            self._next_preallocation_at = now + limits.JOURNAL_SPACE_CHECK_SECONDS
             self.disk_full_error = None if self.journal.has_disk_space else self.disk_full_error
-        if self._may_have_deletable_segments and now >= self._next_segment_deletion_at:
-            self._may_have_deletable_segments = False
-            self._next_segment_deletion_at = now + limits.JOURNAL_CLEANUP_INTERVAL_SECONDS
+        if self._may_delete_segments and now >= self._next_deletion_at:
+            self._may_delete_segments = False
+            self._next_deletion_at = now + limits.JOURNAL_CLEANUP_INTERVAL_SECONDS
             self._delete_unneeded_segments()
 
     async def wait_until_tick_is_needed(self) -> None:
         """Wait for a write or a deferred promise, but at most until the journal's periodic maintenance is due."""
         journal = self.journal
-        if self._databases_with_deferred_promise or journal.needs_sync_mark or journal.has_unsynced_records:
+        if self._deferred_promises or journal.needs_sync_mark or journal.has_unsynced_records:
             return
         self._tick_needed.clear()
         timer = self._loop.call_later(limits.JOURNAL_CLEANUP_INTERVAL_SECONDS, self._tick_needed.set)
@@ -325,19 +319,17 @@ class LogStore:
 
     def _delete_unneeded_segments(self) -> None:
         """Delete the segments that no log needs."""
-        first = self._journal_segment_pins.oldest_needed_segment(self.journal.newest_segment_number)
+        first = self._pins.oldest_needed_segment(self.journal.newest_segment_number)
         if first > self.journal.oldest_segment_number:
             if self.journal.has_unsynced_records:
                 self.journal.sync()  # the checkpoint must not be ahead of the durable segments
             try:
                 self.journal.delete_segments(self._checkpoint_builder.build(first))
             except StorageFull:
-                self._may_have_deletable_segments = True  # retry later, with a new checkpoint
+                self._may_delete_segments = True  # retry later, with a new checkpoint
 
     def _on_log_changed(self, log: core.FollowerLog) -> None:
-        self._journal_segment_pins.set_oldest_needed_segment(
-            log.database_id, log.stored_log.oldest_journal_segment_number
-        )
+        self._pins.set_oldest_needed_segment(log.database_id, log.stored_log.oldest_journal_segment_number)
         self._checkpoint_builder.mark_log_changed(log)
 
     def close(self) -> None:
@@ -352,11 +344,11 @@ class LogStore:
         (location,) = self.journal.write([JournalRecord(database, StoreFollowerJoined(incarnation))])
         self._remove_log_from_tracking_sets(database)
         held = StoredLog(LogIndex(empty_log_bookmark(database), None), join_segment=location.segment_number)
-        self._logs_by_database[database] = core.FollowerLog(
+        self._logs[database] = core.FollowerLog(
             database, incarnation, held, started=boottime(), lease_seconds=self._leader_lease_seconds
         )
-        self._on_log_changed(self._logs_by_database[database])
-        self._may_have_deletable_segments = True
+        self._on_log_changed(self._logs[database])
+        self._may_delete_segments = True
         return m.CreateLogReply(database, incarnation)
 
     def _apply_effects(self, log: core.FollowerLog, effects: Sequence[core.Effect]) -> None:
@@ -378,12 +370,12 @@ class LogStore:
             for record, location in zip(records, locations, strict=True):
                 if isinstance(record.change, StoreChunk):
                     log.stored_log.log_index.chunk_journal_locations.append(location)
-                    self._logs_with_in_memory_index[log.database_id] = log
+                    self._indexed_logs[log.database_id] = log
                 elif isinstance(record.change, StoreLogBase):
                     log.stored_log.segment_recording_log_start = location.segment_number
-                    self._may_have_deletable_segments = True
+                    self._may_delete_segments = True
                 elif isinstance(record.change, StoreDatabaseDeleted | StoreLogDiscarded):
-                    self._may_have_deletable_segments = True
+                    self._may_delete_segments = True
                     self._on_log_deleted_or_corrupt(log)
             if not log.is_database_deleted:
                 self._on_log_changed(log)
@@ -400,21 +392,21 @@ class LogStore:
     def _on_log_deleted_or_corrupt(self, log: core.FollowerLog) -> None:
         """Replace the log of a deleted database with a tombstone, or list a discarded log as corrupt."""
         if not log.is_database_deleted:
-            self._corrupt_logs_by_database[log.database_id] = log
+            self._corrupt_logs[log.database_id] = log
         else:
             self._remove_log_from_tracking_sets(log.database_id)
-            del self._logs_by_database[log.database_id]
+            del self._logs[log.database_id]
             self.diverged_commits_by_database.pop(log.database_id, None)
-            self._databases_with_deferred_promise.discard(log.database_id)
+            self._deferred_promises.discard(log.database_id)
             self._deleted_databases[log.database_id] = None
             self._checkpoint_builder.mark_database_deleted(log.database_id)
 
     def _remove_log_from_tracking_sets(self, database: str) -> None:
-        self._journal_segment_pins.set_oldest_needed_segment(database, None)
+        self._pins.set_oldest_needed_segment(database, None)
         for subset in (
-            self._logs_with_in_memory_index,
-            self._logs_expecting_heartbeats,
-            self._corrupt_logs_by_database,
+            self._indexed_logs,
+            self._heartbeat_logs,
+            self._corrupt_logs,
         ):
             subset.pop(database, None)
 
@@ -428,16 +420,16 @@ class LogStore:
 
     def _queue_reply_until_fsync(self, reply: DeferredReply[WireMessage], message: WireMessage) -> None:
         """Queue a reply, to be sent after the journal's fsync at the end of this iteration of the event loop."""
-        self._replies_awaiting_fsync.append((reply, message))
-        if not self._is_group_commit_scheduled:
-            self._is_group_commit_scheduled = True
+        self._pending_replies.append((reply, message))
+        if not self._is_commit_scheduled:
+            self._is_commit_scheduled = True
             self._loop.call_soon(self._fsync_and_send_replies)
 
     def _fsync_and_send_replies(self) -> None:
         """Fsync the journal and send the queued replies. If the fsync fails, crash without replying."""
-        replies = self._replies_awaiting_fsync
-        self._replies_awaiting_fsync = []
-        self._is_group_commit_scheduled = False
+        replies = self._pending_replies
+        self._pending_replies = []
+        self._is_commit_scheduled = False
         if self._fatal_error is not None:
             return
         try:
@@ -449,7 +441,7 @@ class LogStore:
             return
         for reply, message in replies:
             reply.resolve(message)
-        self._socket_write_batcher.flush()
+        self._batcher.flush()
 
     # Reading
 
@@ -467,7 +459,7 @@ class LogStore:
 
         Such reads run one at a time, because each loads a segment into memory.
         """
-        async with self._segment_scan_lock:
+        async with self._scan_lock:
             part = log.stored_log.unindexed_range_after(effect.after_position)
             if part is None:
                 self._queue_reply_until_fsync(

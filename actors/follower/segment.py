@@ -117,17 +117,13 @@ class WritableSegment:
         self.header = header
         self.capacity_bytes = files.size(descriptor)
         self.end_offset = self.fsynced_offset = self.end_of_records_needing_fsync = header.fsynced_offset
-        self._last_recorded_fsync_offset = self._durably_recorded_fsync_offset = header.fsynced_offset
-        self._zero_filled_end_offset = min(
-            self.end_offset + JOURNAL_ZERO_FILL_AHEAD_BYTES, self.capacity_bytes
-        )
+        self._recorded_fsync_offset = self._durable_fsync_offset = header.fsynced_offset
+        self._zero_filled_end = min(self.end_offset + JOURNAL_ZERO_FILL_AHEAD_BYTES, self.capacity_bytes)
 
     @property
     def needs_sync_mark(self) -> bool:
         """Whether some fsynced records lack a durable sync mark, a later record which proves that they were fsynced."""
-        return (
-            min(self.end_of_records_needing_fsync, self.fsynced_offset) > self._durably_recorded_fsync_offset
-        )
+        return min(self.end_of_records_needing_fsync, self.fsynced_offset) > self._durable_fsync_offset
 
     @property
     def database_count_in_segment(self) -> int:
@@ -146,14 +142,14 @@ class WritableSegment:
         locations = [encoder.add(one) for one in records]
         ahead = 0  # zeros to write after the records: none while the next records will overwrite zeros anyway
         if (
-            encoder.end_offset > self._zero_filled_end_offset
+            encoder.end_offset > self._zero_filled_end
             and encoder.end_offset - self.end_offset < JOURNAL_ZERO_FILL_AHEAD_BYTES
         ):
             ahead = min(JOURNAL_ZERO_FILL_AHEAD_BYTES, self.capacity_bytes - encoder.end_offset)
         self._file_system.pwrite(self._descriptor, encoder.to_bytes(zeros=ahead), self.end_offset)
-        self._zero_filled_end_offset = max(self._zero_filled_end_offset, encoder.end_offset + ahead)
+        self._zero_filled_end = max(self._zero_filled_end, encoder.end_offset + ahead)
         self.end_offset = encoder.end_offset
-        self._last_recorded_fsync_offset = self.fsynced_offset
+        self._recorded_fsync_offset = self.fsynced_offset
         if any(one.kind not in RECORD_KINDS_WITHOUT_FSYNC for one in records):
             self.end_of_records_needing_fsync = self.end_offset
         return locations
@@ -162,7 +158,7 @@ class WritableSegment:
         """Make everything written durable. After an error the segment must not be written to."""
         self._file_system.fdatasync(self._descriptor)
         self.fsynced_offset = self.end_offset
-        self._durably_recorded_fsync_offset = self._last_recorded_fsync_offset
+        self._durable_fsync_offset = self._recorded_fsync_offset
 
     def close(self) -> None:
         """Close the segment file without an fsync."""

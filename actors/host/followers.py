@@ -43,12 +43,12 @@ class FollowerMonitor:
     def __init__(self, host: ActorService, primaries: PrimariesGetter) -> None:
         self._host_actor = host
         self._get_primaries = primaries
-        self._heartbeats_by_follower: dict[str, _FollowerHeartbeat] = {}
+        self._heartbeats: dict[str, _FollowerHeartbeat] = {}
 
     @property
     def silent_followers(self) -> tuple[str, ...]:
         """The followers that do not respond."""
-        return tuple(name for name, one in self._heartbeats_by_follower.items() if one.is_silent)
+        return tuple(name for name, one in self._heartbeats.items() if one.is_silent)
 
     async def run(self) -> None:
         """Keep a heartbeat running to each follower that this host actor's primaries use, until cancelled."""
@@ -60,15 +60,13 @@ class FollowerMonitor:
                     for replicator in replicators
                     for member in replicator.state_machine.followers_to_connect
                 }
-                for name in sorted(self._heartbeats_by_follower.keys() - names):
-                    self._heartbeats_by_follower.pop(name).close()
-                for name in sorted(names - self._heartbeats_by_follower.keys()):
-                    self._heartbeats_by_follower[name] = _FollowerHeartbeat(
-                        self._host_actor, name, self._get_primaries
-                    )
+                for name in sorted(self._heartbeats.keys() - names):
+                    self._heartbeats.pop(name).close()
+                for name in sorted(names - self._heartbeats.keys()):
+                    self._heartbeats[name] = _FollowerHeartbeat(self._host_actor, name, self._get_primaries)
                 await asyncio.sleep(FOLLOWER_LIST_REFRESH_SECONDS if names else PING_INTERVAL_SECONDS)
         finally:
-            for one in self._heartbeats_by_follower.values():
+            for one in self._heartbeats.values():
                 one.close()
 
 
@@ -79,19 +77,19 @@ class _FollowerHeartbeat:
     """
 
     def __init__(self, host: ActorService, name: str, primaries: PrimariesGetter) -> None:
-        self._follower_name = name
+        self._name = name
         self._get_primaries = primaries
         self._last_response_at = boottime()
         self._missed_pings = 0
-        self._next_missing_log_check_at = -math.inf
-        self._follower_link = ReconnectingActorLink(
+        self._next_log_check_at = -math.inf
+        self._link = ReconnectingActorLink(
             host,
             name,
             on_up=lambda _: self._schedule_missing_log_check(),
             on_down=lambda: None,
             handler=reject_all_requests,
         )
-        self._heartbeat_and_repair_tasks = (
+        self._tasks = (
             host.spawn(self._send_heartbeats()),
             host.spawn(self._run_log_repair_loop()),
         )
@@ -105,12 +103,12 @@ class _FollowerHeartbeat:
         return boottime() - self._last_response_at >= limits.FOLLOWER_GONE_SECONDS
 
     def close(self) -> None:
-        self._follower_link.close()
-        for task in self._heartbeat_and_repair_tasks:
+        self._link.close()
+        for task in self._tasks:
             task.cancel()
 
     def _schedule_missing_log_check(self) -> None:
-        self._next_missing_log_check_at = -math.inf
+        self._next_log_check_at = -math.inf
 
     async def _send_heartbeats(self) -> None:
         while True:
@@ -119,7 +117,7 @@ class _FollowerHeartbeat:
                 if self.is_silent:
                     self._schedule_missing_log_check()
                     for replicator in _iter_replicators_of_primaries(self._get_primaries):
-                        replicator.state_machine.on_follower_responsive(self._follower_name)
+                        replicator.state_machine.on_follower_responsive(self._name)
                         if self._is_presumed_dead:  # a failed replacement is no problem any more
                             replicator.request_membership_review()
                 self._last_response_at = boottime()
@@ -128,12 +126,10 @@ class _FollowerHeartbeat:
                 self._missed_pings += 1
                 if self._missed_pings == MISSED_PINGS_UNTIL_SILENT:
                     for replicator in _iter_replicators_of_primaries(self._get_primaries):
-                        replicator.state_machine.on_follower_silent(
-                            self._follower_name, self._last_response_at
-                        )
+                        replicator.state_machine.on_follower_silent(self._name, self._last_response_at)
 
     async def _ping(self) -> bool:
-        connection = self._follower_link.connection
+        connection = self._link.connection
         if connection is None:
             return False
         try:
@@ -147,11 +143,9 @@ class _FollowerHeartbeat:
     async def _run_log_repair_loop(self) -> None:
         while True:
             await asyncio.sleep(PING_INTERVAL_SECONDS)
-            if boottime() < self._next_missing_log_check_at or (
-                self.is_silent and not self._is_presumed_dead
-            ):
+            if boottime() < self._next_log_check_at or (self.is_silent and not self._is_presumed_dead):
                 continue
-            self._next_missing_log_check_at = boottime() + MISSING_LOG_CHECK_INTERVAL_SECONDS
+            self._next_log_check_at = boottime() + MISSING_LOG_CHECK_INTERVAL_SECONDS
             if self.is_silent:
                 await self._request_follower_replacement()
             else:
@@ -163,7 +157,7 @@ class _FollowerHeartbeat:
 
         Then resume replication on each primary whose log is missing, or that has something to send to it.
         """
-        connection = self._follower_link.connection
+        connection = self._link.connection
         dependents = self._replicators_using_follower()
         if connection is None or not dependents:
             return
@@ -178,11 +172,11 @@ class _FollowerHeartbeat:
         missing = set(reply.database_ids if isinstance(reply, m.FindMissingLogsReply) else ())
         for replicator, _ in dependents:
             if replicator.is_heartbeat_timer_paused:
-                replicator.state_machine.on_follower_responsive(self._follower_name)
+                replicator.state_machine.on_follower_responsive(self._name)
         for replicator, _ in dependents:
             if not self.is_silent and (
                 replicator.state_machine.database_id in missing
-                or replicator.needs_to_contact_follower(self._follower_name)
+                or replicator.needs_to_contact_follower(self._name)
             ):
                 replicator.resume_replication()
                 await asyncio.sleep(PAUSE_BETWEEN_LOG_REPAIRS_SECONDS)
@@ -190,7 +184,7 @@ class _FollowerHeartbeat:
     async def _request_follower_replacement(self) -> None:
         for replicator, _ in self._replicators_using_follower():
             if self.is_silent:
-                replicator.state_machine.on_follower_silent(self._follower_name, self._last_response_at)
+                replicator.state_machine.on_follower_silent(self._name, self._last_response_at)
                 replicator.request_membership_review()
                 await asyncio.sleep(PAUSE_BETWEEN_LOG_REPAIRS_SECONDS)
 
@@ -203,7 +197,7 @@ class _FollowerHeartbeat:
             (replicator, member.incarnation)
             for replicator in _iter_replicators_of_primaries(self._get_primaries)
             for member in replicator.state_machine.followers_to_connect
-            if member.follower == self._follower_name and replicator.state_machine.leader is not None
+            if member.follower == self._name and replicator.state_machine.leader is not None
         ]
 
 

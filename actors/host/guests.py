@@ -64,17 +64,17 @@ class HostedActorSupervisor:
     ) -> None:
         self._host_actor = host
         self._process_context = hosting
-        self._trigger_report_to_registry = needs_registry
+        self._trigger_report = needs_registry
         self._assigned_guests: dict[str, HostedActor] = {}
         self._stopping_guests: dict[str, HostedActor] = {}
-        self._closed_guest_assignment_versions: OrderedDict[str, int] = OrderedDict()
-        self._ignore_assignments_through_version = 0
-        self._priority_start_queue: dict[HostedActor, None] = {}
-        self._background_start_queue: dict[HostedActor, None] = {}
+        self._closed_versions: OrderedDict[str, int] = OrderedDict()
+        self._ignore_through_version = 0
+        self._priority_queue: dict[HostedActor, None] = {}
+        self._background_queue: dict[HostedActor, None] = {}
         self._opening_guests: set[HostedActor] = set()
-        self._restart_request_ids_by_guest: dict[HostedActor, int] = {}
-        self._guest_stop_tasks: set[asyncio.Task[None]] = set()
-        self._assignments_request_count = self.pending_assignments_request_id = 1
+        self._restart_requests: dict[HostedActor, int] = {}
+        self._stop_tasks: set[asyncio.Task[None]] = set()
+        self._request_count = self.pending_assignments_request_id = 1
         self.guest_names_stuck_stopping: dict[str, None] = {}
         self.stopped_guest_count = 0
 
@@ -91,8 +91,8 @@ class HostedActorSupervisor:
         """Return the named primary or replica if it is running. If it is queued to start, give it priority."""
         guest = self._assigned_guests.get(name)
         if guest is not None and guest.state is HostedActorState.WAITING_TO_START:
-            self._background_start_queue.pop(guest, None)
-            self._priority_start_queue[guest] = None
+            self._background_queue.pop(guest, None)
+            self._priority_queue[guest] = None
             self._start_waiting_guests()
         return (
             guest.primary_or_replica
@@ -119,7 +119,7 @@ class HostedActorSupervisor:
 
         Raises `Unreachable` if one does not stop within `STUCK_SECONDS`.
         """
-        if change.version > self._ignore_assignments_through_version:
+        if change.version > self._ignore_through_version:
             self._open_and_close_guests(change)
         elif not change.is_complete_list:  # the change may be missing here if only its record was dropped
             self._request_all_assignments()
@@ -142,26 +142,23 @@ class HostedActorSupervisor:
             if self._is_newer_assignment(name, change.version):
                 self._assign_guest(name, config, change)
         if change.is_complete_list:
-            self._ignore_assignments_through_version = change.version
+            self._ignore_through_version = change.version
             if change.full_list_request_id == self.pending_assignments_request_id:
                 self.pending_assignments_request_id = 0
         self._start_waiting_guests()
 
     def _is_newer_assignment(self, name: str, version: int) -> bool:
         guest = self._assigned_guests.get(name)
-        return version > (
-            self._closed_guest_assignment_versions.get(name, 0) if guest is None else guest.assignment_version
-        )
+        return version > (self._closed_versions.get(name, 0) if guest is None else guest.assignment_version)
 
     def _unassign_guest(self, name: str, version: int) -> None:
         if (guest := self._assigned_guests.pop(name, None)) is not None:
             self._stop_guest(guest)
-        self._closed_guest_assignment_versions[name] = version
-        self._closed_guest_assignment_versions.move_to_end(name)
-        if len(self._closed_guest_assignment_versions) > MAX_REMEMBERED_CLOSED_GUESTS:
-            self._ignore_assignments_through_version = max(
-                self._ignore_assignments_through_version,
-                self._closed_guest_assignment_versions.popitem(last=False)[1],
+        self._closed_versions[name] = version
+        self._closed_versions.move_to_end(name)
+        if len(self._closed_versions) > MAX_REMEMBERED_CLOSED_GUESTS:
+            self._ignore_through_version = max(
+                self._ignore_through_version, self._closed_versions.popitem(last=False)[1]
             )
 
     def _assign_guest(self, name: str, config: PrimaryOrReplicaConfig, change: HostActorAssignments) -> None:
@@ -176,12 +173,12 @@ class HostedActorSupervisor:
             failures = known.consecutive_failures
         if known is not None:
             self._stop_guest(known)
-        self._closed_guest_assignment_versions.pop(name, None)
+        self._closed_versions.pop(name, None)
         guest = self._assigned_guests[name] = HostedActor(config, change.version, failures)
         if change.is_complete_list:
-            (self._background_start_queue if known is None else self._priority_start_queue)[guest] = None
+            (self._background_queue if known is None else self._priority_queue)[guest] = None
         elif name in self._stopping_guests:
-            self._priority_start_queue[guest] = None
+            self._priority_queue[guest] = None
         else:  # the registry limits how many databases wake at a time
             self._start_guest(guest)
 
@@ -200,24 +197,22 @@ class HostedActorSupervisor:
         if (
             change.is_complete_list
         ):  # only a list that was read after the guest ended says that it still belongs here
-            return 0 < self._restart_request_ids_by_guest.get(guest, 0) <= change.full_list_request_id
-        return guest in self._restart_request_ids_by_guest or (
+            return 0 < self._restart_requests.get(guest, 0) <= change.full_list_request_id
+        return guest in self._restart_requests or (
             guest.primary_or_replica is not None and guest.primary_or_replica.is_fenced
         )
 
     def _request_all_assignments(self) -> int:
-        self._assignments_request_count = self.pending_assignments_request_id = (
-            self._assignments_request_count + 1
-        )
-        self._trigger_report_to_registry()
+        self._request_count = self.pending_assignments_request_id = self._request_count + 1
+        self._trigger_report()
         return self.pending_assignments_request_id
 
     # Starting
 
     def _start_waiting_guests(self) -> None:
         for queue, limit in (
-            (self._priority_start_queue, MAX_CONCURRENT_PRIORITY_STARTS),
-            (self._background_start_queue, MAX_CONCURRENT_BACKGROUND_STARTS),
+            (self._priority_queue, MAX_CONCURRENT_PRIORITY_STARTS),
+            (self._background_queue, MAX_CONCURRENT_BACKGROUND_STARTS),
         ):
             while len(self._opening_guests) < limit:
                 guest = next((one for one in queue if one.name not in self._stopping_guests), None)
@@ -264,13 +259,13 @@ class HostedActorSupervisor:
         await guest.stopped_event.wait()
         await asyncio.sleep(delay)
         if self._assigned_guests.get(guest.name) is guest:
-            self._restart_request_ids_by_guest[guest] = self._request_all_assignments()
+            self._restart_requests[guest] = self._request_all_assignments()
 
     def _stop_guest(self, guest: HostedActor) -> None:
         for queue in (
-            self._priority_start_queue,
-            self._background_start_queue,
-            self._restart_request_ids_by_guest,
+            self._priority_queue,
+            self._background_queue,
+            self._restart_requests,
         ):
             queue.pop(guest, None)
         if guest.state >= HostedActorState.STOPPING:
@@ -282,8 +277,8 @@ class HostedActorSupervisor:
         except Exception as error:  # noqa: BLE001 - a service that may still respond must not outlive this call
             self._host_actor.environment.crash_and_restart_actor(error)
         task = asyncio.get_running_loop().create_task(self._finish_stopping_guest(guest))
-        self._guest_stop_tasks.add(task)
-        task.add_done_callback(self._guest_stop_tasks.discard)
+        self._stop_tasks.add(task)
+        task.add_done_callback(self._stop_tasks.discard)
 
     async def _finish_stopping_guest(self, guest: HostedActor) -> None:
         overdue = asyncio.get_running_loop().call_later(
@@ -306,11 +301,11 @@ class HostedActorSupervisor:
 
     def _report_guest_stuck_stopping(self, guest: HostedActor) -> None:
         self.guest_names_stuck_stopping[guest.name] = None
-        self._trigger_report_to_registry()
+        self._trigger_report()
 
     def fence(self) -> None:
         """Make every hosted primary and replica stop serving at once, and ignore the registry's later assignments."""
-        self._ignore_assignments_through_version = 1 << 62
+        self._ignore_through_version = 1 << 62
         for name in [*self._assigned_guests]:
             self._stop_guest(self._assigned_guests.pop(name))
 
@@ -320,5 +315,5 @@ class HostedActorSupervisor:
         One whose SQL statement cannot be interrupted keeps the lock on its directory.
         """
         self.fence()
-        if self._guest_stop_tasks:
-            await asyncio.wait(self._guest_stop_tasks, timeout=limits.DATABASE_CLOSE_TIMEOUT_SECONDS)
+        if self._stop_tasks:
+            await asyncio.wait(self._stop_tasks, timeout=limits.DATABASE_CLOSE_TIMEOUT_SECONDS)

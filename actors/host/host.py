@@ -65,15 +65,13 @@ class Host(ActorService):
             1, min(settings.config.host_capacity, descriptors // FILE_DESCRIPTORS_PER_GUEST)
         )
         self._process_context = SharedProcessResources.for_host(self)
-        self._registry_report_due_event = asyncio.Event()
-        self.guest_supervisor = HostedActorSupervisor(
-            self, self._process_context, self._registry_report_due_event.set
-        )
+        self._report_due = asyncio.Event()
+        self.guest_supervisor = HostedActorSupervisor(self, self._process_context, self._report_due.set)
         self._follower_monitor = FollowerMonitor(self, self._running_primaries)
-        self._guest_activity_sampler = GuestActivitySampler()
-        self._guest_bookmark_reporter = GuestPositionReporter()
-        self._guest_status_monitor = GuestStatusMonitor()
-        self._registry_report_due_event.set()
+        self._activity_sampler = GuestActivitySampler()
+        self._position_reporter = GuestPositionReporter()
+        self._status_monitor = GuestStatusMonitor()
+        self._report_due.set()
         self.spawn(self._follower_monitor.run())
         self.spawn(self._refresh_statuses_periodically())
         self.spawn(self._release_memory_periodically())
@@ -95,10 +93,10 @@ class Host(ActorService):
         """
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
-                await self._registry_report_due_event.wait()
-        self._registry_report_due_event.clear()
+                await self._report_due.wait()
+        self._report_due.clear()
         guest_supervisor = self.guest_supervisor
-        idle, busy = self._guest_activity_sampler.rank_idle_and_busy_guests(
+        idle, busy = self._activity_sampler.rank_idle_and_busy_guests(
             guest_supervisor.running_guests(), frozenset(kept)
         )
         return HostActorLoadReport(
@@ -115,7 +113,7 @@ class Host(ActorService):
 
         `source` and `version` come from the response to that call.
         """
-        return self._guest_bookmark_reporter.log_positions_changed_since(
+        return self._position_reporter.log_positions_changed_since(
             source, version, self.guest_supervisor.running_guests()
         )
 
@@ -152,14 +150,14 @@ class Host(ActorService):
             problems=self.listen_port_errors(),
             work=msgspec.structs.replace(self.query_responder.overall_query_statistics),
         )
-        return self._guest_status_monitor.summarize_host_status(own)
+        return self._status_monitor.summarize_host_status(own)
 
     async def busiest_guest_statuses(self, pattern: str, names: Collection[str]) -> list[ActorStatus]:
         """Return the statuses of the busiest hosted primaries and replicas whose databases match `pattern`.
 
         Those of the databases in `names` are always included.
         """
-        return await self._guest_status_monitor.busiest_guest_statuses(
+        return await self._status_monitor.busiest_guest_statuses(
             self.guest_supervisor.running_guests(), pattern, names
         )
 
@@ -214,9 +212,7 @@ class Host(ActorService):
     async def _refresh_statuses_periodically(self) -> None:
         while True:
             await asyncio.sleep(limits.METRICS_SECONDS)
-            await self._guest_status_monitor.refresh_due_guest_statuses(
-                self.guest_supervisor.running_guests()
-            )
+            await self._status_monitor.refresh_due_guest_statuses(self.guest_supervisor.running_guests())
 
     async def _release_memory_periodically(self) -> None:
         """Periodically return the memory of stopped primaries and replicas to the operating system.

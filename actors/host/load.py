@@ -28,7 +28,7 @@ class GuestActivitySampler:
 
     def __init__(self) -> None:
         self._last_sampled_at = boottime()
-        self._query_counts_at_last_sample: dict[str, int] = {}
+        self._last_query_counts: dict[str, int] = {}
         self._busiest_guests: GuestActivityRanking = ()
 
     def rank_idle_and_busy_guests(
@@ -46,13 +46,13 @@ class GuestActivitySampler:
         )
         seconds_passed = boottime() - self._last_sampled_at
         if seconds_passed >= _MIN_QUERY_RATE_WINDOW_SECONDS:
-            before = self._query_counts_at_last_sample
-            self._query_counts_at_last_sample = {
+            before = self._last_query_counts
+            self._last_query_counts = {
                 one.name: one.query_responder.overall_query_statistics.queries for one in running
             }
             rates = (
                 (name, added / seconds_passed)
-                for name, count in self._query_counts_at_last_sample.items()
+                for name, count in self._last_query_counts.items()
                 if (added := count - before.get(name, 0)) > 0
             )
             self._busiest_guests = _highest_ranked_guests(MAX_REPORTED_BUSY_GUESTS, rates)
@@ -73,7 +73,7 @@ class GuestPositionReporter:
     def __init__(self) -> None:
         self._reporter_id = token_hex(8)
         self._report_version = 0
-        self._last_reported_log_positions: dict[str, Bookmark | None] = {}
+        self._last_reported: dict[str, Bookmark | None] = {}
 
     def log_positions_changed_since(
         self, source: str, version: int, services: Iterable[PrimaryOrReplica]
@@ -83,12 +83,8 @@ class GuestPositionReporter:
         The caller copies `source` (this reporter's id) and `version` from that response. If either does not
         match, all positions are returned.
         """
-        before = (
-            self._last_reported_log_positions
-            if (source, version) == (self._reporter_id, self._report_version)
-            else {}
-        )
-        now = self._last_reported_log_positions = {one.name: one.position for one in services}
+        before = self._last_reported if (source, version) == (self._reporter_id, self._report_version) else {}
+        now = self._last_reported = {one.name: one.position for one in services}
         changed = {
             name: str(position or "")
             for name, position in now.items()

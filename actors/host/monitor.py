@@ -30,8 +30,8 @@ class GuestStatusMonitor:
     """
 
     def __init__(self) -> None:
-        self._last_status_by_guest: dict[PrimaryOrReplica, ActorStatus] = {}
-        self._just_started_guests: set[PrimaryOrReplica] = set()
+        self._statuses: dict[PrimaryOrReplica, ActorStatus] = {}
+        self._just_started: set[PrimaryOrReplica] = set()
         self._recent_query_counts: dict[PrimaryOrReplica, int] = {}
         self._max_replica_lag_ms = 0.0
 
@@ -40,11 +40,7 @@ class GuestStatusMonitor:
 
         Those that have just started are left out, because a busy host actor always has some.
         """
-        return [
-            status
-            for one, status in self._last_status_by_guest.items()
-            if one not in self._just_started_guests
-        ]
+        return [status for one, status in self._statuses.items() if one not in self._just_started]
 
     def summarize_host_status(self, host: ActorStatus) -> ActorStatus:
         """Return the host actor's status with a summary of its primaries and replicas added.
@@ -52,7 +48,7 @@ class GuestStatusMonitor:
         The summary has their problems, total sizes and largest lag, and the follower counts of the primary
         that is closest to losing its quorum.
         """
-        guests = self._last_status_by_guest.values()
+        guests = self._statuses.values()
         primaries = (one for one in self._statuses_except_just_started() if one.needed)
         weakest = min(primaries, key=lambda one: one.answering - one.needed, default=host)
         return msgspec.structs.replace(
@@ -76,7 +72,7 @@ class GuestStatusMonitor:
         """
 
         def rank(one: PrimaryOrReplica) -> tuple[int, float]:
-            last = self._last_status_by_guest.get(one)
+            last = self._statuses.get(one)
             since_check = one.query_responder.overall_query_statistics.queries - (
                 last.work.queries if last else 0
             )
@@ -112,31 +108,29 @@ class GuestStatusMonitor:
         Each call also reads a few idle ones, in turn.
         """
         running = dict.fromkeys(one for one in services if not one.is_fenced)
-        self._last_status_by_guest = {
-            one: status for one, status in self._last_status_by_guest.items() if one in running
-        }
-        due = dict.fromkeys([*self._last_status_by_guest][:_IDLE_GUESTS_PER_STATUS_CHECK])
+        self._statuses = {one: status for one, status in self._statuses.items() if one in running}
+        due = dict.fromkeys([*self._statuses][:_IDLE_GUESTS_PER_STATUS_CHECK])
         for one in running:
-            last = self._last_status_by_guest.get(one)
+            last = self._statuses.get(one)
             if (
                 last is None
-                or one in self._just_started_guests
+                or one in self._just_started
                 or last.problems
                 or one.idle_timer.idle_seconds < 2 * limits.METRICS_SECONDS
             ):
                 due[one] = None
-        new = self._just_started_guests
-        self._just_started_guests = {one for one in due if one not in self._last_status_by_guest}
+        new = self._just_started
+        self._just_started = {one for one in due if one not in self._statuses}
         self._recent_query_counts = {}
         self._max_replica_lag_ms = 0.0
         for one in due:
             status = await _copy_guest_status(one)
-            before = self._last_status_by_guest.pop(one, _EMPTY_STATUS)
-            self._last_status_by_guest[one] = status
+            before = self._statuses.pop(one, _EMPTY_STATUS)
+            self._statuses[one] = status
             self._recent_query_counts[one] = status.work.queries - before.work.queries
             if before.bookmark not in ("", status.bookmark):  # otherwise the lag describes an old write
                 self._max_replica_lag_ms = max(self._max_replica_lag_ms, status.lag_ms or 0.0)
-            if one not in self._just_started_guests:
+            if one not in self._just_started:
                 for event in log.status_change_events(_EMPTY_STATUS if one in new else before, status):
                     log.write_log_event(event)
 

@@ -87,10 +87,10 @@ class LocalSystem:
     def __init__(self, data_directory_path: Path) -> None:
         self.data_directory_path = data_directory_path
         self._data_directory = DataDirectory(data_directory_path)
-        self._actor_factories: dict[str, Callable[[_LocalActorEnvironment], Any]] = {}
-        self._actor_environments: dict[str, _LocalActorEnvironment] = {}
+        self._factories: dict[str, Callable[[_LocalActorEnvironment], Any]] = {}
+        self._environments: dict[str, _LocalActorEnvironment] = {}
         self._actors_by_name: dict[str, Any] = {}
-        self._actor_stop_tasks: set[asyncio.Task[None]] = set()
+        self._stop_tasks: set[asyncio.Task[None]] = set()
         self._restart_scheduler = RestartScheduler()
         self._is_stopping = False
 
@@ -183,11 +183,11 @@ class LocalSystem:
         """Create an actor with the factory `make`, unless an actor with this name is already running."""
         if name not in self._actors_by_name:
             self._restart_scheduler.cancel(name)
-            self._actor_factories[name], self._actor_environments[name] = (
+            self._factories[name], self._environments[name] = (
                 make,
                 _LocalActorEnvironment(self, name),
             )
-            self._actors_by_name[name] = make(self._actor_environments[name])
+            self._actors_by_name[name] = make(self._environments[name])
 
     def start_routing_actor(self) -> None:
         """Start the routing actor, unless it is running."""
@@ -204,7 +204,7 @@ class LocalSystem:
 
         The environment object identifies the instance that made the request.
         """
-        if self._actor_environments.get(name) is environment:
+        if self._environments.get(name) is environment:
             self._start_actor_stop_task(self._remove_and_fence_actor(name).stop())
 
     def crash_and_restart_actor(
@@ -214,16 +214,16 @@ class LocalSystem:
 
         The environment object identifies the instance to crash.
         """
-        if self._actor_environments.get(name) is environment:
+        if self._environments.get(name) is environment:
             traceback.print_exception(error)
-            make = self._actor_factories[name]
+            make = self._factories[name]
             self._start_actor_stop_task(
                 self._stop_and_schedule_restart(name, self._remove_and_fence_actor(name), make)
             )
 
     def _remove_and_fence_actor(self, name: str) -> Any:
         service = self._actors_by_name.pop(name)
-        del self._actor_factories[name], self._actor_environments[name]
+        del self._factories[name], self._environments[name]
         if isinstance(service, ActorService | Registry):
             service.fence()
         return service
@@ -237,8 +237,8 @@ class LocalSystem:
 
     def _start_actor_stop_task(self, work: Any) -> None:
         task = self._loop.create_task(work)
-        self._actor_stop_tasks.add(task)
-        task.add_done_callback(self._actor_stop_tasks.discard)
+        self._stop_tasks.add(task)
+        task.add_done_callback(self._stop_tasks.discard)
 
     @property
     def primary_and_replica_names(self) -> list[str]:
@@ -304,7 +304,7 @@ class LocalSystem:
             *self._actors_by_name,
         ]:
             await self.stop_actor(name)
-        await asyncio.gather(*self._actor_stop_tasks, return_exceptions=True)
+        await asyncio.gather(*self._stop_tasks, return_exceptions=True)
         self._data_directory.unlock()
 
 

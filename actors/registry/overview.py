@@ -54,16 +54,16 @@ class ClusterOverviewBuilder:
         audit: FollowerLogAudit,
         dial: ConnectToFollower,
     ) -> None:
-        self._database_entry_store = databases
-        self._follower_node_monitor = surveyor
+        self._databases = databases
+        self._node_monitor = surveyor
         self._follower_client = followers
-        self._follower_log_audit = audit
+        self._log_audit = audit
         self._connect_to_follower = dial
-        self._databases_to_probe: Sequence[DatabaseEntry] = ()
+        self._to_probe: Sequence[DatabaseEntry] = ()
         self._database_count = 0
         self._region_sets: Sequence[tuple[str, ...]] = ()
-        self._has_reported_unverified_fault_tolerance = False
-        self._cached_fault_tolerance: tuple[object, tuple[int, bool]] = None, (0, False)
+        self._has_reported_unverified = False
+        self._fault_tolerance: tuple[object, tuple[int, bool]] = None, (0, False)
 
     @property
     def unverified_fault_tolerance_warning(self) -> str:
@@ -72,10 +72,7 @@ class ClusterOverviewBuilder:
         A new registry first checks which followers hold each database's log. With many databases that takes a
         while, and overviews meanwhile say that no node may be lost.
         """
-        if (
-            self._has_reported_unverified_fault_tolerance
-            and not self._follower_log_audit.first_scan_done.is_set()
-        ):
+        if self._has_reported_unverified and not self._log_audit.first_scan_done.is_set():
             return "the registry is still checking the databases' followers, and assumes that no node may be lost"
         return ""
 
@@ -87,26 +84,25 @@ class ClusterOverviewBuilder:
         `registry_id`, `members` and `has_quorum` describe the catalogue's own database. Without a quorum, the
         entries that were last read are used, so that the caller can still see which actors are down.
         """
-        present = await self._follower_node_monitor.followers_on_live_nodes()
-        catalogue = self._database_entry_store.catalogue
-        awake = self._database_entry_store.awake_databases
+        present = await self._node_monitor.followers_on_live_nodes()
+        catalogue = self._databases.catalogue
+        awake = self._databases.awake_databases
         if has_quorum:
             with contextlib.suppress(Unavailable):
-                self._databases_to_probe, self._database_count = (
+                self._to_probe, self._database_count = (
                     await catalogue.list_page("", MAX_DATABASES_PROBED_PER_OVERVIEW),
                     await catalogue.count_databases(),
                 )
                 self._region_sets = await catalogue.follower_region_sets()
         is_covered = (
-            self._database_count <= len(self._databases_to_probe)
-            or await self._wait_for_first_follower_log_audit()
+            self._database_count <= len(self._to_probe) or await self._wait_for_first_follower_log_audit()
         )
         dedicated = [awake.entries_by_name[name] for name in sorted(awake.databases_with_own_processes)]
-        entries = [one for one in (*self._databases_to_probe, *dedicated) if one.members is not None]
+        entries = [one for one in (*self._to_probe, *dedicated) if one.members is not None]
         running = {one.database_id: one.members for one in entries if one.members and not one.is_hibernating}
         audited = (
-            self._follower_log_audit.follower_sets_holding_logs
-            if self._database_count > len(self._databases_to_probe)
+            self._log_audit.follower_sets_holding_logs
+            if self._database_count > len(self._to_probe)
             else set[frozenset[str]]()
         )
         asleep = [one for one in entries if one.is_hibernating]
@@ -124,15 +120,15 @@ class ClusterOverviewBuilder:
                 frozenset(one for one, ids in lost if ids is not None and entry.database_id not in ids)
             )
         holder_sets |= {names.intersection(responding) for names in audited}
-        if self._cached_fault_tolerance[0] != (holder_sets, present, self._region_sets):
-            self._cached_fault_tolerance = (
+        if self._fault_tolerance[0] != (holder_sets, present, self._region_sets):
+            self._fault_tolerance = (
                 (holder_sets, present, self._region_sets),
                 await asyncio.to_thread(_compute_fault_tolerance, holder_sets, present, self._region_sets),
             )
-        tolerated, is_crowded = self._cached_fault_tolerance[1]
+        tolerated, is_crowded = self._fault_tolerance[1]
         if not is_covered:
             tolerated = min(tolerated, 0)
-            self._has_reported_unverified_fault_tolerance = True
+            self._has_reported_unverified = True
 
         # A follower that was replaced everywhere, and whose node is gone, is not missed.
         named = {
@@ -144,11 +140,7 @@ class ClusterOverviewBuilder:
         named = named.union((site.follower for site in present), *audited)
         actors = (
             REGISTRY_ACTOR_NAME,
-            *(
-                site.follower
-                for site in self._follower_node_monitor.follower_locations
-                if site.follower in named
-            ),
+            *(site.follower for site in self._node_monitor.follower_locations if site.follower in named),
             *hosts,
             *(actor for entry in dedicated for actor in entry.host_actor_by_primary_or_replica),
         )
@@ -163,7 +155,7 @@ class ClusterOverviewBuilder:
 
     async def _survival_by_durability(self) -> dict[str, Survival]:
         """Return what a new database would survive, counting the followers that its creation would start."""
-        monitor = self._follower_node_monitor
+        monitor = self._node_monitor
         available = await monitor.available_follower_locations(cached=True)
         nodes = nodes_eligible_for_followers(await monitor.live_nodes(cached=True))
         candidates: dict[str, Sequence[FollowerLocation]] = {"multi-region": available}
@@ -181,8 +173,8 @@ class ClusterOverviewBuilder:
     async def _wait_for_first_follower_log_audit(self) -> bool:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_FIRST_LOG_AUDIT_WAIT_SECONDS):
-                await self._follower_log_audit.first_scan_done.wait()
-        return self._follower_log_audit.first_scan_done.is_set()
+                await self._log_audit.first_scan_done.wait()
+        return self._log_audit.first_scan_done.is_set()
 
 
 def _compute_fault_tolerance(

@@ -33,11 +33,11 @@ class PeriodicChecks:
         removal: FollowerDataRemover,
         spawn: Callable[[Coroutine[object, object, None]], asyncio.Task[None]],
     ) -> None:
-        self._database_entry_store = databases
-        self._actor_reconciler = reconciler
-        self._follower_node_monitor = surveyor
-        self._route_publisher = route_publisher
-        self._follower_data_remover = removal
+        self._databases = databases
+        self._reconciler = reconciler
+        self._node_monitor = surveyor
+        self._publisher = route_publisher
+        self._data_remover = removal
         self._spawn_task = spawn
         self._is_catalogue_open = False
         self._node_check_wakeup = asyncio.Event()
@@ -54,7 +54,7 @@ class PeriodicChecks:
 
     def on_database_deleted(self) -> None:
         """Schedule the removal of deleted databases from the followers, because a database may have been deleted."""
-        self._follower_data_remover.may_have_databases_to_drop = True
+        self._data_remover.may_have_databases_to_drop = True
         self._data_removal_wakeup.set()
 
     async def run_node_checks(self) -> None:
@@ -69,17 +69,17 @@ class PeriodicChecks:
         async def extend() -> None:
             nonlocal served
             with contextlib.suppress(Error):  # the next round tries again
-                regions = await self._follower_node_monitor.regions(cached=True)
+                regions = await self._node_monitor.regions(cached=True)
                 if not served.issuperset(regions):
                     await self._add_replica_regions(regions)
                 served = {*regions}
 
         while True:
             self._node_check_wakeup.clear()
-            await self._follower_node_monitor.check_nodes_and_start_followers()
+            await self._node_monitor.check_nodes_and_start_followers()
             if self._is_catalogue_open:
                 if checking is None or checking.done():
-                    checking = self._spawn_task(self._route_publisher.check_routing_actor())
+                    checking = self._spawn_task(self._publisher.check_routing_actor())
                 if extending is None or extending.done():
                     extending = self._spawn_task(extend())
             with contextlib.suppress(TimeoutError):
@@ -87,26 +87,22 @@ class PeriodicChecks:
                     await self._node_check_wakeup.wait()
 
     async def _add_replica_regions(self, regions: Sequence[str]) -> None:
-        await self._database_entry_store.catalogue.add_replica_regions(regions)
-        for seen in [*self._database_entry_store.awake_databases.entries_by_name.values()]:
+        await self._databases.catalogue.add_replica_regions(regions)
+        for seen in [*self._databases.awake_databases.entries_by_name.values()]:
             if entry_with_added_replica_regions(seen, regions).replica_regions != seen.replica_regions:
                 with contextlib.suppress(DatabaseNotFound):
-                    async with self._database_entry_store.lock_and_get_current_entry(seen) as entry:
-                        await self._database_entry_store.commit_entry(
-                            entry_with_added_replica_regions(entry, regions)
-                        )
-                    self._actor_reconciler.schedule_reconcile(entry.name)
+                    async with self._databases.lock_and_get_current_entry(seen) as entry:
+                        await self._databases.commit_entry(entry_with_added_replica_regions(entry, regions))
+                    self._reconciler.schedule_reconcile(entry.name)
 
     async def run_follower_data_removal(self, clock_us: Callable[[], int]) -> None:
         """Have the followers drop deleted databases, until cancelled."""
         while True:
             self._data_removal_wakeup.clear()
-            if self._follower_data_remover.may_have_databases_to_drop:
+            if self._data_remover.may_have_databases_to_drop:
                 with contextlib.suppress(Error):
-                    present = {
-                        site.follower for site in await self._follower_node_monitor.followers_on_live_nodes()
-                    }
-                    await self._follower_data_remover.drop_deleted_database_logs(present, clock_us())
+                    present = {site.follower for site in await self._node_monitor.followers_on_live_nodes()}
+                    await self._data_remover.drop_deleted_database_logs(present, clock_us())
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(limits.REGISTRY_MAINTENANCE_INTERVAL_SECONDS):
                     await self._data_removal_wakeup.wait()

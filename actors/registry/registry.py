@@ -121,34 +121,28 @@ class Registry:
         self.catalogue_primary = catalogue_primary = CataloguePrimary(
             config, settings, environment, self, self._open_catalogue, self._collect_status_problems
         )
-        self._catalogue_database_id = config.database_id
+        self._catalogue_id = config.database_id
         self._settings = settings
         self._cluster = cluster
-        self._was_catalogue_never_rebuilt = rebuilt is None
+        self._was_never_rebuilt = rebuilt is None
         spawn = catalogue_primary.spawn
-        self._catalogue = catalogue = Catalogue(self._catalogue_database_id, catalogue_primary.execute)
+        self._catalogue = catalogue = Catalogue(self._catalogue_id, catalogue_primary.execute)
         self._token_store = TokenStore(catalogue.run_statement)
-        self._message_version_counter = MessageVersionCounter()
-        self._database_entry_store = databases = DatabaseEntryStore(
-            catalogue, self._on_catalogue_write_in_doubt
-        )
-        self._awake_databases = databases.awake_databases
+        self._versions = MessageVersionCounter()
+        self._databases = databases = DatabaseEntryStore(catalogue, self._on_catalogue_write_in_doubt)
+        self._awake = databases.awake_databases
 
-        self._follower_node_monitor = surveyor = FollowerNodeMonitor(
-            cluster, sites, settings.simulated_region_names
-        )
+        self._node_monitor = surveyor = FollowerNodeMonitor(cluster, sites, settings.simulated_region_names)
         # A takeover waits out the previous primary's lease. Allow time for a second attempt.
         open_seconds = limits.ACTOR_START_TIMEOUT_SECONDS + 2 * lease_seconds_above_default(settings.config)
         detector = FailureDetector(cluster, lambda: surveyor.follower_locations, open_seconds)
-        self._route_publisher = RoutePublisher(
-            self._awake_databases, cluster, self._message_version_counter, detector
-        )
+        self._publisher = RoutePublisher(self._awake, cluster, self._versions, detector)
         self._follower_client = followers = FollowerClient(
-            catalogue_primary.request_over_new_connection, catalogue_primary.dial, self._catalogue_database_id
+            catalogue_primary.request_over_new_connection, catalogue_primary.dial, self._catalogue_id
         )
-        self._log_bootstrapper = bootstrapper = LogBootstrapper(followers, surveyor, settings.regions)
-        self._database_rebuilder = DatabaseRebuilder(
-            catalogue, settings, self._catalogue_database_id, rebuilt, followers.send_request
+        self._bootstrapper = bootstrapper = LogBootstrapper(followers, surveyor, settings.regions)
+        self._rebuilder = DatabaseRebuilder(
+            catalogue, settings, self._catalogue_id, rebuilt, followers.send_request
         )
         self._usage_collector: UsageCollector = UsageCollector(
             databases, cluster, lambda: hosts.host_names, catalogue_primary.quorum_unix_time_us
@@ -156,7 +150,7 @@ class Registry:
         self._host_pool = hosts = HostPool(
             cluster,
             databases,
-            self._message_version_counter,
+            self._versions,
             surveyor,
             followers,
             detector,
@@ -166,21 +160,21 @@ class Registry:
             self._hosted_actors_failing_to_close,
             self._usage_collector.collect_last_reports,
         )
-        self._actor_reconciler = reconciler = DatabaseActorReconciler(
+        self._reconciler = reconciler = DatabaseActorReconciler(
             databases,
             cluster,
             hosts,
             surveyor,
             bootstrapper,
-            self._database_rebuilder,
-            self._route_publisher,
+            self._rebuilder,
+            self._publisher,
             settings.config,
             spawn,
             self._usage_collector.collect_last_reports,
         )
 
-        self._database_waker = DatabaseWaker(databases, reconciler, spawn)
-        self._follower_log_audit = FollowerLogAudit(
+        self._waker = DatabaseWaker(databases, reconciler, spawn)
+        self._log_audit = FollowerLogAudit(
             catalogue.list_page,
             self._followers_on_live_nodes,
             followers.send_request,
@@ -193,18 +187,16 @@ class Registry:
             cluster,
             settings.hibernate_seconds,
             spawn,
-            self._follower_log_audit.record_database_follower_set,
+            self._log_audit.record_database_follower_set,
         )
         self._membership_repair = MembershipRepair(
-            databases, cluster, bootstrapper, self._database_waker, self._hibernator, spawn
+            databases, cluster, bootstrapper, self._waker, self._hibernator, spawn
         )
         moves = DatabaseMover(databases, reconciler, hosts, cluster, surveyor, settings.regions)
         self._relocator = Relocator(
-            databases, moves, self._database_waker, bootstrapper, cluster, settings.regions, spawn
+            databases, moves, self._waker, bootstrapper, cluster, settings.regions, spawn
         )
-        self._placement_balancer = PlacementBalancer(
-            databases, moves, cluster, surveyor, settings.config, spawn
-        )
+        self._balancer = PlacementBalancer(databases, moves, cluster, surveyor, settings.config, spawn)
         supervision = ActorSupervisor(
             cluster,
             primary_config,
@@ -214,42 +206,40 @@ class Registry:
             bootstrapper.bootstrap,
             config=settings.config,
         )
-        self._failure_report_handler = FailureReportHandler(
+        self._failure_handler = FailureReportHandler(
             databases, reconciler, supervision, self._membership_repair, self.lookup
         )
-        self._database_deleter = DatabaseDeleter(
+        self._deleter = DatabaseDeleter(
             databases, reconciler, cluster, catalogue_primary.quorum_unix_time_us, cold=bool(settings.cold)
         )
-        self._follower_data_remover = FollowerDataRemover(
-            catalogue, followers.send_request, cold=bool(settings.cold)
-        )
-        self._cold_storage_remover = ColdStorageRemover(
+        self._data_remover = FollowerDataRemover(catalogue, followers.send_request, cold=bool(settings.cold))
+        self._cold_remover = ColdStorageRemover(
             catalogue,
-            self._follower_data_remover,
+            self._data_remover,
             settings,
             catalogue_primary.quorum_unix_time_us,
             is_foreign=catalogue_primary.has_conflicting_archive,
         )
-        self._cluster_overview_builder = ClusterOverviewBuilder(
-            databases, surveyor, followers, self._follower_log_audit, catalogue_primary.dial
+        self._overview_builder = ClusterOverviewBuilder(
+            databases, surveyor, followers, self._log_audit, catalogue_primary.dial
         )
 
         self._is_catalogue_open = False
         self._catalogue_open_attempted = asyncio.Event()
         self._catalogue_open_error: StorageFull | UnsupportedVersion | None = None
         self._undelete_lock = asyncio.Lock()
-        self._database_rebuild_lock = asyncio.Lock()
+        self._rebuild_lock = asyncio.Lock()
         self._periodic_checks = PeriodicChecks(
-            databases, reconciler, surveyor, self._route_publisher, self._follower_data_remover, spawn
+            databases, reconciler, surveyor, self._publisher, self._data_remover, spawn
         )
         self._drain_coordinator = DrainCoordinator(
             catalogue_primary,
             surveyor,
-            NodeEvacuator(databases, moves, hosts, surveyor, self._route_publisher, cluster, settings, spawn),
+            NodeEvacuator(databases, moves, hosts, surveyor, self._publisher, cluster, settings, spawn),
             DrainingFollowerReplacer(
-                catalogue_primary, databases, surveyor, self._database_waker, self._hibernator, cluster
+                catalogue_primary, databases, surveyor, self._waker, self._hibernator, cluster
             ),
-            self._follower_log_audit,
+            self._log_audit,
             cluster,
             settings,
             self._periodic_checks.request_node_check,
@@ -289,7 +279,7 @@ class Registry:
             ):
                 await self._catalogue_open_attempted.wait()
         except TimeoutError:
-            found = self._database_rebuilder.last_error_message or "; ".join((await self.status()).problems)
+            found = self._rebuilder.last_error_message or "; ".join((await self.status()).problems)
             doing = found or (
                 "the registry is still starting"
                 if self.catalogue_primary.replicator
@@ -305,8 +295,8 @@ class Registry:
         while True:
             try:
                 await self._catalogue.migrate()
-                await self._database_rebuilder.record_recovery_points()
-                await self._database_entry_store.load_awake_databases()
+                await self._rebuilder.record_recovery_points()
+                await self._databases.load_awake_databases()
                 moving = await self._catalogue.moving_database_names()
                 break
             except NoQuorum:  # followers have gone since the takeover
@@ -318,8 +308,8 @@ class Registry:
                 self._catalogue_open_error = error
                 self._catalogue_open_attempted.set()
                 await asyncio.sleep(limits.DISK_FULL_RETRY_SECONDS)
-        self._message_version_counter.epoch = self.catalogue_primary.epoch
-        await self._actor_reconciler.adopt_running_actors()
+        self._versions.epoch = self.catalogue_primary.epoch
+        await self._reconciler.adopt_running_actors()
         self._is_catalogue_open = True
         self._catalogue_open_error = None
         self._catalogue_open_attempted.set()
@@ -327,11 +317,11 @@ class Registry:
         for name in moving:
             self._relocator.schedule(name)
         for task in (
-            self._route_publisher.run(),
-            self._placement_balancer.run(),
+            self._publisher.run(),
+            self._balancer.run(),
             self._periodic_checks.run_follower_data_removal(self.catalogue_primary.quorum_unix_time_us),
-            self._cold_storage_remover.run(),
-            self._follower_log_audit.run(),
+            self._cold_remover.run(),
+            self._log_audit.run(),
             self._drain_coordinator.run(),
             self._usage_collector.run(),
         ):
@@ -342,30 +332,28 @@ class Registry:
         unopened = f"cannot open the catalogue: {error.summary}. {error.advice}" if error else ""
         own = (
             unopened,
-            self._database_rebuilder.last_error_message,
-            self._cold_storage_remover.last_error_message,
-            self._cluster_overview_builder.unverified_fault_tolerance_warning,
+            self._rebuilder.last_error_message,
+            self._cold_remover.last_error_message,
+            self._overview_builder.unverified_fault_tolerance_warning,
         )
         return (
             *filter(None, own),
-            *self._follower_node_monitor.problem_messages,
-            *self._actor_reconciler.problem_messages,
+            *self._node_monitor.problem_messages,
+            *self._reconciler.problem_messages,
             *self._relocator.problem_messages,
             *(
                 f"the databases that must stay in {', '.join(regions)} have no usable node there"
-                for regions in sorted(
-                    {one.allowed_regions for one in self._awake_databases.entries_by_name.values()}
-                )
-                if not self._follower_node_monitor.has_node_in(regions)
+                for regions in sorted({one.allowed_regions for one in self._awake.entries_by_name.values()})
+                if not self._node_monitor.has_node_in(regions)
             ),
         )
 
     def _on_catalogue_write_in_doubt(self, name: str) -> None:
-        self._actor_reconciler.schedule_reconcile(name)
-        self._placement_balancer.schedule_placement_check(name)
+        self._reconciler.schedule_reconcile(name)
+        self._balancer.schedule_placement_check(name)
 
     def _on_host_report(self, host: HostSupervisor, report: HostActorLoadReport) -> None:
-        self._placement_balancer.on_host_report(host, report)
+        self._balancer.on_host_report(host, report)
         self._hibernator.on_host_report(host.name, report)
 
     def _hosted_actors_failing_to_close(self, host: str) -> tuple[str, ...]:
@@ -376,11 +364,11 @@ class Registry:
 
     async def _max_concurrent_repairs(self) -> int:
         return limits.MAX_DBS_WOKEN_FOR_REPAIR_PER_NODE * max(
-            1, len(await self._follower_node_monitor.nodes_eligible_for_actors(cached=True))
+            1, len(await self._node_monitor.nodes_eligible_for_actors(cached=True))
         )
 
     async def _followers_on_live_nodes(self) -> set[str]:
-        return {site.follower for site in await self._follower_node_monitor.followers_on_live_nodes()}
+        return {site.follower for site in await self._node_monitor.followers_on_live_nodes()}
 
     # Reading the catalogue
 
@@ -393,11 +381,11 @@ class Registry:
         entry = await self._catalogue.get_by_id_or_name(name)
         if entry.members is not None:
             return entry
-        async with self._database_entry_store.lock_and_get_current_entry(entry) as entry:
+        async with self._databases.lock_and_get_current_entry(entry) as entry:
             if entry.state is not DatabaseState.RECOVERING:
-                return await self._actor_reconciler.ensure_log_bootstrapped(entry)
-            await self._actor_reconciler.reconcile(entry.name)
-            return await self._database_entry_store.get(entry.name)
+                return await self._reconciler.ensure_log_bootstrapped(entry)
+            await self._reconciler.reconcile(entry.name)
+            return await self._databases.get(entry.name)
 
     async def databases(self) -> list[DatabaseEntry]:
         """Return all databases, sorted by name. Use `list_database_page` if there may be many."""
@@ -425,12 +413,12 @@ class Registry:
         This needs no quorum.
         """
         await self._wait_until_catalogue_open()
-        return self._awake_databases.host_actor_running(actor)
+        return self._awake.host_actor_running(actor)
 
     async def locate_hosts_of_actors(self, actors: Sequence[str]) -> list[str]:
         """Return the name of the host actor that runs each primary or replica, or "" where none does."""
         await self._wait_until_catalogue_open()
-        return [self._awake_databases.host_actor_running(actor) for actor in actors]
+        return [self._awake.host_actor_running(actor) for actor in actors]
 
     async def overview(self) -> SystemOverview:
         """Return the actors that should run, and the number of node failures that the system tolerates."""
@@ -439,8 +427,8 @@ class Registry:
                 await self._wait_until_catalogue_open()
             except Unreachable:  # the caller wants to know which actors are down
                 has_quorum = False
-        overview = await self._cluster_overview_builder.build(
-            self._catalogue_database_id,
+        overview = await self._overview_builder.build(
+            self._catalogue_id,
             self.catalogue_primary.members,
             self._host_pool.host_names,
             has_quorum=has_quorum,
@@ -522,12 +510,12 @@ class Registry:
         await self.ready()
         allowed, id_suffix = (where.allowed_regions, "") if database_id else where.resolve(self._settings)
         location.check_regions_allowed(name, ReplicationSetting.parse(replication).regions, allowed)
-        await self._follower_node_monitor.ensure_followers_in_regions(
+        await self._node_monitor.ensure_followers_in_regions(
             (location_hint, *allowed, *ReplicationSetting.parse(replication).regions)
         )
-        regions = await self._follower_node_monitor.regions(cached=True)
+        regions = await self._node_monitor.regions(cached=True)
         if (location_hint or near) not in ("", *regions):  # its first node may have just joined
-            regions = await self._follower_node_monitor.regions()
+            regions = await self._node_monitor.regions()
         wish = (
             choose_primary_region(location_hint or None, near, regions, self._settings.regions) or regions[0]
         )
@@ -544,19 +532,19 @@ class Registry:
             durability=where.durability or self._settings.config.durability, allowed_regions=allowed,
             limits=former_limits,
         )  # fmt: skip
-        async with self._database_entry_store.lock_database_name(name):
+        async with self._databases.lock_database_name(name):
             if await self._catalogue.find_by_name(name):  # before followers create logs for it
                 raise DatabaseExists(name)
             try:
                 entry = msgspec.structs.replace(
-                    entry, members=await self._log_bootstrapper.create_initial_membership(entry)
+                    entry, members=await self._bootstrapper.create_initial_membership(entry)
                 )
             except Unreachable:
                 await self._catalogue.insert(entry, former)
                 raise
             await self._catalogue.insert(entry, former)
-            self._follower_log_audit.record_database_follower_set(entry.members)
-            await self._log_bootstrapper.bootstrap(entry)
+            self._log_audit.record_database_follower_set(entry.members)
+            await self._bootstrapper.bootstrap(entry)
         if fork is not None:
             with contextlib.suppress(Error):  # the fork exists, and its first query waits for the wake
                 return await self.wake(name)
@@ -567,7 +555,7 @@ class Registry:
     ) -> DatabaseEntry:
         """Record a fork that its parent's primary has written, and start it on the node that has its cloned file."""
         parent = await self.lookup(parent_id)
-        nodes = self._actor_reconciler.node_with_cloned_file
+        nodes = self._reconciler.node_with_cloned_file
         where = LocationRequest(parent.durability, parent.allowed_regions)
         primary = parent.route.primary
         with contextlib.suppress(Error):
@@ -605,15 +593,15 @@ class Registry:
             Unreachable: The database is still waiting to start, or it is unknown whether it has started.
         """
         await self.ready()
-        return await self._database_waker.wake(name)
+        return await self._waker.wake(name)
 
     async def hibernate_if_idle(self, database_id: str) -> bool:
         """Hibernate a database at its idle primary's request, and return whether it hibernated."""
         await self.ready()
-        entry = self._awake_databases.find_by_id(database_id)
+        entry = self._awake.find_by_id(database_id)
         if entry is None or not await self._hibernator.hibernate_if_idle(entry):
             return False
-        await self._route_publisher.publish_pending_changes()
+        await self._publisher.publish_pending_changes()
         return True
 
     async def replicate(self, name: str, replication: str, database_id: str = "") -> DatabaseEntry:
@@ -624,26 +612,22 @@ class Registry:
             InvalidName: A region is invalid.
         """
         await self.ready()
-        await self._follower_node_monitor.ensure_followers_in_regions(
-            ReplicationSetting.parse(replication).regions
-        )
+        await self._node_monitor.ensure_followers_in_regions(ReplicationSetting.parse(replication).regions)
         replicas = ReplicationSetting.parse(replication).wanted_replica_regions(
-            await self._follower_node_monitor.regions()
+            await self._node_monitor.regions()
         )
-        async with self._database_entry_store.lock_database_name(name):
-            entry = await self._database_entry_store.get(name, database_id)
+        async with self._databases.lock_database_name(name):
+            entry = await self._databases.get(name, database_id)
             location.check_regions_allowed(
                 name, ReplicationSetting.parse(replication).regions, entry.allowed_regions
             )
             replicas = location.only_allowed(replicas, entry.allowed_regions)
             changed = msgspec.structs.replace(entry, replication=replication, replica_regions=replicas)
-            await self._database_entry_store.commit_entry(
-                changed.with_host_actor_assignments(entry.hosts_by_actor)
-            )
+            await self._databases.commit_entry(changed.with_host_actor_assignments(entry.hosts_by_actor))
             with contextlib.suppress(Error):  # it goes on in the background
-                await self._actor_reconciler.reconcile(name)
-            entry = await self._database_entry_store.get(name)
-        await self._route_publisher.publish_pending_changes()
+                await self._reconciler.reconcile(name)
+            entry = await self._databases.get(name)
+        await self._publisher.publish_pending_changes()
         return entry
 
     async def set_placement(self, name: str, placement: str, database_id: str = "") -> DatabaseEntry:
@@ -656,12 +640,12 @@ class Registry:
         """
         mode = PlacementMode.parse(placement)
         await self.ready()
-        async with self._database_entry_store.lock_database_name(name):
-            entry = await self._database_entry_store.get(name, database_id)
-            entry = await self._database_entry_store.commit_entry(
+        async with self._databases.lock_database_name(name):
+            entry = await self._databases.get(name, database_id)
+            entry = await self._databases.commit_entry(
                 msgspec.structs.replace(entry, placement_mode=mode.value)
             )
-        self._placement_balancer.schedule_placement_check(name)
+        self._balancer.schedule_placement_check(name)
         return entry
 
     async def set_limits(self, name: str, database_id: str, changes: LimitChanges) -> DatabaseLimits:
@@ -672,18 +656,18 @@ class Registry:
             Unreachable: The limits may be stored. If so, the primary gets them in the background.
         """
         await self.ready()
-        async with self._database_entry_store.lock_database_name(name):
-            entry = await self._database_entry_store.get(name, database_id)
-            entry = await self._database_entry_store.commit_entry(
+        async with self._databases.lock_database_name(name):
+            entry = await self._databases.get(name, database_id)
+            entry = await self._databases.commit_entry(
                 msgspec.structs.replace(entry, limits=entry.limits.changed(changes))
             )
-            await self._actor_reconciler.reconcile(name)
+            await self._reconciler.reconcile(name)
         return entry.limits.values
 
     async def current_limits(self, database_id: str) -> VersionedLimits:
         """Return the limits of an awake database, for its restarted primary. This needs no quorum."""
         await self._wait_until_catalogue_open()
-        entry = self._awake_databases.find_by_id(database_id)
+        entry = self._awake.find_by_id(database_id)
         return entry.limits if entry else NO_LIMITS
 
     async def relocate(self, name: str, database_id: str, region: str, durability: str) -> None:
@@ -696,19 +680,19 @@ class Registry:
         """
         await self.ready()
         if region:
-            allowed = (await self._database_entry_store.get(name, database_id)).allowed_regions
+            allowed = (await self._databases.get(name, database_id)).allowed_regions
             location.check_regions_allowed(name, (region,), allowed)
-            await self._follower_node_monitor.ensure_followers_in_regions((region,))
-            if region not in (regions := await self._follower_node_monitor.regions()):
+            await self._node_monitor.ensure_followers_in_regions((region,))
+            if region not in (regions := await self._node_monitor.regions()):
                 raise InvalidName(
                     region, f"the region has no usable node; the available regions are: {', '.join(regions)}"
                 )
-        async with self._database_entry_store.lock_database_name(name):
-            entry = await self._database_entry_store.get(name, database_id)
+        async with self._databases.lock_database_name(name):
+            entry = await self._databases.get(name, database_id)
             self._relocator.schedule(
                 name
             )  # it waits for the lock, and so also sees a commit that is in doubt
-            await self._database_entry_store.commit_entry(
+            await self._databases.commit_entry(
                 msgspec.structs.replace(
                     entry,
                     moving_to=region or entry.moving_to or entry.region,
@@ -720,7 +704,7 @@ class Registry:
         """Return a database's entry, what its followers survive, and the progress of its move."""
         entry = await self.lookup(name)
         members = {one.follower for one in entry.members.current} if entry.members else ()
-        present = await self._follower_node_monitor.followers_on_live_nodes(cached=True)
+        present = await self._node_monitor.followers_on_live_nodes(cached=True)
         survives = location.survival([site for site in present if site.follower in members])
         is_one_machine = bool(self._settings.simulated_region_names)
         return entry, LocationStatus(
@@ -736,14 +720,12 @@ class Registry:
         Do nothing unless the database is active, and its replica in that region is one that starts on demand.
         """
         await self.ready()
-        if (
-            entry := self._database_entry_store.find_active_database(name)
-        ) and region in entry.on_demand_regions:
-            async with self._database_entry_store.lock_database_name(name):
+        if (entry := self._databases.find_active_database(name)) and region in entry.on_demand_regions:
+            async with self._databases.lock_database_name(name):
                 if (
-                    entry := self._database_entry_store.find_active_database(name)
+                    entry := self._databases.find_active_database(name)
                 ) and region in entry.on_demand_regions:
-                    await self._actor_reconciler.start_hosted_replica(entry, region)
+                    await self._reconciler.start_hosted_replica(entry, region)
 
     async def delete(self, name: str, database_id: str = "") -> None:
         """Delete a database. First upload its acknowledged writes, provided that cold storage responds in time.
@@ -753,10 +735,10 @@ class Registry:
         """
         await self.ready()
         try:
-            await self._database_deleter.delete(name, database_id)
+            await self._deleter.delete(name, database_id)
         finally:
             self._periodic_checks.on_database_deleted()
-        await self._route_publisher.publish_pending_changes()
+        await self._publisher.publish_pending_changes()
 
     async def undelete(self, name: str, new_name: str = "") -> DatabaseEntry:
         """Restore a deleted database, given by id or name, from cold storage, and return its catalogue entry.
@@ -786,7 +768,7 @@ class Registry:
             former_id = former.tombstone.database_id
             new_id = with_id_suffix(token_hex(16), id_suffix_of(former_id))
             where = LocationRequest.parse(former.durability, former.allowed_regions or None, None)
-            fork = await self._cold_storage_remover.fork_deleted_database(former, new_id)
+            fork = await self._cold_remover.fork_deleted_database(former, new_id)
             return await self.create(
                 name,
                 former.region,
@@ -810,30 +792,28 @@ class Registry:
             NotAllowed: A quorum holds the database, or may hold it.
         """
         await self.ready()
-        async with self._database_rebuild_lock:  # one recovery would drop what another has rescued
+        async with self._rebuild_lock:  # one recovery would drop what another has rescued
             seen = await self._catalogue.get_by_name(name)
             present = await self._followers_on_live_nodes()
-            rebuilt = await self._database_rebuilder.choose_recovery_point(seen, present, gone)
-            async with self._database_entry_store.lock_and_get_current_entry(seen) as entry:
+            rebuilt = await self._rebuilder.choose_recovery_point(seen, present, gone)
+            async with self._databases.lock_and_get_current_entry(seen) as entry:
                 # A database that was being created may have looked lost, so check again under its lock.
-                await self._database_rebuilder.inspect_surviving_logs(entry, present, gone)
-                await self._database_entry_store.record_database_rebuild(entry, rebuilt)
+                await self._rebuilder.inspect_surviving_logs(entry, present, gone)
+                await self._databases.record_database_rebuild(entry, rebuilt)
                 with contextlib.suppress(Error):  # it goes on in the background
-                    await self._actor_reconciler.reconcile(name)
-                    await self._actor_reconciler.ensure_log_bootstrapped(
-                        await self._database_entry_store.get(name)
-                    )
+                    await self._reconciler.reconcile(name)
+                    await self._reconciler.ensure_log_bootstrapped(await self._databases.get(name))
         return RebuiltDatabase(name, seen.database_id, rebuilt)
 
     async def recovered(self) -> RecoveryReport:
         """Return the databases that were rebuilt from cold storage, each with the last log entry that was recovered."""
         await self.ready()
-        return await self._database_rebuilder.build_recovery_report()
+        return await self._rebuilder.build_recovery_report()
 
     async def publish_routing_table(self) -> None:
         """Send the whole routing table to the routing actor, which has none after its restart."""
         await self.ready()
-        await self._route_publisher.publish()
+        await self._publisher.publish()
 
     # Usage
 
@@ -890,7 +870,7 @@ class Registry:
     async def report_primary_missing(self, name: str) -> bool:
         """Handle a report that a database's primary is unreachable. Return whether the primary was replaced."""
         await self._wait_until_catalogue_open()
-        return await self._failure_report_handler.on_primary_missing(name)
+        return await self._failure_handler.on_primary_missing(name)
 
     async def report_unresponsive_primaries(self, database_ids: Sequence[str]) -> tuple[str, ...]:
         """Handle a follower's report of databases whose primaries are silent.
@@ -899,14 +879,14 @@ class Registry:
         """
         if not self._is_catalogue_open:
             raise Unreachable("the registry", "the catalogue of databases is not open yet")
-        return await self._failure_report_handler.on_primaries_unresponsive(
-            [one for one in database_ids if one != self._catalogue_database_id]
+        return await self._failure_handler.on_primaries_unresponsive(
+            [one for one in database_ids if one != self._catalogue_id]
         )
 
     async def report_unresponsive_replica(self, replica: str) -> bool:
         """Handle a report that a replica has long been silent. Return whether the replica was replaced."""
         await self._wait_until_catalogue_open()
-        return await self._failure_report_handler.on_replica_unresponsive(replica)
+        return await self._failure_handler.on_replica_unresponsive(replica)
 
     # Followers
 
@@ -922,29 +902,27 @@ class Registry:
         if entry is None and id_suffix_of(database_id):  # it is deleted, and its regions are no longer known
             return ""
         near = entry.region if entry else self.catalogue_primary.region
-        within = await self._log_bootstrapper.follower_regions(entry) if entry else ()
-        return await self._log_bootstrapper.choose_replacement_follower(
+        within = await self._bootstrapper.follower_regions(entry) if entry else ()
+        return await self._bootstrapper.choose_replacement_follower(
             database_id, near, beside, without, within
         )
 
     async def record_raft_membership(self, database_id: str, members: Members) -> None:
         """Durably record which followers hold a database's log, after a Raft membership change."""
         await self.ready()
-        if database_id == self._catalogue_database_id:
+        if database_id == self._catalogue_id:
             await self._cluster.store_registry_members(members)
         else:
-            await self._database_entry_store.record_raft_membership(database_id, members)
-            self._follower_log_audit.record_database_follower_set(members)
+            await self._databases.record_raft_membership(database_id, members)
+            self._log_audit.record_database_follower_set(members)
 
     async def recorded_raft_membership(self, database_id: str) -> Members | None:
         """Return the followers last recorded as holding a database's log, or None if there is no record.
 
         For the database that stores the registry's catalogue, return every follower in the cluster.
         """
-        if database_id == self._catalogue_database_id:
-            return Members(
-                tuple(Member(site.follower, "") for site in self._follower_node_monitor.follower_locations)
-            )
+        if database_id == self._catalogue_id:
+            return Members(tuple(Member(site.follower, "") for site in self._node_monitor.follower_locations))
         await self.ready()
         entry = await self._find_database(database_id)
         return entry.members if entry else None
@@ -957,16 +935,16 @@ class Registry:
         await self.ready()
 
         async def is_former(database_id: str) -> bool:
-            if database_id == self._catalogue_database_id:
+            if database_id == self._catalogue_id:
                 members = (await self.status()).members
                 return bool(members) and follower not in members
             entry = await self._find_database(database_id)
             if entry is None:  # it is deleted, unless a rebuilt catalogue has lost it
-                return self._was_catalogue_never_rebuilt
+                return self._was_never_rebuilt
             if entry.is_hibernating and follower in member_follower_names(
                 entry.members
             ):  # it missed the last compaction
-                self._follower_log_audit.database_ids_needing_compaction.add(database_id)
+                self._log_audit.database_ids_needing_compaction.add(database_id)
             return await self._membership_repair.is_former_member(follower, entry)
 
         found = await asyncio.gather(*map(is_former, database_ids), return_exceptions=True)
@@ -978,7 +956,7 @@ class Registry:
         Return the names of the new followers.
         """
         await self.ready()
-        return await self._follower_node_monitor.expand_followers_to_more_nodes(
+        return await self._node_monitor.expand_followers_to_more_nodes(
             await self._catalogue.follower_region_sets()
         )
 
@@ -998,11 +976,11 @@ class Registry:
             one.name: (
                 member_follower_names(one.members),
                 one.region,
-                await self._log_bootstrapper.follower_regions(one),
+                await self._bootstrapper.follower_regions(one),
             )
             for one in await self.databases()
         }
-        present = await self._follower_node_monitor.followers_on_live_nodes()
+        present = await self._node_monitor.followers_on_live_nodes()
         regions = self._settings.regions
 
         def find() -> dict[str, tuple[str, ...]]:
@@ -1018,7 +996,7 @@ class Registry:
         return await asyncio.to_thread(find)
 
     async def _find_database(self, database_id: str) -> DatabaseEntry | None:
-        return self._awake_databases.find_by_id(database_id) or await self._catalogue.find_by_id(database_id)
+        return self._awake.find_by_id(database_id) or await self._catalogue.find_by_id(database_id)
 
     # The calls that tools make on every primary, which go to the catalogue's
 

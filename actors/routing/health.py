@@ -78,13 +78,13 @@ class HealthMonitor:
         notify_hosts: Callable[[], None],
     ) -> None:
         self._peer_actor_client = peers
-        self._on_health_changed = notify
+        self._on_changed = notify
         self._on_silent_hosts_changed = notify_hosts
         self._watched_databases: dict[str, _WatchedDatabase] = {}
-        self._databases_with_own_ray_actors: dict[str, _WatchedDatabase] = {}
-        self._watched_host_actors: dict[str, _WatchedHostActor] = {}
-        self._hosts_to_start_polling: asyncio.Queue[str] = asyncio.Queue()  # at most one item for each host
-        self._missed_poll_count_by_actor: dict[str, int] = {}
+        self._dedicated_databases: dict[str, _WatchedDatabase] = {}
+        self._watched_hosts: dict[str, _WatchedHostActor] = {}
+        self._new_hosts: asyncio.Queue[str] = asyncio.Queue()  # at most one item for each host
+        self._missed_polls: dict[str, int] = {}
         self.health_by_actor: dict[str, ActorHealth] = {}
         self.unresponsive_host_actors: frozenset[str] = frozenset()
 
@@ -103,12 +103,12 @@ class HealthMonitor:
         )
         for copy in replicas_and_primary(route):
             if not copy.host_actor:
-                self._databases_with_own_ray_actors[route.name] = database
+                self._dedicated_databases[route.name] = database
                 continue
-            if copy.host_actor not in self._watched_host_actors:
-                self._watched_host_actors[copy.host_actor] = _WatchedHostActor()
-                self._hosts_to_start_polling.put_nowait(copy.host_actor)
-            host_actor = self._watched_host_actors[copy.host_actor]
+            if copy.host_actor not in self._watched_hosts:
+                self._watched_hosts[copy.host_actor] = _WatchedHostActor()
+                self._new_hosts.put_nowait(copy.host_actor)
+            host_actor = self._watched_hosts[copy.host_actor]
             host_actor.databases_by_actor[copy.actor] = database
             host_actor.actors_due_for_health_check[copy.actor] = None
             if copy != route.primary and copy not in kept:
@@ -117,14 +117,14 @@ class HealthMonitor:
     def forget_database(self, name: str, keep: Collection[ActorPlacement] = ()) -> None:
         """Stop watching a database. Discard the health of its actors, except for those in `keep`."""
         database = self._watched_databases.pop(name, None)
-        self._databases_with_own_ray_actors.pop(name, None)
+        self._dedicated_databases.pop(name, None)
         for copy in replicas_and_primary(database.route) if database else ():
             if copy.host_actor:
-                self._watched_host_actors[copy.host_actor].databases_by_actor.pop(copy.actor, None)
-                self._watched_host_actors[copy.host_actor].actors_due_for_health_check.pop(copy.actor, None)
+                self._watched_hosts[copy.host_actor].databases_by_actor.pop(copy.actor, None)
+                self._watched_hosts[copy.host_actor].actors_due_for_health_check.pop(copy.actor, None)
             if copy not in keep:
                 self.health_by_actor.pop(copy.actor, None)
-                self._missed_poll_count_by_actor.pop(copy.actor, None)
+                self._missed_polls.pop(copy.actor, None)
 
     async def run(self) -> None:
         """Poll the health of all watched actors until cancelled.
@@ -134,14 +134,12 @@ class HealthMonitor:
         async with asyncio.TaskGroup() as group:
             group.create_task(self._watch_single_database_actors())
             while True:
-                group.create_task(
-                    self._poll_host_actor_periodically(await self._hosts_to_start_polling.get())
-                )
+                group.create_task(self._poll_host_actor_periodically(await self._new_hosts.get()))
 
     # Hosts
 
     async def _poll_host_actor_periodically(self, name: str) -> None:
-        host = self._watched_host_actors[name]
+        host = self._watched_hosts[name]
         pause = limits.HEALTH_POLL_SECONDS
         proxy = make_actor_proxy(
             HostActorMethods, self._peer_actor_client.call, name, limits.ACTOR_STATUS_TIMEOUT_SECONDS
@@ -163,7 +161,7 @@ class HealthMonitor:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(pause):
                     await host.replica_added_event.wait()
-        del self._watched_host_actors[name]
+        del self._watched_hosts[name]
         self._set_host_silent(name, silent=False)
 
     def _set_host_silent(self, host: str, *, silent: bool) -> None:
@@ -214,16 +212,14 @@ class HealthMonitor:
             database.primary_commit_history.record_commit(bookmark, now)
             for replica in database.route.replicas:
                 if replica.host_actor:
-                    self._watched_host_actors[replica.host_actor].actors_due_for_health_check[
-                        replica.actor
-                    ] = None
+                    self._watched_hosts[replica.host_actor].actors_due_for_health_check[replica.actor] = None
 
     def _record_actor_health(self, database: _WatchedDatabase, actor: str, health: ActorHealth) -> None:
         route = database.route
         copy = next(one for one in replicas_and_primary(route) if one.actor == actor)
         if health != self.health_by_actor.get(actor, actor_health_until_first_report(route, copy)):
             self.health_by_actor[actor] = health
-            self._on_health_changed((route.name,))
+            self._on_changed((route.name,))
 
     # Dedicated actors
 
@@ -236,12 +232,12 @@ class HealthMonitor:
     async def _poll_all_single_database_actors(self) -> None:
         slots = asyncio.Semaphore(limits.CONCURRENT_HEALTH_POLLS)
         async with asyncio.TaskGroup() as group:
-            for name in [*self._databases_with_own_ray_actors]:
+            for name in [*self._dedicated_databases]:
                 await slots.acquire()
                 group.create_task(self._poll_own_ray_actors_of_database(name)).add_done_callback(
                     lambda _: slots.release()
                 )
-                database = self._databases_with_own_ray_actors.get(name)
+                database = self._dedicated_databases.get(name)
                 copies = len(replicas_and_primary(database.route)) if database else 0
                 await asyncio.sleep(limits.HEALTH_POLL_PAUSE_PER_ACTOR_SECONDS * copies)
 
@@ -250,9 +246,9 @@ class HealthMonitor:
 
         The primary is polled first, so that an up-to-date replica shows no lag.
         """
-        if name not in self._databases_with_own_ray_actors:
+        if name not in self._dedicated_databases:
             return
-        route = self._databases_with_own_ray_actors[name].route
+        route = self._dedicated_databases[name].route
         loop = asyncio.get_running_loop()
         if not route.primary.host_actor:
             bookmark = await self._fetch_actor_bookmark(route.primary.actor)
@@ -270,14 +266,14 @@ class HealthMonitor:
         bookmark = await self._fetch_actor_bookmark(replica.actor)
         if (database := self._find_database_if_route_current(route, replica)) is None:
             return
-        silences = self._missed_poll_count_by_actor.pop(actor, 0) + 1
+        silences = self._missed_polls.pop(actor, 0) + 1
         if bookmark is not None:
             lag_ms = database.primary_commit_history.lag_ms(bookmark, asyncio.get_running_loop().time())
             self._record_actor_health(database, actor, ActorHealth(True, lag_ms))
             return
         self._record_actor_health(database, actor, ActorHealth(alive=False))
         if silences < limits.MAX_MISSED_HEALTH_POLLS:
-            self._missed_poll_count_by_actor[actor] = silences
+            self._missed_polls[actor] = silences
         else:  # followers and clients report a silent primary, but only this watch notices a silent replica
             await self._peer_actor_client.report_unresponsive_replica(actor)
 

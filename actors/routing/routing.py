@@ -25,14 +25,14 @@ class Routing:
 
     def __init__(self, environment: RoutingActorEnvironment) -> None:
         self._actor_environment = environment
-        self._routes_by_database: dict[str, RouteEntry] = {}
+        self._routes: dict[str, RouteEntry] = {}
         self._routing_table_version = 0
         self._pickled_routing_policy = b""
-        self._client_route_subscriptions = ClientRouteSubscriptions()
+        self._subscriptions = ClientRouteSubscriptions()
         self._health_monitor = HealthMonitor(
             environment.actor_client,
-            self._client_route_subscriptions.notify_route_changes,
-            self._client_route_subscriptions.notify_all_subscribers,
+            self._subscriptions.notify_route_changes,
+            self._subscriptions.notify_all_subscribers,
         )
         loop = asyncio.get_running_loop()
         self._policy_load_task = loop.create_task(self._load_routing_policy())
@@ -54,23 +54,21 @@ class Routing:
         ):
             return
         if not self._routing_table_version:
-            self._client_route_subscriptions.notify_all_subscribers(routes=True)
+            self._subscriptions.notify_all_subscribers(routes=True)
         self._routing_table_version = table.version
         gone = (
             table.removed_databases
             if table.base_version
-            else [name for name in self._routes_by_database if name not in table.routes]
+            else [name for name in self._routes if name not in table.routes]
         )
-        changed = [
-            name for name, route in table.routes.items() if self._routes_by_database.get(name) != route
-        ]
+        changed = [name for name, route in table.routes.items() if self._routes.get(name) != route]
         for name in changed:
-            self._routes_by_database[name] = table.routes[name]
+            self._routes[name] = table.routes[name]
             self._health_monitor.watch_actors_in_route(table.routes[name])
-        removed = [name for name in gone if self._routes_by_database.pop(name, None) is not None]
+        removed = [name for name in gone if self._routes.pop(name, None) is not None]
         for name in removed:
             self._health_monitor.forget_database(name)
-        self._client_route_subscriptions.notify_route_changes((*changed, *removed))
+        self._subscriptions.notify_route_changes((*changed, *removed))
 
     async def routing_table_version(self) -> int:
         """Return the version of the last routing table received from the registry, or 0 if none has arrived."""
@@ -81,7 +79,7 @@ class Routing:
         await asyncio.shield(self._policy_load_task)
         await self._actor_environment.store_routing_policy(policy)
         self._pickled_routing_policy = policy
-        self._client_route_subscriptions.notify_all_subscribers(policy=True)
+        self._subscriptions.notify_all_subscribers(policy=True)
 
     async def replace_registry(self, node: str) -> None:
         """Move the registry actor off a draining node.
@@ -106,7 +104,7 @@ class Routing:
         `sequence` numbers the client's requests, so that an out-of-order one is ignored. The next `watch`
         returns the routes of the added databases.
         """
-        self._client_route_subscriptions.update_subscription(subscription, sequence, add, remove)
+        self._subscriptions.update_subscription(subscription, sequence, add, remove)
 
     async def watch(self, subscription: str = "", version: int = 0) -> RouteChanges:
         """Wait up to `ROUTE_LONG_POLL_SECONDS` for changes to a client's subscribed routes, and return them.
@@ -115,15 +113,11 @@ class Routing:
         unknown, respond at once with the id of a new, empty subscription.
         """
         await asyncio.shield(self._policy_load_task)
-        subscriber = self._client_route_subscriptions.renew_or_create_subscription(subscription)
+        subscriber = self._subscriptions.renew_or_create_subscription(subscription)
         await subscriber.wait_for_change(version)
         names = subscriber.take_changed_databases(version)
         # Before the first table, a missing route says nothing about the database.
-        routes = (
-            {name: self._routes_by_database.get(name) for name in names}
-            if self._routing_table_version
-            else {}
-        )
+        routes = {name: self._routes.get(name) for name in names} if self._routing_table_version else {}
         actors = (copy.actor for route in routes.values() if route for copy in replicas_and_primary(route))
         health = {
             actor: self._health_monitor.health_by_actor[actor]

@@ -39,7 +39,7 @@ class ClientRouteSubscription:
         self.needs_routing_policy = True
         self.has_changes_event = asyncio.Event()
         self.has_changes_event.set()
-        self._databases_in_last_response: dict[str, None] = {}
+        self._last_databases: dict[str, None] = {}
 
     async def wait_for_change(self, acknowledged: int) -> None:
         """Wait up to `ROUTE_LONG_POLL_SECONDS` for a change to a subscribed route.
@@ -60,22 +60,22 @@ class ClientRouteSubscription:
         """
         if acknowledged != self.last_response_version:  # the client did not receive the last response
             self.changed_databases |= {
-                name: None for name in self._databases_in_last_response if name in self.database_names
+                name: None for name in self._last_databases if name in self.database_names
             }
             self.needs_routing_policy = True
-        self._databases_in_last_response = self.changed_databases
+        self._last_databases = self.changed_databases
         self.changed_databases = {}
         self.last_response_version += 1
         self.has_changes_event.clear()
-        return [*self._databases_in_last_response]
+        return [*self._last_databases]
 
 
 class ClientRouteSubscriptions:
     """All clients' route subscriptions. They are indexed by database, so a change costs nothing for other clients."""
 
     def __init__(self) -> None:
-        self._subscriptions_by_id: OrderedDict[str, ClientRouteSubscription] = OrderedDict()
-        self._subscriptions_by_database: dict[str, dict[str, ClientRouteSubscription]] = {}
+        self._by_id: OrderedDict[str, ClientRouteSubscription] = OrderedDict()
+        self._by_database: dict[str, dict[str, ClientRouteSubscription]] = {}
 
     def renew_or_create_subscription(self, subscription_id: str) -> ClientRouteSubscription:
         """Renew and return a polling client's subscription, or a new one if the id is unknown.
@@ -83,25 +83,23 @@ class ClientRouteSubscriptions:
         Also drop the subscriptions that have expired.
         """
         now = asyncio.get_running_loop().time()
-        subscriber = self._subscriptions_by_id.pop(subscription_id, None) or ClientRouteSubscription()
+        subscriber = self._by_id.pop(subscription_id, None) or ClientRouteSubscription()
         subscriber.last_polled_at = now
-        self._subscriptions_by_id[subscriber.id] = subscriber
+        self._by_id[subscriber.id] = subscriber
         while True:
-            oldest = next(iter(self._subscriptions_by_id.values()))
+            oldest = next(iter(self._by_id.values()))
             if (
-                len(self._subscriptions_by_id) <= MAX_ROUTE_SUBSCRIPTIONS
+                len(self._by_id) <= MAX_ROUTE_SUBSCRIPTIONS
                 and now - oldest.last_polled_at < SUBSCRIPTION_EXPIRY_SECONDS
             ):
                 return subscriber
-            self._unsubscribe_from_databases(
-                self._subscriptions_by_id.pop(oldest.id), [*oldest.database_names]
-            )
+            self._unsubscribe_from_databases(self._by_id.pop(oldest.id), [*oldest.database_names])
 
     def update_subscription(
         self, subscription_id: str, sequence: int, add: Iterable[str], remove: Iterable[str]
     ) -> None:
         """Add and remove databases in a subscription. Ignore an unknown subscription and an out-of-order request."""
-        subscriber = self._subscriptions_by_id.get(subscription_id)
+        subscriber = self._by_id.get(subscription_id)
         if subscriber is None or sequence <= subscriber.last_subscribe_request_number:
             return
         subscriber.last_subscribe_request_number = sequence
@@ -112,19 +110,19 @@ class ClientRouteSubscriptions:
                 or len(subscriber.database_names) < MAX_CACHED_ROUTES_PER_CLIENT
             ):
                 subscriber.database_names[name] = subscriber.changed_databases[name] = None
-                self._subscriptions_by_database.setdefault(name, {})[subscriber.id] = subscriber
+                self._by_database.setdefault(name, {})[subscriber.id] = subscriber
                 subscriber.has_changes_event.set()
 
     def notify_route_changes(self, names: Iterable[str]) -> None:
         """Mark these databases as changed, and end the long polls of the clients that subscribe to them."""
         for name in names:
-            for one in self._subscriptions_by_database.get(name, {}).values():
+            for one in self._by_database.get(name, {}).values():
                 one.changed_databases[name] = None
                 one.has_changes_event.set()
 
     def notify_all_subscribers(self, *, policy: bool = False, routes: bool = False) -> None:
         """Wake every client's long poll. With `policy` resend the routing policy, and with `routes` all routes."""
-        for one in self._subscriptions_by_id.values():
+        for one in self._by_id.values():
             one.needs_routing_policy |= policy
             if routes:
                 one.changed_databases |= one.database_names
@@ -135,7 +133,7 @@ class ClientRouteSubscriptions:
     ) -> None:
         for name in names:
             if name in subscription.database_names:
-                del subscription.database_names[name], self._subscriptions_by_database[name][subscription.id]
+                del subscription.database_names[name], self._by_database[name][subscription.id]
                 subscription.changed_databases.pop(name, None)
-                if not self._subscriptions_by_database[name]:
-                    del self._subscriptions_by_database[name]
+                if not self._by_database[name]:
+                    del self._by_database[name]

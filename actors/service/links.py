@@ -41,22 +41,20 @@ class ReconnectingActorLink:
         on_demand: bool = False,
         backoff: Backoff | None = None,
     ) -> None:
-        self._reconnect_backoff = backoff
-        self._connect_requested_event = asyncio.Event() if on_demand else None
+        self._backoff = backoff
+        self._connect_requested = asyncio.Event() if on_demand else None
         self.remote_actor_name = actor
         self.connection: Connection | None = None
         self._local_actor = service
         self._on_connected = on_up
         self._on_disconnected = on_down
         self._request_handler = handler
-        self._reconnect_task = service.spawn(self._run_reconnect_loop())
+        self._task = service.spawn(self._run_reconnect_loop())
 
     def trigger_reconnect_attempt(self) -> None:
         """Trigger one attempt to reconnect, if the link was created with `on_demand` and is disconnected."""
-        if self._connect_requested_event is not None and (
-            self.connection is None or not self.connection.is_open
-        ):
-            self._connect_requested_event.set()
+        if self._connect_requested is not None and (self.connection is None or not self.connection.is_open):
+            self._connect_requested.set()
 
     def send_request_if_connected(self, message: WireMessage, on_reply: ReplyCallback) -> None:
         """Send a request, whose response goes to `on_reply` later. Without a connection, drop it silently."""
@@ -65,7 +63,7 @@ class ReconnectingActorLink:
 
     def close(self) -> None:
         """Close the connection and stop dialling."""
-        self._reconnect_task.cancel()
+        self._task.cancel()
         if self.connection is not None:
             self.connection.close()
 
@@ -79,8 +77,8 @@ class ReconnectingActorLink:
                 failures += 1
                 continue
             since = boottime()
-            if self._connect_requested_event is not None:
-                self._connect_requested_event.clear()
+            if self._connect_requested is not None:
+                self._connect_requested.clear()
             self._on_connected(self.connection)
             try:
                 await self.connection.close_reason_future
@@ -90,21 +88,19 @@ class ReconnectingActorLink:
             self._on_disconnected()
             # An actor that closes so soon is running but not ready, and would reject an immediate retry too.
             if boottime() - since < RECONNECT_BACKOFF.max_delay_seconds:
-                await self._pause_before_reconnect(failures if self._reconnect_backoff else 0)
-                failures = failures + 1 if self._reconnect_backoff else 0
+                await self._pause_before_reconnect(failures if self._backoff else 0)
+                failures = failures + 1 if self._backoff else 0
             else:
                 failures = 0
                 await self._wait_for_connect_request()
 
     async def _pause_before_reconnect(self, failures: int) -> None:
         await asyncio.sleep(
-            (self._reconnect_backoff or RECONNECT_BACKOFF).delay_seconds(
-                failures, machine.current_machine.random()
-            )
+            (self._backoff or RECONNECT_BACKOFF).delay_seconds(failures, machine.current_machine.random())
         )
         await self._wait_for_connect_request()
 
     async def _wait_for_connect_request(self) -> None:
-        if self._connect_requested_event is not None:
-            await self._connect_requested_event.wait()
-            self._connect_requested_event.clear()
+        if self._connect_requested is not None:
+            await self._connect_requested.wait()
+            self._connect_requested.clear()

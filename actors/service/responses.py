@@ -53,11 +53,11 @@ class QueryResponder:
         self.overall_query_statistics = Work()
         self._latency_histogram: Counter[int] = Counter()
         self.usage_recorder: UsageRecorder | None = None
-        self._host_actor_responder: QueryResponder | None = None
+        self._host_responder: QueryResponder | None = None
 
     def share_statistics_with_host_actor(self, host: QueryResponder) -> None:
         """Also count all further queries in the statistics of the host actor that runs this primary or replica."""
-        self._host_actor_responder = host
+        self._host_responder = host
 
     def build_response(
         self, query: Query, execution: QueryOutcome, mark: Bookmark, began: float, ran: float | None = None
@@ -73,7 +73,7 @@ class QueryResponder:
                 query, self._actor_name, began, boottime() if ran is None else ran, sql_ms
             )
         work = self.overall_query_statistics
-        host = self._host_actor_responder
+        host = self._host_responder
         for result in execution.results:
             read = result.meta.rows_read or 0
             written = result.meta.rows_written or 0
@@ -125,8 +125,8 @@ class QueryResponder:
             reads = StatementTotals(0, duration_ms, duration_ms, rows_read, 0, returned)
             self.usage_recorder.record_later_batches(sql, reads, size_bytes)
         self.overall_query_statistics.rows_read += rows_read
-        if self._host_actor_responder is not None:
-            self._host_actor_responder.overall_query_statistics.rows_read += rows_read
+        if self._host_responder is not None:
+            self._host_responder.overall_query_statistics.rows_read += rows_read
 
     def _record_successful_query(self, seconds: float, quorum_seconds: float | None) -> None:
         work = self.overall_query_statistics
@@ -140,8 +140,8 @@ class QueryResponder:
     def build_failure_response(self, error: Error, mark: str = "") -> Failure:
         """Add a failed or rejected query to the statistics, and return its error response."""
         self._record_failed_query(error)
-        if self._host_actor_responder is not None:
-            self._host_actor_responder._record_failed_query(error)
+        if self._host_responder is not None:
+            self._host_responder._record_failed_query(error)
         return error_to_failure(error, mark)
 
     def _record_failed_query(self, error: Error) -> None:

@@ -425,18 +425,15 @@ class UnusedDirectoryCleaner:
 
     def __init__(self, databases: Path) -> None:
         self._databases_root = databases
-        self._first_seen_at_by_folder_path: dict[str, float] = {}
+        self._first_seen_at: dict[str, float] = {}
 
     def remove_unused_directories(self, now: float, seconds: float) -> None:
         """Delete the unlocked database directories that no process has taken over for `seconds`. This blocks."""
-        self._first_seen_at_by_folder_path = {
-            one: self._first_seen_at_by_folder_path.get(one, now)
-            for one in self._newest_generation_folder_paths()
+        self._first_seen_at = {
+            one: self._first_seen_at.get(one, now) for one in self._newest_generation_folder_paths()
         }
-        for generation in [
-            one for one, since in self._first_seen_at_by_folder_path.items() if now - since >= seconds
-        ]:
-            self._first_seen_at_by_folder_path[generation] = (
+        for generation in [one for one, since in self._first_seen_at.items() if now - since >= seconds]:
+            self._first_seen_at[generation] = (
                 now  # if it is still in use, wait a full period before the next attempt
             )
             copy = (self._databases_root / generation).parent

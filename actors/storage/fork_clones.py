@@ -22,7 +22,7 @@ class ForkClones:
     def __init__(self, data_directory: Path) -> None:
         self._data_directory = data_directory
         self._markers = data_directory / "forks"
-        self._first_seen_at_by_fork_id: dict[str, float] = {}
+        self._first_seen_at: dict[str, float] = {}
 
     def add(self, fork_id: str, position: Bookmark, file: Path) -> None:
         """Move a database file at `position` into the directory that the fork's primary would use."""
@@ -35,10 +35,10 @@ class ForkClones:
     def remove_unused(self, now: float, seconds: float) -> None:
         """Remove the unopened clones that this method first saw at least `seconds` before `now`."""
         with contextlib.suppress(OSError):  # no database was ever forked here
-            self._first_seen_at_by_fork_id = {
-                one: self._first_seen_at_by_fork_id.get(one, now) for one in sorted(os.listdir(self._markers))
+            self._first_seen_at = {
+                one: self._first_seen_at.get(one, now) for one in sorted(os.listdir(self._markers))
             }
-        for fork_id, since in self._first_seen_at_by_fork_id.items():
+        for fork_id, since in self._first_seen_at.items():
             if now - since >= seconds:
                 # Only the follower that removes the marker continues. A second one would create the directory again
                 # when it takes the lock. `rmdir` fails if the fork uses its folder.

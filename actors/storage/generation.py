@@ -312,16 +312,16 @@ class DatabaseFileReplay:
         self._database_file_generation = generation
         goal = generation.replay_target_position
         # A goal of an earlier epoch cannot come after `position` in any log.
-        self._earlier_replay_had_later_target = bool(
+        self._had_later_target = bool(
             goal and goal.sequence > position.sequence and goal.epoch >= position.epoch
         )
-        self._interrupted_replay_target = None if self._earlier_replay_had_later_target else goal
+        self._interrupted_target = None if self._had_later_target else goal
         self._idempotency_keys = generation.idempotency_keys.copy()
-        self._is_at_log_entry_boundary = True
+        self._is_at_entry_boundary = True
         self._fd = -1
 
     def __enter__(self) -> Self:
-        if not self._earlier_replay_had_later_target:
+        if not self._had_later_target:
             self._database_file_generation.set_replay_target_position(self.target_position)
         self._fd = os.open(self._database_file_generation.database_path, os.O_RDWR | os.O_CLOEXEC)
         return self
@@ -361,22 +361,18 @@ class DatabaseFileReplay:
             return
         if (
             self.last_replayed_log_position.digest != self.target_position.digest
-            or not self._is_at_log_entry_boundary
-            or self._interrupted_replay_target
+            or not self._is_at_entry_boundary
+            or self._interrupted_target
         ):
             raise Corrupt(
                 "the log that was being applied to a database copy",
                 f"last entry {self.last_replayed_log_position}",
-                f"the log did not reach the target entry {self._interrupted_replay_target or self.target_position}",
+                f"the log did not reach the target entry {self._interrupted_target or self.target_position}",
             )
         self._database_file_generation.set_applied_position(self.target_position, self._idempotency_keys)
 
     def _advance_replayed_log_position(self, position: Bookmark, *, whole: bool) -> None:
         self.last_replayed_log_position = position
-        self._is_at_log_entry_boundary = whole
-        if (
-            whole
-            and self._interrupted_replay_target
-            and self._interrupted_replay_target.digest == position.digest
-        ):
-            self._interrupted_replay_target = None
+        self._is_at_entry_boundary = whole
+        if whole and self._interrupted_target and self._interrupted_target.digest == position.digest:
+            self._interrupted_target = None

@@ -33,7 +33,7 @@ class AwakeDatabases:
         self.hosted_database_count = 0
         self._names_by_id: dict[str, str] = {}
         self._actor_names_by_host: dict[str, dict[str, None]] = {}
-        self._reserved_host_by_actor: dict[str, str] = {}
+        self._reserved_hosts: dict[str, str] = {}
 
     def update_entry(self, name: str, entry: DatabaseEntry | None) -> None:
         """Update the in-memory copy of a database's catalogue entry. None, or a hibernating entry, removes the copy."""
@@ -82,7 +82,7 @@ class AwakeDatabases:
         If `host` is "", count the databases that have or have reserved dedicated actors instead.
         """
         placed = self._actor_names_by_host.get(host, {}) if host else self.databases_with_own_processes
-        return len(placed) + sum(one == host for one in self._reserved_host_by_actor.values())
+        return len(placed) + sum(one == host for one in self._reserved_hosts.values())
 
     @contextlib.contextmanager
     def reserve_host_actor_slot(self, actor: str, host: str) -> Generator[None]:
@@ -91,11 +91,11 @@ class AwakeDatabases:
         The caller commits the placement inside the block. If `host` is "", the reservation counts toward the
         limit on databases with dedicated actors.
         """
-        self._reserved_host_by_actor[actor] = host
+        self._reserved_hosts[actor] = host
         try:
             yield
         finally:
-            del self._reserved_host_by_actor[actor]
+            del self._reserved_hosts[actor]
 
 
 def primary_config(entry: DatabaseEntry, lock_seconds: float = 0.0) -> PrimaryConfig:

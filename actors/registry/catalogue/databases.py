@@ -37,9 +37,9 @@ class DatabaseEntryStore:
         self.catalogue = catalogue
         self.awake_databases = AwakeDatabases()
         self._on_write_in_doubt = on_in_doubt
-        self._locks_by_name: dict[str, asyncio.Lock] = {}
-        self._lock_refcounts_by_name: Counter[str] = Counter()
-        self._possibly_stale_database_names: set[str] = set()
+        self._locks: dict[str, asyncio.Lock] = {}
+        self._lock_refcounts: Counter[str] = Counter()
+        self._possibly_stale: set[str] = set()
 
     async def load_awake_databases(self) -> None:
         """Read the awake databases from the catalogue."""
@@ -49,7 +49,7 @@ class DatabaseEntryStore:
     @property
     def has_change_in_progress(self) -> bool:
         """Whether a task holds or awaits the lock of any database."""
-        return bool(self._locks_by_name)
+        return bool(self._locks)
 
     def find_active_database(self, name: str) -> DatabaseEntry | None:
         """Return the in-memory catalogue entry of a database in the state ACTIVE. This needs no lock.
@@ -59,9 +59,7 @@ class DatabaseEntryStore:
         entry = self.awake_databases.entries_by_name.get(name)
         return (
             entry
-            if entry
-            and entry.state is DatabaseState.ACTIVE
-            and name not in self._possibly_stale_database_names
+            if entry and entry.state is DatabaseState.ACTIVE and name not in self._possibly_stale
             else None
         )
 
@@ -75,8 +73,8 @@ class DatabaseEntryStore:
     @contextlib.asynccontextmanager
     async def lock_database_name(self, name: str) -> AsyncGenerator[None]:
         """Hold the lock of a database name during the block. Meanwhile the in-memory entry for that name is current."""
-        lock = self._locks_by_name.setdefault(name, asyncio.Lock())
-        self._lock_refcounts_by_name[name] += 1
+        lock = self._locks.setdefault(name, asyncio.Lock())
+        self._lock_refcounts[name] += 1
         try:
             try:
                 async with asyncio.timeout(_DATABASE_LOCK_TIMEOUT_SECONDS):
@@ -85,15 +83,15 @@ class DatabaseEntryStore:
                 reason = f"an earlier change to the database did not finish within {_DATABASE_LOCK_TIMEOUT_SECONDS:g} s"
                 raise Unreachable(f"database {name!r}", reason) from None
             try:
-                if name in self._possibly_stale_database_names:
+                if name in self._possibly_stale:
                     await self._reload_entry(name)
                 yield
             finally:
                 lock.release()
         finally:
-            self._lock_refcounts_by_name[name] -= 1
-            if not self._lock_refcounts_by_name[name]:
-                del self._locks_by_name[name], self._lock_refcounts_by_name[name]
+            self._lock_refcounts[name] -= 1
+            if not self._lock_refcounts[name]:
+                del self._locks[name], self._lock_refcounts[name]
 
     @contextlib.asynccontextmanager
     async def lock_and_get_current_entry(self, entry: DatabaseEntry) -> AsyncGenerator[DatabaseEntry]:
@@ -142,10 +140,10 @@ class DatabaseEntryStore:
         try:
             yield
         except BaseException:  # a cancelled write may commit too
-            self._possibly_stale_database_names.add(name)
+            self._possibly_stale.add(name)
             self._on_write_in_doubt(name)
             raise
 
     async def _reload_entry(self, name: str) -> None:
         self.awake_databases.update_entry(name, await self.catalogue.find_by_name(name, after_writes=True))
-        self._possibly_stale_database_names.discard(name)
+        self._possibly_stale.discard(name)

@@ -49,37 +49,35 @@ class DrainCoordinator:
         survey_soon: Callable[[], None],
     ) -> None:
         self._catalogue_primary = primary
-        self._follower_node_monitor = surveyor
-        self._node_evacuator = evacuation
+        self._node_monitor = surveyor
+        self._evacuator = evacuation
         self._follower_replacer = retirement
-        self._follower_log_audit = audit
+        self._log_audit = audit
         self._cluster = cluster
         self._settings = settings
         self._request_node_check = survey_soon
-        self._drain_status_by_node: dict[str, DrainStatus] = {}
-        self._draining_nodes_at_last_check: Mapping[str, bool] = {}
-        self._next_drain_check_at = 0.0
-        self._drain_check_lock = asyncio.Lock()
-        self._drain_check_requested = asyncio.Event()
+        self._status_by_node: dict[str, DrainStatus] = {}
+        self._last_draining_nodes: Mapping[str, bool] = {}
+        self._next_check_at = 0.0
+        self._check_lock = asyncio.Lock()
+        self._check_requested = asyncio.Event()
 
     async def run(self) -> None:
         """Periodically look for draining nodes and advance their drains, until cancelled."""
-        self._catalogue_primary.spawn(
-            self._follower_replacer.run(self._node_evacuator.primary_moves_done_event)
-        )
+        self._catalogue_primary.spawn(self._follower_replacer.run(self._evacuator.primary_moves_done_event))
         while True:
-            self._drain_check_requested.clear()
+            self._check_requested.clear()
             with contextlib.suppress(Error):  # the next check tries again
                 await self._advance_drains_if_due()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(limits.NODE_DRAIN_POLL_INTERVAL_SECONDS):
-                    await self._drain_check_requested.wait()
+                    await self._check_requested.wait()
 
     async def start_drain(self, node: str) -> DrainStatus:
         """Start to drain a node, and return the progress. See `Registry.start_node_drain`."""
-        async with self._drain_check_lock:  # two requests must not each count on the other's node
+        async with self._check_lock:  # two requests must not each count on the other's node
             if node not in await self._cluster.draining_nodes():
-                if not self._has_node_to_move_to(await self._follower_node_monitor.live_nodes(), (node,)):
+                if not self._has_node_to_move_to(await self._node_monitor.live_nodes(), (node,)):
                     raise NotAllowed(
                         f"draining node {node[:8]}",
                         f"Nothing was changed, because {_NO_OTHER_NODE_MESSAGE}. Add a node first, or stop raylite "
@@ -92,7 +90,7 @@ class DrainCoordinator:
 
     async def undo_drain(self, node: str) -> None:
         """Undo the drain of a node. See `Registry.undo_node_drain`."""
-        async with self._drain_check_lock:
+        async with self._check_lock:
             if (await self._cluster.draining_nodes()).get(node):
                 raise NotAllowed(
                     f"undoing the drain of node {node[:8]}",
@@ -104,48 +102,42 @@ class DrainCoordinator:
     async def status(self, node: str) -> DrainStatus | None:
         """Return the progress of a node's drain, or None for a live node that is not draining."""
         await self._advance_drains_if_due()
-        if node in self._drain_status_by_node:
-            return self._drain_status_by_node[node]
-        is_in_use = any(
-            one.id == node and not one.draining for one in await self._follower_node_monitor.live_nodes()
-        )
+        if node in self._status_by_node:
+            return self._status_by_node[node]
+        is_in_use = any(one.id == node and not one.draining for one in await self._node_monitor.live_nodes())
         return None if is_in_use else DrainStatus(node)
 
     def add_drains_to_overview(self, overview: SystemOverview) -> SystemOverview:
         """Return the overview with the drains' progress added, and without the followers that drains have stopped."""
         actors = tuple(
-            one
-            for one in overview.actors
-            if one not in self._follower_node_monitor.followers_stopped_by_drain
+            one for one in overview.actors if one not in self._node_monitor.followers_stopped_by_drain
         )
-        return msgspec.structs.replace(
-            overview, actors=actors, drains=tuple(self._drain_status_by_node.values())
-        )
+        return msgspec.structs.replace(overview, actors=actors, drains=tuple(self._status_by_node.values()))
 
     def _has_node_to_move_to(self, nodes: Sequence[Node], leaving: Collection[str]) -> bool:
-        held = {site.node for site in self._follower_node_monitor.follower_locations}
+        held = {site.node for site in self._node_monitor.follower_locations}
         return not self._settings.simulated_region_names and has_usable_node_after_drain(nodes, held, leaving)
 
     async def _advance_drains_if_due(self) -> None:
-        async with self._drain_check_lock:
+        async with self._check_lock:
             draining = await self._cluster.draining_nodes()
-            are_all_done = all(one.done for one in self._drain_status_by_node.values())
+            are_all_done = all(one.done for one in self._status_by_node.values())
             if (
-                draining == self._draining_nodes_at_last_check
+                draining == self._last_draining_nodes
                 and are_all_done
-                and (not draining or boottime() < self._next_drain_check_at)
+                and (not draining or boottime() < self._next_check_at)
             ):
                 return
             await self._advance_node_drains(draining)
-            if draining != self._draining_nodes_at_last_check:
+            if draining != self._last_draining_nodes:
                 self._request_node_check()
-            self._draining_nodes_at_last_check = draining
-            self._next_drain_check_at = boottime() + limits.DRAINED_NODE_RECHECK_SECONDS
+            self._last_draining_nodes = draining
+            self._next_check_at = boottime() + limits.DRAINED_NODE_RECHECK_SECONDS
 
     async def _advance_node_drains(self, draining: Mapping[str, bool]) -> None:
         """Update the status of each draining node, and start the next actor moves and follower replacements."""
-        nodes = await self._follower_node_monitor.live_nodes()
-        sites = self._follower_node_monitor.follower_locations
+        nodes = await self._node_monitor.live_nodes()
+        sites = self._node_monitor.follower_locations
         alive = {node.id for node in nodes}
         can_leave = self._has_node_to_move_to(nodes, draining)
         actors = await self._find_actors_on_nodes(alive.intersection(draining), sites)
@@ -163,16 +155,12 @@ class DrainCoordinator:
 
         unfinished = [one for one in statuses.values() if not one.done]
         # A node that raylite cannot leave may end at any moment, so the uploads are repeated.
-        if any(
-            one.node not in self._drain_status_by_node or (one.by_ray and not can_leave) for one in unfinished
-        ):
-            self._node_evacuator.start_cold_storage_flush()
+        if any(one.node not in self._status_by_node or (one.by_ray and not can_leave) for one in unfinished):
+            self._evacuator.start_cold_storage_flush()
         self._log_drain_status_changes(statuses)
         done = {node for node, status in statuses.items() if status.done}
-        self._follower_node_monitor.followers_stopped_by_drain = {
-            site.follower for site in sites if site.node in done
-        }
-        self._drain_status_by_node = {
+        self._node_monitor.followers_stopped_by_drain = {site.follower for site in sites if site.node in done}
+        self._status_by_node = {
             node: one for node, one in statuses.items() if node in alive or node not in done
         }
 
@@ -180,7 +168,7 @@ class DrainCoordinator:
         has_target = can_leave and any(site.node in alive and site.node not in draining for site in sites)
         followers = {site.follower for site in sites}
         movable = {actor: node for actor, node in actors.items() if has_target and actor not in followers}
-        self._node_evacuator.start_next_actor_moves(movable, self._drain_check_requested.set)
+        self._evacuator.start_next_actor_moves(movable, self._check_requested.set)
         members_on = {one.node for one in unfinished if one.databases and can_leave}
         self._follower_replacer.set_followers_to_replace(
             [site.follower for site in sites if site.node in members_on]
@@ -197,24 +185,24 @@ class DrainCoordinator:
         """
         followers = [site.follower for site in sites]
         running = {*found.actors}
-        if found.by_ray and not self._draining_nodes_at_last_check.get(
+        if found.by_ray and not self._last_draining_nodes.get(
             found.node
         ):  # Ray forgets the notice when the node ends
             await self._cluster.set_node_drain_requested(found.node, True)
         databases = await self._follower_replacer.count_databases_using_followers(followers)
         if databases and is_alive and not found.by_ray and not running.issuperset(followers):
             await self._cluster.start_followers(sites)  # a new database chose them just before the drain
-        if databases or not self._follower_node_monitor.has_scanned_disks or not running.issubset(followers):
+        if databases or not self._node_monitor.has_scanned_disks or not running.issubset(followers):
             return msgspec.structs.replace(found, databases=databases)
         await self._stop_followers(followers, found.actors)
         return msgspec.structs.replace(found, actors=())
 
     def _describe_drain_blocker(self, status: DrainStatus, can_leave: bool) -> str:
-        if not self._follower_node_monitor.has_scanned_disks:
+        if not self._node_monitor.has_scanned_disks:
             return "the registry is still looking for followers"
         if not status.done and not can_leave:
             return _NO_OTHER_NODE_MESSAGE
-        problems = [self._node_evacuator.move_errors_by_actor.get(actor, "") for actor in status.actors]
+        problems = [self._evacuator.move_errors_by_actor.get(actor, "") for actor in status.actors]
         return next(
             filter(None, problems), self._follower_replacer.last_error_message if status.databases else ""
         )
@@ -246,13 +234,13 @@ class DrainCoordinator:
         """
         if running:
             await self._cluster.store_registry_members(self._catalogue_primary.members)
-        self._follower_node_monitor.followers_stopped_by_drain.update(followers)
-        self._follower_log_audit.discard_results_for_followers(followers)
+        self._node_monitor.followers_stopped_by_drain.update(followers)
+        self._log_audit.discard_results_for_followers(followers)
         for follower in running:
             await self._cluster.kill_actor(follower)
 
     def _log_drain_status_changes(self, statuses: Mapping[str, DrainStatus]) -> None:
         for node, status in statuses.items():
-            before = self._drain_status_by_node.get(node)
+            before = self._status_by_node.get(node)
             if before is None or before.done != status.done:
                 log.write_log_event(log.LogEvent("state", f"node {node[:8]} is {status.summary}"))

@@ -65,18 +65,18 @@ class NodeEvacuator:
         settings: Settings,
         spawn: SpawnTaskCallback,
     ) -> None:
-        self._database_entry_store = databases
-        self._database_mover = moves
+        self._databases = databases
+        self._mover = moves
         self._host_pool = hosts
-        self._follower_node_monitor = surveyor
-        self._route_publisher = route_publisher
+        self._node_monitor = surveyor
+        self._publisher = route_publisher
         self._cluster = cluster
         self._settings = settings
         self._spawn_task = spawn
         self._moving_actors: set[str] = set()
-        self._is_flushing_to_cold_storage = False
-        self._hosted_move_semaphore = asyncio.Semaphore(_MAX_CONCURRENT_HOSTED_MOVES)
-        self._own_process_actor_move_semaphore = asyncio.Semaphore(_MAX_CONCURRENT_OWN_PROCESS_ACTOR_MOVES)
+        self._is_flushing = False
+        self._hosted_slots = asyncio.Semaphore(_MAX_CONCURRENT_HOSTED_MOVES)
+        self._dedicated_slots = asyncio.Semaphore(_MAX_CONCURRENT_OWN_PROCESS_ACTOR_MOVES)
         self.move_errors_by_actor: dict[str, str] = {}
         self.primary_moves_done_event = asyncio.Event()
         self.primary_moves_done_event.set()
@@ -86,15 +86,15 @@ class NodeEvacuator:
 
         All databases upload, because any of them may have followers on a draining node.
         """
-        if self._settings.cold and not self._is_flushing_to_cold_storage:
-            self._is_flushing_to_cold_storage = True
+        if self._settings.cold and not self._is_flushing:
+            self._is_flushing = True
             self._spawn_task(self._flush_databases_to_cold_storage())
 
     async def _flush_databases_to_cold_storage(self) -> None:
         seconds = limits.COLD_FLUSH_TIMEOUT_SECONDS
         primaries = (
             REGISTRY_ACTOR_NAME,
-            *map(primary_actor_name, self._database_entry_store.awake_databases.databases_with_own_processes),
+            *map(primary_actor_name, self._databases.awake_databases.databases_with_own_processes),
         )
         await asyncio.gather(
             *(
@@ -107,7 +107,7 @@ class NodeEvacuator:
             ),
             return_exceptions=True,
         )
-        self._is_flushing_to_cold_storage = False
+        self._is_flushing = False
 
     def start_next_actor_moves(self, actors: Mapping[str, str], moved: Callable[[], None]) -> None:
         """Start to move the actors that are next in the evacuation order, and retry the moves that failed.
@@ -158,19 +158,15 @@ class NodeEvacuator:
             return
         elif actor == ROUTING_ACTOR_NAME:
             await self._cluster.replace_routing_actor()
-            await self._route_publisher.publish()
+            await self._publisher.publish()
         elif actor == REGISTRY_ACTOR_NAME:
             await self._move_registry(node)
         elif is_primary_or_replica(actor):
-            async with self._own_process_actor_move_semaphore:
+            async with self._dedicated_slots:
                 await self._move_dedicated_actor(actor, node)
         else:
-            region = next(
-                (one.region for one in await self._follower_node_monitor.live_nodes() if one.id == node), ""
-            )
-            await self._cluster.move_gateway(
-                actor, (await self._database_mover.choose_follower_near(region)).node
-            )
+            region = next((one.region for one in await self._node_monitor.live_nodes() if one.id == node), "")
+            await self._cluster.move_gateway(actor, (await self._mover.choose_follower_near(region)).node)
 
     async def _move_registry(self, node: str) -> None:
         """Have the routing actor replace this registry, after a short wait for database changes in progress.
@@ -178,32 +174,30 @@ class NodeEvacuator:
         An interrupted change is safe, but its caller would not learn the outcome.
         """
         until = boottime() + PRIMARY_DRAIN_TIMEOUT_SECONDS
-        while self._database_entry_store.has_change_in_progress and boottime() < until:  # noqa: ASYNC110 - a short, rare wait
+        while self._databases.has_change_in_progress and boottime() < until:  # noqa: ASYNC110 - a short, rare wait
             await asyncio.sleep(PRIMARY_DRAIN_TIMEOUT_SECONDS / 100)
         log.write_log_event(log.LogEvent("state", f"moving the registry off node {node[:8]}"))
         await self._cluster.actor_proxy(Routing, ROUTING_ACTOR_NAME).replace_registry(node)
 
     def _check_has_other_node(self, allowed_regions: Sequence[str]) -> None:
-        if not self._follower_node_monitor.has_node_in(allowed_regions):
+        if not self._node_monitor.has_node_in(allowed_regions):
             raise Unreachable(
                 f"its data must stay in {', '.join(allowed_regions)}", "raylite has no other node there"
             )
 
     async def _move_dedicated_actor(self, actor: str, node: str) -> None:
-        entry = self._database_entry_store.find_active_database(database_of_actor(actor))
+        entry = self._databases.find_active_database(database_of_actor(actor))
         destination = ""
         self._check_has_other_node(entry.allowed_regions if entry else ())
         if (
             entry is not None
             and actor == primary_actor_name(entry.name)
-            and node in self._follower_node_monitor.draining_node_ids
+            and node in self._node_monitor.draining_node_ids
         ):
-            destination = (
-                await self._database_mover.choose_follower_near(entry.region, entry.allowed_regions)
-            ).node
-            await self._database_mover.prefetch_to_node(entry, destination)
-        if node in self._follower_node_monitor.draining_node_ids:  # the drain may have been undone meanwhile
-            await self._database_mover.relocate_dedicated_actor(actor, node, destination)
+            destination = (await self._mover.choose_follower_near(entry.region, entry.allowed_regions)).node
+            await self._mover.prefetch_to_node(entry, destination)
+        if node in self._node_monitor.draining_node_ids:  # the drain may have been undone meanwhile
+            await self._mover.relocate_dedicated_actor(actor, node, destination)
 
     async def _evacuate_and_stop_host(self, host: HostSupervisor) -> None:
         """Move all primaries and replicas out of a host actor, the busiest first, and then stop that actor."""
@@ -213,24 +207,22 @@ class NodeEvacuator:
             return
         rates = dict(host.busiest_actor_query_rates)
         guests = sorted(
-            self._database_entry_store.awake_databases.actors_assigned_to_host(host.name),
+            self._databases.awake_databases.actors_assigned_to_host(host.name),
             key=lambda one: -rates.get(one, 0.0),
         )
-        await run_with_concurrency_limit(
-            self._hosted_move_semaphore, partial(self._move_hosted_actor, host), guests
-        )
+        await run_with_concurrency_limit(self._hosted_slots, partial(self._move_hosted_actor, host), guests)
         await self._host_pool.stop_empty_host(host.name)
 
     async def _move_hosted_actor(self, source: HostSupervisor, actor: str) -> None:
-        entry = self._database_entry_store.find_active_database(database_of_actor(actor))
+        entry = self._databases.find_active_database(database_of_actor(actor))
         node = ""
         if entry is None or not source.is_draining:
             return
         if actor == primary_actor_name(entry.name):
-            node = await self._database_mover.choose_target_node(actor, source)
-            await self._database_mover.prefetch_to_node(entry, node)
+            node = await self._mover.choose_target_node(actor, source)
+            await self._mover.prefetch_to_node(entry, node)
         if source.is_draining:
-            await self._database_mover.move_actor_to_another_host(
+            await self._mover.move_actor_to_another_host(
                 actor, source, node, limits.DRAIN_TRANSACTION_SECONDS
             )
 

@@ -51,29 +51,27 @@ class DrainingFollowerReplacer:
         cluster: Cluster,
     ) -> None:
         self._catalogue_primary = primary
-        self._database_entry_store = databases
-        self._follower_node_monitor = surveyor
-        self._database_waker = waking
+        self._databases = databases
+        self._node_monitor = surveyor
+        self._waker = waking
         self._hibernator = hibernation
         self._cluster = cluster
-        self._concurrent_databases_semaphore = asyncio.Semaphore(_MAX_DATABASES_REPLACING_FOLLOWERS)
-        self._spare_followers_already_probed: set[str] = set()
-        self._followers_to_replace: Collection[str] = ()
-        self._replacement_requested_event = asyncio.Event()
+        self._slots = asyncio.Semaphore(_MAX_DATABASES_REPLACING_FOLLOWERS)
+        self._probed_spares: set[str] = set()
+        self._to_replace: Collection[str] = ()
+        self._requested = asyncio.Event()
         self.last_error_message = ""
 
     async def count_databases_using_followers(self, followers: Collection[str]) -> int:
         """Return the number of databases, including the catalogue, in which one of the followers is still a member."""
         in_catalogue = bool(_followers_that_are_members(self._catalogue_primary.members, followers))
-        return in_catalogue + await self._database_entry_store.catalogue.count_databases_using_followers(
-            followers
-        )
+        return in_catalogue + await self._databases.catalogue.count_databases_using_followers(followers)
 
     def set_followers_to_replace(self, followers: Collection[str]) -> None:
         """Set the followers to replace in all databases. A running pass over the databases switches to the new set."""
-        self._followers_to_replace = followers
+        self._to_replace = followers
         if followers:
-            self._replacement_requested_event.set()
+            self._requested.set()
         else:
             self.last_error_message = ""
 
@@ -84,11 +82,11 @@ class DrainingFollowerReplacer:
         which the databases' availability depends is moving.
         """
         while True:
-            await self._replacement_requested_event.wait()
+            await self._requested.wait()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_WAIT_FOR_PRIMARY_MOVES_SECONDS):
                     await is_quiet.wait()
-            self._replacement_requested_event.clear()
+            self._requested.clear()
             try:
                 await self._wait_for_spare_followers()
                 await self._replace_in_all_databases()
@@ -102,7 +100,7 @@ class DrainingFollowerReplacer:
 
         Without enough replacements, every database would be woken in vain.
         """
-        names = [site.follower for site in await self._follower_node_monitor.available_follower_locations()]
+        names = [site.follower for site in await self._node_monitor.available_follower_locations()]
         if len(names) < limits.FOLLOWERS:
             raise Unreachable(
                 "waiting for followers to start", f"the other nodes have {len(names)} of {limits.FOLLOWERS}"
@@ -110,10 +108,10 @@ class DrainingFollowerReplacer:
         starting = (
             self._cluster.actor_proxy(ActorService, one).endpoint()
             for one in names
-            if one not in self._spare_followers_already_probed
+            if one not in self._probed_spares
         )
         await asyncio.gather(*starting, return_exceptions=True)
-        self._spare_followers_already_probed = {*names}
+        self._probed_spares = {*names}
 
     async def _replace_in_all_databases(self) -> None:
         """Replace the draining nodes' followers in every database.
@@ -123,24 +121,22 @@ class DrainingFollowerReplacer:
         failure: Error | None = None
         awake = [
             one
-            for one in self._database_entry_store.awake_databases.entries_by_name.values()
-            if _followers_that_are_members(one.members, self._followers_to_replace)
+            for one in self._databases.awake_databases.entries_by_name.values()
+            if _followers_that_are_members(one.members, self._to_replace)
         ]
         batch: Sequence[DatabaseEntry | None] = [None, *awake]
         after = ""
         tried = {one.name for one in awake}
         while batch:
             try:
-                await run_with_concurrency_limit(
-                    self._concurrent_databases_semaphore, self._replace_in_database, batch
-                )
+                await run_with_concurrency_limit(self._slots, self._replace_in_database, batch)
             except Error as error:
                 failure = failure or error
                 self.last_error_message = error.summary
             batch = []
             while not batch and (
-                page := await self._database_entry_store.catalogue.list_databases_using_followers(
-                    self._followers_to_replace, after, _DATABASES_PER_CATALOGUE_READ
+                page := await self._databases.catalogue.list_databases_using_followers(
+                    self._to_replace, after, _DATABASES_PER_CATALOGUE_READ
                 )
             ):
                 after = page[-1].name
@@ -155,7 +151,7 @@ class DrainingFollowerReplacer:
                 await self._ask_primary_to_replace_followers(
                     REGISTRY_ACTOR_NAME, "", self._catalogue_primary.members
                 )
-            elif _followers_that_are_members(entry.members, self._followers_to_replace):
+            elif _followers_that_are_members(entry.members, self._to_replace):
                 await self._wake_and_replace_followers(entry)
         except DatabaseNotFound:
             return
@@ -164,15 +160,15 @@ class DrainingFollowerReplacer:
             raise Unreachable(f"could not replace a follower of database {name!r}", error.summary) from error
 
     async def _wake_and_replace_followers(self, seen: DatabaseEntry) -> None:
-        was_awake = self._database_entry_store.find_active_database(seen.name) is not None
-        entry = await self._database_waker.wake(seen.name, briefly=True)
+        was_awake = self._databases.find_active_database(seen.name) is not None
+        entry = await self._waker.wake(seen.name, briefly=True)
         await self._ask_primary_to_replace_followers(
             primary_actor_name(entry.name), entry.primary_host_actor, entry.members
         )
         for _ in range(
             0 if was_awake else _MAX_ATTEMPTS_TO_HIBERNATE_AGAIN
         ):  # a database that is in use stays awake
-            current = self._database_entry_store.awake_databases.find_by_id(entry.database_id)
+            current = self._databases.awake_databases.find_by_id(entry.database_id)
             with contextlib.suppress(Error):
                 if current is None or await self._hibernator.hibernate(
                     current, MIN_IDLE_SECONDS_BEFORE_EVICTION, compacts=True
@@ -184,7 +180,7 @@ class DrainingFollowerReplacer:
         primary = self._cluster.actor_proxy(
             Primary, actor, host=host, seconds=_FOLLOWER_REPLACEMENT_TIMEOUT_SECONDS
         )
-        for follower in _followers_that_are_members(members, self._followers_to_replace):
+        for follower in _followers_that_are_members(members, self._to_replace):
             await primary.replace_follower(follower)
 
 

@@ -35,25 +35,23 @@ class LogBootstrapper:
 
     def __init__(self, followers: FollowerClient, surveyor: FollowerNodeMonitor, regions: Regions) -> None:
         self._follower_client = followers
-        self._follower_node_monitor = surveyor
+        self._node_monitor = surveyor
         self._region_coordinates = regions
-        self._background_bootstrap_tasks: set[asyncio.Task[Member | None]] = set()
-        self._bootstrapped_members_by_database: BoundedStringKeyCache[Members | None] = BoundedStringKeyCache(
+        self._tasks: set[asyncio.Task[Member | None]] = set()
+        self._members_by_database: BoundedStringKeyCache[Members | None] = BoundedStringKeyCache(
             _BOOTSTRAPPED_LOG_CACHE_SIZE
         )
 
     async def follower_regions(self, entry: DatabaseEntry) -> tuple[str, ...]:
         """Return the regions from which a database takes new followers, or () for any."""
-        with_nodes = await self._follower_node_monitor.regions(cached=True)
+        with_nodes = await self._node_monitor.regions(cached=True)
         return follower_regions(entry, with_nodes, self._region_coordinates)
 
     async def candidate_followers(
         self, entry: DatabaseEntry, *, cached: bool = False
     ) -> list[FollowerLocation]:
         """Return the followers that may join a database. Start more if its regions have too few."""
-        return await self._follower_node_monitor.followers_within(
-            await self.follower_regions(entry), cached=cached
-        )
+        return await self._node_monitor.followers_within(await self.follower_regions(entry), cached=cached)
 
     async def create_initial_membership(self, entry: DatabaseEntry) -> Members:
         """Choose five followers for a database, and ask each to join it as a member.
@@ -72,9 +70,9 @@ class LogBootstrapper:
             if len(members) == limits.FOLLOWERS:
                 return Members(tuple(members))
             silent |= set(chosen) - {one.follower for one in members}
-            if self._follower_node_monitor.draining_node_ids:
+            if self._node_monitor.draining_node_ids:
                 await (
-                    self._follower_node_monitor.check_nodes_and_start_followers()
+                    self._node_monitor.check_nodes_and_start_followers()
                 )  # it starts the followers that replace the draining ones
             present = await self.candidate_followers(entry)
             usable = sum(site.follower not in silent for site in present)
@@ -115,25 +113,23 @@ class LogBootstrapper:
         every follower, one is first started on an unused node. `within` limits the follower's region.
         """
         excluded = {*beside, *without}
-        if all(
-            site.follower in excluded for site in await self._follower_node_monitor.followers_within(within)
-        ):
-            await self._follower_node_monitor.start_follower_on_unused_node(within)
+        if all(site.follower in excluded for site in await self._node_monitor.followers_within(within)):
+            await self._node_monitor.start_follower_on_unused_node(within)
         stay = [
             site
-            for site in await self._follower_node_monitor.followers_on_live_nodes(cached=True)
+            for site in await self._node_monitor.followers_on_live_nodes(cached=True)
             if site.follower in beside
         ]
         left = [
             site
-            for site in await self._follower_node_monitor.followers_within(within, cached=True)
+            for site in await self._node_monitor.followers_within(within, cached=True)
             if site.follower not in excluded
         ]
         chosen = choose_followers(database_id, left, near, self._region_coordinates, 1, stay)
         if not chosen:
             return ""
         # The primary would pass over a follower that is still starting, and raylite would then take yet another node.
-        is_new = self._follower_node_monitor.is_recently_added_follower
+        is_new = self._node_monitor.is_recently_added_follower
         while is_new(chosen[0]) and not await self._follower_client.find_responsive_followers(chosen):  # noqa: ASYNC110
             await asyncio.sleep(limits.RETRY_DELAY_SECONDS)
         return chosen[0]
@@ -162,9 +158,9 @@ class LogBootstrapper:
         while left and not is_quorum(entry.members, bootstrapped):
             done, left = await asyncio.wait(left, return_when=asyncio.FIRST_COMPLETED)
             bootstrapped += [member for one in done if (member := one.result()) is not None]
-        self._background_bootstrap_tasks |= left
+        self._tasks |= left
         for one in left:
-            one.add_done_callback(self._background_bootstrap_tasks.discard)
+            one.add_done_callback(self._tasks.discard)
         if not is_quorum(entry.members, bootstrapped):
             raise Unreachable(
                 f"the followers of database {entry.name!r}",
@@ -172,11 +168,11 @@ class LogBootstrapper:
                 "Run `raylite status` to find the missing followers, and try again when they are back.",
             )
         if len(bootstrapped) + len(left) == len(everyone):
-            self._bootstrapped_members_by_database.put(entry.database_id, entry.members)
+            self._members_by_database.put(entry.database_id, entry.members)
 
     async def bootstrap_if_needed(self, entry: DatabaseEntry) -> None:
         """Create a database's log on its members, unless a recent attempt succeeded and no member failed to respond."""
-        if self._bootstrapped_members_by_database.get(entry.database_id, None) != entry.members:
+        if self._members_by_database.get(entry.database_id, None) != entry.members:
             await self.bootstrap(entry)
 
     async def _create_log_on_follower(self, member: Member, message: m.BootstrapLogRequest) -> Member | None:
@@ -186,7 +182,7 @@ class LogBootstrapper:
                 m.BootstrapLogReply,
             ):
                 return member
-        self._bootstrapped_members_by_database.put(message.database_id, None)
+        self._members_by_database.put(message.database_id, None)
         return None
 
 

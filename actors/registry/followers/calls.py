@@ -27,8 +27,8 @@ class FollowerClient:
     def __init__(self, ask: SendRequest, dial: ConnectToActor, catalogue_id: str) -> None:
         self._send_request = ask
         self._connect_to_follower = dial
-        self._catalogue_database_id = catalogue_id
-        self._shared_connection_by_follower: dict[str, asyncio.Task[Connection]] = {}
+        self._catalogue_id = catalogue_id
+        self._connections: dict[str, asyncio.Task[Connection]] = {}
 
     async def call_on_shared_connection(
         self, follower: str, message: m.CreateLogRequest | m.BootstrapLogRequest
@@ -38,24 +38,22 @@ class FollowerClient:
         `CreateLogRequest` and `BootstrapLogRequest` are idempotent, so they are retried on a new connection after a
         failure or timeout.
         """
-        shared_dial = self._shared_connection_by_follower.get(follower)
+        shared_dial = self._connections.get(follower)
         if shared_dial is not None:
             try:
                 return await (await asyncio.shield(shared_dial)).call(message, limits.CONNECT_TIMEOUT_SECONDS)
             except Error:
-                if self._shared_connection_by_follower.get(follower) is shared_dial:
-                    _cancel_dial_or_close_connection(self._shared_connection_by_follower.pop(follower))
-        if follower not in self._shared_connection_by_follower:
-            self._shared_connection_by_follower[follower] = asyncio.create_task(
-                self._connect_to_follower(follower)
-            )
-        return await (await asyncio.shield(self._shared_connection_by_follower[follower])).call(
+                if self._connections.get(follower) is shared_dial:
+                    _cancel_dial_or_close_connection(self._connections.pop(follower))
+        if follower not in self._connections:
+            self._connections[follower] = asyncio.create_task(self._connect_to_follower(follower))
+        return await (await asyncio.shield(self._connections[follower])).call(
             message, limits.ACTOR_CALL_TIMEOUT_SECONDS
         )
 
     def close(self) -> None:
         """Close the shared connections."""
-        for dial in self._shared_connection_by_follower.values():
+        for dial in self._connections.values():
             _cancel_dial_or_close_connection(dial)
 
     async def send_request(
@@ -77,8 +75,7 @@ class FollowerClient:
         """Probe the followers, and return the names of those that respond."""
         probes = (
             asyncio.wait_for(
-                self.send_request(one, m.LogStatusRequest(self._catalogue_database_id)),
-                FOLLOWER_PROBE_TIMEOUT_SECONDS,
+                self.send_request(one, m.LogStatusRequest(self._catalogue_id)), FOLLOWER_PROBE_TIMEOUT_SECONDS
             )
             for one in followers
         )

@@ -75,10 +75,10 @@ class DatabaseRebuilder:
         self._catalogue = catalogue
         self._settings = settings
         self._call_follower = ask
-        self._catalogue_database_id = registry_id
+        self._catalogue_id = registry_id
         self._catalogue_recovery_point = rebuilt
         self.last_error_message = ""
-        self._recovery_point_by_database: dict[str, RecoveryPoint] = {}
+        self._recovery_points: dict[str, RecoveryPoint] = {}
 
     async def record_recovery_points(self) -> None:
         """After the whole system was rebuilt from cold storage, record each database's last recovered log entry.
@@ -107,11 +107,9 @@ class DatabaseRebuilder:
 
         async def read_point(entry: DatabaseEntry) -> None:
             async with slots:
-                if self._recovery_point_by_database.get(
-                    entry.database_id, _PLACEHOLDER_RECOVERY_POINT
-                ).problem:
+                if self._recovery_points.get(entry.database_id, _PLACEHOLDER_RECOVERY_POINT).problem:
                     try:
-                        self._recovery_point_by_database[entry.database_id] = await asyncio.to_thread(
+                        self._recovery_points[entry.database_id] = await asyncio.to_thread(
                             self._read_recovery_point_tolerating_corruption, entry
                         )
                     except Error as error:
@@ -123,7 +121,7 @@ class DatabaseRebuilder:
         for failed in await asyncio.gather(*map(read_point, entries), return_exceptions=True):
             if failed is not None:
                 raise failed
-        await self._catalogue.record_system_rebuild(system_id, self._recovery_point_by_database)
+        await self._catalogue.record_system_rebuild(system_id, self._recovery_points)
 
     async def choose_recovery_point(
         self, entry: DatabaseEntry, present: Collection[str], gone: Collection[str]
@@ -314,10 +312,10 @@ class DatabaseRebuilder:
         """Return the recovered databases with their recovery points."""
         entries = await self._catalogue.list_databases()
         deleted = await self._catalogue.tombstone_ids()
-        ids = [self._catalogue_database_id, *(one.database_id for one in entries)]
+        ids = [self._catalogue_id, *(one.database_id for one in entries)]
         known = (*ids, *deleted)
         own = self._catalogue_recovery_point and RebuiltDatabase(
-            REGISTRY_DATABASE_NAME, self._catalogue_database_id, self._catalogue_recovery_point
+            REGISTRY_DATABASE_NAME, self._catalogue_id, self._catalogue_recovery_point
         )
         found = [
             RebuiltDatabase(one.name, one.database_id, one.last_cold_storage_recovery)

@@ -56,32 +56,32 @@ class FollowerNodeMonitor:
         self.follower_locations = tuple(sites)
         self.followers_stopped_by_drain: set[str] = set()
         self._disk_problems: tuple[str, ...] = ()
-        self._node_check_errors: tuple[str, ...] = ()
+        self._check_errors: tuple[str, ...] = ()
         self._cluster = cluster
         self._simulated_regions = tuple(virtual)
-        self._get_monotonic_seconds = clock
-        self._nodes_with_scanned_disks = {site.node for site in sites}
+        self._clock = clock
+        self._scanned_nodes = {site.node for site in sites}
         self._follower_added_at: dict[str, float] = {}
         self._disk_scan_retries: dict[str, _DiskScanRetry] = {}
-        self._was_node_draining_at_last_scan: dict[str, bool] | None = None
-        self._too_few_followers_since: float | None = None
+        self._draining_at_last_scan: dict[str, bool] | None = None
+        self._too_few_since: float | None = None
         self._disk_scan_lock = asyncio.Lock()
         self._live_nodes_by_id: dict[str, Node] = {}
-        self._cached_nodes_eligible_for_actors: Sequence[Node] = ()
+        self._eligible_nodes: Sequence[Node] = ()
 
     async def check_nodes_and_start_followers(self) -> None:
         """Check the nodes and start missing followers. Record a failure in `problems` instead of raising it."""
         try:
             await self._start_followers_and_scan_if_due()
         except Error as error:
-            self._node_check_errors = (f"could not check the nodes and their followers: {error.summary}",)
+            self._check_errors = (f"could not check the nodes and their followers: {error.summary}",)
         else:
-            self._node_check_errors = ()
+            self._check_errors = ()
 
     @property
     def problem_messages(self) -> tuple[str, ...]:
         """Messages for the status: why the last node check failed, or else which disks the last scan found unusable."""
-        return self._node_check_errors or self._disk_problems
+        return self._check_errors or self._disk_problems
 
     async def live_nodes(self, *, cached: bool = False) -> Sequence[Node]:
         """Return all live nodes. With `cached`, reuse the last list that Ray returned, which saves a call."""
@@ -91,7 +91,7 @@ class FollowerNodeMonitor:
     async def nodes_eligible_for_actors(self, *, cached: bool = False) -> Sequence[Node]:
         """Return the nodes on which new actors may be started. See `storage_nodes.nodes_for_non_follower_actors`."""
         await self._refresh_nodes(cached=cached)
-        return self._cached_nodes_eligible_for_actors
+        return self._eligible_nodes
 
     @property
     def has_scanned_disks(self) -> bool:
@@ -99,12 +99,12 @@ class FollowerNodeMonitor:
 
         Until then, a restarted registry knows only the locations in its original constructor arguments.
         """
-        return bool(self._simulated_regions) or self._was_node_draining_at_last_scan is not None
+        return bool(self._simulated_regions) or self._draining_at_last_scan is not None
 
     @property
     def draining_node_ids(self) -> frozenset[str]:
         """The ids of the nodes that were draining at the last refresh. Empty if all usable nodes are draining."""
-        if all(node.draining for node in self._cached_nodes_eligible_for_actors):
+        if all(node.draining for node in self._eligible_nodes):
             return frozenset()
         return frozenset(node.id for node in self._live_nodes_by_id.values() if node.draining)
 
@@ -179,7 +179,7 @@ class FollowerNodeMonitor:
 
     def has_node_in(self, regions: Collection[str]) -> bool:
         """Return whether one of `regions` had a node for new actors at the last refresh. () means any region."""
-        usable = self._simulated_regions or [node.region for node in self._cached_nodes_eligible_for_actors]
+        usable = self._simulated_regions or [node.region for node in self._eligible_nodes]
         return not regions or any(one in regions for one in usable)
 
     async def ensure_followers_in_regions(self, regions: Collection[str]) -> None:
@@ -195,7 +195,7 @@ class FollowerNodeMonitor:
     def is_recently_added_follower(self, follower: str) -> bool:
         """Return whether this follower was found or added so recently that its actor may still be starting."""
         return (
-            self._get_monotonic_seconds() - self._follower_added_at.get(follower, -math.inf)
+            self._clock() - self._follower_added_at.get(follower, -math.inf)
             < limits.ACTOR_START_TIMEOUT_SECONDS
         )
 
@@ -214,7 +214,7 @@ class FollowerNodeMonitor:
 
     def _update_nodes_eligible_for_actors(self) -> None:
         live = [*self._live_nodes_by_id.values()]
-        self._cached_nodes_eligible_for_actors = (
+        self._eligible_nodes = (
             nodes_for_non_follower_actors(live, {site.node for site in self.follower_locations}) or live
         )
 
@@ -229,16 +229,16 @@ class FollowerNodeMonitor:
             await self._cluster.start_followers(available)
             if self._simulated_regions:
                 return
-            now = self._get_monotonic_seconds()
+            now = self._clock()
             few = len(available) < limits.FOLLOWERS
-            self._too_few_followers_since = (self._too_few_followers_since or now) if few else None
+            self._too_few_since = (self._too_few_since or now) if few else None
             is_overdue = (
-                self._too_few_followers_since is not None
-                and now - self._too_few_followers_since >= limits.EXTRA_FOLLOWER_START_DELAY_SECONDS
+                self._too_few_since is not None
+                and now - self._too_few_since >= limits.EXTRA_FOLLOWER_START_DELAY_SECONDS
             )
             if (
                 is_overdue
-                or self._was_node_draining_at_last_scan != self._is_draining_by_follower_node()
+                or self._draining_at_last_scan != self._is_draining_by_follower_node()
                 or self._nodes_due_for_disk_scan(now)
             ):
                 await self._scan_disks_and_start_followers(NO_EXTRA_FOLLOWER_NODES, spare=is_overdue)
@@ -255,26 +255,24 @@ class FollowerNodeMonitor:
     def _nodes_due_for_disk_scan(self, now: float) -> list[str]:
         """Return the ids of the nodes whose disks need a scan: new nodes, and those whose retry is due."""
         waiting = {node for node, retry in self._disk_scan_retries.items() if now < retry.due_at}
-        unscanned = (
-            node for node in self._live_nodes_by_id.values() if node.id not in self._nodes_with_scanned_disks
-        )
+        unscanned = (node for node in self._live_nodes_by_id.values() if node.id not in self._scanned_nodes)
         return [node.id for node in unscanned if not node.draining and node.id not in waiting]
 
     async def _scan_disks_and_start_followers(self, growth: ExtraFollowerNodeRequest, *, spare: bool) -> None:
         live = self._live_nodes_by_id
         before = self._is_draining_by_follower_node()
-        if any(before.values()) and before != self._was_node_draining_at_last_scan:
+        if any(before.values()) and before != self._draining_at_last_scan:
             # A dead node may return with its journal, but a draining one will not.
             spare |= len(await self.available_follower_locations(cached=True)) < limits.FOLLOWERS
         new = self._nodes_due_for_disk_scan(
-            math.inf if spare or growth.wants_all_useful_nodes else self._get_monotonic_seconds()
+            math.inf if spare or growth.wants_all_useful_nodes else self._clock()
         )
         skipped = tuple(node for node in self._disk_scan_retries if node not in new)
         found = await self._cluster.scan_disks_and_start_followers(
             self.follower_locations, spare=spare, scope=JournalScanScope(growth, tuple(new), skipped)
         )
         self._follower_added_at |= {
-            site.follower: self._get_monotonic_seconds()
+            site.follower: self._clock()
             for site in found.follower_locations
             if site not in self.follower_locations
         }
@@ -282,20 +280,18 @@ class FollowerNodeMonitor:
         self._disk_problems = found.problems
         self._update_nodes_eligible_for_actors()
         # A node that was lost or drained during the survey causes another one.
-        self._was_node_draining_at_last_scan = (
-            dict.fromkeys(self._is_draining_by_follower_node(), False) | before
-        )
+        self._draining_at_last_scan = dict.fromkeys(self._is_draining_by_follower_node(), False) | before
         if spare:
-            self._too_few_followers_since = None
-        self._nodes_with_scanned_disks = {
+            self._too_few_since = None
+        self._scanned_nodes = {
             node
-            for node in (*self._nodes_with_scanned_disks, *new)
+            for node in (*self._scanned_nodes, *new)
             if node in live and node not in found.unresponsive_nodes
         }
         self._disk_scan_retries = {
             node: retry
             for node, retry in self._disk_scan_retries.items()
-            if node in live and node not in self._nodes_with_scanned_disks
+            if node in live and node not in self._scanned_nodes
         }
         for node in found.unresponsive_nodes:
             # Attempts on a node that raylite may not need become rare, so that the autoscaler can remove the node.
@@ -306,4 +302,4 @@ class FollowerNodeMonitor:
                 if is_needed or last is None
                 else 2 * last.backoff_seconds
             )
-            self._disk_scan_retries[node] = _DiskScanRetry(self._get_monotonic_seconds() + seconds, seconds)
+            self._disk_scan_retries[node] = _DiskScanRetry(self._clock() + seconds, seconds)

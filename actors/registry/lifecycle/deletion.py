@@ -33,8 +33,8 @@ class DatabaseDeleter:
         *,
         cold: bool,
     ) -> None:
-        self._database_entry_store = databases
-        self._actor_reconciler = reconciler
+        self._databases = databases
+        self._reconciler = reconciler
         self._cluster = cluster
         self._get_unix_time_us = clock_us
         self._has_cold_storage = cold
@@ -42,29 +42,28 @@ class DatabaseDeleter:
     async def delete(self, name: str, database_id: str) -> None:
         """Delete a database once its primary has uploaded its last writes. See `Registry.delete`."""
         while True:
-            seen = await self._database_entry_store.get(name, database_id)
+            seen = await self._databases.get(name, database_id)
             check_not_protected(name, seen.limits, "deleting")
             database_id = seen.database_id
-            instance = self._actor_reconciler.find_tracked_primary_actor(name)
+            instance = self._reconciler.find_tracked_primary_actor(name)
             until = (
                 await self._quiesce_primary_and_upload_log(seen)
                 if self._has_cold_storage and not seen.is_hibernating
                 else math.inf
             )
-            async with self._database_entry_store.lock_and_get_current_entry(seen) as entry:
+            async with self._databases.lock_and_get_current_entry(seen) as entry:
                 has_moved = (
-                    until < math.inf
-                    and self._actor_reconciler.find_tracked_primary_actor(name) is not instance
+                    until < math.inf and self._reconciler.find_tracked_primary_actor(name) is not instance
                 )
                 if (seen.is_hibernating and not entry.is_hibernating) or has_moved or boottime() >= until:
                     continue  # a primary may have acknowledged writes that are not in cold storage
                 try:
                     check_not_protected(name, entry.limits, "deleting")
-                    await self._database_entry_store.delete(entry, self._get_unix_time_us())
+                    await self._databases.delete(entry, self._get_unix_time_us())
                 except BaseException:  # the database may still exist, and its primary has stopped serving
-                    self._actor_reconciler.restart_database_actors(name)
+                    self._reconciler.restart_database_actors(name)
                     raise
-                await self._actor_reconciler.reconcile(name)
+                await self._reconciler.reconcile(name)
                 return
 
     async def _quiesce_primary_and_upload_log(self, entry: DatabaseEntry) -> float:
@@ -80,7 +79,7 @@ class DatabaseDeleter:
                 while True:
                     until = boottime() + limits.RESTART_AFTER_QUIESCE_SECONDS / 2
                     try:
-                        current = self._database_entry_store.awake_databases.find_by_id(entry.database_id)
+                        current = self._databases.awake_databases.find_by_id(entry.database_id)
                         if current is None:  # it has hibernated or been deleted, so the caller looks again
                             return -math.inf
                         if await quiesce_primary(self._cluster, current, 0.0, compacts=False):

@@ -54,15 +54,15 @@ class Hibernator:
         spawn: SpawnTaskCallback,
         on_hibernated: Callable[[Members], None],
     ) -> None:
-        self._database_entry_store = databases
-        self._actor_reconciler = reconciler
+        self._databases = databases
+        self._reconciler = reconciler
         self._cluster = cluster
         self.hibernate_after_seconds = seconds
         self._spawn_task = spawn
         self._on_hibernated = on_hibernated
-        self._closing_actors_by_host: dict[str, set[str]] = {}
-        self._actor_close_semaphore_by_host: dict[str, asyncio.Semaphore] = {}
-        self._actor_close_retry_times_by_host: dict[str, dict[str, float]] = {}
+        self._closing_by_host: dict[str, set[str]] = {}
+        self._slots_by_host: dict[str, asyncio.Semaphore] = {}
+        self._retry_times_by_host: dict[str, dict[str, float]] = {}
 
     async def hibernate_if_idle(self, entry: DatabaseEntry) -> bool:
         """Hibernate a database if it has been idle for `hibernate_after_seconds`. Return whether it hibernated."""
@@ -86,9 +86,9 @@ class Hibernator:
             Unreachable: Ray's head node does not respond, so no actor could be started to wake the database.
                 `is_evicted` skips this check, because an evicted database wakes in a host actor.
         """
-        if not self._actor_reconciler.has_host_applied_full_assignments(entry):
+        if not self._reconciler.has_host_applied_full_assignments(entry):
             return False
-        instance = self._actor_reconciler.find_tracked_primary_actor(entry.name)
+        instance = self._reconciler.find_tracked_primary_actor(entry.name)
         replicas = (self._fetch_idle_seconds(one.actor, one.host_actor) for one in entry.route.replicas)
         primary = (
             ()
@@ -105,43 +105,41 @@ class Hibernator:
         until = (
             boottime() + limits.RESTART_AFTER_QUIESCE_SECONDS / 2
         )  # later, the primary restarts and accepts writes
-        async with self._database_entry_store.lock_and_get_current_entry(entry) as now:
-            is_same_primary = self._actor_reconciler.find_tracked_primary_actor(entry.name) is instance
+        async with self._databases.lock_and_get_current_entry(entry) as now:
+            is_same_primary = self._reconciler.find_tracked_primary_actor(entry.name) is instance
             if boottime() >= until or not is_same_primary or now.state is not DatabaseState.ACTIVE:
                 return False
             try:
-                await self._database_entry_store.commit_entry(
-                    now.with_state(DatabaseState.HIBERNATED), members
-                )
+                await self._databases.commit_entry(now.with_state(DatabaseState.HIBERNATED), members)
             except BaseException:
-                self._actor_reconciler.restart_database_actors(entry.name)
+                self._reconciler.restart_database_actors(entry.name)
                 raise
             self._on_hibernated(members)
-            await self._actor_reconciler.reconcile(entry.name)
+            await self._reconciler.reconcile(entry.name)
         return True
 
     def actors_that_failed_to_close(self, host: str) -> tuple[str, ...]:
         """Return the names of the primaries and replicas in a host actor that recently could not be closed."""
         now = boottime()
-        self._actor_close_retry_times_by_host[host] = {
-            actor: at for actor, at in self._actor_close_retry_times_by_host.get(host, {}).items() if at > now
+        self._retry_times_by_host[host] = {
+            actor: at for actor, at in self._retry_times_by_host.get(host, {}).items() if at > now
         }
-        return tuple(self._actor_close_retry_times_by_host[host])
+        return tuple(self._retry_times_by_host[host])
 
     def on_host_report(self, host: str, report: HostActorLoadReport) -> None:
         """Close the primaries and replicas that a host actor reports as idle for long enough to hibernate.
 
         If the host actor is nearly full, also close those that have been idle longest.
         """
-        awake = self._database_entry_store.awake_databases
-        closing = self._closing_actors_by_host.setdefault(host, set())
+        awake = self._databases.awake_databases
+        closing = self._closing_by_host.setdefault(host, set())
         kept = {*self.actors_that_failed_to_close(host)}
         leaving = sum(awake.host_actor_running(actor) == host for actor in closing)
         excess = guest_count_to_evict(
             awake.used_and_reserved_slot_count(host) - leaving, report.max_hosted_actors
         )
         for actor, idle_seconds in report.longest_idle_actors_and_seconds:
-            entry = self._database_entry_store.find_active_database(database_of_actor(actor))
+            entry = self._databases.find_active_database(database_of_actor(actor))
             if entry is None or entry.hosts_by_actor.get(actor) != host or actor in closing or actor in kept:
                 continue
             is_primary = actor == primary_actor_name(entry.name)
@@ -163,7 +161,7 @@ class Hibernator:
         self, host: str, entry: DatabaseEntry, actor: str, idle_seconds: float, *, is_evicted: bool
     ) -> None:
         is_closed = False
-        async with self._actor_close_semaphore_by_host.setdefault(
+        async with self._slots_by_host.setdefault(
             host, asyncio.Semaphore(_MAX_CONCURRENT_ACTOR_CLOSES_PER_HOST)
         ):
             with contextlib.suppress(Error):
@@ -175,19 +173,17 @@ class Hibernator:
                     )
                 else:
                     is_closed = await self.hibernate_if_idle(entry)
-        self._closing_actors_by_host[host].discard(actor)
+        self._closing_by_host[host].discard(actor)
         if not is_closed:
             seconds = min(idle_seconds / 2, _MAX_HIBERNATION_RETRY_SECONDS) if entry.route.replicas else 0.0
-            self._actor_close_retry_times_by_host[host][actor] = boottime() + max(
-                seconds, _ACTOR_CLOSE_RETRY_SECONDS
-            )
+            self._retry_times_by_host[host][actor] = boottime() + max(seconds, _ACTOR_CLOSE_RETRY_SECONDS)
 
     async def _close_replica(self, entry: DatabaseEntry, actor: str) -> bool:
-        async with self._database_entry_store.lock_and_get_current_entry(entry) as now:
+        async with self._databases.lock_and_get_current_entry(entry) as now:
             if actor in now.hosts_by_actor:
                 others = {name: host for name, host in now.hosts_by_actor.items() if name != actor}
-                await self._database_entry_store.commit_entry(now.with_host_actor_assignments(others))
-                await self._actor_reconciler.reconcile(entry.name)
+                await self._databases.commit_entry(now.with_host_actor_assignments(others))
+                await self._reconciler.reconcile(entry.name)
         return True
 
     async def _fetch_idle_seconds(self, actor: str, host: str) -> float:

@@ -49,7 +49,7 @@ class FollowerDataRemover:
         self._catalogue = catalogue
         self._send_drop_request = ask
         self._has_cold_storage = cold
-        self._followers_that_confirmed_drop: dict[tuple[str, bool], set[str]] = {}
+        self._confirmed: dict[tuple[str, bool], set[str]] = {}
 
     async def drop_deleted_database_logs(self, present: Collection[str], now_us: int) -> None:
         """Ask the followers on live nodes (`present`) to drop the data of deleted databases, if any is left.
@@ -71,7 +71,7 @@ class FollowerDataRemover:
                 if not self._has_cold_storage:
                     await self._catalogue.remove_tombstone(one.database_id)
                 for final in (False, True):
-                    self._followers_that_confirmed_drop.pop((one.database_id, final), None)
+                    self._confirmed.pop((one.database_id, final), None)
 
     async def _drop_database_on_followers(
         self, deleted: Tombstone, present: Collection[str], responsive: set[str], seconds: float
@@ -82,7 +82,7 @@ class FollowerDataRemover:
         members count only until `seconds`, the time since the deletion, reaches `FOLLOWER_GONE_SECONDS`.
         A follower that fails is removed from `responsive`, and is skipped until the next round.
         """
-        done = self._followers_that_confirmed_drop.setdefault(
+        done = self._confirmed.setdefault(
             (deleted.database_id, seconds >= DROP_LOG_REQUEST_RESEND_SECONDS), set()
         )
         asked = sorted(responsive - done)
@@ -136,10 +136,10 @@ class ColdStorageRemover:
     ) -> None:
         self.last_error_message = ""
         self._is_store_unavailable = False
-        self._open_store_at_location = open_at
-        self._has_conflicting_catalogue_archive = is_foreign
+        self._open_store = open_at
+        self._has_archive_conflict = is_foreign
         self._catalogue = catalogue
-        self._follower_data_remover = removal
+        self._data_remover = removal
         self._settings = settings
         self._get_unix_time_us = clock_us
 
@@ -180,8 +180,8 @@ class ColdStorageRemover:
                 settled_at = await asyncio.to_thread(advance_lagging_retention_clock, store, now)
                 if (
                     settled_at is not None
-                    and self._has_conflicting_catalogue_archive is not None
-                    and await self._has_conflicting_catalogue_archive()
+                    and self._has_archive_conflict is not None
+                    and await self._has_archive_conflict()
                 ):
                     problems.append(
                         "deleted databases are not removed from cold storage, because cold storage holds a "
@@ -251,10 +251,10 @@ class ColdStorageRemover:
         )
         for one in sorted(await asyncio.to_thread(find_orphaned_forks, store, frozenset(known), now)):
             await self._catalogue.add_abandoned_fork_tombstone(one, self._get_unix_time_us())
-            self._follower_data_remover.may_have_databases_to_drop = True
+            self._data_remover.may_have_databases_to_drop = True
 
     def _open_cold_store(self, jurisdiction: Jurisdiction) -> Store:
-        store = self._open_store_at_location(jurisdiction.cold)
+        store = self._open_store(jurisdiction.cold)
         owner = marker.check_owner_and_upgrade_format(store, self._settings.system_id)
         marker.check_jurisdiction(store, owner, jurisdiction.name)
         return encryption.unlock(store, owner)

@@ -35,11 +35,11 @@ class DatabaseWaker:
     def __init__(
         self, databases: DatabaseEntryStore, reconciler: DatabaseActorReconciler, spawn: SpawnTaskCallback
     ) -> None:
-        self._database_entry_store = databases
-        self._actor_reconciler = reconciler
+        self._databases = databases
+        self._reconciler = reconciler
         self._spawn_task = spawn
-        self._pending_wakes_by_name: dict[str, WakeResultFuture] = {}
-        self._wake_semaphore = asyncio.Semaphore(_MAX_CONCURRENT_WAKES)
+        self._pending: dict[str, WakeResultFuture] = {}
+        self._slots = asyncio.Semaphore(_MAX_CONCURRENT_WAKES)
 
     async def wake(self, name: str, *, briefly: bool = False) -> DatabaseEntry:
         """Start a hibernating database's primary, and return its catalogue entry. See `Registry.wake`.
@@ -47,27 +47,27 @@ class DatabaseWaker:
         With `briefly`, the database will soon hibernate again, so automatic placement puts it in a shared host
         actor instead of starting processes for it.
         """
-        if name not in self._pending_wakes_by_name:
-            entry = self._database_entry_store.find_active_database(name)
-            instance = self._actor_reconciler.find_tracked_primary_actor(name)
+        if name not in self._pending:
+            entry = self._databases.find_active_database(name)
+            instance = self._reconciler.find_tracked_primary_actor(name)
             if entry and instance and instance.is_started:
                 return entry
-            if len(self._pending_wakes_by_name) >= _MAX_DATABASES_WAITING_TO_WAKE:
+            if len(self._pending) >= _MAX_DATABASES_WAITING_TO_WAKE:
                 raise Overloaded(
                     f"{_MAX_DATABASES_WAITING_TO_WAKE:,} databases are waiting to wake.",
                     _MAX_DATABASES_WAITING_TO_WAKE,
                 )
-            self._pending_wakes_by_name[name] = asyncio.get_running_loop().create_future()
+            self._pending[name] = asyncio.get_running_loop().create_future()
             self._spawn_task(self._wake(name, briefly=briefly))
         awaited = "a host"
         try:
             async with asyncio.timeout(_DATABASE_WAKE_TIMEOUT_SECONDS):
-                outcome = await asyncio.shield(self._pending_wakes_by_name[name])
+                outcome = await asyncio.shield(self._pending[name])
                 if isinstance(outcome, Error):
                     raise outcome
                 awaited = "other databases"
                 while (  # noqa: ASYNC110
-                    instance := self._actor_reconciler.find_tracked_primary_actor(name)
+                    instance := self._reconciler.find_tracked_primary_actor(name)
                 ) and not instance.is_started:
                     await asyncio.sleep(_PRIMARY_START_POLL_SECONDS)
         except TimeoutError:
@@ -85,20 +85,20 @@ class DatabaseWaker:
         except Error as error:
             outcome = error
         finally:
-            self._pending_wakes_by_name.pop(name).set_result(outcome)
+            self._pending.pop(name).set_result(outcome)
 
     async def _start_primary(self, name: str, *, briefly: bool) -> DatabaseEntry:
-        async with self._database_entry_store.lock_database_name(name):
-            if (entry := self._database_entry_store.find_active_database(name)) is None:
-                async with self._wake_semaphore:
-                    entry = await self._database_entry_store.get(name)
+        async with self._databases.lock_database_name(name):
+            if (entry := self._databases.find_active_database(name)) is None:
+                async with self._slots:
+                    entry = await self._databases.get(name)
                 async with (
-                    self._actor_reconciler.prepare_database_wake(entry, briefly=briefly) as active,
-                    self._wake_semaphore,
+                    self._reconciler.prepare_database_wake(entry, briefly=briefly) as active,
+                    self._slots,
                 ):
-                    entry = await self._database_entry_store.commit_entry(active)
+                    entry = await self._databases.commit_entry(active)
                 if not entry.primary_host_actor or has_always_on_replicas(entry):
-                    self._actor_reconciler.schedule_reconcile(name)  # for the replicas
+                    self._reconciler.schedule_reconcile(name)  # for the replicas
             # If the database was active already, the caller should learn why the primary does not start.
-            await self._actor_reconciler.reconcile(name, replicas=False)
+            await self._reconciler.reconcile(name, replicas=False)
             return entry

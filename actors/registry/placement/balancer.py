@@ -48,31 +48,31 @@ class PlacementBalancer:
         config: Config,
         spawn: SpawnTaskCallback,
     ) -> None:
-        self._database_entry_store = databases
-        self._database_mover = moves
+        self._databases = databases
+        self._mover = moves
         self._cluster = cluster
-        self._follower_node_monitor = surveyor
+        self._node_monitor = surveyor
         self._config = config
         self._spawn_task = spawn
-        self._busy_database_tracker = promotion.BusyDatabaseTracker()
-        self._pending_placement_checks: dict[str, None] = {}
-        self._move_retry_at_by_database: dict[str, float] = {}
-        self._move_cooldown_end_by_database: dict[str, float] = {}
-        self._rebalance_requested_event = asyncio.Event()
+        self._busy_tracker = promotion.BusyDatabaseTracker()
+        self._pending_checks: dict[str, None] = {}
+        self._retry_times: dict[str, float] = {}
+        self._cooldown_ends: dict[str, float] = {}
+        self._requested = asyncio.Event()
 
     def schedule_placement_check(self, name: str) -> None:
         """Schedule a check that moves a database if it does not run as its `PlacementMode` requires."""
-        self._pending_placement_checks[name] = None
-        self._rebalance_requested_event.set()
+        self._pending_checks[name] = None
+        self._requested.set()
 
     def on_host_report(self, host: HostSupervisor, report: HostActorLoadReport) -> None:
         """Record the query rates that a host actor reports.
 
         Start to replace the host actor if one of its primaries or replicas cannot be stopped.
         """
-        self._busy_database_tracker.record_query_rates(report.busiest_actor_query_rates, boottime())
-        if self._busy_database_tracker.persistently_busy_databases(boottime()):
-            self._rebalance_requested_event.set()
+        self._busy_tracker.record_query_rates(report.busiest_actor_query_rates, boottime())
+        if self._busy_tracker.persistently_busy_databases(boottime()):
+            self._requested.set()
         if report.actors_stuck_stopping and not host.has_unstoppable_actor:
             host.has_unstoppable_actor = True
             self._spawn_task(self._replace_stuck_host(host, report.actors_stuck_stopping))
@@ -82,107 +82,95 @@ class PlacementBalancer:
 
         Each database's `PlacementMode` decides where it runs. In automatic mode, its query rate decides.
         """
-        self._pending_placement_checks |= dict.fromkeys(
-            self._database_entry_store.awake_databases.entries_by_name
+        self._pending_checks |= dict.fromkeys(
+            self._databases.awake_databases.entries_by_name
         )  # the system's placement may have changed
         while True:
-            self._rebalance_requested_event.clear()
+            self._requested.clear()
             now = boottime()
-            self._move_retry_at_by_database = {
-                name: at for name, at in self._move_retry_at_by_database.items() if at > now
-            }
-            self._move_cooldown_end_by_database = {
-                name: at for name, at in self._move_cooldown_end_by_database.items() if at > now
-            }
-            for name in [*self._pending_placement_checks]:
-                if name not in self._move_retry_at_by_database:
+            self._retry_times = {name: at for name, at in self._retry_times.items() if at > now}
+            self._cooldown_ends = {name: at for name, at in self._cooldown_ends.items() if at > now}
+            for name in [*self._pending_checks]:
+                if name not in self._retry_times:
                     await self._move_to_match_placement_mode(name)
             with contextlib.suppress(Error):
                 await self._move_busiest_database_to_own_processes()
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_MOVE_RETRY_SECONDS if self._pending_placement_checks else None):
-                    await self._rebalance_requested_event.wait()
+                async with asyncio.timeout(_MOVE_RETRY_SECONDS if self._pending_checks else None):
+                    await self._requested.wait()
 
     async def _replace_stuck_host(self, host: HostSupervisor, stuck: tuple[str, ...]) -> None:
         log.write_log_event(
             log.LogEvent("state", f"replacing {host.name}, because {', '.join(stuck)} cannot be stopped")
         )
         with contextlib.suppress(Error):  # the next report starts another attempt
-            await self._database_mover.evacuate_and_replace_host(host, stuck)
+            await self._mover.evacuate_and_replace_host(host, stuck)
         host.has_unstoppable_actor = False
 
     async def _move_to_match_placement_mode(self, name: str) -> None:
-        del self._pending_placement_checks[name]
-        entry = self._database_entry_store.awake_databases.entries_by_name.get(name)
+        del self._pending_checks[name]
+        entry = self._databases.awake_databases.entries_by_name.get(name)
         if entry is None or self._effective_placement_mode(entry) is not (
             PlacementMode.DEDICATED if entry.primary_host_actor else PlacementMode.SHARED
         ):
             return
         await self._move_database(
             name,
-            self._database_mover.move_to_dedicated_actors
+            self._mover.move_to_dedicated_actors
             if entry.primary_host_actor
-            else self._database_mover.move_to_shared_host,
+            else self._mover.move_to_shared_host,
         )
-        self._pending_placement_checks[name] = (
-            None  # the move may have failed, or the placement may have changed again
-        )
+        self._pending_checks[name] = None  # the move may have failed, or the placement may have changed again
 
     async def _move_busiest_database_to_own_processes(self) -> None:
-        awake = self._database_entry_store.awake_databases
-        for name, rate in self._busy_database_tracker.persistently_busy_databases(boottime()):
-            entry = self._database_entry_store.find_active_database(name)
+        awake = self._databases.awake_databases
+        for name, rate in self._busy_tracker.persistently_busy_databases(boottime()):
+            entry = self._databases.find_active_database(name)
             if entry is None or not entry.primary_host_actor or not self._may_move_database(entry):
                 continue
             slots = max_databases_with_own_actors(
-                self._config, len(await self._follower_node_monitor.nodes_eligible_for_actors(cached=True))
+                self._config, len(await self._node_monitor.nodes_eligible_for_actors(cached=True))
             )
             if awake.used_and_reserved_slot_count("") >= slots:
                 displaced_name = promotion.database_to_move_to_shared_host(
                     await self._measure_query_rates_of_own_process_databases(), rate
                 )
-                is_still_busy = name in dict(
-                    self._busy_database_tracker.persistently_busy_databases(boottime())
-                )
+                is_still_busy = name in dict(self._busy_tracker.persistently_busy_databases(boottime()))
                 if not (
                     displaced_name
                     and is_still_busy
                     and await self._move_database(
-                        displaced_name, self._database_mover.move_to_shared_host, for_load=True
+                        displaced_name, self._mover.move_to_shared_host, for_load=True
                     )
                 ):
                     return
             if awake.used_and_reserved_slot_count("") < slots:
-                await self._move_database(name, self._database_mover.move_to_dedicated_actors, for_load=True)
+                await self._move_database(name, self._mover.move_to_dedicated_actors, for_load=True)
             return
 
     async def _move_database(
         self, name: str, move: Callable[[str], Awaitable[bool]], *, for_load: bool = False
     ) -> bool:
-        entry = self._database_entry_store.find_active_database(name)
+        entry = self._databases.find_active_database(name)
         if for_load and (entry is None or not self._may_move_database(entry)):
             return False
         with contextlib.suppress(Error):
             if await move(name):
-                self._move_cooldown_end_by_database[name] = (
-                    boottime() + promotion.DATABASE_MOVE_COOLDOWN_SECONDS
-                )
+                self._cooldown_ends[name] = boottime() + promotion.DATABASE_MOVE_COOLDOWN_SECONDS
                 return True
-        self._move_retry_at_by_database[name] = boottime() + _MOVE_RETRY_SECONDS
+        self._retry_times[name] = boottime() + _MOVE_RETRY_SECONDS
         return False
 
     def _effective_placement_mode(self, entry: DatabaseEntry) -> PlacementMode:
         return effective_placement_mode(entry.placement_mode, self._config)
 
     def _may_move_database(self, entry: DatabaseEntry) -> bool:
-        is_cooling_down = (
-            entry.name in self._move_cooldown_end_by_database or entry.name in self._move_retry_at_by_database
-        )
+        is_cooling_down = entry.name in self._cooldown_ends or entry.name in self._retry_times
         return self._effective_placement_mode(entry) is PlacementMode.AUTO and not is_cooling_down
 
     async def _measure_query_rates_of_own_process_databases(self) -> dict[str, float]:
         """Return the queries per second of each database that has its own actors and may move into a host actor."""
-        awake = self._database_entry_store.awake_databases
+        awake = self._databases.awake_databases
         entries = [
             awake.entries_by_name[name]
             for name in awake.databases_with_own_processes

@@ -100,13 +100,13 @@ class HostSupervisor:
         self.has_applied_full_assignments = False
         self.busiest_actor_query_rates: tuple[tuple[str, float], ...] = ()
         self._cluster = context.cluster
-        self._awake_databases = context.databases.awake_databases
-        self._is_responding = self._are_actor_assignments_synced = False
-        self._assignment_sync_request_id = 0
-        self._assignment_sync_needed = asyncio.Event()
-        self._cut_off_from_followers_since: float | None = None
-        self._next_relocation_allowed_at = 0.0
-        self._host_replacement_lock = asyncio.Lock()
+        self._awake = context.databases.awake_databases
+        self._is_responding = self._is_synced = False
+        self._sync_request_id = 0
+        self._sync_needed = asyncio.Event()
+        self._cut_off_since: float | None = None
+        self._next_relocation_at = 0.0
+        self._replacement_lock = asyncio.Lock()
         self._stop_event = asyncio.Event()
         context.spawn_task(self._run())
 
@@ -130,7 +130,7 @@ class HostSupervisor:
 
     async def stop(self) -> None:
         """Kill the host actor and stop supervising it. If that fails, raise an `Error` and keep supervising."""
-        async with self._host_replacement_lock:
+        async with self._replacement_lock:
             await self._dependencies.databases.catalogue.check_lease()
             await self._cluster.kill_actor(self.name)
             self._stop_event.set()
@@ -141,13 +141,11 @@ class HostSupervisor:
 
         The capacity is given as 0 while the host actor is unavailable for new ones.
         """
-        is_available = (
-            self._is_responding and self._are_actor_assignments_synced and not self.is_about_to_stop
-        )
+        is_available = self._is_responding and self._is_synced and not self.is_about_to_stop
         return HostActorOccupancy(
             self.name,
             self.node,
-            self._awake_databases.used_and_reserved_slot_count(self.name),
+            self._awake.used_and_reserved_slot_count(self.name),
             self.max_hosted_actors if is_available else 0,
         )
 
@@ -179,28 +177,28 @@ class HostSupervisor:
                 self._request_assignment_sync()
 
     def _request_assignment_sync(self) -> None:
-        self._are_actor_assignments_synced = False
-        self._assignment_sync_needed.set()
+        self._is_synced = False
+        self._sync_needed.set()
 
     async def _run_assignment_sync(self) -> None:
         while True:
-            await self._assignment_sync_needed.wait()
-            self._assignment_sync_needed.clear()
-            request = self._assignment_sync_request_id
+            await self._sync_needed.wait()
+            self._sync_needed.clear()
+            request = self._sync_request_id
             try:
                 # A deposed registry must not fill a restarted host with the guests of an earlier catalogue.
                 await self._dependencies.databases.catalogue.check_lease()
                 version, guests = (
                     self._dependencies.message_version_counter.next_version(),
-                    self._awake_databases.actor_configs_for_host(self.name),
+                    self._awake.actor_configs_for_host(self.name),
                 )
                 host = self._cluster.actor_proxy(Host, self.name)
                 await host.apply_guest_assignments(HostActorAssignments(version, guests, (), True, request))
             except Error:
-                self._assignment_sync_needed.set()
+                self._sync_needed.set()
                 await asyncio.sleep(_HOST_PROBE_INTERVAL_SECONDS)
             else:
-                self._are_actor_assignments_synced = not self._assignment_sync_needed.is_set()
+                self._is_synced = not self._sync_needed.is_set()
                 self.has_applied_full_assignments = True
                 self._dependencies.on_host_capacity_change()
 
@@ -224,7 +222,7 @@ class HostSupervisor:
         On the same node, its primaries and replicas keep their files. Raises an `Error` if this registry has
         no lease, or if a request to the cluster fails.
         """
-        async with self._host_replacement_lock:
+        async with self._replacement_lock:
             await (
                 self._dependencies.databases.catalogue.check_lease()
             )  # it may be the registry that is cut off
@@ -256,8 +254,8 @@ class HostSupervisor:
         self.busiest_actor_query_rates = report.busiest_actor_query_rates
         self._is_responding = True
         if report.full_list_request_id:
-            self._assignment_sync_request_id = report.full_list_request_id
-            self._assignment_sync_needed.set()
+            self._sync_request_id = report.full_list_request_id
+            self._sync_needed.set()
         self._dependencies.on_host_report(self, report)
         self._dependencies.on_host_capacity_change()
 
@@ -307,7 +305,7 @@ class HostSupervisor:
             return
         self.node = failure.process_state.node or self.node
         if failure.cause is RestartCause.CRASH:  # no actor has the name
-            async with self._host_replacement_lock:
+            async with self._replacement_lock:
                 await self._cluster.start_host(self.name, self.region, self.node)
         else:
             log.write_log_event(log.LogEvent("state", f"replacing {self.name}, which does not respond"))
@@ -317,8 +315,8 @@ class HostSupervisor:
         """Move the host actor to another node if it cannot reach followers that the registry can reach."""
         quorum = majority(limits.FOLLOWERS)
         now = boottime()
-        if len(report.unresponsive_followers) < quorum or now < self._next_relocation_allowed_at:
-            self._cut_off_from_followers_since = None
+        if len(report.unresponsive_followers) < quorum or now < self._next_relocation_at:
+            self._cut_off_since = None
             return
         has_other_node = (
             len(await self._dependencies.follower_node_monitor.nodes_eligible_for_actors(cached=True)) > 1
@@ -332,11 +330,11 @@ class HostSupervisor:
             )
             < quorum
         ):
-            self._cut_off_from_followers_since = None
-        elif self._cut_off_from_followers_since is None:
-            self._cut_off_from_followers_since = now
-        elif now - self._cut_off_from_followers_since >= _PARTITIONED_HOST_GRACE_SECONDS:
-            self._next_relocation_allowed_at = (
+            self._cut_off_since = None
+        elif self._cut_off_since is None:
+            self._cut_off_since = now
+        elif now - self._cut_off_since >= _PARTITIONED_HOST_GRACE_SECONDS:
+            self._next_relocation_at = (
                 now
                 + _MIN_HOST_RELOCATION_INTERVAL_SECONDS
                 * self._dependencies.failure_detector.failure_timeout_multiplier(self.name)

@@ -59,7 +59,7 @@ class HostPool:
         before_kill: Callable[[str], Awaitable[None]],
     ) -> None:
         self._before_kill = before_kill
-        self._supervisor_dependencies = HostSupervisorDependencies(
+        self._dependencies = HostSupervisorDependencies(
             cluster,
             databases,
             versions,
@@ -71,11 +71,11 @@ class HostPool:
             actors_that_failed_to_close,
             self.notify_slot_waiters,
         )
-        self._awake_databases = databases.awake_databases
+        self._awake = databases.awake_databases
         self._settings = settings
         self._supervisors: dict[str, HostSupervisor] = {}
-        self._capacity_changed_event = asyncio.Event()
-        self._last_eviction_poll_at_by_host: dict[str, float] = {}
+        self._capacity_changed = asyncio.Event()
+        self._eviction_polled_at: dict[str, float] = {}
         self._last_node_by_closed_actor: BoundedStringKeyCache[str] = BoundedStringKeyCache(
             _CLOSED_ACTOR_NODE_CACHE_SIZE
         )
@@ -87,15 +87,15 @@ class HostPool:
 
     def __getitem__(self, name: str) -> HostSupervisor:
         if name not in self._supervisors:
-            self._supervisors[name] = HostSupervisor(name, "", self._supervisor_dependencies)
+            self._supervisors[name] = HostSupervisor(name, "", self._dependencies)
         return self._supervisors[name]
 
     async def adopt_existing_hosts(self) -> None:
         """Start to supervise each host actor that is running, or has primaries or replicas assigned to it."""
         for name in sorted(
             {
-                *await self._supervisor_dependencies.cluster.host_names(),
-                *self._awake_databases.non_empty_host_names,
+                *await self._dependencies.cluster.host_names(),
+                *self._awake.non_empty_host_names,
             }
         ):
             _ = self[name]
@@ -105,7 +105,7 @@ class HostPool:
 
         Raises an `Error` if it still has primaries or replicas, or cannot be killed.
         """
-        if guests := self._awake_databases.used_and_reserved_slot_count(name):
+        if guests := self._awake.used_and_reserved_slot_count(name):
             raise Unreachable(name, f"the host still has {guests:,} guests")
         await self._before_kill(name)
         await self[name].stop()
@@ -113,8 +113,8 @@ class HostPool:
 
     def notify_slot_waiters(self) -> None:
         """Wake the tasks that wait for a host actor to have room for a primary or replica."""
-        self._capacity_changed_event.set()
-        self._capacity_changed_event = asyncio.Event()
+        self._capacity_changed.set()
+        self._capacity_changed = asyncio.Event()
 
     def on_hosted_actor_closed(self, actor: str, host: str) -> None:
         """Remember which node keeps a closed primary's or replica's files, and wake tasks that need a slot."""
@@ -151,7 +151,7 @@ class HostPool:
             ):
                 break
             await self._wait_for_free_host_slot(actor, group, boottime() - began)
-        with self._awake_databases.reserve_host_actor_slot(actor, host):
+        with self._awake.reserve_host_actor_slot(actor, host):
             yield host
 
     async def has_room_on_another_host(self, host: HostSupervisor) -> bool:
@@ -168,9 +168,7 @@ class HostPool:
         nodes = (
             ()
             if self._settings.simulated_region_names
-            else await self._supervisor_dependencies.follower_node_monitor.nodes_eligible_for_actors(
-                cached=True
-            )
+            else await self._dependencies.follower_node_monitor.nodes_eligible_for_actors(cached=True)
         )
         return [one for one in nodes if one.region == region]
 
@@ -189,11 +187,11 @@ class HostPool:
             name = next(
                 name for number in count() if (name := group.host_name(number)) not in self._supervisors
             )
-            self._supervisors[name] = HostSupervisor(name, node, self._supervisor_dependencies)
+            self._supervisors[name] = HostSupervisor(name, node, self._dependencies)
 
     async def _wait_for_free_host_slot(self, actor: str, group: HostGroup, waited_seconds: float) -> None:
         loads = self._host_occupancies(group)
-        changed = self._capacity_changed_event
+        changed = self._capacity_changed
         if all(one.max_primaries_and_replicas for one in loads) and waited_seconds >= _FREE_SLOT_WAIT_SECONDS:
             raise Overloaded(
                 f"The hosts of region {group.region!r} are full, and none of their databases is idle.",
@@ -205,11 +203,10 @@ class HostPool:
         for one in loads:
             if (
                 one.max_primaries_and_replicas
-                and boottime() - self._last_eviction_poll_at_by_host.get(one.name, 0.0)
-                >= _EVICTION_POLL_SECONDS
+                and boottime() - self._eviction_polled_at.get(one.name, 0.0) >= _EVICTION_POLL_SECONDS
             ):
-                self._last_eviction_poll_at_by_host[one.name] = boottime()
-                self._supervisor_dependencies.spawn_task(
+                self._eviction_polled_at[one.name] = boottime()
+                self._dependencies.spawn_task(
                     self[one.name].refresh_load_report()
                 )  # its report starts evictions
         with contextlib.suppress(TimeoutError):

@@ -57,10 +57,10 @@ class DatabaseMover:
         monitor: FollowerNodeMonitor,
         regions: Regions,
     ) -> None:
-        self._follower_node_monitor = monitor
+        self._node_monitor = monitor
         self._regions = regions
-        self._database_entry_store = databases
-        self._actor_reconciler = reconciler
+        self._databases = databases
+        self._reconciler = reconciler
         self._host_pool = hosts
         self._cluster = cluster
 
@@ -70,8 +70,8 @@ class DatabaseMover:
         It stays if it is not in a host actor, its node is draining, or its primary cannot be drained in time.
         """
         actor = primary_actor_name(name)
-        async with self._database_entry_store.lock_database_name(name):
-            entry = self._database_entry_store.find_active_database(name)
+        async with self._databases.lock_database_name(name):
+            entry = self._databases.find_active_database(name)
             if (
                 entry is None
                 or not entry.primary_host_actor
@@ -79,22 +79,20 @@ class DatabaseMover:
             ):
                 return False
             try:
-                await self._actor_reconciler.reconcile(
-                    name, replicas=False
-                )  # an earlier standby must be gone
-                with self._database_entry_store.awake_databases.reserve_host_actor_slot(actor, ""):
-                    await self._actor_reconciler.start_standby_primary(
+                await self._reconciler.reconcile(name, replicas=False)  # an earlier standby must be gone
+                with self._databases.awake_databases.reserve_host_actor_slot(actor, ""):
+                    await self._reconciler.start_standby_primary(
                         entry, self._host_pool[entry.primary_host_actor].node
                     )
                     await self._cluster.actor_proxy(
                         Primary, actor, seconds=limits.ACTOR_START_TIMEOUT_SECONDS
                     ).status()
                     if is_drained := await self._drain_primary_queries(entry):
-                        await self._database_entry_store.commit_entry(entry.with_host_actor_assignments({}))
+                        await self._databases.commit_entry(entry.with_host_actor_assignments({}))
             except BaseException:
-                self._actor_reconciler.schedule_reconcile(name)
+                self._reconciler.schedule_reconcile(name)
                 raise
-            await self._actor_reconciler.reconcile(name)
+            await self._reconciler.reconcile(name)
             return is_drained
 
     async def move_to_shared_host(self, name: str) -> bool:
@@ -103,8 +101,8 @@ class DatabaseMover:
         It stays if it has no dedicated actors, or its primary cannot be drained in time.
         """
         actor = primary_actor_name(name)
-        async with self._database_entry_store.lock_database_name(name):
-            entry = self._database_entry_store.find_active_database(name)
+        async with self._databases.lock_database_name(name):
+            entry = self._databases.find_active_database(name)
             if entry is None or entry.primary_host_actor:
                 return False
             node = (await self._cluster.actor_process_state(actor)).node
@@ -113,10 +111,8 @@ class DatabaseMover:
             ) as host:
                 if not await self._drain_primary_queries(entry):
                     return False
-                await self._database_entry_store.commit_entry(
-                    entry.with_host_actor_assignments({actor: host})
-                )
-            await self._actor_reconciler.reconcile(name)
+                await self._databases.commit_entry(entry.with_host_actor_assignments({actor: host}))
+            await self._reconciler.reconcile(name)
             return True
 
     async def evacuate_and_replace_host(self, host: HostSupervisor, stuck: tuple[str, ...]) -> None:
@@ -139,23 +135,20 @@ class DatabaseMover:
             async with asyncio.timeout(_HOST_EVACUATION_TIMEOUT_SECONDS):
                 if await self._host_pool.has_room_on_another_host(host):
                     await asyncio.gather(
-                        *map(
-                            evacuate,
-                            self._database_entry_store.awake_databases.actors_assigned_to_host(host.name),
-                        )
+                        *map(evacuate, self._databases.awake_databases.actors_assigned_to_host(host.name))
                     )
         await host.replace_host()
 
     async def _pin_database_to_dedicated_actors(self, name: str, stuck: tuple[str, ...]) -> None:
-        async with self._database_entry_store.lock_database_name(name):
-            entry = await self._database_entry_store.get(name)
+        async with self._databases.lock_database_name(name):
+            entry = await self._databases.get(name)
             if entry.primary_host_actor and primary_actor_name(name) not in stuck:
                 with contextlib.suppress(Error):
                     await self._drain_primary_with_retries(entry, 0.0)
             pinned = msgspec.structs.replace(entry, placement_mode=PlacementMode.DEDICATED.value)
-            await self._database_entry_store.commit_entry(pinned.with_host_actor_assignments({}))
+            await self._databases.commit_entry(pinned.with_host_actor_assignments({}))
             with contextlib.suppress(Error):  # it goes on in the background
-                await self._actor_reconciler.reconcile(name)
+                await self._reconciler.reconcile(name)
 
     async def relocate_dedicated_actor(self, actor: str, source: str, node: str = "") -> None:
         """Move a primary or replica that has its own process off the node `source`, and wait until it is up.
@@ -163,19 +156,19 @@ class DatabaseMover:
         For a primary, `node` is the preferred destination.
         """
         name = database_of_actor(actor)
-        async with self._database_entry_store.lock_database_name(name):
-            entry = self._database_entry_store.find_active_database(name)
+        async with self._databases.lock_database_name(name):
+            entry = self._databases.find_active_database(name)
             if (
                 entry is None or entry.host_actor_by_primary_or_replica.get(actor) != ""
             ):  # the actor should not run at all
-                self._actor_reconciler.mark_actors_possibly_running(name, (actor,))
-                await self._actor_reconciler.reconcile(name)
+                self._reconciler.mark_actors_possibly_running(name, (actor,))
+                await self._reconciler.reconcile(name)
                 return
             if (await self._cluster.actor_process_state(actor)).node != source:
                 return
             if actor == primary_actor_name(name):
                 await self._drain_primary_with_retries(entry, limits.DRAIN_TRANSACTION_SECONDS)
-            await self._actor_reconciler.relocate_dedicated_actor(entry, actor, source, node)
+            await self._reconciler.relocate_dedicated_actor(entry, actor, source, node)
         await self._cluster.actor_proxy(
             ActorService, actor, seconds=limits.ACTOR_START_TIMEOUT_SECONDS
         ).wait_until_started()
@@ -186,7 +179,7 @@ class DatabaseMover:
         That node has a host actor with a free slot. One is started if necessary.
         """
         async with (
-            self._database_entry_store.lock_database_name(database_of_actor(actor)),
+            self._databases.lock_database_name(database_of_actor(actor)),
             self._host_pool.reserve_host_actor_slot(actor, source.group) as host,
         ):
             return self._host_pool[host].node
@@ -199,17 +192,17 @@ class DatabaseMover:
         A primary gets about `seconds` to finish its queries and transactions.
         """
         name = database_of_actor(actor)
-        async with self._database_entry_store.lock_database_name(name):
-            entry = self._database_entry_store.find_active_database(name)
+        async with self._databases.lock_database_name(name):
+            entry = self._databases.find_active_database(name)
             if entry is None or entry.hosts_by_actor.get(actor) != source.name:
                 return
             async with self._host_pool.reserve_host_actor_slot(actor, source.group, node) as host:
                 if actor == primary_actor_name(name):
                     await self._drain_primary_with_retries(entry, seconds)
-                await self._database_entry_store.commit_entry(
+                await self._databases.commit_entry(
                     entry.with_host_actor_assignments(entry.hosts_by_actor | {actor: host})
                 )
-            await self._actor_reconciler.reconcile(name)
+            await self._reconciler.reconcile(name)
 
     async def move_primary_to_region(self, seen: DatabaseEntry) -> None:
         """Move an active database's primary to the region `seen.moving_to`, and wait until it is open.
@@ -225,18 +218,18 @@ class DatabaseMover:
         node = (await self.choose_follower_near(group.region, (group.region,))).node
         if seen.primary_host_actor:
             async with (
-                self._database_entry_store.lock_database_name(seen.name),
+                self._databases.lock_database_name(seen.name),
                 self._host_pool.reserve_host_actor_slot(actor, group) as host,
             ):
                 node = self._host_pool[host].node or node
         if node != source:
             await self.prefetch_to_node(seen, node)
-        async with self._database_entry_store.lock_and_get_current_entry(seen) as entry:
+        async with self._databases.lock_and_get_current_entry(seen) as entry:
             if entry.moving_to != group.region:
                 return
             moved = msgspec.structs.replace(entry, region=group.region)
             if entry.state is not DatabaseState.ACTIVE:
-                await self._database_entry_store.commit_entry(moved)
+                await self._databases.commit_entry(moved)
                 return
             async with contextlib.AsyncExitStack() as stack:
                 if entry.primary_host_actor:
@@ -245,10 +238,10 @@ class DatabaseMover:
                     )
                     moved = moved.with_host_actor_assignments(entry.hosts_by_actor | {actor: host})
                 await self._drain_primary_with_retries(entry, limits.DRAIN_TRANSACTION_SECONDS)
-                moved = await self._database_entry_store.commit_entry(moved)
+                moved = await self._databases.commit_entry(moved)
             if not moved.primary_host_actor:
-                await self._actor_reconciler.relocate_dedicated_actor(moved, actor, "", node)
-            await self._actor_reconciler.reconcile(seen.name)
+                await self._reconciler.relocate_dedicated_actor(moved, actor, "", node)
+            await self._reconciler.reconcile(seen.name)
         await self._cluster.actor_proxy(
             Primary, actor, host=moved.primary_host_actor, seconds=limits.ACTOR_START_TIMEOUT_SECONDS
         ).wait_until_started()
@@ -258,7 +251,7 @@ class DatabaseMover:
         if entry.region != entry.moving_to or entry.primary_host_actor:
             return entry.region == entry.moving_to
         status = await self._cluster.actor_proxy(Primary, primary_actor_name(entry.name)).status()
-        sites = sites_in(self._follower_node_monitor.follower_locations, (entry.region,))
+        sites = sites_in(self._node_monitor.follower_locations, (entry.region,))
         return status.region == entry.region and any(site.node == node for site in sites)
 
     async def prefetch_to_node(self, entry: DatabaseEntry, node: str) -> None:
@@ -278,7 +271,7 @@ class DatabaseMover:
             raise Unreachable(
                 actor, "its node may hold the only evidence of a lost write. See `raylite status`"
             )
-        sites = await self._follower_node_monitor.available_follower_locations(cached=True)
+        sites = await self._node_monitor.available_follower_locations(cached=True)
         if name := next((site.follower for site in sites if site.node == node), ""):
             follower = self._cluster.actor_proxy(
                 Follower, name, seconds=limits.NODE_DRAIN_DB_COPY_TIMEOUT_SECONDS
@@ -287,7 +280,7 @@ class DatabaseMover:
 
     async def choose_follower_near(self, region: str, within: Sequence[str] = ()) -> FollowerLocation:
         """Return the location of a follower on a node that is not draining, as near to `region` as possible."""
-        sites = sites_in(await self._follower_node_monitor.available_follower_locations(), within)
+        sites = sites_in(await self._node_monitor.available_follower_locations(), within)
         if not sites:
             raise Unreachable(
                 f"the nodes in {', '.join(within)}" if within else "the other nodes",

@@ -75,31 +75,28 @@ class DatabaseActorReconciler:
         before_kill: Callable[[str], Awaitable[None]],
     ) -> None:
         self._before_kill = before_kill
-        self._database_entry_store = databases
-        self._awake_databases = databases.awake_databases
+        self._databases = databases
+        self._awake = databases.awake_databases
         self._cluster = cluster
         self._host_pool = hosts
-        self._follower_node_monitor = surveyor
-        self._log_bootstrapper = bootstrapper
-        self._database_rebuilder = rebuilding
-        self._route_publisher = route_publisher
+        self._node_monitor = surveyor
+        self._bootstrapper = bootstrapper
+        self._rebuilder = rebuilding
+        self._publisher = route_publisher
         self._config = config
         self._spawn_task = spawn
-        self._tracked_actors_by_database: dict[str, list[TrackedDatabaseActor]] = {}
-        self._needs_reconcile_by_database: dict[str, bool] = {}
-        self._error_message_by_database: dict[str, str] = {}
+        self._tracked_actors: dict[str, list[TrackedDatabaseActor]] = {}
+        self._needs_reconcile: dict[str, bool] = {}
+        self._errors: dict[str, str] = {}
         self.node_with_cloned_file: dict[str, str] = {}
         """By database id, the node on which a new fork's primary should start."""
-        self._reconcile_semaphore = asyncio.Semaphore(limits.MAX_DATABASES_RECONCILED_AT_ONCE)
-        self._dedicated_actor_start_queue = ActorStartQueue(cluster, self.schedule_reconcile, spawn)
+        self._slots = asyncio.Semaphore(limits.MAX_DATABASES_RECONCILED_AT_ONCE)
+        self._start_queue = ActorStartQueue(cluster, self.schedule_reconcile, spawn)
 
     @property
     def problem_messages(self) -> tuple[str, ...]:
         """Messages about the databases whose actors could not be made to match the catalogue, with the reasons."""
-        found = [
-            f"database {name!r} could not start: {why}"
-            for name, why in self._error_message_by_database.items()
-        ]
+        found = [f"database {name!r} could not start: {why}" for name, why in self._errors.items()]
         hidden = len(found) - _MAX_LISTED_PROBLEMS
         return (
             *found[:_MAX_LISTED_PROBLEMS],
@@ -110,8 +107,8 @@ class DatabaseActorReconciler:
         """Record and reconcile the actors left by an earlier registry, which may have died at any step."""
         running = dict.fromkeys(await self._cluster.own_process_database_actor_names())
         await self._host_pool.adopt_existing_hosts()  # each host gets a complete list
-        for name, entry in self._awake_databases.entries_by_name.items():
-            self._tracked_actors_by_database[name] = [
+        for name, entry in self._awake.entries_by_name.items():
+            self._tracked_actors[name] = [
                 TrackedDatabaseActor(actor, host, entry.database_id, bool(host) or actor in running)
                 for actor, host in entry.host_actor_by_primary_or_replica.items()
             ]
@@ -133,7 +130,7 @@ class DatabaseActorReconciler:
         return next(
             (
                 instance
-                for instance in self._tracked_actors_by_database.get(name, ())
+                for instance in self._tracked_actors.get(name, ())
                 if instance.actor_name == primary_actor_name(name)
             ),
             None,
@@ -141,7 +138,7 @@ class DatabaseActorReconciler:
 
     def has_started_dedicated_actor(self, actor: str) -> bool:
         """Return whether a dedicated actor of this name was started, and should still run."""
-        instances = self._tracked_actors_by_database.get(database_of_actor(actor), ())
+        instances = self._tracked_actors.get(database_of_actor(actor), ())
         return any(
             instance.actor_name == actor
             and instance.is_started
@@ -163,38 +160,38 @@ class DatabaseActorReconciler:
 
     def schedule_reconcile(self, name: str) -> None:
         """Reconcile a database in the background, and retry until that succeeds."""
-        if name not in self._needs_reconcile_by_database:
+        if name not in self._needs_reconcile:
             self._spawn_task(self._reconcile_with_retries(name))
-        self._needs_reconcile_by_database[name] = True
+        self._needs_reconcile[name] = True
 
     async def _reconcile_with_retries(self, name: str) -> None:
         attempt = 0
-        while self._needs_reconcile_by_database[name]:
-            self._needs_reconcile_by_database[name] = False
+        while self._needs_reconcile[name]:
+            self._needs_reconcile[name] = False
             try:
-                async with self._reconcile_semaphore, self._database_entry_store.lock_database_name(name):
+                async with self._slots, self._databases.lock_database_name(name):
                     await self.reconcile(name)
             except Error as error:
-                self._error_message_by_database[name] = error.summary
-                self._needs_reconcile_by_database[name] = True
+                self._errors[name] = error.summary
+                self._needs_reconcile[name] = True
                 await asyncio.sleep(
                     _RECONCILE_RETRY_BACKOFF.delay_seconds(attempt, machine.current_machine.random())
                 )
                 attempt += 1
-        del self._needs_reconcile_by_database[name]
-        self._error_message_by_database.pop(name, None)
+        del self._needs_reconcile[name]
+        self._errors.pop(name, None)
 
     # The caller of each of the following methods holds the database's lock.
 
     def mark_actors_possibly_running(self, name: str, actors: Iterable[str]) -> None:
         """Record dedicated actors that may be running. The next `reconcile` stops those that should not."""
-        instances = self._tracked_actors_by_database.setdefault(name, [])
+        instances = self._tracked_actors.setdefault(name, [])
         known = {instance.actor_name for instance in instances if not instance.host_actor_name}
         instances += [TrackedDatabaseActor(actor, "", "") for actor in actors if actor not in known]
 
     def restart_database_actors(self, name: str) -> None:
         """Restart a database's primary and replicas in the background, if the catalogue still has them."""
-        for instance in self._tracked_actors_by_database.get(name, ()):
+        for instance in self._tracked_actors.get(name, ()):
             instance.database_id = ""
         self.schedule_reconcile(name)
 
@@ -205,7 +202,7 @@ class DatabaseActorReconciler:
         catalogue has recorded the move, and otherwise stops it.
         """
         instance = TrackedDatabaseActor(primary_actor_name(entry.name), "", entry.database_id)
-        self._tracked_actors_by_database.setdefault(entry.name, []).append(instance)
+        self._tracked_actors.setdefault(entry.name, []).append(instance)
         await self._cluster.start_primary(
             primary_config(entry, 2 * limits.ACTOR_START_TIMEOUT_SECONDS), node=node
         )
@@ -231,12 +228,12 @@ class DatabaseActorReconciler:
     async def ensure_log_bootstrapped(self, entry: DatabaseEntry) -> DatabaseEntry:
         """Give a database followers and a log, unless it has them. Return its current entry."""
         if entry.members is None:
-            await self._database_rebuilder.upload_recovery_epoch_start(entry)
-            entry = await self._database_entry_store.commit_entry(
-                entry, await self._log_bootstrapper.create_initial_membership(entry)
+            await self._rebuilder.upload_recovery_epoch_start(entry)
+            entry = await self._databases.commit_entry(
+                entry, await self._bootstrapper.create_initial_membership(entry)
             )
         if entry.state in (DatabaseState.CREATING, DatabaseState.RECOVERING):
-            await self._log_bootstrapper.bootstrap_if_needed(entry)
+            await self._bootstrapper.bootstrap_if_needed(entry)
         return entry
 
     @contextlib.asynccontextmanager
@@ -252,14 +249,14 @@ class DatabaseActorReconciler:
             entry.name
         )  # after the commit, a later registry would take them for wanted
         entry = await self.ensure_log_bootstrapped(entry)
-        nodes = await self._follower_node_monitor.nodes_eligible_for_actors(cached=True)
-        regions = await self._follower_node_monitor.regions(cached=True)
+        nodes = await self._node_monitor.nodes_eligible_for_actors(cached=True)
+        regions = await self._node_monitor.regions(cached=True)
         entry, actor = (
             entry_with_added_replica_regions(entry, regions).with_state(DatabaseState.ACTIVE),
             primary_actor_name(entry.name),
         )
         if await self._should_wake_in_dedicated_actors(entry, len(nodes), briefly=briefly):
-            with self._awake_databases.reserve_host_actor_slot(actor, ""):
+            with self._awake.reserve_host_actor_slot(actor, ""):
                 yield entry
         else:
             async with self._host_pool.reserve_host_actor_slot(
@@ -282,11 +279,11 @@ class DatabaseActorReconciler:
         if mode is not PlacementMode.AUTO:
             return mode is PlacementMode.DEDICATED
         slots = host_placement.max_databases_with_own_actors(self._config, nodes)
-        if briefly or len(self._awake_databases.entries_by_name) > slots:
+        if briefly or len(self._awake.entries_by_name) > slots:
             return False
         return (
-            await self._database_entry_store.catalogue.count_databases() <= slots
-            and self._awake_databases.used_and_reserved_slot_count("") < slots
+            await self._databases.catalogue.count_databases() <= slots
+            and self._awake.used_and_reserved_slot_count("") < slots
         )
 
     async def reconcile(self, name: str, *, replicas: bool = True) -> None:
@@ -297,17 +294,17 @@ class DatabaseActorReconciler:
         starts in the background.
         """
         try:
-            entry = self._awake_databases.entries_by_name.get(name)
+            entry = self._awake.entries_by_name.get(name)
             if entry is not None and entry.state is DatabaseState.RECOVERING:
                 async with self.prepare_database_wake(entry) as active:
-                    entry = await self._database_entry_store.commit_entry(active)
+                    entry = await self._databases.commit_entry(active)
             if entry is None:
-                self._route_publisher.mark_route_changed(name)
+                self._publisher.mark_route_changed(name)
                 await self._stop_unwanted_actors(name)
                 return
             await self._stop_unwanted_actors(name, only=primary_actor_name(name))
             await self._start_actor(entry, primary_actor_name(name))
-            self._route_publisher.mark_route_changed(name)
+            self._publisher.mark_route_changed(name)
             if replicas:
                 await self._send_limits(entry)
                 await self._reconcile_replicas(entry)
@@ -321,13 +318,13 @@ class DatabaseActorReconciler:
         async with self._host_pool.reserve_host_actor_slot(
             actor, HostGroup(region, entry.allowed_regions)
         ) as host:
-            entry = await self._database_entry_store.commit_entry(
+            entry = await self._databases.commit_entry(
                 entry.with_host_actor_assignments(entry.hosts_by_actor | {actor: host})
             )
         try:
             await self._start_actor(entry, actor)
         finally:
-            self._route_publisher.mark_route_changed(entry.name)
+            self._publisher.mark_route_changed(entry.name)
         return entry
 
     async def _send_limits(self, entry: DatabaseEntry) -> None:
@@ -351,7 +348,7 @@ class DatabaseActorReconciler:
 
     async def _start_actor(self, entry: DatabaseEntry, actor: str) -> None:
         host_actor_name = entry.hosts_by_actor.get(actor, "")
-        instances = self._tracked_actors_by_database.setdefault(entry.name, [])
+        instances = self._tracked_actors.setdefault(entry.name, [])
         instance = next(
             (one for one in instances if (one.actor_name, one.host_actor_name) == (actor, host_actor_name)),
             None,
@@ -379,9 +376,9 @@ class DatabaseActorReconciler:
         """
         max_starts = sum(
             max(CONCURRENT_STARTS_PER_NODE, node.cpus)
-            for node in await self._follower_node_monitor.nodes_eligible_for_actors(cached=True)
+            for node in await self._node_monitor.nodes_eligible_for_actors(cached=True)
         )
-        if not self._dedicated_actor_start_queue.try_acquire_start_slot(actor, max_starts):
+        if not self._start_queue.try_acquire_start_slot(actor, max_starts):
             return False
         try:
             if actor == primary_actor_name(entry.name):
@@ -391,14 +388,14 @@ class DatabaseActorReconciler:
             else:
                 await self._cluster.start_replica(entry, region_of_replica(actor))
         except BaseException:
-            self._dedicated_actor_start_queue.remove(actor)
+            self._start_queue.remove(actor)
             raise
-        self._dedicated_actor_start_queue.release_slot_when_up(actor)
+        self._start_queue.release_slot_when_up(actor)
         return True
 
     async def _stop_unwanted_actors(self, name: str, only: str = "") -> None:
-        entry = self._awake_databases.entries_by_name.get(name)
-        instances = self._tracked_actors_by_database.get(name, [])
+        entry = self._awake.entries_by_name.get(name)
+        instances = self._tracked_actors.get(name, [])
         wanted = (
             {
                 (actor, host, entry.database_id)
@@ -420,7 +417,7 @@ class DatabaseActorReconciler:
                 )
                 instances.remove(instance)
         if not instances:
-            self._tracked_actors_by_database.pop(name, None)
+            self._tracked_actors.pop(name, None)
 
     async def _stop_actor(self, instance: TrackedDatabaseActor, *, gracefully: bool) -> None:
         if instance.host_actor_name:
@@ -429,7 +426,7 @@ class DatabaseActorReconciler:
             )
             self._host_pool.on_hosted_actor_closed(instance.actor_name, instance.host_actor_name)
             return
-        self._dedicated_actor_start_queue.remove(instance.actor_name)
+        self._start_queue.remove(instance.actor_name)
         if gracefully:
             # The primary releases its lease, and tells its clients which requests it has not received. A killed
             # process could still swallow a request that is meant for the next primary of this name.

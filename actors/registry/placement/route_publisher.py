@@ -34,33 +34,29 @@ class RoutePublisher:
         versions: MessageVersionCounter,
         detector: FailureDetector,
     ) -> None:
-        self._awake_databases = awake
+        self._awake = awake
         self._cluster = cluster
-        self._message_version_counter = versions
+        self._versions = versions
         self._failure_detector = detector
-        self._delivered_table_version = 0
-        self._changed_database_names: dict[str, None] = {}
-        self._routes_changed_event = asyncio.Event()
-        self._publish_lock = asyncio.Lock()
+        self._delivered_version = 0
+        self._changed_names: dict[str, None] = {}
+        self._changed = asyncio.Event()
+        self._lock = asyncio.Lock()
 
     def mark_route_changed(self, name: str) -> None:
         """Mark a database's route as changed, so that it is sent to the routing actor soon."""
-        if (
-            self._delivered_table_version or self._publish_lock.locked()
-        ):  # otherwise the next message has every route
-            self._changed_database_names[name] = None
-        self._routes_changed_event.set()
+        if self._delivered_version or self._lock.locked():  # otherwise the next message has every route
+            self._changed_names[name] = None
+        self._changed.set()
 
     async def run(self) -> None:
         """Send changed routes to the routing actor, until cancelled."""
         while True:
-            await self._routes_changed_event.wait()
-            self._routes_changed_event.clear()
+            await self._changed.wait()
+            self._changed.clear()
             await self.publish_pending_changes()
             await asyncio.sleep(
-                _ROUTE_UPDATE_COALESCE_SECONDS
-                if self._delivered_table_version
-                else limits.RETRY_DELAY_SECONDS
+                _ROUTE_UPDATE_COALESCE_SECONDS if self._delivered_version else limits.RETRY_DELAY_SECONDS
             )
 
     async def publish_pending_changes(self) -> None:
@@ -77,10 +73,10 @@ class RoutePublisher:
 
         Raises an `Error` if they cannot be delivered.
         """
-        async with self._publish_lock:
-            since = 0 if whole else self._delivered_table_version
-            changed = self._changed_database_names
-            entries = self._awake_databases.entries_by_name
+        async with self._lock:
+            since = 0 if whole else self._delivered_version
+            changed = self._changed_names
+            entries = self._awake.entries_by_name
             if since and not changed:
                 return
             routes = {
@@ -90,15 +86,12 @@ class RoutePublisher:
             }
             gone = tuple(name for name in changed if name not in routes) if since else ()
             table = RoutingTable(
-                self._message_version_counter.next_version(),
-                routes,
-                base_version=since,
-                removed_databases=gone,
+                self._versions.next_version(), routes, base_version=since, removed_databases=gone
             )
-            self._changed_database_names = {}
-            self._delivered_table_version = 0
+            self._changed_names = {}
+            self._delivered_version = 0
             await self._cluster.publish_routing_table(table)
-            self._delivered_table_version = table.version
+            self._delivered_version = table.version
 
     async def check_routing_actor(self) -> None:
         """Resend the routing table if the routing actor's is out of date, and replace that actor if it hangs.
@@ -106,9 +99,9 @@ class RoutePublisher:
         Never raises.
         """
         with contextlib.suppress(Error):
-            expected = self._delivered_table_version
+            expected = self._delivered_version
             if await self._cluster.routing_table_version() < expected or not (
-                expected or self._publish_lock.locked()
+                expected or self._lock.locked()
             ):
                 await self.publish()
             return

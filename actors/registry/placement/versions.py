@@ -13,10 +13,10 @@ class MessageVersionCounter:
 
     def __init__(self) -> None:
         self.epoch = 0
-        self._issued_version_count = 0
+        self._issued_count = 0
 
     def next_version(self) -> int:
         """Return a message version that is higher than any issued by this registry or an earlier one."""
         assert self.epoch, "the catalogue is open"
-        self._issued_version_count += 1
-        return self.epoch << ASSIGNMENT_VERSION_COUNTER_BITS | self._issued_version_count
+        self._issued_count += 1
+        return self.epoch << ASSIGNMENT_VERSION_COUNTER_BITS | self._issued_count

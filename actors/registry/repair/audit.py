@@ -92,16 +92,16 @@ class FollowerLogAudit:
         clock: Callable[[], float] = boottime,
     ) -> None:
         self._fetch_catalogue_page = page
-        self._get_followers_on_live_nodes = present
-        self._send_check_logs_request = ask
+        self._get_live_followers = present
+        self._check_logs = ask
         self._repair_database = repair
-        self._get_max_concurrent_repairs = max_repairs
+        self._get_max_repairs = max_repairs
         self._now_seconds = clock
-        self._last_audited_database_name = ""
-        self._silent_since_by_follower: dict[str, float] = {}
-        self._last_repair_time_by_database: dict[str, float] = {}
-        self._follower_sets_seen_this_pass: set[frozenset[str]] = set()
-        self._follower_sets_seen_last_pass: set[frozenset[str]] = set()
+        self._last_name = ""
+        self._silent_since: dict[str, float] = {}
+        self._last_repair_at: dict[str, float] = {}
+        self._sets_this_pass: set[frozenset[str]] = set()
+        self._sets_last_pass: set[frozenset[str]] = set()
         self.database_ids_needing_compaction: set[str] = set()
         self.first_scan_done = asyncio.Event()
 
@@ -111,21 +111,17 @@ class FollowerLogAudit:
 
         An unresponsive follower is assumed to still hold its logs.
         """
-        return self._follower_sets_seen_last_pass | self._follower_sets_seen_this_pass
+        return self._sets_last_pass | self._sets_this_pass
 
     def record_database_follower_set(self, members: Members | None) -> None:
         """Record which followers hold a database's log, because the audit may not have reached that database yet."""
         if members is not None:
-            self._follower_sets_seen_this_pass.add(frozenset(member_follower_names(members)))
+            self._sets_this_pass.add(frozenset(member_follower_names(members)))
 
     def discard_results_for_followers(self, followers: Collection[str]) -> None:
         """Discard the audit results that name any of these followers, which are no longer members of any database."""
-        self._follower_sets_seen_last_pass = {
-            one for one in self._follower_sets_seen_last_pass if one.isdisjoint(followers)
-        }
-        self._follower_sets_seen_this_pass = {
-            one for one in self._follower_sets_seen_this_pass if one.isdisjoint(followers)
-        }
+        self._sets_last_pass = {one for one in self._sets_last_pass if one.isdisjoint(followers)}
+        self._sets_this_pass = {one for one in self._sets_this_pass if one.isdisjoint(followers)}
 
     async def run(self) -> None:
         """Check every database's follower logs once without repairs. Then check and repair them until cancelled."""
@@ -133,7 +129,7 @@ class FollowerLogAudit:
         while True:
             await asyncio.sleep(
                 limits.HIBERNATED_LOG_AUDIT_PAUSE_SECONDS
-                / (_PAGES_PER_AUDIT_INTERVAL if self._last_audited_database_name else 1)
+                / (_PAGES_PER_AUDIT_INTERVAL if self._last_name else 1)
             )
             with contextlib.suppress(Error):
                 while not await self.audit_next_page():
@@ -146,7 +142,7 @@ class FollowerLogAudit:
 
         async def ask(follower: str, message: m.FindMissingLogsRequest) -> object:
             # a silent follower causes only one timeout
-            return None if follower in silent else await self._send_check_logs_request(follower, message)
+            return None if follower in silent else await self._check_logs(follower, message)
 
         while not self.first_scan_done.is_set():
             try:
@@ -168,7 +164,7 @@ class FollowerLogAudit:
         for entry in entries:
             if members := member_follower_names(entry.members):
                 held = (one for one in members if entry.database_id not in (found[one] or ()))
-                self._follower_sets_seen_this_pass.add(frozenset(held))
+                self._sets_this_pass.add(frozenset(held))
 
     async def audit_next_page(self) -> bool:
         """Check that followers hold the logs of the next page of databases, and repair the hibernating ones.
@@ -176,22 +172,18 @@ class FollowerLogAudit:
         Databases that have lost the most copies of their log are repaired first. Return False if time ran out
         before all repairs had started. The next call then checks the same page.
         """
-        entries = await self._fetch_catalogue_page(self._last_audited_database_name, DATABASES_PER_AUDIT_PAGE)
-        found = await find_missing_logs(self._send_check_logs_request, entries)
+        entries = await self._fetch_catalogue_page(self._last_name, DATABASES_PER_AUDIT_PAGE)
+        found = await find_missing_logs(self._check_logs, entries)
         now = self._now_seconds()
         self._record_followers_holding_logs(entries, found)
         responding = {one for one, lost in found.items() if lost is not None}
-        silent = dict.fromkeys(found, now) | self._silent_since_by_follower
-        self._silent_since_by_follower = {
-            one: since for one, since in silent.items() if one not in responding
-        }
+        silent = dict.fromkeys(found, now) | self._silent_since
+        self._silent_since = {one: since for one, since in silent.items() if one not in responding}
         gone = {
-            one
-            for one, since in self._silent_since_by_follower.items()
-            if now - since >= limits.FOLLOWER_GONE_SECONDS
+            one for one, since in self._silent_since.items() if now - since >= limits.FOLLOWER_GONE_SECONDS
         }
-        present = await self._get_followers_on_live_nodes() if gone else set[str]()
-        slots = asyncio.Semaphore(await self._get_max_concurrent_repairs())
+        present = await self._get_live_followers() if gone else set[str]()
+        slots = asyncio.Semaphore(await self._get_max_repairs())
         until = now + limits.HIBERNATED_LOG_AUDIT_PAUSE_SECONDS
 
         to_repair: list[tuple[DatabaseEntry, list[str]]] = []
@@ -209,22 +201,19 @@ class FollowerLogAudit:
                 if self._now_seconds() >= until:
                     return False
                 self.database_ids_needing_compaction.discard(entry.database_id)
-                self._last_repair_time_by_database[entry.database_id] = self._now_seconds()
+                self._last_repair_at[entry.database_id] = self._now_seconds()
                 with contextlib.suppress(Error):  # the next pass tries again
                     await self._repair_database(entry, next((one for one in lost if one in gone), ""))
                 return True
 
-        self._last_repair_time_by_database = {
-            one.database_id: self._last_repair_time_by_database.get(one.database_id, 0.0)
-            for one, _ in to_repair
+        self._last_repair_at = {
+            one.database_id: self._last_repair_at.get(one.database_id, 0.0) for one, _ in to_repair
         }
-        to_repair.sort(key=lambda one: (-len(one[1]), self._last_repair_time_by_database[one[0].database_id]))
+        to_repair.sort(key=lambda one: (-len(one[1]), self._last_repair_at[one[0].database_id]))
         if not all(await asyncio.gather(*(repair(*one) for one in to_repair))):
             return False
-        self._last_audited_database_name = (
-            entries[-1].name if len(entries) == DATABASES_PER_AUDIT_PAGE else ""
-        )
-        if not self._last_audited_database_name:
-            self._follower_sets_seen_last_pass = self._follower_sets_seen_this_pass
-            self._follower_sets_seen_this_pass = set()
+        self._last_name = entries[-1].name if len(entries) == DATABASES_PER_AUDIT_PAGE else ""
+        if not self._last_name:
+            self._sets_last_pass = self._sets_this_pass
+            self._sets_this_pass = set()
         return True

@@ -36,13 +36,13 @@ class MembershipRepair:
         hibernation: Hibernator,
         spawn: SpawnTaskCallback,
     ) -> None:
-        self._database_entry_store = databases
+        self._databases = databases
         self._cluster = cluster
-        self._log_bootstrapper = bootstrapper
-        self._database_waker = waking
-        self._database_hibernator = hibernation
+        self._bootstrapper = bootstrapper
+        self._waker = waking
+        self._hibernator = hibernation
         self._spawn_task = spawn
-        self._bootstrapping_database_ids: set[str] = set()
+        self._bootstrapping: set[str] = set()
 
     async def is_former_member(self, follower: str, entry: DatabaseEntry) -> bool:
         """Return whether a follower is certainly no longer in a database's Raft group.
@@ -72,17 +72,17 @@ class MembershipRepair:
         failure reports causes little work.
         """
         if (
-            entry.database_id not in self._bootstrapping_database_ids
-            and len(self._bootstrapping_database_ids) < _MAX_CONCURRENT_LOG_BOOTSTRAPS
+            entry.database_id not in self._bootstrapping
+            and len(self._bootstrapping) < _MAX_CONCURRENT_LOG_BOOTSTRAPS
         ):
-            self._bootstrapping_database_ids.add(entry.database_id)
+            self._bootstrapping.add(entry.database_id)
             self._spawn_task(self._create_log_on_followers(entry))
 
     async def _create_log_on_followers(self, entry: DatabaseEntry) -> None:
         with contextlib.suppress(Error):
-            await self._log_bootstrapper.bootstrap(entry)
+            await self._bootstrapper.bootstrap(entry)
         await asyncio.sleep(limits.PRIMARY_UNRESPONSIVE_SECONDS)
-        self._bootstrapping_database_ids.discard(entry.database_id)
+        self._bootstrapping.discard(entry.database_id)
 
     async def repair_hibernating_database(self, entry: DatabaseEntry, gone: str) -> None:
         """Wake a hibernating database, so that its primary restores the log of a follower that has lost it.
@@ -90,13 +90,13 @@ class MembershipRepair:
         `gone` names a lost follower to replace, or is "". The database then hibernates again unless it is in
         use, because one lost disk can affect thousands of databases.
         """
-        await self._database_waker.wake(entry.name)
+        await self._waker.wake(entry.name)
         until = boottime() + limits.REHIBERNATE_AFTER_REPAIR_SECONDS
         is_late = False
         while not is_late:
             await asyncio.sleep(limits.FOLLOWER_REJOIN_DELAY_SECONDS / 4)
             is_late = boottime() >= until
-            current = self._database_entry_store.awake_databases.find_by_id(entry.database_id)
+            current = self._databases.awake_databases.find_by_id(entry.database_id)
             if current is None:
                 return
             with contextlib.suppress(Error):  # the primary is not up yet, or the replacement is silent too
@@ -110,7 +110,7 @@ class MembershipRepair:
                     )
                     await primary.replace_follower(gone)
                     gone = ""
-                if await self._database_hibernator.hibernate(
+                if await self._hibernator.hibernate(
                     current, limits.MIN_AWAKE_BEFORE_HIBERNATE_SECONDS, compacts=True
                 ):
                     return

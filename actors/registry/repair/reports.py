@@ -32,27 +32,27 @@ class FailureReportHandler:
         membership: MembershipRepair,
         lookup: Callable[[str], Awaitable[DatabaseEntry]],
     ) -> None:
-        self._database_entry_store = databases
-        self._actor_reconciler = reconciler
-        self._actor_supervisor = supervision
+        self._databases = databases
+        self._reconciler = reconciler
+        self._supervisor = supervision
         self._membership_repair = membership
         self._look_up_database = lookup
 
     async def on_primary_missing(self, name: str) -> bool:
         """Handle a report of an unreachable primary. Return whether the primary was replaced."""
-        if (entry := self._database_entry_store.find_active_database(name)) and entry.primary_host_actor:
+        if (entry := self._databases.find_active_database(name)) and entry.primary_host_actor:
             self._membership_repair.recreate_missing_follower_logs(entry)
             return False
         entry = await self._look_up_database(name)
         if not entry.is_hibernating:
             return await self._replace_primary_if_failed(entry)
-        async with self._database_entry_store.lock_and_get_current_entry(entry) as current:
+        async with self._databases.lock_and_get_current_entry(entry) as current:
             if current.is_hibernating:  # the reporter may be a replica that should have stopped
                 replicas = (replica_actor_name(current.name, region) for region in current.replica_regions)
-                self._actor_reconciler.mark_actors_possibly_running(
+                self._reconciler.mark_actors_possibly_running(
                     current.name, (primary_actor_name(current.name), *replicas)
                 )
-                await self._actor_reconciler.reconcile(current.name)
+                await self._reconciler.reconcile(current.name)
         return False
 
     async def on_primaries_unresponsive(self, database_ids: Sequence[str]) -> tuple[str, ...]:
@@ -60,11 +60,9 @@ class FailureReportHandler:
 
         Return those of `database_ids` that belong to no existing database.
         """
-        awake = {one: self._database_entry_store.awake_databases.find_by_id(one) for one in database_ids}
+        awake = {one: self._databases.awake_databases.find_by_id(one) for one in database_ids}
         others = [one for one, entry in awake.items() if entry is None]
-        existing = (
-            await self._database_entry_store.catalogue.filter_existing_database_ids(others) if others else ()
-        )
+        existing = await self._databases.catalogue.filter_existing_database_ids(others) if others else ()
         slots = asyncio.Semaphore(limits.CONCURRENT_PRIMARY_REPLACEMENTS)
 
         async def check(entry: DatabaseEntry) -> None:
@@ -76,21 +74,21 @@ class FailureReportHandler:
             *(
                 check(one)
                 for one in awake.values()
-                if one and one.name in self._database_entry_store.awake_databases.databases_with_own_processes
+                if one and one.name in self._databases.awake_databases.databases_with_own_processes
             )
         )
         return tuple(one for one in others if one not in existing)
 
     async def on_replica_unresponsive(self, replica: str) -> bool:
         """Handle a report of a silent replica. Return whether the replica was replaced."""
-        entry = await self._database_entry_store.get(database_of_actor(replica))
-        is_started = self._actor_reconciler.has_started_dedicated_actor(replica)
-        return is_started and await self._actor_supervisor.replace_replica_if_failed(
+        entry = await self._databases.get(database_of_actor(replica))
+        is_started = self._reconciler.has_started_dedicated_actor(replica)
+        return is_started and await self._supervisor.replace_replica_if_failed(
             entry, region_of_replica(replica)
         )
 
     async def _replace_primary_if_failed(self, entry: DatabaseEntry) -> bool:
-        is_started = not entry.primary_host_actor and self._actor_reconciler.has_started_dedicated_actor(
+        is_started = not entry.primary_host_actor and self._reconciler.has_started_dedicated_actor(
             primary_actor_name(entry.name)
         )
-        return is_started and await self._actor_supervisor.replace_primary_if_failed(entry)
+        return is_started and await self._supervisor.replace_primary_if_failed(entry)

@@ -77,7 +77,7 @@ class FailureDetector:
         self._cluster = cluster
         self._get_follower_locations = sites
         self._hang_limit_seconds = limit_seconds
-        self._last_replacement_by_actor: dict[str, tuple[int, float]] = {}
+        self._last_replacements: dict[str, tuple[int, float]] = {}
         """The backoff of each actor, and the time of its last replacement."""
 
     async def wait_for_failure_or_recovery(
@@ -102,17 +102,17 @@ class FailureDetector:
 
     def failure_timeout_multiplier(self, actor: str) -> int:
         """Return the multiplier of the timeouts after which an actor counts as failed. Recent replacements raise it."""
-        factor, replaced_at = self._last_replacement_by_actor.get(actor, (1, 0.0))
+        factor, replaced_at = self._last_replacements.get(actor, (1, 0.0))
         return factor if boottime() - replaced_at < _REPLACEMENT_BACKOFF_RESET_SECONDS else 1
 
     def record_actor_replacement(self, actor: str) -> None:
         """Record that an actor was replaced, and double its failure timeouts, because it may only have been slow."""
-        self._last_replacement_by_actor = {
+        self._last_replacements = {
             name: one
-            for name, one in self._last_replacement_by_actor.items()
+            for name, one in self._last_replacements.items()
             if self.failure_timeout_multiplier(name) > 1
         }
-        self._last_replacement_by_actor[actor] = (
+        self._last_replacements[actor] = (
             min(2 * self.failure_timeout_multiplier(actor), _MAX_FAILURE_TIMEOUT_MULTIPLIER),
             boottime(),
         )

@@ -64,11 +64,11 @@ class ActorSupervisor:
         self._cluster = cluster
         self._get_primary_config = config_of
         self._primary_lease_seconds = config.lease_seconds
-        self._fetch_follower_log_status = inspect
+        self._fetch_log_status = inspect
         self._failure_detector = detector
         self._lock_database_entry = locked_entry
         self._create_log_on_followers = found
-        self._actors_being_diagnosed: set[str] = set()
+        self._diagnosing: set[str] = set()
 
     async def replace_primary_if_failed(self, entry: DatabaseEntry) -> bool:
         """Replace a database's primary if it has failed and has no lease. Return whether it was replaced.
@@ -107,9 +107,9 @@ class ActorSupervisor:
         diagnose: Callable[[], Awaitable[ActorFailure | None]],
         start: StartReplacementActor,
     ) -> bool:
-        if actor in self._actors_being_diagnosed:
+        if actor in self._diagnosing:
             return False
-        self._actors_being_diagnosed.add(actor)
+        self._diagnosing.add(actor)
         try:
             if (failure := await diagnose()) is None:
                 return False
@@ -130,7 +130,7 @@ class ActorSupervisor:
                 await start(failure.process_state.node, failure.is_node_lost)
             return True
         finally:
-            self._actors_being_diagnosed.remove(actor)
+            self._diagnosing.remove(actor)
 
     async def _detect_primary_failure(self, entry: DatabaseEntry, members: Members) -> ActorFailure | None:
         actor = primary_actor_name(entry.name)
@@ -139,7 +139,7 @@ class ActorSupervisor:
         async def has_no_lease() -> bool:
             return await has_primary_lease_expired(
                 members,
-                lambda one: self._fetch_follower_log_status(entry.database_id, one),
+                lambda one: self._fetch_log_status(entry.database_id, one),
                 FOLLOWER_PROBE_TIMEOUT_SECONDS,
             )
 

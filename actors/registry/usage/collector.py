@@ -34,7 +34,7 @@ class UsageCollector:
         clock_us: Callable[[], int],
     ) -> None:
         self._catalogue = databases.catalogue
-        self._awake_databases = databases.awake_databases
+        self._awake = databases.awake_databases
         self._cluster = cluster
         self._host_names = host_names
         self._clock_us = clock_us
@@ -62,7 +62,7 @@ class UsageCollector:
 
         Return the actors that responded.
         """
-        awake = self._awake_databases
+        awake = self._awake
         entries = (awake.entries_by_name[name] for name in awake.databases_with_own_processes)
         dedicated = [
             actor

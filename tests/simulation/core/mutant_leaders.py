@@ -26,7 +26,7 @@ def led_by(kind: type[leader.Leader]) -> type[primary.PrimaryStateMachine]:
 
     class Led(primary.PrimaryStateMachine):
         def _make_leader(self, adopted: takeover.LogChosenAtTakeover, now: float) -> leader.Leader:
-            return kind(self.database_id, adopted, now, self._flow_control_limits)
+            return kind(self.database_id, adopted, now, self._flow_limits)
 
     return Led
 
@@ -58,7 +58,7 @@ class CountsOldEntries(leader.Leader):
     """Counts the adopted entries as committed once a quorum has them, and sends them alone to lagging peers."""
 
     def _make_peer_catch_up(self) -> PeerCatchUp:
-        return SendsWhatWasAdopted(self.chunk_window, self.peers, self.commit_index, self._append_sender)
+        return SendsWhatWasAdopted(self.chunk_window, self.peers, self.commit_index, self._sender)
 
     def _on_append_reply(
         self, peer: PeerProgress, reply: messages.AppendReply, now: float
@@ -77,7 +77,7 @@ class CountsOldEntries(leader.Leader):
 
 class SendsWhatWasAdopted(PeerCatchUp):
     def is_in_leader_log(self, position: Bookmark, agreed: Bookmark) -> bool:
-        return position.sequence <= self._chunk_window.start_position.sequence
+        return position.sequence <= self._window.start_position.sequence
 
 
 class LeasedFromTheAnswer(leader.Leader):
@@ -88,7 +88,7 @@ class LeasedFromTheAnswer(leader.Leader):
 class VotersLeasedFromTheAnswer(Voters):
     def _make_follower_progress(self, member: Member, now: float) -> PeerProgress:
         return PeerLeasedFromTheAnswer(
-            progress.follower_peer_id(member), member, self._chunk_window.start_position, now
+            progress.follower_peer_id(member), member, self._window.start_position, now
         )
 
 
@@ -121,9 +121,7 @@ class EndsChangesEarly(leader.Leader):
 
 class HastyMembership(leader.MembershipChange):
     def on_commit_advanced(self) -> list[leader.ProposeMembers]:
-        self._uncommitted_membership_entry_end = (
-            0 if self._voters.members.incoming else self._uncommitted_membership_entry_end
-        )
+        self._pending_entry_end = 0 if self._voters.members.incoming else self._pending_entry_end
         return super().on_commit_advanced()
 
 
@@ -140,8 +138,8 @@ class TalkativeSender(AppendSender):
 
     def send_pending_chunks(self, peer: PeerProgress, now: float) -> list[SendAppend]:
         behind = (
-            peer.can_send_chunks(self._flow_control_limits.max_inflight_bytes)
-            and peer.next_chunk_ordinal < self._chunk_window.end_chunk_ordinal
+            peer.can_send_chunks(self._flow_limits.max_inflight_bytes)
+            and peer.next_chunk_ordinal < self._window.end_chunk_ordinal
         )
         return [
             *([self.send_heartbeat(peer, now)] if behind else []),

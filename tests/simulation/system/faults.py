@@ -173,7 +173,7 @@ class Faults:
     def _lacks_members(self, actor: str) -> bool:
         """Whether it is a follower that does not know yet who the others are."""
         service = self._system.actors[actor].service if actor.startswith("follower:") else None
-        logs = service._log_store._logs_by_database.values() if service and service._log_store else ()
+        logs = service._log_store._logs.values() if service and service._log_store else ()
         return any(one.log_index.members is None and not one.is_database_deleted for one in logs)
 
     def _pause(self, prefix: str = "") -> bool:

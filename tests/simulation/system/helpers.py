@@ -80,7 +80,7 @@ def give_up(system: System, follower: str, database: str) -> None:
     assert isinstance(service, Follower)
     logs = service._log_store  # pyright: ignore[reportPrivateUsage]
     assert logs
-    log = logs._logs_by_database[database]  # pyright: ignore[reportPrivateUsage]
+    log = logs._logs[database]  # pyright: ignore[reportPrivateUsage]
     logs._apply_effects(log, log._discard_corrupt_log())  # pyright: ignore[reportPrivateUsage]
 
 

@@ -231,7 +231,7 @@ def test_follower_memory_is_bounded_without_trimming() -> None:
                 system.lose_disk(system.actors[follower].node.name)
                 await insert(database, number)
                 await asyncio.sleep(60)
-            held = [logs(follower)._logs_by_database[name] for follower in followers]  # pyright: ignore[reportPrivateUsage]
+            held = [logs(follower)._logs[name] for follower in followers]  # pyright: ignore[reportPrivateUsage]
             assert {(one.base_position.sequence, one.log_index.last_entry_position) for one in held} == {
                 (0, held[-1].log_index.last_entry_position)
             }

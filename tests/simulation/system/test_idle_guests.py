@@ -120,7 +120,7 @@ class World:
 
     def log(self, number: int, name: str) -> Any:
         logs = self.system.actors[follower_actor_name(number)].service._log_store
-        return logs._logs_by_database.get(self.configs[name].database_id) if logs else None
+        return logs._logs.get(self.configs[name].database_id) if logs else None
 
     async def rest(self, seconds: float = 6.0) -> None:
         await asyncio.sleep(seconds)

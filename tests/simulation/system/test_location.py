@@ -112,7 +112,7 @@ def test_a_new_registry_finishes_a_move(run, moment):
         await insert(database, 1)
         moving, entries = (
             asyncio.ensure_future(database.move("weur")),
-            system.service("registry")._awake_databases,
+            system.service("registry")._awake,
         )
         await until(
             lambda: (

@@ -17,14 +17,12 @@ def test_takeover_succeeds_with_a_new_follower_that_missed_the_joint_membership(
         (name,) = {site.follower for site in system.sites} - {one.follower for one in core.members.current}
         store = system.service(name)._log_store
         joined = await store.receive(CreateLogRequest(core.database_id))
-        log = store._logs_by_database[core.database_id]
+        log = store._logs[core.database_id]
         append = log._handle_append
         log._handle_append = lambda *request: [] if core.members.incoming else append(*request)
         former, *lost = elsewhere(system)[:3]
         for member in lost:
-            system.service(member.follower)._log_store._logs_by_database[core.database_id].receive = (
-                lambda *_: []
-            )
+            system.service(member.follower)._log_store._logs[core.database_id].receive = lambda *_: []
         replicator.replace_member(former, Member(name, joined.incarnation))
         await until(lambda: core.members.incoming)
         await asyncio.sleep(0.3)

@@ -339,11 +339,11 @@ def test_overview_of_a_large_system_relies_on_the_audit():
         found = await ask(driver, "overview")
         assert (found.hibernating_database_count, found.tolerated_node_losses) == (5, 2)
         registry = system.actors[REGISTRY_ACTOR_NAME].service
-        registry._follower_log_audit._repair_database = lambda entry, gone: asyncio.sleep(0)
+        registry._log_audit._repair_database = lambda entry, gone: asyncio.sleep(0)
         last = entries[-1]
         give_up(system, last.members.current[0].follower, last.database_id)
         for _ in range(3):
-            await registry._follower_log_audit.audit_next_page()
+            await registry._log_audit.audit_next_page()
         assert (await ask(driver, "overview")).tolerated_node_losses == 1
 
         census, may_count = audit.FollowerLogAudit.scan_all_databases, asyncio.Event()
@@ -434,8 +434,7 @@ def test_followers_trim_the_log_of_an_evicted_database():
         entry = await ask(driver, "lookup", "a")
         await asyncio.sleep(15)  # the idle primary has sent nothing for a while
         logs = [
-            system.service(one.follower)._log_store._logs_by_database[entry.database_id]
-            for one in entry.members.current
+            system.service(one.follower)._log_store._logs[entry.database_id] for one in entry.members.current
         ]
         assert all(log.stored_log.oldest_journal_segment_number is not None for log in logs)
         hibernation.guest_count_to_evict = lambda guests, capacity: 1

@@ -174,7 +174,7 @@ def test_leftovers_of_failed_recovery_do_not_replace_acknowledged_writes() -> No
         database = await prepared(driver, "shop")
         await uploaded(database, [0])
         registry, own = (
-            system.actors[REGISTRY_ACTOR_NAME].service._database_rebuilder,
+            system.actors[REGISTRY_ACTOR_NAME].service._rebuilder,
             core_of(system).database_id,
         )
         entry: DatabaseEntry = await driver.peers.call(REGISTRY_ACTOR_NAME, "lookup", "shop")
@@ -268,7 +268,7 @@ def test_database_whose_creation_was_interrupted_is_not_recovered() -> None:
         async def cut(_: DatabaseEntry) -> None:
             system.kill(REGISTRY_ACTOR_NAME)
 
-        registry._log_bootstrapper.bootstrap = cut
+        registry._bootstrapper.bootstrap = cut
         with contextlib.suppress(Error):
             await driver.peers.call(REGISTRY_ACTOR_NAME, "create", "shop", "enam", "", "auto")
         await until(lambda: system.actors[REGISTRY_ACTOR_NAME].service not in (None, registry))

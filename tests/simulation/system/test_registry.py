@@ -114,7 +114,7 @@ def test_undelete_restores_the_newest_database_despite_a_wrong_clock() -> None:
             await call("delete", "shop")
             node.wall_us = 0
             await asyncio.sleep(60)
-        await system.actors[REGISTRY_ACTOR_NAME].service._cold_storage_remover.run_once()
+        await system.actors[REGISTRY_ACTOR_NAME].service._cold_remover.run_once()
         await call("undelete", "shop")
         assert await rows(await driver.connect("shop")) == [1]
 
@@ -155,7 +155,7 @@ def test_undelete_keeps_writes_acknowledged_during_a_delayed_deletion(
     async def use(system: System, driver: Driver) -> None:
         database = await prepared(driver, "shop")
         databases, call = (
-            system.actors[REGISTRY_ACTOR_NAME].service._database_entry_store,
+            system.actors[REGISTRY_ACTOR_NAME].service._databases,
             partial(driver.peers.call, REGISTRY_ACTOR_NAME),
         )
         settled = asyncio.Event()

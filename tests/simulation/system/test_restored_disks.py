@@ -84,7 +84,7 @@ class Shop:
     async def log_of(self, follower):
         """Return the follower's last entry, and the entry behind which its log begins."""
         held = await self.system.told(self.driver.peers, follower, m.LogStatusRequest(self.id))
-        log = self.system.actors[follower].service._log_store._logs_by_database[self.id]
+        log = self.system.actors[follower].service._log_store._logs[self.id]
         return held.last_entry_position, log.base_position
 
     async def resolve(self, name="shop", *, take=False):

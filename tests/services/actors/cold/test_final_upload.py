@@ -92,7 +92,7 @@ def test_failure_is_named_and_holds_no_other_upload_back(tmp_path, monkeypatch, 
 
 def test_shutdown_completes_and_warns_when_the_upload_times_out(monkeypatch):
     monkeypatch.setattr(final_upload, "UPLOAD_SUBPROCESS_TIMEOUT_SECONDS", 0.0)
-    embedded = SimpleNamespace(_started_ray_node_join_info=ClusterFile("nowhere", "", ()), is_connected=True)
+    embedded = SimpleNamespace(_join_info=ClusterFile("nowhere", "", ()), is_connected=True)
     monkeypatch.setattr(
         process.backend, "flush_to_cold_storage", lambda: RayConnection.flush_to_cold_storage(embedded)
     )

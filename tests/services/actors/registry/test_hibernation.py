@@ -66,7 +66,7 @@ def test_a_new_database_has_followers_and_no_actors_until_it_is_woken(tmp_path: 
             return world.starts("replica:a:weur") == 1
 
         await until(complete)
-        await world.now._route_publisher.publish_pending_changes()
+        await world.now._publisher.publish_pending_changes()
         assert list(world.cluster.table.routes) == ["a"]
         started = len(world.cluster.done)
         await world.now.wake("a")

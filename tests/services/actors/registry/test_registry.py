@@ -82,7 +82,7 @@ class World:
 
     async def survey(self) -> None:
         """Have the registry notice a change of nodes."""
-        await self.now._follower_node_monitor.nodes_eligible_for_actors()
+        await self.now._node_monitor.nodes_eligible_for_actors()
 
     def starts(self, replica: str) -> int:
         return [one[:2] for one in self.cluster.done].count(("replica", replica))
@@ -97,7 +97,7 @@ class World:
             return self.starts(f"replica:{name}:weur") > before
 
         await until(started)
-        await self.now._route_publisher.publish_pending_changes()
+        await self.now._publisher.publish_pending_changes()
         assert entry.members is not None
         return sorted(one.follower for one in entry.members.current)
 

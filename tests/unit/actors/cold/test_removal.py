@@ -486,7 +486,7 @@ def test_nothing_is_removed_while_cold_storage_holds_another_catalogue(tmp_path)
     async def case(world):
         await world.catalogue.delete(await world.make(OTHER), world.now_us())
         world.store.time += COLD_RETENTION_SECONDS
-        world.cold._has_conflicting_catalogue_archive = lambda: asyncio.sleep(0, True)
+        world.cold._has_archive_conflict = lambda: asyncio.sleep(0, True)
         await world.look()
         assert of(world.store, OTHER)
         assert "conflicting history of the catalogue" in world.cold.last_error_message

@@ -416,7 +416,7 @@ def test_assembled_checkpoint_equals_one_made_from_all_logs() -> None:
         life.logs.tick(now)
         assert life.journal.oldest_segment_number == life.journal.newest_segment_number
         whole = checkpoint_of(
-            life.logs._logs_by_database.values(),
+            life.logs._logs.values(),
             life.journal.oldest_segment_number,
             map(make_deleted_database_entry, life.logs._deleted_databases),
         )
@@ -464,10 +464,10 @@ def test_compaction_waits_for_an_untrimmed_log_and_visits_no_idle_one(
         life.logs.tick(30.0)
         with monkeypatch.context() as patch:
             for name in ("idle", "late"):
-                patch.delattr(life.logs._logs_by_database[name], "stored_log")  # any visit raises
+                patch.delattr(life.logs._logs[name], "stored_log")  # any visit raises
             await life.ask(m.CreateLogRequest("new"))
             life.logs.tick(40.0)
-        monkeypatch.delattr(life.logs._logs_by_database["idle"], "stored_log")
+        monkeypatch.delattr(life.logs._logs["idle"], "stored_log")
         await life.ask(pinning)
         life.logs.tick(50.0)
         assert life.journal.oldest_segment_number == life.journal.newest_segment_number
