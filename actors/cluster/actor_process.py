@@ -64,9 +64,8 @@ def _run_actor_restart_loop(own_id: str) -> None:
 
 
 def _report_restart(actor: str, cause: RestartCause, message: str) -> None:
-    plan = (
-        nodes.load_registry_start_args()
-    )  # None until the system's first start has chosen the registry's followers
+    # The plan is None until the system's first start has chosen the registry's followers.
+    plan = nodes.load_registry_start_args()
     if plan is not None:
         log.start_logging(
             node_data_directory(plan.settings.data_dir, plan.settings.simulated_region_names) / "logs",

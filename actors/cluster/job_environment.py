@@ -66,9 +66,8 @@ def runtime_env_actor_options() -> dict[str, Any]:
     stored = ray_private.kv_get(_RUNTIME_ENV_GCS_KEY)
     changed = runtime_env_overrides(json.loads(stored), _current_runtime_env()) if stored else {}
     if any(changed.get(field) == empty for field, empty in _RUNTIME_ENV_WITH_EMPTY_PACKAGES.items()):
-        ray_private.put_runtime_env_package(
-            _EMPTY_PACKAGE_URI, _build_empty_package_zip()
-        )  # Ray deletes a package that no actor uses
+        # Ray deletes a package that no actor uses.
+        ray_private.put_runtime_env_package(_EMPTY_PACKAGE_URI, _build_empty_package_zip())
     return {"runtime_env": changed} if changed else {}
 
 

@@ -36,9 +36,8 @@ def find_process(pid: int) -> ProcessInfo | None:
 
 def running_processes() -> Iterator[ProcessInfo]:
     """Yield every running process."""
-    for pid in sorted(
-        all_pids() - {0}
-    ):  # macOS lists its kernel as 0, which is its own parent and no id for `getsid`
+    # macOS lists its kernel as 0, which is its own parent and no id for `getsid`.
+    for pid in sorted(all_pids() - {0}):
         if (process := find_process(pid)) is not None:
             yield process
 

@@ -49,9 +49,8 @@ async def call_top_level_actor(
                         _handle_lookup_executor, _look_up_handle, actor
                     )
                 handle_cache.actor_handle_cache.put(actor, handle)
-            guard = (
-                {"protocol": PROTOCOL} if actor in (REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME) else {}
-            )  # see `compatibility`
+            # See `compatibility`.
+            guard = {"protocol": PROTOCOL} if actor in (REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME) else {}
             reply = getattr(handle, method).remote(*arguments, **guard)
             return await (_await_registry_reply(handle, reply) if actor == REGISTRY_ACTOR_NAME else reply)
     except RayActorError as error:
@@ -149,9 +148,8 @@ async def _replace_registry_if_hung(registry: Any) -> bool:
         return decode_wire_message(await call_top_level_actor(member.follower, "ask", request))
 
     def replace(failure: ActorFailure) -> None:
-        is_first = (
-            nodes.actor_process_state(registry) == failure.process_state
-        )  # many callers can notice one hang
+        # Many callers can notice one hang.
+        is_first = nodes.actor_process_state(registry) == failure.process_state
         ray.kill(registry, no_restart=True)
         launch.start_registry(plan, call_top_level_actor, failure.process_state.node)
         if is_first:

@@ -270,9 +270,8 @@ class Restarter:
         is_wanted = self._backend.kv_delete(key)
         del self._watched_processes[key]
         if successor is not None and not is_wanted:
-            self._backend.kill_actor(
-                successor
-            )  # `cancel_restart` came in between, and may have missed the successor
+            # `cancel_restart` came in between, and may have missed the successor.
+            self._backend.kill_actor(successor)
         elif cause and is_wanted:
             self._on_restart(name, cause, message)
 

@@ -198,9 +198,8 @@ def connect_or_start_ray(address: str, *, dashboard: bool = True) -> None:
             options = {"object_store_memory": RAY_OBJECT_STORE_BYTES, "_node_ip_address": ip}
             _connect(address, options if dashboard else options | {"include_dashboard": False})
     elif ray_node.is_zero_padded_loopback(address) or _is_loopback_only(address):
-        with ray_node.make_ray_accept_node_ip(
-            ray_node.LOOPBACK_IP
-        ):  # the usual spelling, which TLS certificates name
+        # Use the usual spelling, which TLS certificates name.
+        with ray_node.make_ray_accept_node_ip(ray_node.LOOPBACK_IP):
             _connect(f"{ray_node.LOOPBACK_IP}:{address.rpartition(':')[2]}", {})
     else:
         _connect(address, {})
@@ -314,9 +313,8 @@ def start_system(
         Corrupt: Two disks have the journal of one follower.
     """
     config = config_with_overrides(overrides, directory.read_config())  # fail before anything is changed
-    if (
-        nodes.load_registry_start_args() is None
-    ):  # an earlier start may have been interrupted, even one of another system
+    # An earlier start may have been interrupted, even one of another system.
+    if nodes.load_registry_start_args() is None:
         for left_over in (
             *ray_actors.running_or_restarting_actor_names("follower:"),
             REGISTRY_ACTOR_NAME,
@@ -372,9 +370,8 @@ def _start_registry_and_wait(plan: RegistryStartArguments, retry_seconds: float)
     """Start the registry actor, and wait until it is ready to serve requests."""
     end = time.monotonic() + retry_seconds
     while True:
-        registry = launch.start_registry(
-            plan, ray_calls.call_top_level_actor
-        )  # a restarted actor has a new handle
+        # A restarted actor has a new handle.
+        registry = launch.start_registry(plan, ray_calls.call_top_level_actor)
         try:
             ray_actors.wait_for_results([registry.ready.remote(protocol=PROTOCOL)], "the registry")
         except Unreachable:

@@ -171,10 +171,8 @@ class Manifest(msgspec.Struct, frozen=True, array_like=True):
                 "cold storage", where, f"the snapshot's chunks do not add up to {state.page_count} pages"
             )
         try:
-            _ = (
-                self.required_object_names,
-                self.fork_ancestor_database_ids,
-            )  # both raise for an invalid object name
+            # Both properties raise for an invalid object name.
+            _ = (self.required_object_names, self.fork_ancestor_database_ids)
         except ParameterError as error:
             raise Corrupt(
                 "cold storage", where, f"the snapshot's metadata is invalid: {error.summary}"

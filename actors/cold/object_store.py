@@ -347,9 +347,8 @@ def _mark_call_done(running: BackgroundCall[ResultT]) -> None:
 
 
 def _start_daemon_thread(work: Callable[[], None]) -> None:
-    machine.current_machine.start_thread(
-        work, "cold-storage"
-    )  # a daemon, so that a hanging store does not keep the process alive
+    # The thread is a daemon, so that a hanging store does not keep the process alive.
+    machine.current_machine.start_thread(work, "cold-storage")
 
 
 class BackgroundCall(Generic[ResultT]):

@@ -60,9 +60,8 @@ class TimeTravelFileCache:
             try:
                 self._restore_file(archive, goal, path)
             except StorageFull:
-                if not self._evict_files(
-                    path, 0, _MIN_IDLE_SECONDS_BEFORE_EVICTION
-                ):  # no other file could be evicted to free space
+                # Give up if no other file can be evicted to free space.
+                if not self._evict_files(path, 0, _MIN_IDLE_SECONDS_BEFORE_EVICTION):
                     raise
                 self._restore_file(archive, goal, path)
             self._evict_files(path, self._limit_bytes)

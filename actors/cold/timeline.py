@@ -37,9 +37,8 @@ def restore_point_at_time(archive: Archive, time_us: int, now_us: int) -> Restor
     """
     archive_state = _read_archive_state_or_raise(archive)
     newest = archive_state.newest_restore_point
-    is_now = (
-        time_us >= now_us - MAX_FOLLOWER_CLOCK_SKEW_SECONDS * 1e6
-    )  # the caller meant the present, a moment ago
+    # A time this recent means that the caller meant the present, a moment ago.
+    is_now = time_us >= now_us - MAX_FOLLOWER_CLOCK_SKEW_SECONDS * 1e6
     if time_us >= newest.time_us or (newest.time_us > now_us and is_now):
         archive_state.check_no_gap()
         return newest

@@ -294,9 +294,8 @@ class Uploader:
         """
         if archive_state is not None:
             self._archived_timestamp_us = archive_state.last_timestamp_us
-            if (
-                archive_state.segment_chain.ranges
-            ):  # the segment's uploader may have died before it was durable
+            # The segment's uploader may have died before it was durable.
+            if archive_state.segment_chain.ranges:
                 self._archive.store.ensure_object_durable(str(archive_state.segment_chain.ranges[-1].segment))
             return archive_state.newest_restore_point.bookmark, archive_state.segment_chain.end_position
         # A fork has a snapshot before it has a log, so a database with an empty archive is not a fork.

@@ -129,9 +129,8 @@ class StoredLog:
         if self.log_index.members is not None:
             return []
         if base is not None:
-            return self.reset_to_start_after_entry(
-                base
-            )  # one record stores both the base and the members, atomically
+            # One record stores both the base and the members, atomically.
+            return self.reset_to_start_after_entry(base)
         self.log_index.set_initial_members(members)
         return [StoreInitialMembers(members)]
 
@@ -252,9 +251,8 @@ class StoredLog:
         commit_position = message.commit_position
         if commit_position.sequence <= self.commit_position.sequence:
             return []
-        if (
-            commit_position.sequence >= message.end_position.sequence
-        ):  # otherwise this append covers that whole entry
+        # With an earlier commit position, this append covers that whole entry.
+        if commit_position.sequence >= message.end_position.sequence:
             commit_position = self._commit_position_capped_to_append(message)
             if commit_position.sequence <= self.commit_position.sequence:
                 return []

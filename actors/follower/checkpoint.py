@@ -169,9 +169,8 @@ class JournalCheckpointBuilder:
         for state in changed.values():
             entry = make_checkpoint_entry(state, first)
             self._encode_entry(entry)
-            if (
-                entry.replay_start_record is not ReplayStartRecord.OLDEST_REMAINING_RECORD
-            ):  # the awaited record may be gone by the next checkpoint
+            # The awaited record may be gone by the next checkpoint.
+            if entry.replay_start_record is not ReplayStartRecord.OLDEST_REMAINING_RECORD:
                 self.mark_log_changed(state)
         return EncodedJournalCheckpoint(first, [*self._encoded_entries.values()])
 

@@ -220,9 +220,8 @@ class Follower(ActorService):
             journal = Journal.open(
                 self._journal_directory, owner, self._file_system, segment_bytes=limits.SEGMENT_BYTES
             )
-            if kind := network_file_system_type(
-                self._journal_directory
-            ):  # this node may have joined after the startup check
+            # This node may have joined after the startup check.
+            if kind := network_file_system_type(self._journal_directory):
                 log.write_log_event(
                     log.LogEvent(
                         "problem", network_file_system_warning(str(self.data_subdirectory("")), kind)

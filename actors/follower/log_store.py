@@ -121,9 +121,8 @@ class LogStore:
             self._on_log_changed(log)
         for database in self._deleted_databases:
             self._checkpoint_builder.mark_database_deleted(database)
-        self._checkpoint_builder.build(
-            journal.oldest_segment_number
-        )  # later, encoding all entries would delay requests
+        # Build it now. Later, encoding all entries would delay requests.
+        self._checkpoint_builder.build(journal.oldest_segment_number)
         self.diverged_commits_by_database: dict[str, Bookmark] = {}
         self._deferred_promises: set[str] = set()
         self._pending_replies: list[tuple[DeferredReply[WireMessage], WireMessage]] = []
@@ -224,9 +223,8 @@ class LogStore:
         if log is None and (
             payload.database_id in self._deleted_databases or not isinstance(payload, m.CreateLogRequest)
         ):
-            self._queue_reply_until_fsync(
-                reply, self._reply_for_missing_log(payload)
-            )  # the deletion may not be fsynced yet
+            # The deletion may not be fsynced yet.
+            self._queue_reply_until_fsync(reply, self._reply_for_missing_log(payload))
             return reply
         try:
             self.journal.reserve_space(
@@ -362,9 +360,8 @@ class LogStore:
                 locations = self.journal.write(records)
             except StorageFull as error:
                 if any(not isinstance(record.change, StoreCommitPosition) for record in records):
-                    self._crash_follower(
-                        error
-                    )  # a bug: too little was reserved, and memory is ahead of the journal
+                    # This is a bug: too little was reserved, and memory is ahead of the journal.
+                    self._crash_follower(error)
                     raise
                 records, locations = [], []  # an older commit position is still correct
             for record, location in zip(records, locations, strict=True):

@@ -211,9 +211,8 @@ class RecoveredLog:
                     base.position == self.stored_log.base_position
                     and self._awaited_record is ReplayStartRecord.LOG_BASE_RECORD
                 ):
-                    self._awaited_record = (
-                        ReplayStartRecord.OLDEST_REMAINING_RECORD
-                    )  # the chunks after it may have been truncated since
+                    # The chunks after it may have been truncated since.
+                    self._awaited_record = ReplayStartRecord.OLDEST_REMAINING_RECORD
                 self.stored_log.set_log_start(base)
                 self.stored_log.segment_recording_log_start = location.segment_number
 

@@ -116,9 +116,8 @@ class JournalRecovery:
             [first - 1, *numbers], numbers, headers, [*headers[1:], None], strict=False
         ):
             if header is not None and header.previous_segment_number != before:
-                self._discard_logs_as_corrupt(
-                    list(self.recovered_logs)
-                )  # a segment before this one is missing
+                # A segment before this one is missing.
+                self._discard_logs_as_corrupt(list(self.recovered_logs))
             adjacent = following is not None and following.previous_segment_number == number
             newest = scan_segment(files, directory, number, following if adjacent else None)
             self._replay_segment(newest)
@@ -164,9 +163,8 @@ class JournalRecovery:
             return frozenset((bad.database_id,))
         if scanned.database_count_in_segment > len(scanned.seen_database_ids):
             self.found_corruption = True  # even if no other record names the affected database
-            return scanned.seen_database_ids.union(
-                self.recovered_logs
-            )  # some database has no valid record here, and it could be any
+            # Some database has no valid record here, and it could be any.
+            return scanned.seen_database_ids.union(self.recovered_logs)
         return scanned.seen_database_ids
 
     def _replay_record(self, item: ValidRecord, location: JournalRecordLocation, lost: set[str]) -> None:

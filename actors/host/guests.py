@@ -194,9 +194,8 @@ class HostedActorSupervisor:
             guest.assignment_version
         ):
             return True
-        if (
-            change.is_complete_list
-        ):  # only a list that was read after the guest ended says that it still belongs here
+        # Only a list that was read after the guest ended says that it still belongs here.
+        if change.is_complete_list:
             return 0 < self._restart_requests.get(guest, 0) <= change.full_list_request_id
         return guest in self._restart_requests or (
             guest.primary_or_replica is not None and guest.primary_or_replica.is_fenced

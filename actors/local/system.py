@@ -103,9 +103,8 @@ class LocalSystem:
         await asyncio.to_thread(data_format.check_stored_format_versions, self._data_directory.path)
         self._data_directory.lock()
         await asyncio.to_thread(self._data_directory.wait_until_journals_unlocked)
-        wanted = config_with_overrides(
-            overrides, self._data_directory.read_config()
-        )  # fail before anything is changed
+        # Validate the overrides before anything is changed.
+        wanted = config_with_overrides(overrides, self._data_directory.read_config())
         record = self._data_directory.ensure_installation_identity((self._data_directory.read_contents(),))
         key = derive_auth_key(record.secret.encode(), record.system_id)
         cold = claim_cold_storage(self._data_directory, record, "", wanted.jurisdictions)
@@ -129,9 +128,8 @@ class LocalSystem:
         names = [follower_actor_name(number) for number in sorted({*range(limits.FOLLOWERS), *stored})]
         for name in names:
             self._start_follower(name, settings)
-        await asyncio.gather(
-            *(self.call_top_level_actor(name, "endpoint") for name in names)
-        )  # waits until their journals are open
+        # Wait until their journals are open.
+        await asyncio.gather(*(self.call_top_level_actor(name, "endpoint") for name in names))
         members = (
             self._data_directory.read_initial_registry_followers()
             or await self._create_registry_membership(record, names)

@@ -301,10 +301,8 @@ class Registry:
                 break
             except NoQuorum:  # followers have gone since the takeover
                 await asyncio.sleep(limits.RETRY_DELAY_SECONDS)
-            except (
-                StorageFull,
-                UnsupportedVersion,
-            ) as error:  # a restart would not help, so tell callers why
+            except (StorageFull, UnsupportedVersion) as error:
+                # A restart would not help, so tell callers why.
                 self._catalogue_open_error = error
                 self._catalogue_open_attempted.set()
                 await asyncio.sleep(limits.DISK_FULL_RETRY_SECONDS)
@@ -689,9 +687,8 @@ class Registry:
                 )
         async with self._databases.lock_database_name(name):
             entry = await self._databases.get(name, database_id)
-            self._relocator.schedule(
-                name
-            )  # it waits for the lock, and so also sees a commit that is in doubt
+            # The relocator waits for the lock, and so also sees a commit that is in doubt.
+            self._relocator.schedule(name)
             await self._databases.commit_entry(
                 msgspec.structs.replace(
                     entry,
@@ -941,9 +938,8 @@ class Registry:
             entry = await self._find_database(database_id)
             if entry is None:  # it is deleted, unless a rebuilt catalogue has lost it
                 return self._was_never_rebuilt
-            if entry.is_hibernating and follower in member_follower_names(
-                entry.members
-            ):  # it missed the last compaction
+            # Such a follower missed the last compaction.
+            if entry.is_hibernating and follower in member_follower_names(entry.members):
                 self._log_audit.database_ids_needing_compaction.add(database_id)
             return await self._membership_repair.is_former_member(follower, entry)
 

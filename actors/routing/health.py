@@ -170,10 +170,11 @@ class HealthMonitor:
             self._on_silent_hosts_changed()
 
     def _apply_host_report(self, host: _WatchedHostActor, report: HostedActorBookmarkChanges) -> None:
+        # A report that is out of sequence lists every guest.
         if (report.sender_process_id, report.version) != (
             host.last_reporting_host_process,
             host.last_report_version + 1,
-        ):  # it lists every guest
+        ):
             host.bookmarks_by_actor.clear()
             host.actors_due_for_health_check = dict.fromkeys(host.databases_by_actor)
         host.last_reporting_host_process = report.sender_process_id

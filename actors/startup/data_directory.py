@@ -163,18 +163,16 @@ class DataDirectory:
         `ForeignDirectory` if a different `record` is already stored, and `Corrupt` if different `members` are.
         """
         self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
-        if (
-            self._read_installation_identity() is None
-        ):  # a start on a full disk must not write an existing record again
+        # A start on a full disk must not write an existing record again.
+        if self._read_installation_identity() is None:
             with suppress(FileExistsError):
                 self._create_file_atomically("system.json", msgspec.json.encode(record))
         found = self._read_installation_identity()
         if found != record:
             owner = f"system {found.system_id}" if found else "an unknown system"
             raise ForeignDirectory(str(self.path), owner, f"system {record.system_id}")
-        if (
-            self._read_format_version() != SYSTEM_JSON_FORMAT_VERSION
-        ):  # from here on, earlier releases refuse this directory
+        # From here on, earlier releases refuse this directory.
+        if self._read_format_version() != SYSTEM_JSON_FORMAT_VERSION:
             with translate_disk_full(self.path):
                 self._replace_file_atomically("system.json", msgspec.json.encode(record))
         if members is not None:

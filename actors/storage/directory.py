@@ -433,9 +433,8 @@ class UnusedDirectoryCleaner:
             one: self._first_seen_at.get(one, now) for one in self._newest_generation_folder_paths()
         }
         for generation in [one for one, since in self._first_seen_at.items() if now - since >= seconds]:
-            self._first_seen_at[generation] = (
-                now  # if it is still in use, wait a full period before the next attempt
-            )
+            # If it is still in use, wait a full period before the next attempt.
+            self._first_seen_at[generation] = now
             copy = (self._databases_root / generation).parent
             with contextlib.suppress(Error, OSError):
                 _lock_and_remove_directory(copy)

@@ -30,9 +30,8 @@ def network_file_system_type(path: Path) -> str:
     mount = max(reversed(mounts), key=lambda one: len(one.mountpoint))  # a later mount hides an earlier one
     # WSL 2 mounts Windows drives with 9p. Sandboxes use that type for their local disks.
     kind = "drvfs" if "aname=drvfs" in mount.opts else mount.fstype.removeprefix("fuse.")
-    if (
-        kind == "fuse"
-    ):  # without a subtype, the program's name is the device: "mountpoint-s3", or "sshfs#host:"
+    # Without a subtype, the program's name is the device: "mountpoint-s3", or "sshfs#host:".
+    if kind == "fuse":
         kind = mount.device.partition("#")[0]
     return kind if kind in _NETWORK_FILE_SYSTEM_TYPES else ""
 

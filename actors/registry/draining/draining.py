@@ -185,9 +185,8 @@ class DrainCoordinator:
         """
         followers = [site.follower for site in sites]
         running = {*found.actors}
-        if found.by_ray and not self._last_draining_nodes.get(
-            found.node
-        ):  # Ray forgets the notice when the node ends
+        # Ray forgets the notice when the node ends.
+        if found.by_ray and not self._last_draining_nodes.get(found.node):
             await self._cluster.set_node_drain_requested(found.node, True)
         databases = await self._follower_replacer.count_databases_using_followers(followers)
         if databases and is_alive and not found.by_ray and not running.issuperset(followers):

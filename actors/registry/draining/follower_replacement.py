@@ -165,9 +165,8 @@ class DrainingFollowerReplacer:
         await self._ask_primary_to_replace_followers(
             primary_actor_name(entry.name), entry.primary_host_actor, entry.members
         )
-        for _ in range(
-            0 if was_awake else _MAX_ATTEMPTS_TO_HIBERNATE_AGAIN
-        ):  # a database that is in use stays awake
+        # A database that is in use stays awake.
+        for _ in range(0 if was_awake else _MAX_ATTEMPTS_TO_HIBERNATE_AGAIN):
             current = self._databases.awake_databases.find_by_id(entry.database_id)
             with contextlib.suppress(Error):
                 if current is None or await self._hibernator.hibernate(

@@ -71,9 +71,8 @@ class LogBootstrapper:
                 return Members(tuple(members))
             silent |= set(chosen) - {one.follower for one in members}
             if self._node_monitor.draining_node_ids:
-                await (
-                    self._node_monitor.check_nodes_and_start_followers()
-                )  # it starts the followers that replace the draining ones
+                # The check starts the followers that replace the draining ones.
+                await self._node_monitor.check_nodes_and_start_followers()
             present = await self.candidate_followers(entry)
             usable = sum(site.follower not in silent for site in present)
             if usable < limits.FOLLOWERS:

@@ -113,9 +113,8 @@ class DatabaseRebuilder:
                             self._read_recovery_point_tolerating_corruption, entry
                         )
                     except Error as error:
-                        self.last_error_message = _format_recovery_retry_message(
-                            error
-                        )  # now, because the other reads may take long
+                        # Record the error now, because the other reads may take long.
+                        self.last_error_message = _format_recovery_retry_message(error)
                         raise
 
         for failed in await asyncio.gather(*map(read_point, entries), return_exceptions=True):
@@ -173,9 +172,8 @@ class DatabaseRebuilder:
             default="",
         )
         members = logs[longest].members if longest else entry.members
-        if (
-            members is None and entry.last_cold_storage_recovery and entry.last_cold_storage_recovery.problem
-        ):  # cold storage may be repaired by now
+        # Cold storage may be repaired by now.
+        if members is None and entry.last_cold_storage_recovery and entry.last_cold_storage_recovery.problem:
             return SurvivingFollowerLogs(Members(()), logs, longest)
         if members is None:
             raise NotAllowed(

@@ -90,11 +90,12 @@ class Hibernator:
             return False
         instance = self._reconciler.find_tracked_primary_actor(entry.name)
         replicas = (self._fetch_idle_seconds(one.actor, one.host_actor) for one in entry.route.replicas)
+        # `quiesce_primary` checks too.
         primary = (
             ()
             if entry.primary_host_actor
             else (self._fetch_idle_seconds(primary_actor_name(entry.name), ""),)
-        )  # `quiesce_primary` checks too
+        )
         if min(await asyncio.gather(*primary, *replicas), default=math.inf) < idle_seconds:
             return False
         if not is_evicted:
@@ -102,9 +103,8 @@ class Hibernator:
         members = await quiesce_primary(self._cluster, entry, idle_seconds, compacts=compacts)
         if members is None:
             return False
-        until = (
-            boottime() + limits.RESTART_AFTER_QUIESCE_SECONDS / 2
-        )  # later, the primary restarts and accepts writes
+        # After this deadline, the primary restarts and accepts writes.
+        until = boottime() + limits.RESTART_AFTER_QUIESCE_SECONDS / 2
         async with self._databases.lock_and_get_current_entry(entry) as now:
             is_same_primary = self._reconciler.find_tracked_primary_actor(entry.name) is instance
             if boottime() >= until or not is_same_primary or now.state is not DatabaseState.ACTIVE:

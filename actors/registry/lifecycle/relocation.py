@@ -77,9 +77,8 @@ class Relocator:
         failures = 0
         while True:
             try:
-                async with self._databases.lock_database_name(
-                    name
-                ):  # a new request cannot slip past the return
+                # The lock keeps a new request from slipping past the return.
+                async with self._databases.lock_database_name(name):
                     entry = await self._databases.catalogue.find_by_name(name)
                     if entry is None or not entry.moving_to:
                         del self._step_by_name[name]

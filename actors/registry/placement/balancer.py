@@ -82,9 +82,8 @@ class PlacementBalancer:
 
         Each database's `PlacementMode` decides where it runs. In automatic mode, its query rate decides.
         """
-        self._pending_checks |= dict.fromkeys(
-            self._databases.awake_databases.entries_by_name
-        )  # the system's placement may have changed
+        # The system's placement may have changed.
+        self._pending_checks |= dict.fromkeys(self._databases.awake_databases.entries_by_name)
         while True:
             self._requested.clear()
             now = boottime()

@@ -223,9 +223,8 @@ class HostSupervisor:
         no lease, or if a request to the cluster fails.
         """
         async with self._replacement_lock:
-            await (
-                self._dependencies.databases.catalogue.check_lease()
-            )  # it may be the registry that is cut off
+            # It may be the registry that is cut off.
+            await self._dependencies.databases.catalogue.check_lease()
             self._is_responding = False
             await self._cluster.kill_actor(self.name)
             node, avoid = ("", self.node) if elsewhere else (self.node, "")

@@ -206,9 +206,8 @@ class HostPool:
                 and boottime() - self._eviction_polled_at.get(one.name, 0.0) >= _EVICTION_POLL_SECONDS
             ):
                 self._eviction_polled_at[one.name] = boottime()
-                self._dependencies.spawn_task(
-                    self[one.name].refresh_load_report()
-                )  # its report starts evictions
+                # Its report starts evictions.
+                self._dependencies.spawn_task(self[one.name].refresh_load_report())
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_EVICTION_POLL_SECONDS):
                 await changed.wait()

@@ -158,9 +158,8 @@ class DatabaseMover:
         name = database_of_actor(actor)
         async with self._databases.lock_database_name(name):
             entry = self._databases.find_active_database(name)
-            if (
-                entry is None or entry.host_actor_by_primary_or_replica.get(actor) != ""
-            ):  # the actor should not run at all
+            # In these cases the actor should not run at all.
+            if entry is None or entry.host_actor_by_primary_or_replica.get(actor) != "":
                 self._reconciler.mark_actors_possibly_running(name, (actor,))
                 await self._reconciler.reconcile(name)
                 return

@@ -245,9 +245,8 @@ class DatabaseActorReconciler:
         The caller commits the entry inside the `with` block. With automatic placement, a database that wakes
         only `briefly` gets no dedicated actors, because that would start several processes.
         """
-        await self._stop_unwanted_actors(
-            entry.name
-        )  # after the commit, a later registry would take them for wanted
+        # Stop them first. After the commit, a later registry would take them for wanted.
+        await self._stop_unwanted_actors(entry.name)
         entry = await self.ensure_log_bootstrapped(entry)
         nodes = await self._node_monitor.nodes_eligible_for_actors(cached=True)
         regions = await self._node_monitor.regions(cached=True)

@@ -50,9 +50,8 @@ class MembershipRepair:
         Raises an `Error` if the database's primary must be asked and does not respond.
         """
         recorded = member_follower_names(entry.members)
-        if entry.is_hibernating or (
-            entry.primary_host_actor and follower in recorded
-        ):  # followers ask about every idle guest
+        # Followers ask about every idle guest.
+        if entry.is_hibernating or (entry.primary_host_actor and follower in recorded):
             return bool(recorded) and follower not in recorded
         actor = primary_actor_name(entry.name)
         primary = self._cluster.actor_proxy(
