@@ -245,7 +245,7 @@ class DatabaseActorReconciler:
         The caller commits the entry inside the `with` block. With automatic placement, a database that wakes
         only `briefly` gets no dedicated actors, because that would start several processes.
         """
-        # Stop them first. After the commit, a later registry would take them for wanted.
+        # Stop unwanted actors first. After the commit, a later registry would take them for wanted.
         await self._stop_unwanted_actors(entry.name)
         entry = await self.ensure_log_bootstrapped(entry)
         nodes = await self._node_monitor.nodes_eligible_for_actors(cached=True)
