@@ -55,7 +55,6 @@ class RayActorEnvironment:
         return make_ray_peer_client(self._call_actor_process)
 
     def node_address(self) -> str:
-        """Return the address at which other nodes reach this node."""
         return str(ray.util.get_node_ip_address())
 
     async def ensure_idle_ray_worker(self, marker: Path) -> None:
@@ -68,11 +67,9 @@ class RayActorEnvironment:
         )
 
     def set_gauge(self, name: str, value: float, **tags: str) -> None:
-        """Set a metric that Ray exports."""
         ray_actors.set_gauge(name, value, tags)
 
     def start_logging_to_file(self, folder: Path, actor: str) -> None:
-        """Write this process's log to a file in `folder`."""
         log.start_logging(folder, actor)
 
     def request_actor_exit(self) -> None:

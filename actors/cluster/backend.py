@@ -102,7 +102,6 @@ class RayConnection:
         )
 
     def settings_of_running_system(self) -> Settings | None:
-        """Return the settings of the raylite system that runs in the connected Ray cluster, or None if none runs."""
         return system.running_system_settings()
 
     def start_system(self, path: Path, options: SystemStartOptions) -> Settings:
@@ -134,7 +133,6 @@ class RayConnection:
         return settings
 
     def previous_cluster_address(self) -> str:
-        """Return the address of the cluster that was last connected, if something still listens there."""
         return self._address if system.is_listening(self._address) else ""
 
     def keep_ray_connected_on_close(self) -> None:

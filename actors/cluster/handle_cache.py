@@ -32,7 +32,6 @@ class ActorHandleCache:
         return handle if ray_private.is_known_alive(handle) else None
 
     def put(self, actor: str, handle: Any) -> None:
-        """Cache an actor's handle."""
         if len(self._handles) >= _MAX_CACHED_ACTOR_HANDLES:
             self._handles.clear()
         self._handles[actor] = handle

@@ -156,7 +156,6 @@ class RayCluster:
         await run_head_request(kill_actor_by_name, actor)
 
     async def host_names(self) -> Sequence[str]:
-        """Return the names of the host actors that are running or awaiting a restart."""
         return await run_head_request(running_or_restarting_actor_names, HOST_ACTOR_NAME_PREFIX)
 
     async def own_process_database_actor_names(self) -> Sequence[str]:
@@ -177,7 +176,6 @@ class RayCluster:
         return await run_head_request(look_up)
 
     async def publish_routing_table(self, table: RoutingTable) -> None:
-        """Send a routing table to the routing actor. Start that actor if it does not exist."""
         try:
             await self._call_actor(ROUTING_ACTOR_NAME, "publish", table)
         except Unreachable as error:
@@ -187,7 +185,6 @@ class RayCluster:
             await self._call_actor(ROUTING_ACTOR_NAME, "publish", table)
 
     async def routing_table_version(self) -> int:
-        """Return the version of the routing actor's table."""
         return int(
             await self._call_actor(
                 ROUTING_ACTOR_NAME, "routing_table_version", seconds=limits.LIVENESS_CHECK_TIMEOUT_SECONDS
@@ -195,7 +192,6 @@ class RayCluster:
         )
 
     async def replace_routing_actor(self) -> None:
-        """Kill the routing actor and start another, on another node if there is one."""
         node = (await self.actor_process_state(ROUTING_ACTOR_NAME)).node
         await self.kill_actor(ROUTING_ACTOR_NAME)
         await run_head_request(start_routing_actor, self._call_actor, node)
@@ -211,7 +207,6 @@ class RayCluster:
         spare: bool,
         scope: JournalScanScope = DEFAULT_JOURNAL_SCAN_SCOPE,
     ) -> DiskScanResult:
-        """Scan the nodes' disks for followers' log files, and start the followers that are new or have moved."""
         start = partial(start_follower, settings=self._settings, call_top_level_actor=self._call_actor)
         return await run_head_request(
             partial(scan_disks_and_start_followers, spare=spare, scope=scope),
@@ -225,7 +220,6 @@ class RayCluster:
         await run_head_request(nodes.store_registry_members, members)
 
     async def draining_nodes(self) -> Mapping[str, bool]:
-        """Map the id of each draining node to True if Ray is draining it, or to False if only raylite is."""
         return await run_head_request(drain_requests.list_draining_nodes)
 
     async def set_node_drain_requested(self, node: str, is_requested: bool) -> None:
@@ -233,7 +227,6 @@ class RayCluster:
         await run_head_request(drain_requests.set_drain_requested, node, is_requested)
 
     async def gateway_names(self) -> Sequence[str]:
-        """Return the names of all HTTP gateways."""
         return await run_head_request(list_actor_names, "gateway:")
 
     async def move_gateway(self, name: str, node: str) -> None:
@@ -274,11 +267,9 @@ class RayRoutingEnvironment(RayActorEnvironment):
         await run_head_request(replace)
 
     async def store_routing_policy(self, policy: bytes) -> None:
-        """Store a pickled routing policy in the GCS."""
         await run_head_request(nodes.store_routing_policy, policy)
 
     async def load_routing_policy(self) -> bytes:
-        """Return the pickled routing policy from the GCS, or b"" if none is stored."""
         return await run_head_request(nodes.load_routing_policy)
 
 

@@ -120,7 +120,6 @@ class RayRestarterBackend:
         return handle
 
     def kill_actor(self, handle: Any) -> None:
-        """Kill a handle's actor."""
         ray.kill(handle)
 
 

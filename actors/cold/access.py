@@ -43,31 +43,24 @@ class FencedStore:
 
     @property
     def path_or_url(self) -> str:
-        """The store's path or URL, for messages."""
         return self._store.path_or_url if self._store else self._path_or_url
 
     def put(self, name: str, data: bytes) -> None:
-        """Create an object unless its name is taken. See `Store.put`."""
         self._get_connected_store().put(name, data)
 
     def ensure_object_durable(self, name: str) -> None:
-        """Make sure that an object found by `list` is durable. See `Store.ensure_object_durable`."""
         self._get_connected_store().ensure_object_durable(name)
 
     def read(self, name: str, first: int = 0, size: int | None = None) -> bytes | None:
-        """Return an object's bytes, or a range of them, or None if it is missing. See `Store.read`."""
         return self._get_connected_store().read(name, first, size)
 
     def list(self, prefix: str, after: str = "") -> list[ObjectInfo]:
-        """List the objects under `prefix` whose names sort after `after`, in order of name."""
         return self._get_connected_store().list(prefix, after)
 
     def delete(self, name: str) -> None:
-        """Delete an object, if it exists."""
         self._get_connected_store().delete(name)
 
     def now(self) -> float:
-        """Return the time on the store's clock, in seconds since 1970."""
         return self._get_connected_store().now()
 
     def _get_connected_store(self) -> Store:
@@ -117,15 +110,12 @@ class ArchiveJobRunner:
         self._pending_count = 0
 
     def now(self) -> float:
-        """Return the time in seconds on a monotonic clock."""
         return machine.boottime()
 
     def random_fraction(self) -> float:
-        """Return a random number from 0 to 1."""
         return machine.current_machine.random()
 
     def new_upload_id(self) -> str:
-        """Return 16 random hexadecimal digits that identify the upload of a snapshot."""
         return machine.token_hex(8)
 
     async def run_in_thread(self, job: Callable[[], ResultT]) -> ResultT:

@@ -53,11 +53,9 @@ class EncryptedStore:
 
     @property
     def path_or_url(self) -> str:
-        """The store's path or URL, for messages."""
         return self._store.path_or_url
 
     def put(self, name: str, data: bytes) -> None:
-        """Create an object unless its name is taken. See `Store.put`."""
         if database_id := names.database_of_object(name):
             (key_id, cipher) = self._write_key(database_id)
             view = memoryview(data)
@@ -90,15 +88,12 @@ class EncryptedStore:
         return [*map(_with_plaintext_size, self._store.list(prefix, after))]
 
     def ensure_object_durable(self, name: str) -> None:
-        """See `Store.ensure_object_durable`."""
         self._store.ensure_object_durable(name)
 
     def delete(self, name: str) -> None:
-        """Delete an object, if it exists."""
         self._store.delete(name)
 
     def now(self) -> float:
-        """Return the time on the store's clock, in seconds since 1970."""
         return self._store.now()
 
     def _write_key(self, database_id: str) -> tuple[bytes, AESGCM]:

@@ -87,7 +87,6 @@ class FolderStore(StoreWithTimeouts):
         self._call_with_timeout(self._remove_stale_temporary_files)
 
     def put(self, name: str, data: bytes) -> None:
-        """Create an object unless its name is taken. See `Store.put`."""
         self._call_with_timeout(lambda: self._put(name, data))
 
     def ensure_object_durable(self, name: str) -> None:
@@ -98,7 +97,6 @@ class FolderStore(StoreWithTimeouts):
         self._call_with_timeout(lambda: self._fsyncer.fsync_folder((self._path / name).parent))
 
     def read(self, name: str, first: int = 0, size: int | None = None) -> bytes | None:
-        """Return an object's bytes, or a range of them, or None if it is missing. See `Store.read`."""
 
         def read_file() -> bytes | None:
             try:
@@ -114,7 +112,6 @@ class FolderStore(StoreWithTimeouts):
         return b"" if size == 0 else self._call_with_timeout(read_file)
 
     def list(self, prefix: str, after: str = "") -> list[ObjectInfo]:
-        """List the objects under `prefix` whose names sort after `after`, in order of name."""
         objects = self._scan_objects(prefix.strip("/"), after)
         found = list[ObjectInfo]()
         while True:
@@ -123,7 +120,6 @@ class FolderStore(StoreWithTimeouts):
                 return sorted(found)
 
     def delete(self, name: str) -> None:
-        """Delete an object, if it exists."""
         self._call_with_timeout(lambda: self._object_path(name).unlink(missing_ok=True))
 
     def _object_path(self, name: str) -> Path:

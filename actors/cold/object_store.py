@@ -79,7 +79,6 @@ class StoreWithTimeouts(Store):
 
     @property
     def path_or_url(self) -> str:
-        """The store's path or URL, for messages."""
         return self._path_or_url
 
     def now(self) -> float:
@@ -165,7 +164,6 @@ class ObjectStore(StoreWithTimeouts):
         return True
 
     def read(self, name: str, first: int = 0, size: int | None = None) -> bytes | None:
-        """Return an object's bytes, or a range of them, or None if it is missing. See `Store.read`."""
 
         def read_range() -> bytes | None:
             try:
@@ -205,7 +203,6 @@ class ObjectStore(StoreWithTimeouts):
         return sorted(found)
 
     def delete(self, name: str) -> None:
-        """Delete an object, if it exists."""
 
         def delete_if_present() -> None:
             try:

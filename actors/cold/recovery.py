@@ -43,24 +43,19 @@ class RecoveryStagingStore:
 
     @property
     def path_or_url(self) -> str:
-        """The store's path or URL, for messages."""
         return self._store.path_or_url
 
     def put(self, name: str, data: bytes) -> None:
-        """Create an object unless its name is taken. See `Store.put`."""
         self._store.put(self._staged_object_name(name), data)
 
     def ensure_object_durable(self, name: str) -> None:
-        """Make sure that an object found by `list` is durable. See `Store.ensure_object_durable`."""
         self._store.ensure_object_durable(name)
 
     def read(self, name: str, first: int = 0, size: int | None = None) -> bytes | None:
-        """Return an object's bytes, or a range of them, or None if it is missing. See `Store.read`."""
         found = self._store.read(name, first, size)
         return self._store.read(self._staged_object_name(name), first, size) if found is None else found
 
     def list(self, prefix: str, after: str = "") -> list[ObjectInfo]:
-        """List the objects under `prefix` whose names sort after `after`, in order of name."""
         found = {one.name: one for one in self._store.list(prefix, after)}
         if f"{prefix}/" == self._log_prefix:
             for one in self._store.list(self._staging_prefix.rstrip("/"), self._staged_object_name(after)):
@@ -69,12 +64,10 @@ class RecoveryStagingStore:
         return [found[name] for name in sorted(found)]
 
     def delete(self, name: str) -> None:
-        """Delete an object, if it exists."""
         self._store.delete(name)
         self._store.delete(self._staged_object_name(name))
 
     def now(self) -> float:
-        """Return the time on the store's clock, in seconds since 1970."""
         return self._store.now()
 
     def discard_staged_segments(self) -> None:

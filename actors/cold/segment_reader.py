@@ -76,7 +76,6 @@ class SegmentReader:
         return index
 
     def clear_cache(self) -> None:
-        """Free the cached segments."""
         self._cache.clear()
 
     def _get_cached_segment(self, name: SegmentName) -> _CachedSegment:

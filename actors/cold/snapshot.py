@@ -60,11 +60,9 @@ class EmptyDatabasePageSource(msgspec.Struct, frozen=True):
 
     @property
     def snapshot_state(self) -> SnapshotState:
-        """The metadata of the database that these pages belong to, such as its id, log position and size."""
         return SnapshotState(self.database_id, empty_log_bookmark(self.database_id), 0, 1)
 
     def read_pages(self, first: int, count: int) -> bytes:
-        """Return `count` consecutive pages, starting at page `first`. Pages are numbered from 1."""
         return EMPTY_DATABASE_FILE_CONTENT[(first - 1) * PAGE_SIZE : (first - 1 + count) * PAGE_SIZE]
 
 
@@ -197,11 +195,9 @@ class FilePageSource:
 
     @property
     def snapshot_state(self) -> SnapshotState:
-        """The metadata of the database that these pages belong to, such as its id, log position and size."""
         return self._snapshot_state
 
     def read_pages(self, first: int, count: int) -> bytes:
-        """Return `count` consecutive pages, starting at page `first`. Pages are numbered from 1."""
         return os.pread(self._fd, count * PAGE_SIZE, (first - 1) * PAGE_SIZE)
 
     def close(self) -> None:

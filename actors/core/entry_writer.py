@@ -84,7 +84,6 @@ class LogEntryWriter:
         return self._create_entry_without_pages(EntryKind.EMPTY, outcomes, None, version)
 
     def create_membership_entry(self, members: Members) -> NewlyWrittenChunk:
-        """Create an entry that changes the membership."""
         return self._create_entry_without_pages(EntryKind.MEMBERS, encode_members(members), members)
 
     def create_write_entry(

@@ -99,7 +99,6 @@ class IdempotencyKeys:
         return since < self.evicted_through_sequence
 
     def copy(self) -> IdempotencyKeys:
-        """Return an independent copy of this table of idempotency keys."""
         other = type(self)(self.evicted_through_sequence, max_keys=self._max_keys, max_bytes=self._max_bytes)
         other._results = dict(self._results)
         other._total_bytes = self._total_bytes

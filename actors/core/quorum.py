@@ -29,7 +29,6 @@ class Voters:
         self.add_followers(members.all_members, now)
 
     def set_members(self, members: Members, now: float) -> None:
-        """Switch to a new membership."""
         self.members = members
         self.add_followers(members.all_members, now)
 
@@ -174,5 +173,4 @@ class CommitIndex:
 
     @property
     def uncommitted_chunk_count(self) -> int:
-        """The number of chunks that are not yet committed."""
         return self._window.end_chunk_ordinal - self.committed_chunk_ordinal

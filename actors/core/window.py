@@ -31,7 +31,6 @@ class RecentLogChunkWindow:
         self._ordinals_by_digest: dict[bytes, int] = {start.digest: 0}
 
     def add(self, chunk: Chunk) -> None:
-        """Append a chunk to the window."""
         self._chunks.append(chunk)
         self.end_chunk_ordinal += 1
         self._ordinals_by_digest[chunk.position.digest] = self.end_chunk_ordinal
@@ -39,7 +38,6 @@ class RecentLogChunkWindow:
         self.total_added_bytes += chunk.size_bytes
 
     def chunk_at_ordinal(self, ordinal: int) -> Chunk:
-        """Return the chunk with this ordinal."""
         return self._chunks[ordinal - self.first_chunk_ordinal]
 
     def chunks_in_range(self, first: int, end: int) -> Sequence[Chunk]:

@@ -316,7 +316,6 @@ class Follower(ActorService):
             logs.close()
 
     async def status(self) -> ActorStatus:
-        """Return the follower's state and problems."""
         lost = self._log_store.corrupt_database_ids if self._log_store else []
         damaged = [
             f"the follower discarded its corrupt log of database {database}. The log is rebuilt "

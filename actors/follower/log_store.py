@@ -316,7 +316,6 @@ class LogStore:
             timer.cancel()
 
     def _delete_unneeded_segments(self) -> None:
-        """Delete the segments that no log needs."""
         first = self._pins.oldest_needed_segment(self.journal.newest_segment_number)
         if first > self.journal.oldest_segment_number:
             if self.journal.has_unsynced_records:

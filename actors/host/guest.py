@@ -105,7 +105,6 @@ class HostedActorEnvironment:
         return self._host_environment.actor_client
 
     def node_address(self) -> str:
-        """Return the address at which other nodes reach this node."""
         return self._host_environment.node_address()
 
     async def ensure_idle_ray_worker(self, mark: Path) -> None:

@@ -130,11 +130,9 @@ class Host(ActorService):
         return self.guest_supervisor.find_running_guest(actor)
 
     async def usage_reports(self, stored: ReportId) -> list[UsageReport]:
-        """Return this process's usage after the report `stored`."""
         return self._process_context.usage_outbox.reports(stored)
 
     async def statement_texts(self, labels: list[str]) -> dict[str, str]:
-        """Return the SQL that this process remembers for these labels in its usage reports."""
         return self._process_context.usage_outbox.statement_texts(labels)
 
     async def status(self) -> ActorStatus:

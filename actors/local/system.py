@@ -173,7 +173,6 @@ class LocalSystem:
         return members
 
     async def _call_follower(self, follower: str, message: m.FollowerRequest) -> object:
-        """Send a message to a follower, and return its response."""
         answer: bytes = await self.call_top_level_actor(follower, "ask", encode_wire_message(message))
         return decode_wire_message(answer)
 
@@ -249,7 +248,6 @@ class LocalSystem:
         return [name for name in self._actors_by_name if name.startswith(HOST_ACTOR_NAME_PREFIX)]
 
     def is_actor_running(self, name: str) -> bool:
-        """Return whether the named actor is running."""
         return name in self._actors_by_name
 
     async def call_top_level_actor(

@@ -414,12 +414,10 @@ class Registry:
         return self._awake.host_actor_running(actor)
 
     async def locate_hosts_of_actors(self, actors: Sequence[str]) -> list[str]:
-        """Return the name of the host actor that runs each primary or replica, or "" where none does."""
         await self._wait_until_catalogue_open()
         return [self._awake.host_actor_running(actor) for actor in actors]
 
     async def overview(self) -> SystemOverview:
-        """Return the actors that should run, and the number of node failures that the system tolerates."""
         if has_quorum := self.catalogue_primary.has_quorum():
             try:
                 await self._wait_until_catalogue_open()
@@ -698,7 +696,6 @@ class Registry:
             )
 
     async def location_status(self, name: str) -> tuple[DatabaseEntry, LocationStatus]:
-        """Return a database's entry, what its followers survive, and the progress of its move."""
         entry = await self.lookup(name)
         members = {one.follower for one in entry.members.current} if entry.members else ()
         present = await self._node_monitor.followers_on_live_nodes(cached=True)
@@ -853,7 +850,6 @@ class Registry:
         return await self._drain_coordinator.start_drain(node)
 
     async def drain_status(self, node: str) -> DrainStatus | None:
-        """Return the progress of a node's drain, or None for a live node that does not drain."""
         await self.ready()
         return await self._drain_coordinator.status(node)
 

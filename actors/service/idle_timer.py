@@ -35,7 +35,6 @@ class IdleTimer:
         )
 
     def reset(self) -> None:
-        """Reset the idle time to zero."""
         self._last_active_at = self._clock()
 
     @contextlib.contextmanager

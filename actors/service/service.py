@@ -223,11 +223,9 @@ class ActorService:
             connection.close()
 
     async def status(self) -> ActorStatus:
-        """Return the actor's status."""
         return ActorStatus(self.name, "", self.region, os.getpid(), "")
 
     async def metrics(self) -> list[MetricSample]:
-        """Return the actor's current metrics."""
         return [*collect_actor_metrics(await self.status(), self.query_responder)]
 
     def queries_in_progress(self) -> Collection[tuple[Query, float]]:

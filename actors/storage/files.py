@@ -115,15 +115,12 @@ class RealFileSystem:
     """The implementation of `FileSystem` that calls the operating system."""
 
     def open(self, path: Path, *, create: bool = False) -> int:
-        """Open a file for reading and writing, and return its descriptor. With `create`, create it if missing."""
         return os.open(path, os.O_RDWR | (os.O_CREAT if create else 0), 0o600)
 
     def close(self, descriptor: int) -> None:
-        """Close a descriptor, which also releases its lock."""
         os.close(descriptor)
 
     def size(self, descriptor: int) -> int:
-        """Return the file's size in bytes."""
         return os.fstat(descriptor).st_size
 
     def pread(self, descriptor: int, size: int, offset: int) -> bytes:
@@ -143,15 +140,12 @@ class RealFileSystem:
             written += os.pwrite(descriptor, memoryview(data)[written:], offset + written)
 
     def allocate(self, descriptor: int, size: int) -> None:
-        """Extend the file with zeros to at least `size` bytes, and reserve its disk blocks."""
         machine.current_machine.preallocate_file(descriptor, 0, size)
 
     def truncate(self, descriptor: int, size: int) -> None:
-        """Set the file's size to `size` bytes."""
         os.ftruncate(descriptor, size)
 
     def fdatasync(self, descriptor: int) -> None:
-        """Make the file's contents and size durable."""
         machine.current_machine.fsync_file_data(descriptor)
 
     def sync_directory(self, path: Path) -> None:
@@ -163,7 +157,6 @@ class RealFileSystem:
             os.close(descriptor)
 
     def make_directory(self, path: Path) -> None:
-        """Durably create a directory and its parents, unless they exist."""
         if path.is_dir():
             return
         self.make_directory(path.parent)
@@ -171,19 +164,15 @@ class RealFileSystem:
         self.sync_directory(path.parent)
 
     def list_directory(self, path: Path) -> list[str]:
-        """Return the sorted names in a directory."""
         return sorted(os.listdir(path))
 
     def rename(self, old: Path, new: Path) -> None:
-        """Atomically rename `old` to `new`, replacing any file of that name."""
         os.rename(old, new)
 
     def link(self, old: Path, new: Path) -> None:
-        """Create `new` as a hard link to `old`."""
         os.link(old, new)
 
     def unlink(self, path: Path) -> None:
-        """Remove a file's name from its directory."""
         os.unlink(path)
 
     def lock(self, path: Path, seconds: float) -> int:
@@ -239,15 +228,12 @@ class RealWalFileOperations:
         write_all(fd, data, offset, "a replica's WAL")
 
     def store_shm_integer_atomically(self, cells: memoryview, index: int, value: int) -> None:
-        """Atomically store an aligned integer in the memory-mapped `-shm` file."""
         cells[index] = value
 
     def copy_to_mapped_memory(self, target: memoryview, offset: int, data: bytes) -> None:
-        """Copy bytes into mapped memory."""
         target[offset : offset + len(data)] = data
 
     def memory_barrier(self) -> None:
-        """Issue a memory barrier, so that no later store becomes visible before an earlier one."""
         machine.current_machine.memory_barrier()
 
 

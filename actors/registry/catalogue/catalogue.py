@@ -173,7 +173,6 @@ class Catalogue:
         await self.run_statement(update, _encode_members(members), database_id)
 
     async def find_by_id(self, database_id: str) -> DatabaseEntry | None:
-        """Return the database with this id, or None."""
         rows = await self.run_statement(f"{_SELECT_DATABASES_SQL} WHERE id = ?", database_id)
         return _decode_database_entry(rows[0]) if rows else None
 
@@ -214,7 +213,6 @@ class Catalogue:
         return {str(row[0]) for row in rows}
 
     async def database_ids(self) -> list[str]:
-        """Return the ids of all databases."""
         found: list[str] = []
         select = f"SELECT id FROM databases WHERE id > ? ORDER BY id LIMIT {limits.CATALOGUE_ROWS_PER_QUERY}"
         while rows := await self.run_statement(select, found[-1] if found else ""):

@@ -52,7 +52,6 @@ class FollowerClient:
         )
 
     def close(self) -> None:
-        """Close the shared connections."""
         for dial in self._connections.values():
             _cancel_dial_or_close_connection(dial)
 
