@@ -70,7 +70,8 @@ class RayConnection:
         """Connect this process to Ray unless it is connected already. Remember the cluster's name and address."""
         if not nodes.is_connected():
             self._init_ray(address or os.environ.get("RAY_ADDRESS"), path, cold, dashboard)
-        self._name, self._address = nodes.cluster_name(), nodes.address()
+        self._name = nodes.cluster_name()
+        self._address = nodes.address()
 
     def _init_ray(self, address: str | None, path: Path, cold: str, dashboard: bool) -> None:
         system.check_not_ray_client(address or "")

@@ -311,7 +311,8 @@ class Follower(ActorService):
     async def stop(self) -> None:
         """Stop serving, fsync the pending writes and close the journal."""
         await super().stop()
-        logs, self._log_store = self._log_store, None  # a second stop must not close the descriptors again
+        logs = self._log_store
+        self._log_store = None  # a second stop must not close the descriptors again
         if logs is not None:
             logs.close()
 

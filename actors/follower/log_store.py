@@ -244,7 +244,8 @@ class LogStore:
             ):
                 self._queue_reply_until_fsync(reply, self._create_empty_log(payload.database_id))
             else:
-                log.has_disk_space, log.wall_clock_us = self.journal.has_disk_space, wall_us()
+                log.has_disk_space = self.journal.has_disk_space
+                log.wall_clock_us = wall_us()
                 self._apply_effects(log, log.receive(payload, reply, boottime()))
                 if isinstance(payload, m.AppendRequest) and not payload.omits_periodic_heartbeats:
                     self._heartbeat_logs[log.database_id] = log
@@ -362,7 +363,9 @@ class LogStore:
                     # This is a bug: too little was reserved, and memory is ahead of the journal.
                     self._crash_follower(error)
                     raise
-                records, locations = [], []  # an older commit position is still correct
+                # An older commit position is still correct.
+                records = []
+                locations = []
             for record, location in zip(records, locations, strict=True):
                 if isinstance(record.change, StoreChunk):
                     log.stored_log.log_index.chunk_journal_locations.append(location)

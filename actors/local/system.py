@@ -180,10 +180,8 @@ class LocalSystem:
         """Create an actor with the factory `make`, unless an actor with this name is already running."""
         if name not in self._actors_by_name:
             self._restart_scheduler.cancel(name)
-            self._factories[name], self._environments[name] = (
-                make,
-                _LocalActorEnvironment(self, name),
-            )
+            self._environments[name] = _LocalActorEnvironment(self, name)
+            self._factories[name] = make
             self._actors_by_name[name] = make(self._environments[name])
 
     def start_routing_actor(self) -> None:

@@ -44,7 +44,8 @@ class AwakeDatabases:
             for actor, host in before.hosts_by_actor.items():
                 del self._actor_names_by_host[host][actor]
         if entry is not None and not entry.is_hibernating:
-            self.entries_by_name[name], self._names_by_id[entry.database_id] = entry, name
+            self.entries_by_name[name] = entry
+            self._names_by_id[entry.database_id] = name
             self.hosted_database_count += bool(entry.primary_host_actor)
             if entry.state is DatabaseState.ACTIVE and not entry.primary_host_actor:
                 self.databases_with_own_processes[name] = None

@@ -188,10 +188,8 @@ class HostSupervisor:
             try:
                 # A deposed registry must not fill a restarted host with the guests of an earlier catalogue.
                 await self._dependencies.databases.catalogue.check_lease()
-                version, guests = (
-                    self._dependencies.message_version_counter.next_version(),
-                    self._awake.actor_configs_for_host(self.name),
-                )
+                version = self._dependencies.message_version_counter.next_version()
+                guests = self._awake.actor_configs_for_host(self.name)
                 host = self._cluster.actor_proxy(Host, self.name)
                 await host.apply_guest_assignments(HostActorAssignments(version, guests, (), True, request))
             except Error:

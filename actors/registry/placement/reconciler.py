@@ -250,10 +250,8 @@ class DatabaseActorReconciler:
         entry = await self.ensure_log_bootstrapped(entry)
         nodes = await self._node_monitor.nodes_eligible_for_actors(cached=True)
         regions = await self._node_monitor.regions(cached=True)
-        entry, actor = (
-            entry_with_added_replica_regions(entry, regions).with_state(DatabaseState.ACTIVE),
-            primary_actor_name(entry.name),
-        )
+        actor = primary_actor_name(entry.name)
+        entry = entry_with_added_replica_regions(entry, regions).with_state(DatabaseState.ACTIVE)
         if await self._should_wake_in_dedicated_actors(entry, len(nodes), briefly=briefly):
             with self._awake.reserve_host_actor_slot(actor, ""):
                 yield entry
