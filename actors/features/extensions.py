@@ -1,15 +1,20 @@
-"""The lists of extensions (change feed, vector search) that primaries and replicas install in their SQLite engines."""
+"""The lists of extensions that primaries and replicas install in their SQLite engines."""
 
 from __future__ import annotations
 
 from typing import Final
 
 from raylite.actors.features.feed.recorder import ChangeFeedRecorder
+from raylite.actors.features.limits.size_limit import SizeLimit
 from raylite.actors.features.vectors.extension import VectorExtension
 from raylite.actors.features.vectors.functions import VectorSqlFunctions
 from raylite.actors.sqlite.engine import EngineExtensionFactories
 
-WRITE_CONNECTION_EXTENSIONS: Final[EngineExtensionFactories] = (ChangeFeedRecorder, VectorExtension)
+WRITE_CONNECTION_EXTENSIONS: Final[EngineExtensionFactories] = (
+    ChangeFeedRecorder,
+    VectorExtension,
+    SizeLimit,
+)
 """The engine extensions of the write connection.
 
 The change feed comes first, so that it sees the schema after the vector indexes have adapted to it.

@@ -366,7 +366,7 @@ class Primary(ActorService):
     def _enforce_limits(self) -> None:
         if self._database_file is not None and self._query_dispatcher is not None:
             current = self._limits.values
-            self._database_file.engine.size_limit.max_bytes = current.max_bytes
+            self._database_file.engine.limits = current
             self._database_file.engine.query_tracer.read_only_error = (
                 read_only_error(self.config.database) if current.read_only else None
             )

@@ -54,7 +54,7 @@ class RestoreJob(InternalWriteJob):
             raise refusal.with_traceback(None)
         if not self._snapshot.is_open:
             raise Interrupted("the restore")
-        limit = file.engine.size_limit.max_bytes
+        limit = file.engine.limits.max_bytes
         if limit and self._pages.page_count * PAGE_SIZE > max(limit, file.engine.last_known_database_bytes):
             raise database_full_error(limit)
         self.bookmark_before_restore = str(file.newest_entry_position)

@@ -66,7 +66,6 @@ from raylite.actors.sqlite.point_statements import PointStatementDetector
 from raylite.actors.sqlite.pragmas import is_pragma_value_on
 from raylite.actors.sqlite.result_limits import ResultSizeLimiter
 from raylite.actors.sqlite.size import DatabaseSizeTracker
-from raylite.actors.sqlite.size_limit import SizeLimit, is_deletion
 from raylite.actors.sqlite.statement_run import StatementRun, flag_statements_that_changed_db
 from raylite.actors.sqlite.table_rebuilds import TableRebuilds
 from raylite.actors.sqlite.trace import QueryTracer
@@ -81,6 +80,7 @@ from raylite.actors.sqlite.undecoded_text import (
 )
 from raylite.protocol import limits
 from raylite.protocol.config import DEFAULT_CONFIG, Config
+from raylite.protocol.database_limits import DatabaseLimits
 from raylite.protocol.errors import (
     ConstraintError,
     Corrupt,
@@ -128,7 +128,8 @@ class Engine:
         in_transaction: Whether an interactive transaction is open.
         is_on_event_loop: Whether the next query blocks an event loop.
         path: The database file.
-        size_limit: The size beyond which writes fail.
+        limits: The database's settings, which extensions enforce. Any thread may replace the record. The new one
+            applies from the next query, job or statement of a script.
         connection, authorizer, internal_sql_runner, query_tracer: The parts that extensions and jobs work with.
         cursor_without_exec_trace: Runs SQL that passes the authorizer, but not the tracer. It is replaced after an
             error.
@@ -156,6 +157,9 @@ class Engine:
         self._are_query_errors_final = errors_are_final
         self._is_reader_on_primary = on_primary
         self._is_in_client_process = in_process
+        self.limits = DatabaseLimits()
+        # The record under which no extension needs another call of `apply_limits`.
+        self._settled_limits: DatabaseLimits | None = self.limits
         self.running_query: Query | None = None
         self.in_transaction = self.is_on_event_loop = False
         self.extension_handlers_by_sql: dict[str, Callable[[Statement], WriteTransactionBody]] = {}
@@ -317,8 +321,8 @@ class Engine:
         trace.start_query(query.mode, seconds, query.number, refusal, budget_seconds, query.recalls)
         self._commit_notifier.defers_commit_callback = query.mode is not Mode.SCRIPT
         try:
-            if self.size_limit.max_bytes or self.size_limit.is_set_in_sqlite:
-                self.size_limit.apply(is_deletion=self._is_deletion(query))
+            if self.limits is not self._settled_limits:  # saves a call if the database has no limit
+                self._apply_limits(query)
             # This test saves three calls in a point read.
             if query.dialect is Dialect.RAYLITE is self._d1_limits.last_query_dialect:
                 self._run_query(query)
@@ -382,7 +386,7 @@ class Engine:
         row_id = self.query_tracer.last_row_id
         self._commit_notifier.defers_commit_callback = True
         try:
-            self.size_limit.apply()
+            self._apply_limits(None)
             self._begin_transaction()
             for query in queries:
                 self.running_query = query
@@ -539,7 +543,7 @@ class Engine:
         problem = None
         trace.start_bulk_job(seconds, poll, keeps_results=keeps_results)
         try:
-            self.size_limit.apply()
+            self._apply_limits(None)
             self._call_in_transaction(job)
         except QUERY_ERRORS as caught:
             problem = self.authorizer.last_refusal_error or self._translate_error(caught)
@@ -610,7 +614,7 @@ class Engine:
             on_progress(pages)
 
         try:
-            self.size_limit.apply()
+            self._apply_limits(None)
             overwrite_database(self.connection, source, before_step, self._commit_notifier.on_commit_start)
             self._point_statement_detector.is_schema_version_current = False
             for extension in self._extensions:
@@ -622,7 +626,7 @@ class Engine:
             self._commit_notifier.deliver_pending_commit()
             if isinstance(caught, Error):
                 raise
-            raise self.size_limit.explain(caught) or translate_error(caught, self.path) from caught
+            raise self._explain_error(caught) or translate_error(caught, self.path) from caught
         self._commit_notifier.deliver_pending_commit()
 
     def commit_directly_to_wal(self, append: Callable[[Callable[[], object]], int]) -> None:
@@ -744,6 +748,10 @@ class Engine:
     def last_known_database_bytes(self) -> int:
         """The size of the database after the last commit or query. Any thread may read this."""
         return self._size.last_known_size_bytes
+
+    @property
+    def page_size_bytes(self) -> int:
+        return self._size.page_size_bytes
 
     @property
     def page_count(self) -> int:
@@ -890,15 +898,17 @@ class Engine:
         is_single = query.mode is Mode.RUN and len(query.statements) == 1 and not query.statements[0].tables
         return is_single and not self._has_changed_pragmas
 
-    def _is_deletion(self, query: Query) -> bool:
-        """Return whether the query frees space, and may therefore exceed the size limit."""
-        return all(is_deletion(one.sql) for one in query.statements) or any(
-            one.is_deletion(query.statements) for one in self._extensions
-        )
+    def _apply_limits(self, work: Query | str | None) -> None:
+        current = self.limits
+        if current is not self._settled_limits:
+            self._settled_limits = None
+            needs_next_call = [one.apply_limits(current, work) for one in self._extensions]
+            if not any(needs_next_call):
+                self._settled_limits = current
 
-    def _apply_size_limit_in_script(self, sql: str) -> None:
-        if self.size_limit.max_bytes or self.size_limit.is_set_in_sqlite:
-            self.size_limit.apply(is_deletion=is_deletion(sql) and not self.query_tracer.is_running_bulk_job)
+    def _apply_limits_in_script(self, sql: str) -> None:
+        if self.limits is not self._settled_limits:
+            self._apply_limits(None if self.query_tracer.is_running_bulk_job else sql)
 
     def _run_query(self, query: Query) -> None:
         if query.transaction:
@@ -1219,7 +1229,13 @@ class Engine:
     def _translate_error(self, caught: Exception) -> Error:
         if isinstance(caught, apsw.InterruptError):
             return self.query_tracer.deadline.interruption_error or Interrupted("the query")
-        return self.size_limit.explain(caught) or translate_error(caught, self.path)
+        return self._explain_error(caught) or translate_error(caught, self.path)
+
+    def _explain_error(self, caught: Exception) -> Error | None:
+        for extension in self._extensions:
+            if (error := extension.explain_error(caught)) is not None:
+                return error
+        return None
 
     def _is_next_statement_compile_error(self, caught: Exception) -> bool:
         """Return whether the error came from compiling the script's next statement, by compiling it again."""
@@ -1283,8 +1299,9 @@ class Engine:
             reason = f"the file's journal mode is {mode[0][0]!r}, not WAL as raylite requires"
             raise Corrupt("the database file", self.path, reason)
         self._size = DatabaseSizeTracker(self.path, connection, self.internal_sql_runner, self._is_read_only)
-        self.size_limit = SizeLimit(self.path, self.internal_sql_runner, self._size.page_size_bytes)
-        self.query_tracer.before_script_statement = self._apply_size_limit_in_script
+        max_pages = limits.DATABASE_BYTES // self.page_size_bytes
+        self.internal_sql_runner.select_integer(f"PRAGMA max_page_count={max_pages}")
+        self.query_tracer.before_script_statement = self._apply_limits_in_script
         self._commit_notifier.on_wal_frame_count_changed = self._size.update_from_commit
 
     def _create_traced_cursor(self) -> Cursor:

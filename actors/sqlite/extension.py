@@ -7,7 +7,9 @@ from contextlib import AbstractContextManager, nullcontext
 
 import apsw
 
-from raylite.protocol.query import Statement
+from raylite.protocol.database_limits import DatabaseLimits
+from raylite.protocol.errors import Error
+from raylite.protocol.query import Query, Statement
 
 
 class EngineExtension:
@@ -28,6 +30,19 @@ class EngineExtension:
 
     def on_database_opened(self) -> None:
         """Discard any cached state about the database, because it was just opened or replaced."""
+
+    def apply_limits(self, current: DatabaseLimits, work: Query | str | None) -> bool:
+        """Enforce the database's settings on the work that runs next.
+
+        Args:
+            current: The value of `Engine.limits`.
+            work: A query, or the SQL of one statement of a script. None for a job, a group commit or a restore.
+
+        Returns:
+            Whether the extension must be called before the next work too. If no extension must, the engine calls
+            this again only after the record is replaced.
+        """
+        return False
 
     def before_write(self) -> None:
         """Prepare for statements that may write, and set `needs_write_hooks` if this extension must see them."""
@@ -76,3 +91,7 @@ class EngineExtension:
 
     def after_rollback(self) -> None:
         """Discard the extension's pending writes, because the statements that caused them failed."""
+
+    def explain_error(self, caught: Exception) -> Error | None:
+        """Return the error to report in place of `caught`, if this extension caused it."""
+        return None

@@ -11,7 +11,7 @@ from tests.services.http_server import new_token
 
 import raylite
 import raylite.dbapi
-from raylite.actors.sqlite import size_limit
+from raylite.actors.features.limits import size_limit
 from raylite.actors.sqlite.trace import QueryTracer
 
 LIMIT = 200_000

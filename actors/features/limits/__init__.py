@@ -1,0 +1,1 @@
+"""Enforces the limits of one database on its write connection (docs/internals/usage.md)."""
