@@ -32,13 +32,13 @@ from raylite.client.admin.by_registry import RegistryAdmin
 from raylite.client.catalogue import joined_runtime
 from raylite.client.database import AsyncDatabase
 from raylite.client.execution.results import Meta
-from raylite.client.monitoring.wording import count_with_noun
 from raylite.client.sessions import AsyncSession
 from raylite.files import dataset
 from raylite.protocol import limits
 from raylite.protocol.errors import DatabaseExists, Error
 from raylite.protocol.operations import CreateDatabase
 from raylite.protocol.status import ActorStatus, DatabaseFileCheck
+from raylite.protocol.wording import count_with_noun
 from raylite.router.background import background
 from raylite.runtime.ports.rpc import make_actor_proxy
 

@@ -8,6 +8,7 @@ from typing import Final
 import msgspec
 
 from raylite.protocol.system import database_of_actor
+from raylite.protocol.wording import count_with_noun
 
 PRIMARY_BLOCKED_STATE: Final = "blocked"
 """The status of a primary that refuses to serve because its followers lack a committed entry."""
@@ -174,12 +175,8 @@ class DrainStatus(msgspec.Struct, frozen=True):
         """The state of the drain in words, such as `draining: 3 actors and 120 databases left`."""
         if self.done:
             return "drained"
-        left = f"{_count_with_noun(len(self.actors), 'actor')} and {_count_with_noun(self.databases, 'database')} left"
+        left = f"{count_with_noun(len(self.actors), 'actor')} and {count_with_noun(self.databases, 'database')} left"
         return f"draining: {left}" + (f" ({self.problem})" if self.problem else "")
-
-
-def _count_with_noun(number: int, noun: str) -> str:
-    return f"{number:,} {noun}{'' if number == 1 else 's'}"
 
 
 class Survival(msgspec.Struct, frozen=True):
@@ -199,7 +196,7 @@ class Survival(msgspec.Struct, frozen=True):
     def summary(self) -> str:
         """The same in words, such as `the loss of 2 nodes or 1 zone`."""
         counts = {"node": self.nodes, "zone": self.zones, "region": self.regions}
-        losses = " or ".join(_count_with_noun(count, noun) for noun, count in counts.items() if count)
+        losses = " or ".join(count_with_noun(count, noun) for noun, count in counts.items() if count)
         return f"the loss of {losses}" if losses else "no loss of a node"
 
 

@@ -9,7 +9,6 @@ import codecs
 import secrets
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from functools import partial
-from itertools import count
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import BinaryIO, Final
@@ -17,6 +16,7 @@ from typing import BinaryIO, Final
 from nicegui import ui
 from starlette.responses import PlainTextResponse, Response, StreamingResponse
 
+from raylite.files.tables.row_text import deduplicate_column_names
 from raylite.files.tables.writers import CsvWriter, JsonWriter, Rows, TableWriter
 from raylite.ui.parts import run_or_show_error
 
@@ -86,25 +86,12 @@ def write_rows_to_file(path: Path, form: str, columns: Sequence[str], batches: I
             CsvWriter(file, columns, ",", escape_formulas=form == SPREADSHEET_CSV_FORMAT_NAME)
             if SUFFIXES_BY_DOWNLOAD_FORMAT[form] == "csv"
             else JsonWriter(
-                file,
-                _deduplicate_column_names(columns),
-                as_lines=SUFFIXES_BY_DOWNLOAD_FORMAT[form] == "jsonl",
+                file, deduplicate_column_names(columns), as_lines=SUFFIXES_BY_DOWNLOAD_FORMAT[form] == "jsonl"
             )
         )
         for rows in batches:
             writer.write(rows)
         writer.finish(lambda: None)
-
-
-def _deduplicate_column_names(columns: Sequence[str]) -> list[str]:
-    """Add a number to repeated column names, because a JSON object keeps only one value for each key."""
-    names: list[str] = []
-    for name in columns:
-        numbered = (f"{name}_{number}" for number in count(2))
-        names.append(
-            next(one for one in numbered if one not in (*names, *columns)) if name in names else name
-        )
-    return names
 
 
 def add_download_button(

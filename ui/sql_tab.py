@@ -13,11 +13,11 @@ from typing import Final
 from nicegui import ui
 
 from raylite.client.execution.results import Result
-from raylite.client.monitoring.wording import count_with_noun
 from raylite.client.sync import Database
 from raylite.policies.session import FIRST_PRIMARY
 from raylite.protocol.errors import Error, ParameterError
 from raylite.protocol.sql.splitting import split_sql_statements
+from raylite.protocol.wording import count_with_noun
 from raylite.ui.downloads import PendingDownloads
 from raylite.ui.location import Location, Navigator
 from raylite.ui.parts import add_toolbar, add_toolbar_button, show_error_messages

@@ -16,10 +16,10 @@ from typing import Any, Final
 
 from nicegui import ui
 
-from raylite.client.monitoring.wording import count_with_noun
 from raylite.client.sync import Database, Past
 from raylite.protocol.errors import Error
 from raylite.protocol.query import RayliteGeneratedSql, Value
+from raylite.protocol.wording import count_with_noun
 from raylite.ui.constraints import ForeignKey, read_foreign_keys
 from raylite.ui.dialogs import ask_for_new_row_and_insert, confirm
 from raylite.ui.downloads import (

@@ -12,8 +12,8 @@ from typing import Final
 from nicegui import ui
 
 from raylite.client.moments import describe_point_in_time, format_time_us
-from raylite.client.monitoring.wording import count_with_noun
 from raylite.client.sync import Database
+from raylite.protocol.wording import count_with_noun
 from raylite.ui.dialogs import ask_for_text, confirm
 from raylite.ui.difference import MAX_COMPARED_ROWS, diff_table_versions
 from raylite.ui.downloads import PendingDownloads

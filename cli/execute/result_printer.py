@@ -11,8 +11,8 @@ from raylite.cli.printing.progress import console, stderr_console
 from raylite.cli.printing.rendering import print_query_result, sqlite_value_to_json
 from raylite.client.execution.cursors import RowStream
 from raylite.client.execution.results import Meta, Result
-from raylite.client.monitoring.wording import count_with_noun
 from raylite.protocol.query import Value
+from raylite.protocol.wording import count_with_noun
 
 
 class ResultPrinter:

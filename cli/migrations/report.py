@@ -15,8 +15,8 @@ from raylite.cli.migrations.rollout import MigrationOutcome, roll_out_migrations
 from raylite.cli.printing import output
 from raylite.cli.printing.progress import console, stderr_console
 from raylite.client.matching import count_matching_databases, iterate_async_generator_blocking
-from raylite.client.monitoring.wording import count_with_noun
 from raylite.integrations.migrations import migrations
+from raylite.protocol.wording import count_with_noun
 from raylite.router.background import background
 
 _MAX_DATABASES_IN_WARNING: Final = 5

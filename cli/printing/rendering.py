@@ -21,6 +21,7 @@ from typing import IO, Final
 from rich.cells import cell_len
 
 from raylite.cli.printing.escaping import escape_control_characters, escape_json_for_terminal
+from raylite.files.tables.row_text import CsvDialect, deduplicate_column_names, format_json_infinity
 from raylite.protocol.query import Value
 
 Row = Sequence[Value]
@@ -59,7 +60,7 @@ class _RenderOptions:
             return [show(value) for value in row]
         return [self.null_text if value is None else show(value) for value in row]
 
-    def format_delimited_field(self, value: Value) -> str:
+    def format_list_field(self, value: Value) -> str:
         if isinstance(value, str):
             return value if self.terminal_width is None else escape_control_characters(value)
         return (self.null_text or "") if value is None else format_sqlite_value_for_terminal(value)
@@ -240,7 +241,7 @@ def _render_line_mode(layout: _RenderOptions, rows: Iterator[Row]) -> Iterator[s
 
 def _render_list_mode(layout: _RenderOptions, rows: Iterator[Row]) -> Iterator[str]:
     for row in chain([layout.columns] if layout.shows_headers else [], rows):
-        yield layout.list_mode_separator.join(map(layout.format_delimited_field, row))
+        yield layout.list_mode_separator.join(map(layout.format_list_field, row))
 
 
 _MARKDOWN_SPECIAL_CHAR_REGEX: Final = re.compile(r"[\\`*\[\]<&|~]|(?<![^\W_])_|_(?![^\W_])")
@@ -261,22 +262,19 @@ def _render_markdown(layout: _RenderOptions, rows: Iterator[Row]) -> Iterator[st
 
 
 def _render_delimited(delimiter: str, layout: _RenderOptions, rows: Iterator[Row]) -> Iterator[str]:
-    """Yield the lines of a CSV or TSV result.
-
-    As in PostgreSQL, NULL is an empty field and the empty text is quoted. Python 3.11's `csv` cannot do that.
-    """
-    needs_quotes = re.compile(f'[{delimiter}"\r\n]').search
-
-    def field(value: Value) -> str:
-        text = layout.format_delimited_field(value)
-        return '"' + text.replace('"', '""') + '"' if value == "" or needs_quotes(text) else text
-
+    dialect = CsvDialect(
+        delimiter,
+        re.compile(f'[{delimiter}"\r\n]'),
+        format_sqlite_value_for_terminal,
+        escape=None if layout.terminal_width is None else escape_control_characters,
+        null=layout.null_text or "",
+    )
     for row in chain([layout.columns] if layout.shows_headers else [], rows):
-        yield delimiter.join(map(field, row))
+        yield dialect.format_row(row)
 
 
 def _render_json_lines(layout: _RenderOptions, rows: Iterator[Row]) -> Iterator[str]:
-    keys = [f"{sqlite_value_to_json(name)}: " for name in _deduplicate_column_names(layout.columns)]
+    keys = [f"{sqlite_value_to_json(name)}: " for name in deduplicate_column_names(layout.columns)]
     for row in rows:
         yield (
             "{"
@@ -307,22 +305,8 @@ def sqlite_value_to_json(value: Value) -> str:
     if isinstance(value, bytes):
         return f'"{base64.b64encode(value).decode()}"'
     if isinstance(value, float) and math.isinf(value):
-        return "9e999" if value > 0 else "-9e999"  # as in SQLite's JSON functions
+        return format_json_infinity(value)
     return "null" if value is None else str(value)
-
-
-def _deduplicate_column_names(names: Sequence[str]) -> list[str]:
-    """Return the column names with repeats numbered (`id`, `id_2`), because JSON readers keep one value per key."""
-    keys: dict[str, None] = {}
-    given = set(names)
-    for name in names:
-        key = name
-        number = 1
-        while key in keys or (number > 1 and key in given):
-            number += 1
-            key = f"{name}_{number}"
-        keys[key] = None
-    return list(keys)
 
 
 _RENDERERS_BY_OUTPUT_MODE: Final[dict[str, Callable[[_RenderOptions, Iterator[Row]], Iterator[str]]]] = {

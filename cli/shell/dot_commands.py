@@ -27,7 +27,6 @@ from raylite.cli.shell.connection import InterruptOutcome, ShellConnection, Tran
 from raylite.cli.shell.pager import default_pager_command
 from raylite.cli.shell.script import read_lines
 from raylite.client import api
-from raylite.client.monitoring.wording import count_with_noun
 from raylite.client.sync import Database
 from raylite.files.dumps.input_files import read_sql_as_utf8
 from raylite.protocol import limits
@@ -35,6 +34,7 @@ from raylite.protocol.errors import Error, NotAllowed, ParameterError
 from raylite.protocol.errors.base import omit_write_outcome
 from raylite.protocol.features.vectors import EXCLUDE_VECTOR_OBJECTS_SQL
 from raylite.protocol.sql.tokens import find_statement_end_offset
+from raylite.protocol.wording import count_with_noun
 from raylite.router.remote.address import beside, is_url
 
 CommandFunctionT = TypeVar("CommandFunctionT", bound=Callable[..., None])

@@ -17,9 +17,9 @@ from raylite.cli.shell import dot_commands, printer
 from raylite.cli.shell.connection import ShellConnection, TransactionState
 from raylite.cli.shell.printer import ShellResultPrinter
 from raylite.cli.shell.script import StatementOrDotCommand, split_at_line_feeds, split_script
-from raylite.client.monitoring.wording import count_with_noun
 from raylite.protocol.errors import Error, Invalid, ParameterError, StatementError, TransactionLost
 from raylite.protocol.sql.tokens import is_empty_sql
+from raylite.protocol.wording import count_with_noun
 
 EXIT_INTERRUPTED: Final = 130
 """The exit status of a script after Ctrl-C, as shells report a process that SIGINT has ended."""

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from rich.text import Text
 
-from raylite.client.monitoring.wording import count_with_noun, to_printable_single_line
+from raylite.client.monitoring.wording import to_printable_single_line
 from raylite.policies.placement.node_report import HeldNode, NodeReport
+from raylite.protocol.wording import count_with_noun
 
 
 def format_node_report(report: NodeReport) -> list[Text]:

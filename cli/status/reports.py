@@ -30,7 +30,6 @@ from raylite.client.monitoring.insights import QueryInsight
 from raylite.client.monitoring.system import SystemStatus, unstarted_replicas
 from raylite.client.monitoring.wording import (
     ACTOR_TABLE_COLUMN_HELP,
-    count_with_noun,
     describe_fault_tolerance,
     describe_head_node_loss,
     describe_limits,
@@ -44,6 +43,7 @@ from raylite.protocol.catalogue import DatabaseInfo, expected_running_actor_name
 from raylite.protocol.config import format_setting
 from raylite.protocol.rebuilt import RebuiltDatabase
 from raylite.protocol.status import ActorStatus, QueryInFlight
+from raylite.protocol.wording import count_with_noun
 from raylite.router.remote.address import is_url
 
 _MAX_DISPLAYED_SQL_CHARACTERS = 200

@@ -23,7 +23,6 @@ from raylite.client.monitoring.load import (
     total_queries_per_second,
 )
 from raylite.client.monitoring.wording import (
-    count_with_noun,
     describe_unresponsive_actor,
     fault_tolerance_summary,
     to_printable_single_line,
@@ -31,6 +30,7 @@ from raylite.client.monitoring.wording import (
 from raylite.protocol.errors import Error
 from raylite.protocol.hosting import HOST_ACTOR_NAME_PREFIX
 from raylite.protocol.patterns import name_matches_glob
+from raylite.protocol.wording import count_with_noun
 
 if TYPE_CHECKING:
     from raylite.client.monitoring.system import SystemStatus

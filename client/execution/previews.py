@@ -7,6 +7,7 @@ from html import escape
 from typing import Final
 
 from raylite.protocol.query import Value
+from raylite.protocol.wording import count_with_noun
 
 _TEXT_PREVIEW_ROWS: Final = 3
 _TEXT_PREVIEW_COLUMNS: Final = 8
@@ -46,14 +47,8 @@ def format_html_preview(columns: Sequence[str], rows: ResultRows, changes: int) 
 
 def _describe_row_and_change_counts(columns: Sequence[str], rows: ResultRows, changes: int) -> str:
     if not columns:
-        return _count_with_noun(changes, "change")
-    return _count_with_noun(len(rows), "row") + (
-        f", {_count_with_noun(changes, 'change')}" if changes else ""
-    )
-
-
-def _count_with_noun(count: int, noun: str) -> str:
-    return f"{count:,} {noun}{'' if count == 1 else 's'}"
+        return count_with_noun(changes, "change")
+    return count_with_noun(len(rows), "row") + (f", {count_with_noun(changes, 'change')}" if changes else "")
 
 
 def _format_text_row(row: Sequence[Value]) -> str:
@@ -81,7 +76,7 @@ def _format_html_cell(value: Value) -> str:
         case None:
             return "<i>NULL</i>"
         case bytes():
-            return f"<i>{_count_with_noun(len(value), 'byte')}</i>"
+            return f"<i>{count_with_noun(len(value), 'byte')}</i>"
         case str() if len(value) > _MAX_HTML_CELL_CHARACTERS:
             return f"{escape(value[:_MAX_HTML_CELL_CHARACTERS])}…"
         case _:

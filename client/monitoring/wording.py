@@ -10,6 +10,7 @@ from rich.filesize import decimal
 from raylite.protocol.database_limits import DatabaseLimits
 from raylite.protocol.head import HeadStatus
 from raylite.protocol.restarts import Restart, RestartCause
+from raylite.protocol.wording import count_with_noun as count_with_noun  # noqa: PLC0414
 
 ACTOR_TABLE_COLUMN_HELP: Final = {
     "log position": "The epoch and sequence number of the newest log entry that the actor knows to be committed.",
@@ -21,11 +22,6 @@ ACTOR_TABLE_COLUMN_HELP: Final = {
 QUERY_RANKING_MEASURES: Final = ("ms", "runs", "slowest_ms", "rows_read", "rows_written", "returned")
 """The statistics by which `raylite insights` can rank queries."""
 _MAX_LISTED_ACTORS: Final = 10
-
-
-def count_with_noun(number: int, noun: str, plural: str = "") -> str:
-    """Return a number with its noun, such as "1 row" or "2,000 rows". The default plural adds an "s"."""
-    return f"{number:,} {noun if number == 1 else plural or noun + 's'}"
 
 
 def to_printable_single_line(text: str) -> str:

@@ -1,4 +1,4 @@
 """Reads and writes table data as files, data frames and Arrow streams.
 
-Only `options` and `formats` work without the `files` extra.
+Only `options`, `formats` and `row_text` work without the `files` extra.
 """

@@ -11,6 +11,7 @@ import msgspec
 
 from raylite.files.tables.batches import HEX_BLOB_PREFIX, ColumnValues, ValueKinds
 from raylite.files.tables.options import quote_for_message
+from raylite.files.tables.row_text import CsvDialect, format_json_infinity
 from raylite.protocol.errors import ParameterError
 from raylite.protocol.features.table_load import CHUNK_LENGTH_FIELD_BYTES, ColumnType
 from raylite.protocol.query import Value
@@ -40,28 +41,28 @@ class CsvWriter:
 
     def __init__(self, file: BinaryIO, columns: Sequence[str], delimiter: str, escape_formulas: bool) -> None:
         self._file = file
-        self._delimiter = delimiter
-        self._escape_formulas = escape_formulas
+        escape = _escape_formula if escape_formulas else None
+        self._dialect = CsvDialect(delimiter, NEEDS_QUOTES_PATTERN, _format_blob, escape=escape)
         self.write([columns])
 
     def write(self, rows: Rows) -> None:
         """Write one line for each row."""
-        lines = [self._delimiter.join(map(self._format_field, row)) for row in rows]
+        lines = map(self._dialect.format_row, rows)
+        delimiter = self._dialect.delimiter
         # Readers skip a row in which every field is empty.
-        text = "".join([f"{line}\n" if line.strip(self._delimiter) else f'""{line}\n' for line in lines])
+        text = "".join([f"{line}\n" if line.strip(delimiter) else f'""{line}\n' for line in lines])
         self._file.write(text.encode())
 
     def finish(self, check: Callable[[], None]) -> None:
         """Do nothing, because a CSV file has no trailer."""
 
-    def _format_field(self, value: Value) -> str:
-        if isinstance(value, str):
-            if self._escape_formulas and _SPREADSHEET_FORMULA_PATTERN.match(value):
-                value = f"'{value}"
-            return '"' + value.replace('"', '""') + '"' if NEEDS_QUOTES_PATTERN.search(value) else value
-        if isinstance(value, bytes):
-            return HEX_BLOB_PREFIX + value.hex()
-        return "" if value is None else repr(value)
+
+def _escape_formula(text: str) -> str:
+    return f"'{text}" if _SPREADSHEET_FORMULA_PATTERN.match(text) else text
+
+
+def _format_blob(value: bytes) -> str:
+    return HEX_BLOB_PREFIX + value.hex()
 
 
 class JsonWriter:
@@ -91,9 +92,9 @@ class JsonWriter:
 
 def _to_json_value(value: Value) -> object:
     if isinstance(value, bytes):
-        return HEX_BLOB_PREFIX + value.hex()
+        return _format_blob(value)
     if isinstance(value, float) and math.isinf(value):
-        return msgspec.Raw(b"9e999" if value > 0 else b"-9e999")  # as SQLite's JSON functions write it
+        return msgspec.Raw(format_json_infinity(value))
     return value
 
 
