@@ -50,23 +50,21 @@ class ArchiveMaintenance:
         self, access: RevocableArchiveAccess, uploader: Uploader, directory: Path, retention_seconds: float
     ) -> None:
         self.problem_message = ""
-        self._revocable_archive_access = access
+        self._access = access
         self._uploader = uploader
         self._primary_directory = directory
         self._retention_seconds = retention_seconds
-        self._archive_job_runner = ArchiveJobRunner(access, pools.create_maintenance_executor())
-        self._schedule_changed_event = asyncio.Event()
-        self._next_retention_pass_at = boottime() + limits.COLD_RETENTION_CHECK_SECONDS * (
+        self._job_runner = ArchiveJobRunner(access, pools.create_maintenance_executor())
+        self._schedule_changed = asyncio.Event()
+        self._next_retention_at = boottime() + limits.COLD_RETENTION_CHECK_SECONDS * (
             0.5 + 0.5 * machine.current_machine.random()
         )
-        self._next_archive_state_read_at = math.inf
-        self._last_archive_state_read_at = -math.inf
-        self._last_retention_pass_at = _read_last_retention_pass_time(
-            directory / _RETENTION_PASS_TIME_FILE_NAME
-        )
-        self._is_retention_pass_time_saved = True
+        self._next_state_read_at = math.inf
+        self._last_state_read_at = -math.inf
+        self._last_retention_at = _read_last_retention_pass_time(directory / _RETENTION_PASS_TIME_FILE_NAME)
+        self._is_retention_time_saved = True
         self._corrupt_object_names: tuple[str, ...] = ()
-        self._archive_gap_message = ""
+        self._gap_message = ""
         self._snapshot_error: Error | None = None
         self._retry_snapshot_at = 0.0
         self._last_verified_snapshot_name: SnapshotName | None = None
@@ -79,22 +77,22 @@ class ArchiveMaintenance:
         """
         if held is not None and (held.problems or held.needs_snapshot()):
             self._schedule_archive_state_read(
-                max(boottime(), self._last_archive_state_read_at + limits.COLD_SNAPSHOT_CHECK_SECONDS)
+                max(boottime(), self._last_state_read_at + limits.COLD_SNAPSHOT_CHECK_SECONDS)
             )
         if (
-            self._last_retention_pass_at is None
+            self._last_retention_at is None
         ):  # a new directory: assume no retention pass since the newest snapshot
             first_us = (
                 held.segment_chain.ranges[0].segment.last_timestamp_us
                 if held and held.segment_chain.ranges
                 else None
             )
-            self._last_retention_pass_at = (
+            self._last_retention_at = (
                 wall_seconds() if first_us is None else min(wall_seconds(), first_us / 1e6)
             )
-            self._is_retention_pass_time_saved = False
+            self._is_retention_time_saved = False
             self._expedite_overdue_retention_pass()
-            self._schedule_changed_event.set()
+            self._schedule_changed.set()
 
     def on_segment_added(self) -> None:
         """Schedule a check of the archive, because it has grown since it was last inspected."""
@@ -113,11 +111,11 @@ class ArchiveMaintenance:
         failures = 0
         while True:
             await self._wait_until_work_is_due()
-            self._next_archive_state_read_at = math.inf
-            self._last_archive_state_read_at = boottime()
-            runs_retention = boottime() >= self._next_retention_pass_at
-            lost_before = self._archive_gap_message
-            self._archive_gap_message = ""
+            self._next_state_read_at = math.inf
+            self._last_state_read_at = boottime()
+            runs_retention = boottime() >= self._next_retention_at
+            lost_before = self._gap_message
+            self._gap_message = ""
             try:
                 is_own = await self._read_state_and_maintain_archive(runs_retention=runs_retention)
             except Error as error:
@@ -128,73 +126,71 @@ class ArchiveMaintenance:
                 continue
             failures = 0
             if runs_retention:
-                self._next_retention_pass_at = boottime() + limits.COLD_RETENTION_CHECK_SECONDS * (
+                self._next_retention_at = boottime() + limits.COLD_RETENTION_CHECK_SECONDS * (
                     0.9 + 0.2 * machine.current_machine.random()
                 )
                 on_retention()
-            if self._archive_gap_message or not is_own:
+            if self._gap_message or not is_own:
                 self.on_segment_added()
             if (
-                self._archive_gap_message and self._archive_gap_message == lost_before
+                self._gap_message and self._gap_message == lost_before
             ):  # at first the uploader may be about to repair it
                 self._uploader.source_log_gap_event.set()
 
     def _schedule_archive_state_read(self, at: float) -> None:
-        if at < self._next_archive_state_read_at:
-            self._next_archive_state_read_at = at
-            self._schedule_changed_event.set()
+        if at < self._next_state_read_at:
+            self._next_state_read_at = at
+            self._schedule_changed.set()
 
     def _expedite_overdue_retention_pass(self) -> None:
         period = _MISSED_RETENTION_PASSES_UNTIL_OVERDUE * limits.COLD_RETENTION_CHECK_SECONDS
         overdue = (
             -1.0
-            if self._last_retention_pass_at is None
-            else abs(wall_seconds() - self._last_retention_pass_at) - period
+            if self._last_retention_at is None
+            else abs(wall_seconds() - self._last_retention_at) - period
         )
         if overdue >= 0:
-            self._next_retention_pass_at = min(
-                self._next_retention_pass_at, boottime() + start_delay_for_overdue_work(overdue, period)
+            self._next_retention_at = min(
+                self._next_retention_at, boottime() + start_delay_for_overdue_work(overdue, period)
             )
 
     async def _wait_until_work_is_due(self) -> None:
         while True:
-            self._schedule_changed_event.clear()
-            if not self._is_retention_pass_time_saved:
-                self._is_retention_pass_time_saved = True
+            self._schedule_changed.clear()
+            if not self._is_retention_time_saved:
+                self._is_retention_time_saved = True
                 await threads.run_in_thread(
                     _write_last_retention_pass_time,
                     self._primary_directory / _RETENTION_PASS_TIME_FILE_NAME,
-                    self._last_retention_pass_at,
+                    self._last_retention_at,
                 )
-            seconds = min(self._next_archive_state_read_at, self._next_retention_pass_at) - boottime()
+            seconds = min(self._next_state_read_at, self._next_retention_at) - boottime()
             if seconds <= 0:
                 return
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(max(seconds, 1e-6)):
-                    await self._schedule_changed_event.wait()
+                    await self._schedule_changed.wait()
 
     async def _read_state_and_maintain_archive(self, *, runs_retention: bool) -> bool:
         """Inspect the archive, then take a snapshot and delete expired history if those are due.
 
         Return False, and change nothing, if the archive's newest entry is not in this primary's log.
         """
-        archive = self._revocable_archive_access.open_archive(
+        archive = self._access.open_archive(
             marker_age_seconds=0.0
         )  # never delete from another system's store
-        held = await self._archive_job_runner.run_in_thread(archive.read_state)
+        held = await self._job_runner.run_in_thread(archive.read_state)
         if not await self._uploader.archive_matches_own_log(held):
             self.problem_message = ""  # the uploader reports it
             return False
-        problem_message = await self._archive_job_runner.run_in_thread(
-            partial(self._snapshot_if_due, archive, held)
-        )
+        problem_message = await self._job_runner.run_in_thread(partial(self._snapshot_if_due, archive, held))
         if runs_retention:
             retention = RetentionPass(
                 archive, wall_seconds, self._retention_seconds, self._last_verified_snapshot_name
             )
-            report = await self._archive_job_runner.run_in_thread(retention.delete_expired_history)
-            self._last_retention_pass_at = wall_seconds()
-            self._is_retention_pass_time_saved = False
+            report = await self._job_runner.run_in_thread(retention.delete_expired_history)
+            self._last_retention_at = wall_seconds()
+            self._is_retention_time_saved = False
             self._last_verified_snapshot_name = retention.last_verified_snapshot_name
             # A manifest cannot be written again.
             self._corrupt_object_names = tuple(
@@ -211,15 +207,13 @@ class ArchiveMaintenance:
         """
         if held is None:
             had = self._uploader.schedule.archived_position is not None
-            self._archive_gap_message = (
-                "the database's snapshots are missing from cold storage" if had else ""
-            )
-            return self._archive_gap_message
+            self._gap_message = "the database's snapshots are missing from cold storage" if had else ""
+            return self._gap_message
         if held.first_segment_after_gap:
-            self._archive_gap_message = held.first_segment_after_gap
+            self._gap_message = held.first_segment_after_gap
         elif self._corrupt_object_names or held.needs_snapshot():
             if self._snapshot_error is not None and boottime() < self._retry_snapshot_at:
-                self._archive_gap_message = (
+                self._gap_message = (
                     self._snapshot_error.summary if isinstance(self._snapshot_error, Corrupt) else ""
                 )
                 return describe_error_for_status(self._snapshot_error)
@@ -237,7 +231,7 @@ class ArchiveMaintenance:
             with FilePageSource(folder / "database", state) as pages:
                 archive.upload_snapshot(
                     pages,
-                    SnapshotUpload(self._archive_job_runner.new_upload_id(), self._archive_job_runner.now),
+                    SnapshotUpload(self._job_runner.new_upload_id(), self._job_runner.now),
                     self._corrupt_object_names,
                 )
             self._corrupt_object_names = ()

@@ -86,25 +86,23 @@ class ArchiveManager:
         self._primary_directory = directory
         self._get_time_us = clock_us
         self._database_id = database_id
-        self._revocable_archive_access = access = RevocableArchiveAccess(settings, database_id)
-        self._past_state_cache_directory = past
+        self._access = access = RevocableArchiveAccess(settings, database_id)
+        self._past_state_directory = past
         self._config = settings.config
-        self._archive_repair_worker = ArchiveJobRunner(access, pools.create_archive_read_executor())
-        self._archive_read_worker = ArchiveJobRunner(access, pools.create_archive_read_executor())
-        self._past_state_query_worker = ArchiveJobRunner(access, pools.create_historical_query_executor())
+        self._repair_worker = ArchiveJobRunner(access, pools.create_archive_read_executor())
+        self._read_worker = ArchiveJobRunner(access, pools.create_archive_read_executor())
+        self._past_state_worker = ArchiveJobRunner(access, pools.create_historical_query_executor())
         self._uploader = Uploader(
             access.open_archive(),
             source,
             ArchiveJobRunner(access, pools.create_upload_executor()),
             self._on_uploaded,
         )
-        self._archive_maintenance = ArchiveMaintenance(
-            access, self._uploader, directory, settings.retention_seconds
-        )
-        self._uploader.archive_watcher = self._archive_maintenance
-        self._log_bytes_reported_to_uploader = 0
-        self._upload_backlog_update_timer: asyncio.TimerHandle | None = None
-        self._log_compaction_timer: asyncio.TimerHandle | None = None
+        self._maintenance = ArchiveMaintenance(access, self._uploader, directory, settings.retention_seconds)
+        self._uploader.archive_watcher = self._maintenance
+        self._reported_log_bytes = 0
+        self._backlog_timer: asyncio.TimerHandle | None = None
+        self._compaction_timer: asyncio.TimerHandle | None = None
         self._is_compaction_scheduled = False
         self._update_upload_backlog()
         if defer:
@@ -114,8 +112,8 @@ class ArchiveManager:
 
     def on_committed(self) -> None:
         """Schedule an update of the upload backlog after a commit. This runs on the write path, so it must be cheap."""
-        if self._upload_backlog_update_timer is None and not self._revocable_archive_access.is_fenced:
-            self._upload_backlog_update_timer = asyncio.get_running_loop().call_later(
+        if self._backlog_timer is None and not self._access.is_fenced:
+            self._backlog_timer = asyncio.get_running_loop().call_later(
                 limits.UPLOAD_BACKLOG_RECOUNT_SECONDS, self._update_upload_backlog
             )
 
@@ -133,7 +131,7 @@ class ArchiveManager:
         return (
             state
             if state.failure_reason
-            else msgspec.structs.replace(state, failure_reason=self._archive_maintenance.problem_message)
+            else msgspec.structs.replace(state, failure_reason=self._maintenance.problem_message)
         )
 
     async def upload_log_through(self, position: Bookmark, seconds: float | None = None) -> None:
@@ -141,7 +139,7 @@ class ArchiveManager:
 
         Raises `Unreachable` after `seconds` without an upload. The default is `COLD_FLUSH_TIMEOUT_SECONDS`.
         """
-        self._revocable_archive_access.check_not_fenced()
+        self._access.check_not_fenced()
         self._update_upload_backlog()
         await self._uploader.flush(
             position, limits.COLD_FLUSH_TIMEOUT_SECONDS if seconds is None else seconds
@@ -159,7 +157,7 @@ class ArchiveManager:
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._uploader.run())
                 group.create_task(
-                    self._archive_maintenance.run(on_retention=self._schedule_compaction_to_archived_entry)
+                    self._maintenance.run(on_retention=self._schedule_compaction_to_archived_entry)
                 )
                 await self._run_archive_gap_repair_loop(take_snapshot)
         finally:
@@ -167,20 +165,20 @@ class ArchiveManager:
 
     def fence(self) -> None:
         """Block all further requests to cold storage, on every thread. Safe to repeat."""
-        self._revocable_archive_access.fence()
-        for timer in (self._upload_backlog_update_timer, self._log_compaction_timer):
+        self._access.fence()
+        for timer in (self._backlog_timer, self._compaction_timer):
             if timer is not None:
                 timer.cancel()
 
     def _update_upload_backlog(self) -> None:
         """Tell the uploader how many bytes of log were committed since the last call."""
-        if self._upload_backlog_update_timer is not None:
-            self._upload_backlog_update_timer.cancel()
-            self._upload_backlog_update_timer = None
+        if self._backlog_timer is not None:
+            self._backlog_timer.cancel()
+            self._backlog_timer = None
         committed = self._committed_log.bytes_committed_in_epoch()
-        if committed > self._log_bytes_reported_to_uploader:
-            self._uploader.on_bytes_committed(committed - self._log_bytes_reported_to_uploader)
-            self._log_bytes_reported_to_uploader = committed
+        if committed > self._reported_log_bytes:
+            self._uploader.on_bytes_committed(committed - self._reported_log_bytes)
+            self._reported_log_bytes = committed
 
     # Log compaction
 
@@ -198,10 +196,10 @@ class ArchiveManager:
             self._set_compaction_timer(held, limits.LOG_COMPACTION_DELAY_SECONDS)
 
     def _set_compaction_timer(self, held: Bookmark, seconds: float) -> None:
-        if self._log_compaction_timer is not None:
-            self._log_compaction_timer.cancel()
-        if not self._revocable_archive_access.is_fenced:
-            self._log_compaction_timer = asyncio.get_running_loop().call_later(
+        if self._compaction_timer is not None:
+            self._compaction_timer.cancel()
+        if not self._access.is_fenced:
+            self._compaction_timer = asyncio.get_running_loop().call_later(
                 seconds, self._request_log_compaction, held, seconds
             )
 
@@ -223,9 +221,7 @@ class ArchiveManager:
         The archive can hold such a conflicting entry after a disk was cloned.
         """
         await self._uploader.archive_matches_own_log(
-            await self._archive_repair_worker.run_in_thread(
-                self._revocable_archive_access.open_archive().read_state
-            )
+            await self._repair_worker.run_in_thread(self._access.open_archive().read_state)
         )
         return self._uploader.conflicting_archived_position
 
@@ -243,7 +239,7 @@ class ArchiveManager:
             write = partial(
                 self._upload_snapshot_file, folder / "live", taken.bookmark, self._committed_log.epoch_table()
             )
-            await self._archive_repair_worker.run_in_thread(write)
+            await self._repair_worker.run_in_thread(write)
         self._uploader.resume()
 
     async def _run_archive_gap_repair_loop(
@@ -258,7 +254,7 @@ class ArchiveManager:
                 if await self.find_diverged_archive_position() is None:
                     await self.resume_archive_from_live_snapshot(take_snapshot)
                 failures = 0
-                self._archive_maintenance.on_archive_repaired()
+                self._maintenance.on_archive_repaired()
             except Error:  # the next upload fails too, and reports the reason
                 await asyncio.sleep(backoff.delay_seconds(failures, machine.current_machine.random()))
                 failures += 1
@@ -269,19 +265,15 @@ class ArchiveManager:
     ) -> None:
         pages = path.stat().st_size // PAGE_SIZE
         state = SnapshotState(
-            self._revocable_archive_access.database_id,
-            position,
-            self._get_time_us(),
-            pages,
-            epoch_starts=epochs,
+            self._access.database_id, position, self._get_time_us(), pages, epoch_starts=epochs
         )
         with FilePageSource(path, state) as source:
-            store = self._revocable_archive_access.open_archive(marker_age_seconds=0.0).store
+            store = self._access.open_archive(marker_age_seconds=0.0).store
             write_snapshot(
                 store,
                 source,
                 None,
-                SnapshotUpload(self._archive_repair_worker.new_upload_id(), self._archive_repair_worker.now),
+                SnapshotUpload(self._repair_worker.new_upload_id(), self._repair_worker.now),
             )
 
     # Reading. Each `goal` is a committed entry, which is uploaded first.
@@ -297,21 +289,16 @@ class ArchiveManager:
             # Newer entries matter to an earlier time only if the clock was set back.
             if time_us >= self._uploader.last_archived_timestamp_us:
                 await self.upload_log_through(self._committed_log.newest_position())
-        found = await self._archive_read_worker.run_in_thread(
-            partial(
-                timeline.restore_point_at_time,
-                self._revocable_archive_access.open_archive(),
-                time_us,
-                self._get_time_us(),
-            )
+        found = await self._read_worker.run_in_thread(
+            partial(timeline.restore_point_at_time, self._access.open_archive(), time_us, self._get_time_us())
         )
         return str(found.bookmark)
 
     async def restorable_range(self) -> TimeSpan:
         """Return the oldest and the newest state that can be restored from the archive."""
         await self.upload_log_through(self._committed_log.newest_position())
-        found = await self._archive_read_worker.run_in_thread(
-            partial(timeline.restorable_range, self._revocable_archive_access.open_archive())
+        found = await self._read_worker.run_in_thread(
+            partial(timeline.restorable_range, self._access.open_archive())
         )
         oldest = found.oldest_restore_point
         newest = found.newest_restore_point
@@ -321,7 +308,7 @@ class ArchiveManager:
         self, query: Query, path: Path, deadline: float, cursor: Cursor | None = None
     ) -> ExecutionResult:
         """Run a query on the database file of a past state. Raises `NotAllowed` if the query would write."""
-        execution = await self._past_state_query_worker.run_in_thread(
+        execution = await self._past_state_worker.run_in_thread(
             lambda: run_time_travel_query(
                 path, query, deadline - boottime(), self._config, READ_CONNECTION_EXTENSIONS, cursor
             )
@@ -340,14 +327,14 @@ class ArchiveManager:
         Raises `BookmarkError` if that state is no longer kept, `StorageFull`, and what the store raises.
         """
         await self.upload_log_through(goal)
-        archive = self._revocable_archive_access.open_archive()
-        return await self._archive_read_worker.run_in_thread(
+        archive = self._access.open_archive()
+        return await self._read_worker.run_in_thread(
             lambda: self.open_past_cache().get_or_restore_file(archive, goal)
         )
 
     def open_past_cache(self) -> TimeTravelFileCache:
         """Return this node's cache of past states. Blocks."""
-        return TimeTravelFileCache(self._past_state_cache_directory, RealFileSystem(), wall_seconds)
+        return TimeTravelFileCache(self._past_state_directory, RealFileSystem(), wall_seconds)
 
     async def rewind(
         self, path: Path, goal: Bookmark, newer: Bookmark | None, held: PageSet | None = None
@@ -357,7 +344,7 @@ class ArchiveManager:
         `newer` is the last entry to undo, or None for the newest committed one.
         """
         last = newer or self._committed_log.newest_position()
-        archive = self._revocable_archive_access.open_archive()
+        archive = self._access.open_archive()
         await self.upload_log_through(last)
 
         def download() -> PageSet:
@@ -365,7 +352,7 @@ class ArchiveManager:
                 path.parent.mkdir(exist_ok=True)
                 return rewind(archive, goal, last, RealFileSystem(), path, held)
 
-        return await self._archive_read_worker.run_in_thread(download)
+        return await self._read_worker.run_in_thread(download)
 
     async def create_fork(self, fork_id: str, goal: Bookmark) -> int:
         """Create the archive of a new database, `fork_id`, from this database's state at the log position `goal`.
@@ -373,8 +360,8 @@ class ArchiveManager:
         Return that state's Unix time in microseconds. Safe to repeat.
         """
         await self.upload_log_through(goal)
-        manifest = await self._archive_read_worker.run_in_thread(
-            partial(fork, self._revocable_archive_access.open_archive(), fork_id, goal, boottime)
+        manifest = await self._read_worker.run_in_thread(
+            partial(fork, self._access.open_archive(), fork_id, goal, boottime)
         )
         return manifest.snapshot_state.time_us
 
@@ -383,22 +370,22 @@ class ArchiveManager:
 
         The snapshot is copied and closed first, because cold storage can be slow.
         """
-        self._revocable_archive_access.check_not_fenced()
+        self._access.check_not_fenced()
         async with self.temporary_folder() as folder:
             live = await threads.run_in_thread(copy_live_database, snapshot, folder, self._database_id)
             await self.upload_log_through(goal)
             try:
-                return await self._past_state_query_worker.run_in_thread(
+                return await self._past_state_worker.run_in_thread(
                     partial(
                         compare_restore_with_live_file,
-                        self._revocable_archive_access.open_archive(),
+                        self._access.open_archive(),
                         goal,
                         live,
                         READ_CONNECTION_EXTENSIONS,
                     )
                 )
             except OSError:
-                self._revocable_archive_access.check_not_fenced()  # the next primary has removed the folder
+                self._access.check_not_fenced()  # the next primary has removed the folder
                 raise
 
     @contextlib.asynccontextmanager

@@ -20,23 +20,23 @@ class CompactionRequester:
     """
 
     def __init__(self, core: PrimaryStateMachine, link: Callable[[Member], ReconnectingActorLink]) -> None:
-        self._primary_state_machine = core
+        self._state_machine = core
         self._get_follower_link = link
-        self._compact_up_to_position: Bookmark | None = None
-        self._followers_that_acknowledged: set[str] = set()
+        self._target: Bookmark | None = None
+        self._acknowledged: set[str] = set()
         self._followers_to_retry: set[str] = set()
 
     def request_compaction(self, uploaded: Bookmark) -> None:
         """Ask all followers to compact their logs up to this committed entry."""
-        self._compact_up_to_position = uploaded
-        self._followers_that_acknowledged = set()
+        self._target = uploaded
+        self._acknowledged = set()
         self._followers_to_retry = set()
         for peer in self._non_conflicting_followers():
             self._send_request(peer, uploaded)
 
     def is_awaiting_ack_from(self, peer_id: str) -> bool:
         """Return whether this follower has not acknowledged the latest compaction request."""
-        return self._compact_up_to_position is not None and peer_id not in self._followers_that_acknowledged
+        return self._target is not None and peer_id not in self._acknowledged
 
     def schedule_retry(self, peer_id: str) -> None:
         """Send an unacknowledged compaction request again once this follower has caught up."""
@@ -45,15 +45,13 @@ class CompactionRequester:
 
     def send_due_retries(self) -> None:
         """Resend the compaction request to each follower that awaits a retry and has now caught up."""
-        if self._followers_to_retry and self._compact_up_to_position is not None:
+        if self._followers_to_retry and self._target is not None:
             for peer in self._non_conflicting_followers():
-                if peer.id in self._followers_to_retry and _was_follower_sent_commit(
-                    peer, self._compact_up_to_position
-                ):
-                    self._send_request(peer, self._compact_up_to_position)
+                if peer.id in self._followers_to_retry and _was_follower_sent_commit(peer, self._target):
+                    self._send_request(peer, self._target)
 
     def _non_conflicting_followers(self) -> list[PeerProgress]:
-        leader = self._primary_state_machine.leader
+        leader = self._state_machine.leader
         return (
             [
                 one
@@ -66,22 +64,22 @@ class CompactionRequester:
 
     def _send_request(self, peer: PeerProgress, uploaded: Bookmark) -> None:
         assert peer.follower_member is not None, "only followers compact"
-        assert self._primary_state_machine.log_history is not None, "a leader has a history"
+        assert self._state_machine.log_history is not None, "a leader has a history"
         is_complete = _was_follower_sent_commit(peer, uploaded)
         (self._followers_to_retry.discard if is_complete else self._followers_to_retry.add)(peer.id)
         request = m.CompactLogRequest(
-            self._primary_state_machine.database_id,
+            self._state_machine.database_id,
             peer.follower_member.incarnation,
             uploaded,
-            self._primary_state_machine.log_history.epoch_table,
+            self._state_machine.log_history.epoch_table,
         )
         self._get_follower_link(peer.follower_member).send_request_if_connected(
             request, partial(self._on_response, peer.id, uploaded if is_complete else None)
         )
 
     def _on_response(self, peer_id: str, uploaded: Bookmark | None, reply: object) -> None:
-        if isinstance(reply, m.CompactLogReply) and uploaded == self._compact_up_to_position:
-            self._followers_that_acknowledged.add(peer_id)
+        if isinstance(reply, m.CompactLogReply) and uploaded == self._target:
+            self._acknowledged.add(peer_id)
 
 
 def _was_follower_sent_commit(peer: PeerProgress, uploaded: Bookmark) -> bool:

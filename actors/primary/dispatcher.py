@@ -79,29 +79,27 @@ class QueryDispatcher:
         config = service.settings.config
         assert core.query_response_gate is not None, "the takeover is complete"
         assert core.leader is not None, "the takeover is complete"
-        self._database_name = core.database_name
+        self._name = core.database_name
         self._commit_wait_gate = core.query_response_gate
         self._leader_state = core.leader
-        self._primary_actor = service
+        self._actor = service
         self._response_builder = service.query_responder
         self._replicator = replicator
-        self._database_file = file
-        self._log_chunks_to_replicate_queue = handoff
+        self._file = file
+        self._outbox = handoff
         self._idle_timer = idleness
-        self._archive_manager = archiving
+        self._archive = archiving
         self._report_corruption = report_corruption
         self._max_query_seconds = config.max_query_seconds
         self._loop = asyncio.get_running_loop()
-        self._cursor_manager = cursors
+        self._cursors = cursors
         self._pending_responses: dict[ScheduledRequest, DeferredReply[Answer | Failure]] = {}
-        self._internal_write_job_futures: dict[
-            ScheduledRequest, asyncio.Future[tuple[JobResult, Bookmark]]
-        ] = {}
+        self._job_futures: dict[ScheduledRequest, asyncio.Future[tuple[JobResult, Bookmark]]] = {}
         self._has_stuck_statement = False
-        self._admission_control = workers.resources.admission_control
-        self._admitted_query_count = self._active_drain_call_count = 0
+        self._admission = workers.resources.admission_control
+        self._admitted_query_count = self._drain_count = 0
         self.rejects_queries_until = 0.0
-        self._write_job_factories = job_factories
+        self._job_factories = job_factories
         self._on_write_job_ended = after_write
         self.writer = Writer(core.database_name, file, workers, handoff, self, config.transaction_seconds)
         self.read_pool = ReadPool(
@@ -143,13 +141,13 @@ class QueryDispatcher:
             read = ScheduledRequest(query, arrived, seconds)
             response = self._pending_responses[read] = DeferredReply(loop=self._loop)
             if (inline := self.read_pool.try_read_on_event_loop(query, seconds - waited)) is None:
-                read.cursor = self._cursor_manager.create_cursor_if_batched(query)
+                read.cursor = self._cursors.create_cursor_if_batched(query)
                 self.read_pool.submit(read)
             else:
                 read.apply_event(RequestEvent.START)
                 self.on_read_finished(read, *inline)
             return response
-        write = self._write_job_factories[type(query)](query, arrived, seconds)
+        write = self._job_factories[type(query)](query, arrived, seconds)
         query = write.query
         self._admit_query(query.bookmark, in_transaction=query.step > 0, checks_key=query.mode is Mode.SETTLE)
         response = self._pending_responses[write] = DeferredReply(loop=self._loop)
@@ -159,7 +157,7 @@ class QueryDispatcher:
         except TransactionLost as error:
             self.fail_request(write, error)
         else:
-            write.cursor = self._cursor_manager.create_cursor_if_batched(query)
+            write.cursor = self._cursors.create_cursor_if_batched(query)
             if write.cursor is not None and write.transaction is not None:
                 write.cursor.on_fetch = partial(
                     self.transaction_manager.restart_idle_timeout, write.transaction
@@ -174,7 +172,7 @@ class QueryDispatcher:
         """
         self._admit_query(job.query.bookmark)
         future: asyncio.Future[tuple[JobResult, Bookmark]] = self._loop.create_future()
-        self._internal_write_job_futures[job] = future
+        self._job_futures[job] = future
         self.writer.submit(job)
         try:
             return await future
@@ -217,16 +215,16 @@ class QueryDispatcher:
             rejected for another `RESTART_AFTER_QUIESCE_SECONDS`, in which the primary should be stopped.
             After False, queries are admitted again at once.
         """
-        self._active_drain_call_count += 1
+        self._drain_count += 1
         try:
             async with asyncio.timeout(seconds):
                 await wait_until(partial(self._reject_jobs_and_check_drained, force))
         except TimeoutError:
             return False
         finally:
-            self._active_drain_call_count -= 1
+            self._drain_count -= 1
         # A cursor can stay open for hours, so clients must not wait for it.
-        if self._cursor_manager.has_open_cursors() and not force:
+        if self._cursors.has_open_cursors() and not force:
             return False
         self.rejects_queries_until = boottime() + limits.RESTART_AFTER_QUIESCE_SECONDS
         return True
@@ -241,10 +239,10 @@ class QueryDispatcher:
             for one in self._pending_responses
             if one.query.mode is Mode.SCRIPT and not one.query.transaction
         ]
-        writes = [one for one in (*scripts, *self._internal_write_job_futures) if isinstance(one, WriteJob)]
+        writes = [one for one in (*scripts, *self._job_futures) if isinstance(one, WriteJob)]
         for request in writes:
             self.writer.reject_if_queued(
-                request, NotPrimary(self._database_name, self._replicator.state_machine.epoch)
+                request, NotPrimary(self._name, self._replicator.state_machine.epoch)
             )
         if force:
             return self._admitted_query_count == len(self._pending_responses) and all(
@@ -258,11 +256,11 @@ class QueryDispatcher:
         self.read_pool.stop()
         self.transaction_manager.stop()
         reason = "the database's primary stopped before it responded"
-        for request in (*self._pending_responses, *self._internal_write_job_futures):
+        for request in (*self._pending_responses, *self._job_futures):
             if isinstance(request, WriteJob):
-                self.fail_request(request, NoReply(self._database_name, reason))
+                self.fail_request(request, NoReply(self._name, reason))
             else:
-                self.fail_request(request, Unreachable(f"database {self._database_name!r}", reason))
+                self.fail_request(request, Unreachable(f"database {self._name!r}", reason))
 
     async def close(self) -> None:
         """Fail all requests, close the read connections, and wait for the running write job. Safe to repeat."""
@@ -275,14 +273,10 @@ class QueryDispatcher:
         self._idle_timer.adjust_operations_in_progress(1)
         now = boottime()
         try:
-            if (self._active_drain_call_count or now < self.rejects_queries_until) and not (
-                in_transaction or checks_key
-            ):
-                raise NotPrimary(self._database_name, self._replicator.state_machine.epoch)
+            if (self._drain_count or now < self.rejects_queries_until) and not (in_transaction or checks_key):
+                raise NotPrimary(self._name, self._replicator.state_machine.epoch)
             if not in_transaction:
-                self._admission_control.raise_if_too_many_queries(
-                    self._database_name, self._admitted_query_count
-                )
+                self._admission.raise_if_too_many_queries(self._name, self._admitted_query_count)
             self._commit_wait_gate.admit(
                 Bookmark.parse(bookmark) if bookmark else None, now, in_transaction=in_transaction
             )
@@ -291,11 +285,11 @@ class QueryDispatcher:
             self._idle_timer.adjust_operations_in_progress(-1)
             raise
         self._admitted_query_count += 1
-        self._admission_control.queries_in_flight += 1
+        self._admission.queries_in_flight += 1
 
     def _release_query_admission(self) -> None:
         self._admitted_query_count -= 1
-        self._admission_control.queries_in_flight -= 1
+        self._admission.queries_in_flight -= 1
         self._idle_timer.adjust_operations_in_progress(-1)
         self._commit_wait_gate.release_query_slot()
 
@@ -335,7 +329,7 @@ class QueryDispatcher:
         self._release_query_admission()
         if request in self._pending_responses:
             self._pending_responses.pop(request).resolve(self._response_builder.build_failure_response(error))
-        elif not (future := self._internal_write_job_futures.pop(request)).done():
+        elif not (future := self._job_futures.pop(request)).done():
             future.set_exception(error)
 
     def _hold_response_until_committed(self, request: ScheduledRequest, result: JobResult) -> None:
@@ -367,8 +361,8 @@ class QueryDispatcher:
             return
         request.apply_event(RequestEvent.SEND_RESPONSE)
         self._release_query_admission()
-        if request in self._internal_write_job_futures:
-            if not (future := self._internal_write_job_futures.pop(request)).done():
+        if request in self._job_futures:
+            if not (future := self._job_futures.pop(request)).done():
                 future.set_result((result, bookmark))
         elif result.execution_result.needs_writer:
             self._pending_responses.pop(request).resolve(RESEND_AS_WRITE_RESPONSE)
@@ -389,9 +383,9 @@ class QueryDispatcher:
     def write_rejection_error(self) -> Error | None:
         """Return the error for writes while the database is read-only, followers' disks are full or uploads lag."""
         return (
-            self._database_file.engine.query_tracer.read_only_error
+            self._file.engine.query_tracer.read_only_error
             or self._commit_wait_gate.write_rejection_error(boottime())
-            or (self._archive_manager.write_rejection_error if self._archive_manager else None)
+            or (self._archive.write_rejection_error if self._archive else None)
         )
 
     def wal_limit_error(self) -> Error | None:
@@ -403,18 +397,18 @@ class QueryDispatcher:
 
         If a commit is in progress, wait for it, at most until `deadline`.
         """
-        return self._database_file.wait_for_max_visible_position(deadline)
+        return self._file.wait_for_max_visible_position(deadline)
 
     def writer_change_counters(self) -> WriterChangeCounters:
         """Return the write connection's `last_insert_rowid()`, `changes()` and `total_changes()`, for reads."""
-        return self._database_file.engine.last_rowid_and_change_counts
+        return self._file.engine.last_rowid_and_change_counts
 
     def is_committing(self) -> bool:
         """Return whether the writer is running a job or finishing a SQLite commit.
 
         A read could then see committed data that has no entry in the replicated log yet.
         """
-        commits = self._database_file.engine.commit_notifier
+        commits = self._file.engine.commit_notifier
         return self.writer.is_executing or commits.finished_commit_count < commits.started_commit_count
 
     def needs_wal_restart(self) -> bool:
@@ -422,9 +416,7 @@ class QueryDispatcher:
 
         This is False while a transaction is open, because a pause would not help then.
         """
-        return (
-            self._database_file.wal_bytes >= limits.WAL_PAUSE_BYTES and self.writer.open_transaction is None
-        )
+        return self._file.wal_bytes >= limits.WAL_PAUSE_BYTES and self.writer.open_transaction is None
 
     def report_corruption(self, error: Exception) -> None:
         """Report that the database file is corrupt or no longer matches the log."""
@@ -437,9 +429,9 @@ class QueryDispatcher:
         """
         if not self._has_stuck_statement:
             self._has_stuck_statement = True
-            self._log_chunks_to_replicate_queue.close()
-            self._primary_actor.crash_after_short_delay(error)
+            self._outbox.close()
+            self._actor.crash_after_short_delay(error)
 
     def crash_primary_on_bug(self, error: BaseException) -> None:
         """Crash the primary after an unexpected exception, which indicates a bug."""
-        self._primary_actor.environment.crash_and_restart_actor(error)
+        self._actor.environment.crash_and_restart_actor(error)

@@ -26,7 +26,7 @@ class LogReader:
     """
 
     def __init__(self, core: PrimaryStateMachine, link: Callable[[Member], ReconnectingActorLink]) -> None:
-        self._primary_state_machine = core
+        self._state_machine = core
         self._get_follower_link = link
         self._unresponsive_followers: set[Member] = set()
 
@@ -59,7 +59,7 @@ class LogReader:
     ) -> m.ReadChunksReply | m.PositionNotFound:
         while True:
             best_reply: m.ReadChunksReply | m.PositionNotFound | None = None
-            leader = self._primary_state_machine.leader
+            leader = self._state_machine.leader
             agreeing, agreed = (
                 (leader.followers_with_matching_log, leader.chunk_window.start_position)
                 if leader
@@ -97,7 +97,7 @@ class LogReader:
         `agreed`, where the leader's in-memory log started when the read began.
         """
         chunks = await asyncio.to_thread(parse_chunks_metadata, after, reply.chunks)
-        leader = self._primary_state_machine.leader
+        leader = self._state_machine.leader
         assert leader is not None, "only a leader reads the log"
         count = sum(
             1 for _ in takewhile(lambda chunk: leader.is_position_committed(chunk.position, agreed), chunks)
@@ -110,10 +110,7 @@ class LogReader:
             self._get_follower_link(member).trigger_reconnect_attempt()
             return None
         request = m.ReadChunksRequest(
-            self._primary_state_machine.database_id,
-            member.incarnation,
-            after,
-            limits.FOLLOWER_LOG_BYTES_PER_READ,
+            self._state_machine.database_id, member.incarnation, after, limits.FOLLOWER_LOG_BYTES_PER_READ
         )
         try:
             reply = await connection.call(request, limits.LOG_READ_TIMEOUT_SECONDS)

@@ -68,23 +68,23 @@ class FollowerReplacer:
         registered: Members | None = None,
     ) -> None:
         self._replicator = replicator
-        self._registry_client = registrar
+        self._registry = registrar
         self._send_request = send_request
-        self._requested_replacement_by_follower: dict[str, str] = {}
-        self._failed_replacement_candidates: set[str] = set()
+        self._requested_replacements: dict[str, str] = {}
+        self._failed_candidates: set[str] = set()
         self._membership_known_to_registry = registered
-        self._membership_review_timer = _MembershipReviewTimer(replicator)
+        self._review_timer = _MembershipReviewTimer(replicator)
         self.problem_message = ""
 
     async def run(self) -> None:
         """Periodically replace followers that are dead or that an operator has named, until cancelled."""
         while True:
             if (
-                self._requested_replacement_by_follower
+                self._requested_replacements
                 or self._membership_known_to_registry != self._replicator.state_machine.members
             ):
-                self._membership_review_timer.review_requested_event.set()
-            await self._membership_review_timer.wait_for_next_review()
+                self._review_timer.review_requested_event.set()
+            await self._review_timer.wait_for_next_review()
             leader = self._replicator.state_machine.leader
             if leader is not None and not leader.members.incoming:
                 await self._replace_follower_if_needed(leader)
@@ -109,9 +109,9 @@ class FollowerReplacer:
                 f"replacing {follower} with {other}",
                 f"Choose another replacement, because {other} is already a follower of this database.",
             )
-        self._requested_replacement_by_follower[follower] = other
+        self._requested_replacements[follower] = other
         self.problem_message = ""
-        self._membership_review_timer.review_requested_event.set()
+        self._review_timer.review_requested_event.set()
         try:
             async with asyncio.timeout(limits.FOLLOWER_REPLACEMENT_TIMEOUT_SECONDS):
                 while follower in self.follower_names():
@@ -125,7 +125,7 @@ class FollowerReplacer:
                 "The replacement may still complete. Check `raylite status` before you try again.",
             ) from None
         finally:
-            self._requested_replacement_by_follower.pop(follower, None)
+            self._requested_replacements.pop(follower, None)
         return next(iter(self.follower_names() - before), "")
 
     def _build_replacement_error(self, follower: str) -> Unreachable:
@@ -147,7 +147,7 @@ class FollowerReplacer:
     async def report_membership(self, leader: Leader) -> None:
         """Tell the registry the membership, unless it knows it."""
         if self._membership_known_to_registry != (members := leader.members):
-            await self._registry_client.record_raft_membership(leader.database_id, members)
+            await self._registry.record_raft_membership(leader.database_id, members)
             self._membership_known_to_registry = members
 
     async def _replace_follower_if_needed(self, leader: Leader) -> None:
@@ -169,7 +169,7 @@ class FollowerReplacer:
         """Return the member to replace: one that an operator has named, or else the one that is silent longest."""
         current = leader.members.current
         now = boottime()
-        wanted = [one for one in current if one.follower in self._requested_replacement_by_follower]
+        wanted = [one for one in current if one.follower in self._requested_replacements]
         if wanted or not leader.voters.has_responsive_quorum(now):
             return wanted[0] if wanted else None
 
@@ -186,7 +186,7 @@ class FollowerReplacer:
 
         Return the reason if the replacement cannot start, or else "".
         """
-        wanted = self._requested_replacement_by_follower.get(outgoing.follower, "")
+        wanted = self._requested_replacements.get(outgoing.follower, "")
         if any(one.follower == wanted for one in leader.members.current):
             return f"{wanted} has meanwhile replaced another follower"
         if leader.pending_member_replacement is not None:
@@ -194,14 +194,14 @@ class FollowerReplacer:
             is_another = former == outgoing and wanted not in ("", newcomer.follower)
             if leader.is_new_follower_progressing(newcomer, boottime()) and not is_another:
                 return ""
-            self._failed_replacement_candidates.add(newcomer.follower)
+            self._failed_candidates.add(newcomer.follower)
         name = wanted or await self._choose_replacement_follower(leader, outgoing)
         if not name:
             return _describe_no_spare_follower(outgoing.follower)
         try:
             reply = await self._send_request(name, m.CreateLogRequest(leader.database_id))
         except Error:
-            self._failed_replacement_candidates.add(name)
+            self._failed_candidates.add(name)
             raise
         if isinstance(reply, m.CreateLogReply):
             self._replicator.replace_member(outgoing, Member(name, reply.incarnation))
@@ -209,11 +209,11 @@ class FollowerReplacer:
 
     async def _choose_replacement_follower(self, leader: Leader, outgoing: Member) -> str:
         stay = [one.follower for one in leader.members.current if one != outgoing]
-        response = await self._registry_client.choose_replacement_follower(
-            leader.database_id, stay, (outgoing.follower, *self._failed_replacement_candidates)
+        response = await self._registry.choose_replacement_follower(
+            leader.database_id, stay, (outgoing.follower, *self._failed_candidates)
         )
         if not response:
-            self._failed_replacement_candidates.clear()
+            self._failed_candidates.clear()
         return response
 
 
@@ -231,8 +231,8 @@ class RaftMembershipDiscovery:
     def __init__(
         self, takeover: PrimaryTakeover, registrar: RegistryMethodsForActors, send_request: RequestSender
     ) -> None:
-        self._leader_takeover_state = takeover
-        self._registry_client = registrar
+        self._takeover = takeover
+        self._registry = registrar
         self._send_request = send_request
 
     async def run(self) -> None:
@@ -248,27 +248,23 @@ class RaftMembershipDiscovery:
                     holdings,
                     key=lambda one: (one.last_entry_position.epoch, one.last_entry_position.sequence),
                 )
-                self._leader_takeover_state.update_members(newest.members)
+                self._takeover.update_members(newest.members)
 
     def _has_takeover_succeeded(self) -> bool:
-        return self._leader_takeover_state.chosen_follower_log is not None
+        return self._takeover.chosen_follower_log is not None
 
     async def _follower_names(self) -> set[str]:
-        known: tuple[Member, ...] = self._leader_takeover_state.members.all_members
+        known: tuple[Member, ...] = self._takeover.members.all_members
         with contextlib.suppress(Error, TimeoutError):
             async with asyncio.timeout(limits.MEMBERSHIP_LOOKUP_DELAY_SECONDS):
-                registered = await self._registry_client.recorded_raft_membership(
-                    self._leader_takeover_state.database_id
-                )
+                registered = await self._registry.recorded_raft_membership(self._takeover.database_id)
                 known += registered.all_members if registered else ()
         return {one.follower for one in known}
 
     async def _fetch_log_status(self, follower: str) -> m.LogStatusReply | None:
         with contextlib.suppress(Error, TimeoutError):
             async with asyncio.timeout(limits.MEMBERSHIP_LOOKUP_DELAY_SECONDS):
-                response = await self._send_request(
-                    follower, m.LogStatusRequest(self._leader_takeover_state.database_id)
-                )
+                response = await self._send_request(follower, m.LogStatusRequest(self._takeover.database_id))
                 return response if isinstance(response, m.LogStatusReply) else None
         return None
 
@@ -282,13 +278,13 @@ class FollowerRejoiner:
 
     def __init__(self, replicator: Replicator) -> None:
         self._replicator = replicator
-        self._log_missing_since_by_member: dict[Member, float] = {}
-        self._membership_review_timer = _MembershipReviewTimer(replicator)
+        self._log_missing_since: dict[Member, float] = {}
+        self._review_timer = _MembershipReviewTimer(replicator)
 
     async def run(self) -> None:
         """Periodically rejoin a follower that has lost its log, until cancelled."""
         while True:
-            await self._membership_review_timer.wait_for_next_review()
+            await self._review_timer.wait_for_next_review()
             leader = self._replicator.state_machine.leader
             if leader is not None and not leader.members.incoming:
                 lost = self._member_to_rejoin(leader)
@@ -305,16 +301,11 @@ class FollowerRejoiner:
         """
         now = boottime()
         refusing = [one for one in leader.members.current if leader.peers[follower_peer_id(one)].has_no_log]
-        self._log_missing_since_by_member = {
-            one: self._log_missing_since_by_member.get(one, now) for one in refusing
-        }
-        longest = min(
-            self._log_missing_since_by_member, key=self._log_missing_since_by_member.__getitem__, default=None
-        )
+        self._log_missing_since = {one: self._log_missing_since.get(one, now) for one in refusing}
+        longest = min(self._log_missing_since, key=self._log_missing_since.__getitem__, default=None)
         return (
             longest
-            if longest
-            and now - self._log_missing_since_by_member[longest] >= limits.FOLLOWER_REJOIN_DELAY_SECONDS
+            if longest and now - self._log_missing_since[longest] >= limits.FOLLOWER_REJOIN_DELAY_SECONDS
             else None
         )
 

@@ -35,11 +35,11 @@ class StartupRequestGate:
     """
 
     def __init__(self, database: str, database_id: str, epoch: Callable[[], int]) -> None:
-        self._database_name = database
+        self._name = database
         self._database_id = database_id
         self._get_epoch = epoch
-        self._startup_ended_event = asyncio.Event()
-        self._query_dispatcher: QueryDispatcher | None = None
+        self._ended = asyncio.Event()
+        self._dispatcher: QueryDispatcher | None = None
         self._rejects_queries_until = 0.0
         self._is_closed = False
         self._repeatable_requests: list[asyncio.Timeout] = []
@@ -48,20 +48,20 @@ class StartupRequestGate:
     def on_open_failed(self, problem: StorageFull | Unreachable) -> None:
         """Record why the database cannot be opened for now. The primary tries again."""
         self.database_open_error = problem
-        self._startup_ended_event.set()
+        self._ended.set()
 
     def on_opened(self, dispatcher: QueryDispatcher) -> None:
         """Route requests to the dispatcher from now on."""
         self.database_open_error = None
-        self._query_dispatcher = dispatcher
+        self._dispatcher = dispatcher
         dispatcher.rejects_queries_until = self._rejects_queries_until
-        self._startup_ended_event.set()
+        self._ended.set()
 
     def close(self) -> None:
         """Reject all requests from now on, because the primary is fenced or is stopping."""
-        self._query_dispatcher = None
+        self._dispatcher = None
         self._is_closed = True
-        self._startup_ended_event.set()
+        self._ended.set()
         while self._repeatable_requests:
             self._repeatable_requests.pop().reschedule(0)
 
@@ -76,7 +76,7 @@ class StartupRequestGate:
         """
         await self.wait_until_primary_is_open(open_seconds)
         if self._is_closed:
-            raise NotPrimary(self._database_name, self._get_epoch())
+            raise NotPrimary(self._name, self._get_epoch())
         try:
             async with asyncio.timeout(None) as request:
                 self._repeatable_requests.append(request)
@@ -87,16 +87,16 @@ class StartupRequestGate:
                         self._repeatable_requests.remove(request)
         except (TimeoutError, Unavailable, OutcomeUnknown) as error:
             if self._is_closed:
-                raise NotPrimary(self._database_name, self._get_epoch()) from error
+                raise NotPrimary(self._name, self._get_epoch()) from error
             raise
 
     async def wait_until_primary_is_open(self, seconds: float = limits.ACTOR_START_TIMEOUT_SECONDS) -> None:
         """Wait for up to `seconds` while the primary is opening, which saves the client a retry."""
-        if self._startup_ended_event.is_set():
+        if self._ended.is_set():
             return
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
-                await self._startup_ended_event.wait()
+                await self._ended.wait()
 
     async def drain_queries(self, seconds: float, force: bool) -> bool:
         """Reject new queries, and return whether the running queries ended in time.
@@ -105,8 +105,8 @@ class StartupRequestGate:
 
         A primary that is not open yet returns True at once, and starts in the drained state.
         """
-        if self._query_dispatcher is not None:
-            return await self._query_dispatcher.drain_queries(seconds, force)
+        if self._dispatcher is not None:
+            return await self._dispatcher.drain_queries(seconds, force)
         self._rejects_queries_until = boottime() + limits.RESTART_AFTER_QUIESCE_SECONDS
         return True
 
@@ -128,7 +128,7 @@ class StartupRequestGate:
             return await self._require_dispatcher(database_id).run(job)
         except Unavailable as error:
             if self._is_closed:  # the job applied nothing, so the next primary can run it
-                raise NotPrimary(self._database_name, self._get_epoch()) from error
+                raise NotPrimary(self._name, self._get_epoch()) from error
             raise
 
     def track_as_query_in_flight(self, database: str, bookmark: str) -> AbstractContextManager[None]:
@@ -156,6 +156,6 @@ class StartupRequestGate:
         """
         if self.database_open_error is not None:
             raise self.database_open_error
-        if self._query_dispatcher is None or database != self._database_id:
-            raise NotPrimary(self._database_name, self._get_epoch())
-        return self._query_dispatcher
+        if self._dispatcher is None or database != self._database_id:
+            raise NotPrimary(self._name, self._get_epoch())
+        return self._dispatcher

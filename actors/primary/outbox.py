@@ -61,7 +61,7 @@ class PeerOutbox:
         wal_reads: SharedWalReads,
     ) -> None:
         self._wal_reads = wal_reads
-        self._recent_log_chunks = window
+        self._recent_chunks = window
         self._send_append = send
         self._on_log_chunks_unavailable = missing
         self._spawn_task = spawn
@@ -71,10 +71,10 @@ class PeerOutbox:
     def send_or_queue(self, ship: SendAppend) -> None:
         """Send an append message now, or queue it if its chunks must be read from disk or other messages wait."""
         if not self._queued_appends and (
-            ship.first_chunk_ordinal >= self._recent_log_chunks.first_chunk_ordinal
+            ship.first_chunk_ordinal >= self._recent_chunks.first_chunk_ordinal
             or ship.first_chunk_ordinal == ship.end_chunk_ordinal
         ):
-            made = self._recent_log_chunks.chunks_in_range(ship.first_chunk_ordinal, ship.end_chunk_ordinal)
+            made = self._recent_chunks.chunks_in_range(ship.first_chunk_ordinal, ship.end_chunk_ordinal)
             chunks = [
                 one.encoded_bytes_or_wal_chunk
                 for one in made
@@ -113,9 +113,9 @@ class PeerOutbox:
         """
         chunks: list[bytes] = []
         for ordinal in range(ship.first_chunk_ordinal, ship.end_chunk_ordinal):
-            if ordinal < self._recent_log_chunks.first_chunk_ordinal:
+            if ordinal < self._recent_chunks.first_chunk_ordinal:
                 return None
-            made = self._recent_log_chunks.chunk_at_ordinal(ordinal)
+            made = self._recent_chunks.chunk_at_ordinal(ordinal)
             assert isinstance(made, NewlyWrittenChunk), "the window holds only this primary's chunks"
             source = made.encoded_bytes_or_wal_chunk
             if isinstance(source, WalChunk):

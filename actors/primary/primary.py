@@ -119,31 +119,31 @@ class Primary(ActorService):
             self.process_context.usage_outbox, config.database_id, config.region, "primary"
         )
         self.query_responder.usage_recorder = self._usage_meter
-        self._log_chunks_to_replicate_queue = LogChunkHandoffQueue(self._replicate_log_chunks)
-        self._database_worker_threads = DatabaseWorkerThreads(
+        self._outbox = LogChunkHandoffQueue(self._replicate_log_chunks)
+        self._workers = DatabaseWorkerThreads(
             config.database, environment.crash_and_restart_actor, self.process_context.sql_resources
         )
-        self._database_directory: DatabaseDirectory | None = None
+        self._directory: DatabaseDirectory | None = None
         self.replicator: Replicator | None = None
-        self._log_entry_writer: LogEntryWriter | None = None
-        self._database_file: PrimaryDatabaseFile | None = None
+        self._entry_writer: LogEntryWriter | None = None
+        self._file: PrimaryDatabaseFile | None = None
         self.archive_manager: ArchiveManager | None = None
-        self._query_dispatcher: QueryDispatcher | None = None
+        self._dispatcher: QueryDispatcher | None = None
         self._accepts_queries = False
-        self._import_export_handler: PrimaryImportExportHandler | None = None
-        self._function_call_job_factory: FunctionCallJobFactory | None = None
-        self._cursor_manager: CursorManager | None = None
-        self._vector_index_scheduler: VectorIndexScheduler | None = None
+        self._transfers: PrimaryImportExportHandler | None = None
+        self._calls: FunctionCallJobFactory | None = None
+        self._cursors: CursorManager | None = None
+        self._index_scheduler: VectorIndexScheduler | None = None
         self._follower_replacer: FollowerReplacer | None = None
-        self._periodic_restore_check: PeriodicRestoreCheck | None = None
+        self._restore_check: PeriodicRestoreCheck | None = None
         self.live_query_server: LongPollServer | None = None
         self.idle_timer = IdleTimer()
-        self._database_opened_at = 0.0
-        self._persistent_corruption_message = ""
-        self._was_file_rebuilt_after_corruption = False
-        self._restart_after_quiesce_timer = QuiescedPrimaryRestartTimer(self)
+        self._opened_at = 0.0
+        self._corruption_message = ""
+        self._was_file_rebuilt = False
+        self._restart_timer = QuiescedPrimaryRestartTimer(self)
         self._run_once_shutdown = RunOnceShutdown()
-        self._database_file_generation: DatabaseFileGeneration | None = None
+        self._generation: DatabaseFileGeneration | None = None
         self._startup_gate = StartupRequestGate(config.database, config.database_id, self._current_epoch)
         self.time_travel = TimeTravel(
             config.database,
@@ -172,13 +172,11 @@ class Primary(ActorService):
                 if payload.watch is not None:
                     return self._submit_live_query(payload, payload.watch)
                 is_usual = payload.database == self.config.database_id and not payload.at
-                if self._query_dispatcher and self._accepts_queries and is_usual:
+                if self._dispatcher and self._accepts_queries and is_usual:
                     if not self.runs_in_host_actor:
-                        response = self._query_dispatcher.submit(payload, caller=connection)
+                        response = self._dispatcher.submit(payload, caller=connection)
                     else:
-                        response = self._submit_query_on_hosted_primary(
-                            self._query_dispatcher, payload, connection
-                        )
+                        response = self._submit_query_on_hosted_primary(self._dispatcher, payload, connection)
                     return response.result() if response.done() else response
                 return self._run_query_when_database_open(payload, connection)
             case m.ReplicaSubscribeRequest(database_id=self.config.database_id) if (
@@ -189,13 +187,13 @@ class Primary(ActorService):
             case m.ReadChunksRequest(database_id=self.config.database_id):
                 return self._check_replica_position_in_log(payload.after_position)
             case _ if isinstance(payload, CursorRequest):
-                if self._cursor_manager is None:
+                if self._cursors is None:
                     raise NotPrimary(self.config.database, self._current_epoch())
                 self.idle_timer.reset()
-                return self._cursor_manager.handle_request(payload)
-            case _ if isinstance(payload, TransferRequest) and self._import_export_handler is not None:
+                return self._cursors.handle_request(payload)
+            case _ if isinstance(payload, TransferRequest) and self._transfers is not None:
                 self.idle_timer.reset()
-                return self._import_export_handler.handle_request(payload, connection)
+                return self._transfers.handle_request(payload, connection)
             case _:
                 raise NotPrimary(self.config.database, self._current_epoch())
 
@@ -248,26 +246,26 @@ class Primary(ActorService):
 
     async def check(self) -> DatabaseFileCheck:
         """Check the database file's integrity on the writer's thread. Raises `NotPrimary` until the file is open."""
-        if self._database_file is None or self._query_dispatcher is None:
+        if self._file is None or self._dispatcher is None:
             raise NotPrimary(self.config.database, 0)
-        return await self._query_dispatcher.writer.run_maintenance(
-            partial(self._database_file.check_integrity, self.name, self.region)
+        return await self._dispatcher.writer.run_maintenance(
+            partial(self._file.check_integrity, self.name, self.region)
         )
 
     def queries_in_progress(self) -> Collection[tuple[Query, float]]:
         """Return the queries in progress, idle transactions and running cursors, each with its start time."""
-        in_flight = self._query_dispatcher.queries_in_flight if self._query_dispatcher else ()
+        in_flight = self._dispatcher.queries_in_flight if self._dispatcher else ()
         return (
             *self.idle_timer.queries_in_progress.values(),
             *in_flight,
-            *(self._cursor_manager.running_queries if self._cursor_manager else ()),
+            *(self._cursors.running_queries if self._cursors else ()),
         )
 
     async def cancel_query(self, number: int) -> None:
         """Cancel the query with this number, or roll back the idle transaction that it began."""
         await super().cancel_query(number)
-        if self._query_dispatcher is not None:
-            self._query_dispatcher.transaction_manager.cancel_by_query_id(number)
+        if self._dispatcher is not None:
+            self._dispatcher.transaction_manager.cancel_by_query_id(number)
 
     async def usage_reports(self, stored: ReportId) -> list[UsageReport]:
         """Return this process's usage after the report `stored`."""
@@ -280,23 +278,23 @@ class Primary(ActorService):
     async def status(self) -> ActorStatus:
         """Return the primary's state and problems."""
         full = (
-            self._query_dispatcher.checkpointer.disk_full_error
-            if self._query_dispatcher
+            self._dispatcher.checkpointer.disk_full_error
+            if self._dispatcher
             else self._startup_gate.database_open_error
         )
         found = primary_status(
             self.name,
             self.region,
             self.replicator.state_machine if self.replicator else None,
-            self._database_file.wal_bytes if self._database_file else 0,
+            self._file.wal_bytes if self._file else 0,
             self.archive_manager.upload_state() if self.archive_manager else None,
-            self._periodic_restore_check.seconds_since_last_check if self._periodic_restore_check else None,
+            self._restore_check.seconds_since_last_check if self._restore_check else None,
             [
                 *self.listen_port_errors(),
                 describe_error_for_status(full) if full else "",
-                self._persistent_corruption_message,
+                self._corruption_message,
                 self._follower_replacer.problem_message if self._follower_replacer else "",
-                self._periodic_restore_check.problem_message if self._periodic_restore_check else "",
+                self._restore_check.problem_message if self._restore_check else "",
             ],
             self.idle_timer.idle_seconds,
             self.query_responder.overall_query_statistics,
@@ -309,7 +307,7 @@ class Primary(ActorService):
         )
 
     def _database_bytes(self) -> int:
-        return self._database_file.engine.last_known_database_bytes if self._database_file else 0
+        return self._file.engine.last_known_database_bytes if self._file else 0
 
     async def _run_query_when_database_open(
         self, query: Query, caller: Connection | None = None
@@ -324,8 +322,7 @@ class Primary(ActorService):
                 if self.replicator is not None:
                     self.replicator.renew_lease()
                 execution, goal = await self.time_travel.query_past_state(
-                    query,
-                    self._cursor_manager.create_cursor_if_batched(query) if self._cursor_manager else None,
+                    query, self._cursors.create_cursor_if_batched(query) if self._cursors else None
                 )
                 return self.query_responder.build_response(query, execution, goal, began)
         if self._startup_gate.database_open_error is not None:
@@ -364,14 +361,14 @@ class Primary(ActorService):
             self._enforce_limits()
 
     def _enforce_limits(self) -> None:
-        if self._database_file is not None and self._query_dispatcher is not None:
+        if self._file is not None and self._dispatcher is not None:
             current = self._limits.values
-            self._database_file.engine.limits = current
-            self._database_file.engine.query_tracer.read_only_error = (
+            self._file.engine.limits = current
+            self._file.engine.query_tracer.read_only_error = (
                 read_only_error(self.config.database) if current.read_only else None
             )
-            if self._vector_index_scheduler is not None:
-                self._vector_index_scheduler.restart()
+            if self._index_scheduler is not None:
+                self._index_scheduler.restart()
 
     async def _fetch_limits(self) -> None:
         """Get the current limits from the registry, because a dedicated actor restarts with its first arguments.
@@ -501,9 +498,9 @@ class Primary(ActorService):
     async def verify_cold_storage_restore(self, database_id: str) -> Verified:
         """Compare the database with a restore from cold storage. This counts as the periodic restore check."""
         found = await self.time_travel.require_matching_database_id(database_id).verify_restore()
-        if self._periodic_restore_check is not None:
+        if self._restore_check is not None:
             with contextlib.suppress(Error):  # if the result cannot be stored, the check is repeated soon
-                await self._periodic_restore_check.record_result(found)
+                await self._restore_check.record_result(found)
         return found
 
     # Lifecycle
@@ -514,18 +511,18 @@ class Primary(ActorService):
             self._limits_fetched.set()
         else:
             self.spawn(self._fetch_limits())
-        self._database_directory = await DatabaseDirectory.lock_or_create_fallback_dir_async(
+        self._directory = await DatabaseDirectory.lock_or_create_fallback_dir_async(
             self.data_subdirectory(config.directory),
             max(config.directory_lock_wait_seconds, self.settings.config.lease_seconds),
         )
         if self.is_fenced:  # a takeover would fence the rightful primary
             return
-        self._was_file_rebuilt_after_corruption = self._database_directory.is_database_file_invalidated()
-        spool = ImportExportTempFolder(self._database_directory.temp_file_folder, clear=False)
-        self._import_export_handler = PrimaryImportExportHandler(
+        self._was_file_rebuilt = self._directory.is_database_file_invalidated()
+        spool = ImportExportTempFolder(self._directory.temp_file_folder, clear=False)
+        self._transfers = PrimaryImportExportHandler(
             self.name, self.region, spool, self._startup_gate, self._usage_meter.record_import
         )
-        self._cursor_manager = CursorManager(
+        self._cursors = CursorManager(
             config.database,
             spool.folder,
             self.settings.config,
@@ -533,14 +530,11 @@ class Primary(ActorService):
             self._startup_gate.report_corruption,
         )
         self.idle_timer.is_busy_callbacks += (
-            self._import_export_handler.has_open_transfers,
-            self._cursor_manager.has_open_cursors,
+            self._transfers.has_open_transfers,
+            self._cursors.has_open_cursors,
         )
         core = create_primary_state_machine(
-            config,
-            self._database_directory,
-            self.settings,
-            hosted=self.runs_in_host_actor,
+            config, self._directory, self.settings, hosted=self.runs_in_host_actor
         )
         self.replicator = Replicator(self, self, core)
         self.spawn(
@@ -554,10 +548,10 @@ class Primary(ActorService):
 
         `adopted` describes the follower log that this primary chose to continue.
         """
-        self._log_entry_writer = LogEntryWriter(
+        self._entry_writer = LogEntryWriter(
             adopted.epoch, adopted.tail, adopted.tail_time_us, self._log_timestamp_us
         )
-        self._replicate_log_chunks([self._log_entry_writer.create_empty_entry()])
+        self._replicate_log_chunks([self._entry_writer.create_empty_entry()])
 
     def _log_timestamp_us(self) -> int:
         """Return the timestamp for new log entries, in Unix microseconds.
@@ -583,40 +577,38 @@ class Primary(ActorService):
         self.spawn(self._open_database(position))
 
     async def _open_database(self, position: Bookmark) -> None:
-        assert self._database_directory is not None, "the directory is claimed first"
-        assert self._cursor_manager is not None, "the cursors are created with the directory"
+        assert self._directory is not None, "the directory is claimed first"
+        assert self._cursors is not None, "the cursors are created with the directory"
         assert self.replicator is not None, "the replicator asks for the replay"
-        assert self._log_entry_writer is not None, "the first entry is made first"
+        assert self._entry_writer is not None, "the first entry is made first"
         database_id = self.config.database_id
         read = partial(self.replicator.read_log_from_followers, committed=True)
         advance = ArchivedLogReplayer(self.settings, database_id, position)
-        replay = partial(
-            recover_database_file, read, advance, self._database_directory, database_id, position
-        )
-        generation, self._database_file = await recover_and_open_database_file(
+        replay = partial(recover_database_file, read, advance, self._directory, database_id, position)
+        generation, self._file = await recover_and_open_database_file(
             self.name,
             replay,
-            partial(self._open_primary_file, self._log_entry_writer),
-            self._database_worker_threads,
+            partial(self._open_primary_file, self._entry_writer),
+            self._workers,
             self._startup_gate.on_open_failed,
         )
         await self._limits_fetched.wait()
         if self.is_fenced:
             return
-        self._database_file_generation = generation
+        self._generation = generation
         if self.settings.cold:
             self.archive_manager = ArchiveManager(
                 self.settings,
                 self.config.database_id,
                 CommittedLog(self.replicator),
-                self._database_directory.path,
+                self._directory.path,
                 self.data_subdirectory("past"),
                 self._log_timestamp_us,
                 defer=self.runs_in_host_actor,
             )
         report_corruption = partial(self._handle_corruption, generation)
         config = self.settings.config
-        self._function_call_job_factory = FunctionCallJobFactory(
+        self._calls = FunctionCallJobFactory(
             FunctionCallContext(
                 self.config.database,
                 self.name,
@@ -625,34 +617,34 @@ class Primary(ActorService):
                 self.process_context.function_process_pool,
             )
         )
-        indexing = self._vector_index_scheduler = VectorIndexScheduler(
-            database_id, self._database_file, self._startup_gate, self.spawn
+        indexing = self._index_scheduler = VectorIndexScheduler(
+            database_id, self._file, self._startup_gate, self.spawn
         )
-        self._query_dispatcher = QueryDispatcher(
+        self._dispatcher = QueryDispatcher(
             self,
             self.replicator,
-            self._database_file,
-            self._database_worker_threads,
-            self._log_chunks_to_replicate_queue,
+            self._file,
+            self._workers,
+            self._outbox,
             self.idle_timer,
             self.archive_manager,
-            self._cursor_manager,
+            self._cursors,
             report_corruption,
             reader_extensions=READ_CONNECTION_EXTENSIONS,
             job_factories={
                 Query: QueryJob,
                 SpeculativeQuery: QueryJob,
-                Call: self._function_call_job_factory.create_job,
+                Call: self._calls.create_job,
             },
             after_write=indexing.start_if_needed,
         )
         self._enforce_limits()
         self._usage_meter.record_size(self._database_bytes())
         self._accepts_queries = True
-        self._database_opened_at = boottime()
+        self._opened_at = boottime()
         self.replicator.on_replay_finished()
-        self._startup_gate.on_opened(self._query_dispatcher)
-        self._start_background_tasks(self.replicator, self._database_directory)
+        self._startup_gate.on_opened(self._dispatcher)
+        self._start_background_tasks(self.replicator, self._directory)
         await self.on_database_opened()
 
     def _start_background_tasks(self, replicator: Replicator, directory: DatabaseDirectory) -> None:
@@ -667,10 +659,10 @@ class Primary(ActorService):
             self.spawn(self.environment.ensure_idle_ray_worker(self.data_subdirectory("spare")))
         if self.archive_manager is not None:
             self.spawn(self.archive_manager.run(self.time_travel.take_current_snapshot))
-            self._periodic_restore_check = PeriodicRestoreCheck(
+            self._restore_check = PeriodicRestoreCheck(
                 self.time_travel.verify_restore, directory.path / "drill", wall_seconds
             )
-            self.spawn(self._periodic_restore_check.run())
+            self.spawn(self._restore_check.run())
 
     def _open_primary_file(
         self, writer: LogEntryWriter, generation: DatabaseFileGeneration
@@ -678,7 +670,7 @@ class Primary(ActorService):
         return PrimaryDatabaseFile(
             generation,
             writer,
-            self._log_chunks_to_replicate_queue.put,
+            self._outbox.put,
             self.settings.config,
             cached_statements=self.process_context.sql_resources.statement_cache_size,
             extensions=WRITE_CONNECTION_EXTENSIONS,
@@ -690,19 +682,13 @@ class Primary(ActorService):
         If the file was just rebuilt, the corruption is in the log itself, so it is only reported. The primary
         still restarts if its file holds a commit that has no log entry.
         """
-        if (
-            self._was_file_rebuilt_after_corruption
-            and boottime() - self._database_opened_at < limits.DAMAGED_AGAIN_SECONDS
-        ):
+        if self._was_file_rebuilt and boottime() - self._opened_at < limits.DAMAGED_AGAIN_SECONDS:
             cause = error.summary if isinstance(error, Error) else str(error)
-            self._persistent_corruption_message = (
+            self._corruption_message = (
                 f"the database is still corrupt after the primary rebuilt its file: {cause}. "
                 "Recover an earlier state with `raylite time-travel restore` or `raylite fork`"
             )
-            if (
-                self._query_dispatcher is None
-                or not self._query_dispatcher.writer.has_commit_missing_from_log
-            ):
+            if self._dispatcher is None or not self._dispatcher.writer.has_commit_missing_from_log:
                 return
         generation.invalidate()
         self.environment.crash_and_restart_actor(error)
@@ -754,10 +740,8 @@ class Primary(ActorService):
             return None
         if compacts and self.replicator is not None:
             await self.replicator.wait_for_followers_to_reconnect()
-        if self._query_dispatcher is not None and self._database_file is not None:
-            await checkpoint_before_hibernation(
-                self._query_dispatcher.writer, self._database_file, leader.commit_position
-            )
+        if self._dispatcher is not None and self._file is not None:
+            await checkpoint_before_hibernation(self._dispatcher.writer, self._file, leader.commit_position)
         if (
             not await upload_log_and_check_quiescent(leader, self.archive_manager)
             or self.idle_timer.idle_seconds < idle_seconds
@@ -766,7 +750,7 @@ class Primary(ActorService):
         if compacts and self.replicator is not None and self.archive_manager is not None:
             self.replicator.compact_follower_logs(leader.commit_position)
         self.fence()
-        self._restart_after_quiesce_timer.start()
+        self._restart_timer.start()
         await self._run_once_shutdown.run(self._close)
         return leader.members
 
@@ -777,18 +761,16 @@ class Primary(ActorService):
         """
         self._startup_gate.close()
         self._stop_queries()
-        self._restart_after_quiesce_timer.start()
+        self._restart_timer.start()
         if self.archive_manager is not None:
             await self.archive_manager.upload_log_through(leader.commit_position)
         return leader.members
 
     def propose_membership(self, members: Members) -> None:
         """Have the writer create a log entry that changes the membership, so that it is ordered with the writes."""
-        assert self._database_file is not None, "the core proposes nothing before the file is open"
-        assert self._query_dispatcher is not None, "the dispatcher is created with the file"
-        self.spawn(
-            self._append_membership_change_entry(self._query_dispatcher.writer, self._database_file, members)
-        )
+        assert self._file is not None, "the core proposes nothing before the file is open"
+        assert self._dispatcher is not None, "the dispatcher is created with the file"
+        self.spawn(self._append_membership_change_entry(self._dispatcher.writer, self._file, members))
 
     async def _append_membership_change_entry(
         self, writer: Writer, file: PrimaryDatabaseFile, members: Members
@@ -799,9 +781,9 @@ class Primary(ActorService):
     def on_committed(self) -> None:
         """Notify the writer, the checkpointer, uploads and live queries that the commit index has advanced."""
         if self.replicator is not None:
-            self._log_chunks_to_replicate_queue.update_backpressure(self.replicator.state_machine.leader)
-        if self._query_dispatcher is not None:
-            self._query_dispatcher.on_committed()
+            self._outbox.update_backpressure(self.replicator.state_machine.leader)
+        if self._dispatcher is not None:
+            self._dispatcher.on_committed()
             self._usage_meter.record_size(self._database_bytes())
         if self.archive_manager is not None:
             self.archive_manager.on_committed()
@@ -823,11 +805,7 @@ class Primary(ActorService):
         """The estimated memory use of the replication window, the log's history and the idempotency keys."""
         leader = self._leader_state()
         history = self.replicator.state_machine.log_history if self.replicator else None
-        keys = (
-            self._database_file_generation.idempotency_keys.memory_bytes
-            if self._database_file_generation
-            else 0
-        )
+        keys = self._generation.idempotency_keys.memory_bytes if self._generation else 0
         return (
             keys
             + (leader.chunk_window.size_bytes if leader else 0)
@@ -843,14 +821,14 @@ class Primary(ActorService):
 
     def fence(self) -> None:
         """Stop serving and replicating at once. See `ActorService.fence`."""
-        self._log_chunks_to_replicate_queue.close()
+        self._outbox.close()
         self._startup_gate.close()
         self._accepts_queries = False
         if self.replicator is not None:
             self.replicator.stop()
         self._stop_queries()
-        if self._cursor_manager is not None:
-            self._cursor_manager.stop()
+        if self._cursors is not None:
+            self._cursors.stop()
         if self.live_query_server is not None:
             self.live_query_server.stop()
         if self.archive_manager is not None:
@@ -859,14 +837,14 @@ class Primary(ActorService):
 
     def _stop_queries(self) -> None:
         self._accepts_queries = False
-        if self._function_call_job_factory is not None:
-            self._function_call_job_factory.stop()
-        if self._query_dispatcher is not None:
-            self._query_dispatcher.stop()
+        if self._calls is not None:
+            self._calls.stop()
+        if self._dispatcher is not None:
+            self._dispatcher.stop()
 
     async def stop(self) -> None:
         """Fence the primary, release its lease, close its file and unlock its directory, in that order."""
-        self._restart_after_quiesce_timer.close()
+        self._restart_timer.close()
         self.fence()
         await self._run_once_shutdown.run(self._close)
 
@@ -874,30 +852,30 @@ class Primary(ActorService):
         if self.replicator is not None:
             await self.replicator.release_lease()
         await super().stop()
-        if self._import_export_handler is not None:
-            await self._import_export_handler.stop()
-        if self._query_dispatcher is not None:
-            await self._query_dispatcher.close()
-        if self._cursor_manager is not None:
-            await self._cursor_manager.close()
-        file = self._database_file
-        self._database_file = None
+        if self._transfers is not None:
+            await self._transfers.stop()
+        if self._dispatcher is not None:
+            await self._dispatcher.close()
+        if self._cursors is not None:
+            await self._cursors.close()
+        file = self._file
+        self._file = None
         if file is not None:
-            await self._database_worker_threads.run(file.close)
-        await self._database_worker_threads.stop()
+            await self._workers.run(file.close)
+        await self._workers.stop()
         await self.process_context.stop_unless_owned_by_host()
-        if self._database_directory is not None:
-            self._database_directory.unlock()
+        if self._directory is not None:
+            self._directory.unlock()
 
     def _replicate_log_chunks(self, chunks: Sequence[NewlyWrittenChunk]) -> None:
         if self.replicator is None:
             return
         if chunks:
-            dispatcher = self._query_dispatcher
+            dispatcher = self._dispatcher
             self.replicator.replicate(
                 chunks, defer=dispatcher is not None and dispatcher.writer.is_next_job_speculative
             )
-        self._log_chunks_to_replicate_queue.update_backpressure(self.replicator.state_machine.leader)
+        self._outbox.update_backpressure(self.replicator.state_machine.leader)
 
     def _current_epoch(self) -> int:
         return self.replicator.state_machine.epoch if self.replicator else 0

@@ -27,7 +27,7 @@ class ArchivedLogReplayer:
     def __init__(self, settings: Settings, database_id: str, until: Bookmark) -> None:
         self._settings = settings
         self._database_id = database_id
-        self._replay_limit_position = until
+        self._limit_position = until
 
     async def __call__(
         self, generation: DatabaseFileGeneration, goal: Bookmark | None
@@ -44,7 +44,7 @@ class ArchivedLogReplayer:
         job = (
             partial(catch_up_file_to_entry, archive, generation, goal)
             if goal
-            else partial(catch_up, archive, generation, self._replay_limit_position)
+            else partial(catch_up, archive, generation, self._limit_position)
         )
         future = asyncio.get_running_loop().run_in_executor(pools.create_restore_executor(), job)
         try:

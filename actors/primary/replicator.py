@@ -77,8 +77,8 @@ class Replicator:
     ) -> None:
         self.state_machine = primary_core
         self.write_batcher = service.write_batcher
-        self._primary_actor = service
-        self._primary_callbacks = owner
+        self._actor = service
+        self._primary = owner
         self._follower_links: dict[str, ReconnectingActorLink] = {}
         self._outbox_by_peer: dict[str, PeerOutbox] = {}
         self._replica_connections: dict[str, Connection] = {}
@@ -89,7 +89,7 @@ class Replicator:
         self.is_heartbeat_timer_paused = False
         self._tick_loop_wake_event = asyncio.Event()
         self.membership_review_wakeups: list[asyncio.Event] = []
-        self._compaction_requester = CompactionRequester(self.state_machine, self._get_follower_link)
+        self._compaction = CompactionRequester(self.state_machine, self._get_follower_link)
         self.read_log_from_followers = LogReader(primary_core, self._get_follower_link).read
         service.spawn(
             supply_known_commit_to_takeover(primary_core.takeover, service, primary_core.database_name)
@@ -138,7 +138,7 @@ class Replicator:
     def compact_follower_logs(self, uploaded: Bookmark) -> None:
         """Ask the followers to compact their logs up to this committed entry, which cold storage holds."""
         self._execute_effects(self.state_machine.broadcast_commit_position(boottime()))
-        self._compaction_requester.request_compaction(uploaded)
+        self._compaction.request_compaction(uploaded)
 
     async def wait_for_followers_to_reconnect(self) -> None:
         """Wait briefly for followers that were disconnected during an idle period to reconnect and catch up."""
@@ -201,7 +201,7 @@ class Replicator:
         """Contact all followers, even unresponsive ones, and send each the entries or compaction request it lacks."""
         if self.state_machine.phase is not core.PrimaryPhase.OVER:
             for peer in self._follower_links:
-                self._compaction_requester.schedule_retry(peer)
+                self._compaction.schedule_retry(peer)
             self._execute_effects(self.state_machine.send_due_heartbeats_and_probes(boottime()))
             self._leave_idle_state()
 
@@ -211,7 +211,7 @@ class Replicator:
         if leader is None:
             return False
         return leader.commit_index.uncommitted_chunk_count > 0 or any(
-            not one.is_responsive(boottime()) or self._compaction_requester.is_awaiting_ack_from(one.id)
+            not one.is_responsive(boottime()) or self._compaction.is_awaiting_ack_from(one.id)
             for one in leader.peers.values()
             if one.follower_member is not None and one.follower_member.follower == follower
         )
@@ -270,14 +270,14 @@ class Replicator:
         except Error:
             del self._replica_connections[peer]
             raise
-        self._primary_actor.spawn(self._wait_for_replica_disconnect(peer, connection))
+        self._actor.spawn(self._wait_for_replica_disconnect(peer, connection))
         self._execute_effects(effects)
 
     def _get_follower_link(self, member: Member) -> ReconnectingActorLink:
         peer = follower_peer_id(member)
         if peer not in self._follower_links:
             self._follower_links[peer] = ReconnectingActorLink(
-                self._primary_actor,
+                self._actor,
                 member.follower,
                 on_up=lambda connection: self._on_peer_connected(peer),
                 on_down=lambda: self._on_peer_disconnected(peer),
@@ -287,7 +287,7 @@ class Replicator:
         return self._follower_links[peer]
 
     def _on_peer_connected(self, peer: str) -> None:
-        self._compaction_requester.schedule_retry(peer)
+        self._compaction.schedule_retry(peer)
         self._execute_effects(self.state_machine.on_follower_connected(peer, boottime()))
 
     def _on_peer_disconnected(self, peer: str) -> None:
@@ -332,7 +332,7 @@ class Replicator:
                             window,
                             self._send_append,
                             self._on_log_chunks_unavailable,
-                            self._primary_actor.spawn,
+                            self._actor.spawn,
                             self._wal_reads,
                         )
                         self._outbox_by_peer[effect.peer_id] = outbox
@@ -349,7 +349,7 @@ class Replicator:
                     self._disconnect_diverged_replica(effect.peer_id)
                 case lead.CommitPositionAdvanced():
                     self._last_commit_time_us = wall_us()
-                    self._primary_callbacks.on_committed()
+                    self._primary.on_committed()
                 case _:
                     self._forward_effect_to_primary(effect)
         if self.is_heartbeat_timer_paused and self.state_machine.needs_tick(boottime()):
@@ -364,14 +364,14 @@ class Replicator:
     def _forward_effect_to_primary(self, effect: core.Effect) -> None:
         match effect:
             case core.BeginEpoch():
-                self._primary_callbacks.begin_epoch(effect.adopted)
+                self._primary.begin_epoch(effect.adopted)
             case core.ReplayLogIntoDatabase():
-                self._primary_callbacks.start_log_replay(effect.position)
+                self._primary.start_log_replay(effect.position)
             case ProposeMembers():
-                self._primary_callbacks.propose_membership(effect.members)
+                self._primary.propose_membership(effect.members)
                 self.request_membership_review()
             case lead.FencedByHigherEpoch():
-                self._primary_callbacks.on_fenced(effect.epoch)
+                self._primary.on_fenced(effect.epoch)
             case _:
                 raise TypeError(f"no one carries out {effect}")
 
@@ -493,7 +493,7 @@ class Replicator:
                     "the primary is restarting, because no follower that responds has the log "
                     "that the primary chose during failover",
                 )
-            self._compaction_requester.send_due_retries()
+            self._compaction.send_due_retries()
             leader = self.state_machine.leader
             if leader is not None and not leader.commit_index.uncommitted_chunk_count:
                 self._wal_reads.clear()

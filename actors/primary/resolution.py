@@ -30,13 +30,13 @@ class LogConflictResolver:
     """
 
     def __init__(self, service: ActorService, replicator: Replicator) -> None:
-        self._primary_actor = service
+        self._actor = service
         self._replicator = replicator
-        self._primary_state_machine = replicator.state_machine
+        self._state_machine = replicator.state_machine
 
     def allow_takeover_with_data_loss(self) -> list[str]:
         """Let a starting primary take over although its followers lack a committed entry, which is then lost."""
-        takeover = self._primary_state_machine.takeover
+        takeover = self._state_machine.takeover
         if not takeover.is_blocked_on_absent_members:
             return []
         messages = self._write_audit_record(
@@ -51,19 +51,17 @@ class LogConflictResolver:
         Args:
             others: Followers to check besides the members. A former member may have such a log too.
         """
-        leader = self._primary_state_machine.leader
-        history = self._primary_state_machine.log_history
+        leader = self._state_machine.leader
+        history = self._state_machine.log_history
         if leader is None or history is None:
-            raise NotPrimary(self._primary_state_machine.database_name, self._primary_state_machine.epoch)
-        followers = sorted(
-            {*others, *(one.follower for one in self._primary_state_machine.followers_to_connect)}
-        )
-        inspect = m.LogStatusRequest(self._primary_state_machine.database_id)
-        requests = (self._primary_actor.request_over_new_connection(one, inspect) for one in followers)
+            raise NotPrimary(self._state_machine.database_name, self._state_machine.epoch)
+        followers = sorted({*others, *(one.follower for one in self._state_machine.followers_to_connect)})
+        inspect = m.LogStatusRequest(self._state_machine.database_id)
+        requests = (self._actor.request_over_new_connection(one, inspect) for one in followers)
         answers = await asyncio.gather(*requests, return_exceptions=True)
         # The entries of a newer primary would look like a conflict.
         if not await self._replicator.has_lease():
-            raise NotPrimary(self._primary_state_machine.database_name, self._primary_state_machine.epoch)
+            raise NotPrimary(self._state_machine.database_name, self._state_machine.epoch)
         messages: list[str] = []
         for follower, holding in zip(followers, answers, strict=True):
             if isinstance(holding, Error):
@@ -75,10 +73,10 @@ class LogConflictResolver:
                 messages.append(
                     self._write_audit_record(
                         f"saved the conflicting data of {follower} as {path} on "
-                        f"{self._primary_actor.environment.node_address()}"
+                        f"{self._actor.environment.node_address()}"
                     )
                 )
-                await self._primary_actor.request_over_new_connection(
+                await self._actor.request_over_new_connection(
                     follower,
                     m.CreateLogRequest(holding.database_id, incarnation_to_replace=holding.incarnation),
                 )
@@ -94,14 +92,14 @@ class LogConflictResolver:
                 and the caller must repeat the request.
         """
         foreign = await archiving.find_diverged_archive_position()
-        leader = self._primary_state_machine.leader
+        leader = self._state_machine.leader
         if foreign is None:
             return []
         if leader is None or not await self._replicator.has_lease():
-            raise NotPrimary(self._primary_state_machine.database_name, self._primary_state_machine.epoch)
+            raise NotPrimary(self._state_machine.database_name, self._state_machine.epoch)
         if foreign.epoch >= leader.epoch:
             await self._restart_primary_in_higher_epoch(foreign.epoch)
-            raise NotPrimary(self._primary_state_machine.database_name, self._primary_state_machine.epoch)
+            raise NotPrimary(self._state_machine.database_name, self._state_machine.epoch)
         await archiving.resume_archive_from_live_snapshot(take_snapshot)
         return [
             self._write_audit_record(
@@ -117,11 +115,11 @@ class LogConflictResolver:
         return [f"did not change cold storage, which holds a conflicting history up to {foreign}"]
 
     async def _restart_primary_in_higher_epoch(self, epoch: int) -> None:
-        core = self._primary_state_machine
+        core = self._state_machine
         self._replicator.stop()  # or the promises would fence this primary, and a fenced primary is not restarted
         try:
             requests = (
-                self._primary_actor.request_over_new_connection(
+                self._actor.request_over_new_connection(
                     one.follower,
                     m.EpochPromiseRequest(
                         core.database_id, one.incarnation, 0, epoch, core.primary_data_directory_id
@@ -131,9 +129,9 @@ class LogConflictResolver:
             )
             await asyncio.gather(*requests, return_exceptions=True)
         finally:
-            self._primary_actor.crash_after_short_delay(
+            self._actor.crash_after_short_delay(
                 Unreachable(
-                    self._primary_actor.name,
+                    self._actor.name,
                     "the primary is restarting in a higher epoch to resume uploads to cold storage",
                 )
             )
@@ -148,13 +146,13 @@ class LogConflictResolver:
             request = m.ReadChunksRequest(
                 holding.database_id, holding.incarnation, after, limits.FOLLOWER_LOG_BYTES_PER_READ
             )
-            reply = await self._primary_actor.request_over_new_connection(follower, request)
+            reply = await self._actor.request_over_new_connection(follower, request)
             if not isinstance(reply, m.ReadChunksReply | m.PositionNotFound):
                 raise Unreachable(follower, "the follower no longer has the conflicting log")
             return reply
 
-        folder = self._primary_actor.data_subdirectory("lost")
-        target = folder / f"{self._primary_state_machine.database_name}-{holding.last_entry_position}.sqlite"
+        folder = self._actor.data_subdirectory("lost")
+        target = folder / f"{self._state_machine.database_name}-{holding.last_entry_position}.sqlite"
         scratch = folder / f"scratch-{token_hex(8)}"
         with translate_disk_full(folder):
             directory = await threads.run_in_thread(
@@ -162,7 +160,7 @@ class LogConflictResolver:
             )
             try:
                 advance = ArchivedLogReplayer(
-                    self._primary_actor.settings, holding.database_id, holding.last_entry_position
+                    self._actor.settings, holding.database_id, holding.last_entry_position
                 )
                 generation = await recover_database_file(
                     read, advance, directory, holding.database_id, holding.last_entry_position
@@ -176,7 +174,7 @@ class LogConflictResolver:
     def _write_audit_record(self, text: str) -> str:
         log.write_audit_record(
             log.AuditRecord(
-                "", f"resolve: {text}", self._primary_state_machine.database_name, log.AUDIT_OUTCOME_SUCCEEDED
+                "", f"resolve: {text}", self._state_machine.database_name, log.AUDIT_OUTCOME_SUCCEEDED
             )
         )
         return text

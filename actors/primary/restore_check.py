@@ -44,9 +44,9 @@ class PeriodicRestoreCheck:
         self, verify: Callable[[], Awaitable[Verified]], record: Path, clock: GetUnixTimeSeconds
     ) -> None:
         self._verify_restore = verify
-        self._last_check_record_path = record
-        self._get_unix_time_seconds = clock
-        self._last_check_record = _read_check_record(record)
+        self._record_path = record
+        self._get_unix_time = clock
+        self._last_record = _read_check_record(record)
         self._failure_message = ""
         self._failure_count = 0
 
@@ -54,15 +54,15 @@ class PeriodicRestoreCheck:
     def seconds_since_last_check(self) -> float | None:
         """The time since the last restore check, or None if the primary's directory has no record of a check."""
         return (
-            max(0.0, self._get_unix_time_seconds() - self._last_check_record.at)
-            if self._last_check_record and self._last_check_record.found
+            max(0.0, self._get_unix_time() - self._last_record.at)
+            if self._last_record and self._last_record.found
             else None
         )
 
     @property
     def problem_message(self) -> str:
         """The problem that the last restore check found, or why it could not run, or ""."""
-        found = self._last_check_record.found if self._last_check_record else None
+        found = self._last_record.found if self._last_record else None
         if found and found.problems:
             return (
                 f"the restore test from cold storage failed at {found.bookmark}: {'; '.join(found.problems)}"
@@ -71,13 +71,11 @@ class PeriodicRestoreCheck:
 
     async def run(self) -> None:
         """Run restore checks until cancelled. An attempt that fails does not count as a check, and is retried."""
-        if self._last_check_record is None:  # a random offset spreads the checks of many databases
+        if self._last_record is None:  # a random offset spreads the checks of many databases
             # Less than the shortest interval, 0.9 of the period, so that the first one is never due at the start.
             before = 0.8 * limits.DRILL_SECONDS * machine.current_machine.random()
             with contextlib.suppress(Error):
-                await self._store_check_record(
-                    _RestoreCheckRecord(self._get_unix_time_seconds() - before, None)
-                )
+                await self._store_check_record(_RestoreCheckRecord(self._get_unix_time() - before, None))
         while True:
             await asyncio.sleep(self._seconds_until_next_check())
             try:
@@ -92,21 +90,21 @@ class PeriodicRestoreCheck:
 
     async def record_result(self, found: Verified) -> None:
         """Record the result of a scheduled or manual verification."""
-        await self._store_check_record(_RestoreCheckRecord(self._get_unix_time_seconds(), found))
+        await self._store_check_record(_RestoreCheckRecord(self._get_unix_time(), found))
         self._failure_message = ""
         self._failure_count = 0
 
     async def _store_check_record(self, record: _RestoreCheckRecord) -> None:
-        self._last_check_record = record
-        await threads.run_in_thread(_write_check_record, self._last_check_record_path, record)
+        self._last_record = record
+        await threads.run_in_thread(_write_check_record, self._record_path, record)
 
     def _seconds_until_next_check(self) -> float:
         if self._failure_count:
             longer = limits.COLD_STORAGE_MAX_RETRY_SECONDS * 2.0 ** min(self._failure_count, 9)
             return min(longer, limits.DRILL_SECONDS * 0.1)
-        assert self._last_check_record is not None, "`run` has written a record"
+        assert self._last_record is not None, "`run` has written a record"
         due = limits.DRILL_SECONDS * (0.9 + 0.2 * machine.current_machine.random()) - (
-            self._get_unix_time_seconds() - self._last_check_record.at
+            self._get_unix_time() - self._last_record.at
         )
         return (
             min(due, limits.DRILL_SECONDS)

@@ -58,11 +58,11 @@ class TimeTravel:
         fork_clones: ForkClones,
         size_bytes: Callable[[], int],
     ) -> None:
-        self._database_name = database
+        self._name = database
         self._database_id = database_id
         self._has_cold_storage = cold
         self._startup_gate = opening
-        self._get_archive_manager = archive
+        self._get_archive = archive
         self._fork_clones = fork_clones
         self._get_size_bytes = size_bytes
         self._live_copy_lock = asyncio.Lock()
@@ -70,7 +70,7 @@ class TimeTravel:
     def require_matching_database_id(self, database_id: str) -> TimeTravel:
         """Check the database id and return `self`. Raise `DatabaseNotFound` if the id is another database's."""
         if database_id != self._database_id:
-            raise DatabaseNotFound(self._database_name, self._database_id)
+            raise DatabaseNotFound(self._name, self._database_id)
         return self
 
     async def query_past_state(
@@ -116,7 +116,7 @@ class TimeTravel:
                 return path
             if boottime() >= deadline:
                 raise Unreachable(
-                    f"database {self._database_name!r}", "the query timed out behind other reads of the past"
+                    f"database {self._name!r}", "the query timed out behind other reads of the past"
                 )
             try:
                 await threads.run_in_thread(cache.make_room, self._get_size_bytes())
@@ -189,7 +189,7 @@ class TimeTravel:
                 finally:
                     taken.snapshot.close()  # before cold storage is asked, which may take long
                 time_us = await self._require_archive_manager().create_fork(fork_id, goal)
-        return Fork(self._database_name, str(goal), time_us)
+        return Fork(self._name, str(goal), time_us)
 
     async def _clone_database_file_for_fork(
         self, fork_id: str, goal: Bookmark, taken: SnapshotWithLogPosition
@@ -236,7 +236,7 @@ class TimeTravel:
         return found
 
     def _require_archive_manager(self) -> ArchiveManager:
-        archive = self._get_archive_manager()
+        archive = self._get_archive()
         if archive is not None:
             return archive
         if not self._has_cold_storage:
@@ -245,4 +245,4 @@ class TimeTravel:
                 "Restart raylite with cold storage: pass a directory or URL to `raylite up --cold` "
                 "or `raylite.init(cold=...)`.",
             )
-        raise NotPrimary(self._database_name, 0)
+        raise NotPrimary(self._name, 0)

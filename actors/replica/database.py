@@ -63,18 +63,18 @@ class ReplicaDatabase:
         workers: DatabaseWorkerThreads,
         sink: ReadOutcomeHandler,
     ) -> None:
-        self._database_workers = workers
+        self._workers = workers
         self._read_result_handler = sink
         self.disk_full_error: StorageFull | None = None
         self.is_closing = False
         self._database_id = database_id
-        self._database_name = database
+        self._name = database
         self._settings = settings
-        self._write_job_queue = SerialJobQueue(workers)
+        self._queue = SerialJobQueue(workers)
         self._integrity_check_queue = SerialJobQueue(workers)
-        self._database_directory: DatabaseDirectory | None = None
-        self._replica_file: ReplicaFile | None = None
-        self._change_applier: FileChangeApplier | None = None
+        self._directory: DatabaseDirectory | None = None
+        self._file: ReplicaFile | None = None
+        self._applier: FileChangeApplier | None = None
         self._open_snapshots = OpenSnapshots()
         self._read_pool: ReadPool | None = None
         self._next_checkpoint_at = 0.0
@@ -82,7 +82,7 @@ class ReplicaDatabase:
     @property
     def is_open(self) -> bool:
         """Whether the database can be read and written."""
-        return self._read_pool is not None and self._replica_file is not None
+        return self._read_pool is not None and self._file is not None
 
     @property
     def can_serve_reads(self) -> bool:
@@ -91,24 +91,20 @@ class ReplicaDatabase:
         After a crash it must first complete any partly applied entries. If it started empty, it must first
         catch up with its primary.
         """
-        return (
-            self._read_pool is not None
-            and self._replica_file is not None
-            and self._replica_file.can_serve_reads
-        )
+        return self._read_pool is not None and self._file is not None and self._file.can_serve_reads
 
     def set_catch_up_target(self, committed: Bookmark) -> None:
         """Set the primary's commit position that a new replica must reach before it serves reads.
 
         It is the position at the start of the replication stream. See `ReplicaFile.set_catch_up_target`.
         """
-        if self._replica_file is not None:
-            self._replica_file.set_catch_up_target(committed)
+        if self._file is not None:
+            self._file.set_catch_up_target(committed)
 
     @property
     def wal_bytes(self) -> int:
         """The size of the WAL, including entries that are not yet visible."""
-        return self._replica_file.wal_bytes if self._replica_file else 0
+        return self._file.wal_bytes if self._file else 0
 
     @property
     def is_wal_over_limit(self) -> bool:
@@ -118,8 +114,8 @@ class ReplicaDatabase:
         limit.
         """
         return (
-            self._replica_file is not None
-            and self._replica_file.wal_growth_since_checkpoint_blocked > limits.MAX_REPLICA_WAL_BYTES
+            self._file is not None
+            and self._file.wal_growth_since_checkpoint_blocked > limits.MAX_REPLICA_WAL_BYTES
         )
 
     async def open(self, root: Path, check: CheckPrimaryHasPosition) -> Bookmark:
@@ -127,18 +123,18 @@ class ReplicaDatabase:
 
         If the disk is full, wait for free space.
         """
-        directory = self._database_directory = await DatabaseDirectory.lock_or_create_fallback_dir_async(
+        directory = self._directory = await DatabaseDirectory.lock_or_create_fallback_dir_async(
             root, self._settings.config.lease_seconds
         )
-        file = self._replica_file = await self._open_file(directory, check)
-        self._change_applier = FileChangeApplier(file)
+        file = self._file = await self._open_file(directory, check)
+        self._applier = FileChangeApplier(file)
         path = str(file.database_path)
         config = self._settings.config
         self._read_pool = ReadPool(
-            self._database_name,
+            self._name,
             path,
             config,
-            self._database_workers,
+            self._workers,
             self,
             self._read_result_handler,
             on_primary=False,
@@ -150,14 +146,14 @@ class ReplicaDatabase:
         while True:
             try:
                 generation, has_advanced = await threads.await_thread_result(
-                    self._write_job_queue.run(partial(self._load_from_cold_storage, directory))
+                    self._queue.run(partial(self._load_from_cold_storage, directory))
                 )
                 if has_advanced and (base := await check(generation.applied_position)):
                     generation = await threads.await_thread_result(
-                        self._write_job_queue.run(partial(self._rebuild_file_at_position, directory, base))
+                        self._queue.run(partial(self._rebuild_file_at_position, directory, base))
                     )
                 is_empty = not generation.applied_position.sequence
-                opening = self._write_job_queue.run(partial(ReplicaFile, generation, catches_up=is_empty))
+                opening = self._queue.run(partial(ReplicaFile, generation, catches_up=is_empty))
                 file = await threads.await_thread_result(opening, discard=ReplicaFile.close)
             except StorageFull as error:
                 self.disk_full_error = error
@@ -205,23 +201,23 @@ class ReplicaDatabase:
     @property
     def temp_file_directory(self) -> Path:
         """The directory for the replica's temporary files, such as exports."""
-        assert self._database_directory is not None, "it is claimed first"
-        return self._database_directory.temp_file_folder
+        assert self._directory is not None, "it is claimed first"
+        return self._directory.temp_file_folder
 
     @property
     def directory(self) -> Path:
         """The path of the replica's directory."""
-        assert self._database_directory is not None, "it is claimed first"
-        return self._database_directory.path
+        assert self._directory is not None, "it is claimed first"
+        return self._directory.path
 
     async def take_snapshot(self) -> tuple[Snapshot, Bookmark]:
         """Return a read snapshot of the database, and the position of the last log entry that it includes.
 
         The two match, because the snapshot is taken on the one thread that makes entries visible.
         """
-        file = self._replica_file
+        file = self._file
         if file is None or self.is_closing:
-            raise Unreachable(f"database {self._database_name!r}", "the replica is stopping")
+            raise Unreachable(f"database {self._name!r}", "the replica is stopping")
 
         def take_snapshot() -> tuple[Snapshot, Bookmark]:
             snapshot = Snapshot(
@@ -232,7 +228,7 @@ class ReplicaDatabase:
             return self._open_snapshots.add(snapshot), file.max_visible_position
 
         return await threads.await_thread_result(
-            self._write_job_queue.run(take_snapshot), discard=lambda found: found[0].close()
+            self._queue.run(take_snapshot), discard=lambda found: found[0].close()
         )
 
     @property
@@ -246,8 +242,8 @@ class ReplicaDatabase:
 
         A replica need not wait, because it advances this position before it makes an entry visible.
         """
-        assert self._replica_file is not None, "the file is opened before the read pool"
-        return self._replica_file.max_visible_position
+        assert self._file is not None, "the file is opened before the read pool"
+        return self._file.max_visible_position
 
     def writer_change_counters(self) -> WriterChangeCounters:
         """Return zeros for SQLite's change counters and last rowid, because a replica forwards queries that use them.
@@ -274,12 +270,12 @@ class ReplicaDatabase:
         large changes. Changes are never rejected for overload, because the replica's in-memory log already
         includes them, and the primary limits the bytes in flight. For errors, see `FileChangeApplier.apply`.
         """
-        workers = self._database_workers
+        workers = self._workers
         may_run_inline = workers.resources.allows_sql_on_event_loop or (
             workers.may_block_event_loop and _can_apply_on_event_loop(changes)
         )
-        if self._write_job_queue or not may_run_inline:
-            return self._write_job_queue.run(partial(self._initialized_change_applier.apply, changes))
+        if self._queue or not may_run_inline:
+            return self._queue.run(partial(self._initialized_change_applier.apply, changes))
         began = boottime()
         self._initialized_change_applier.apply(changes)
         workers.add_loop_blocked_time(boottime() - began)
@@ -290,7 +286,7 @@ class ReplicaDatabase:
 
         Raises `Corrupt` if the database file is unusable.
         """
-        return await self._write_job_queue.run(self._initialized_change_applier.discard_unpublished_entries)
+        return await self._queue.run(self._initialized_change_applier.discard_unpublished_entries)
 
     def resume_after_disk_full(self) -> None:
         """Accept log changes again after a full disk. They must follow the newest entry that readers see."""
@@ -304,11 +300,11 @@ class ReplicaDatabase:
 
     async def checkpoint(self) -> None:
         """Checkpoint the WAL. If the disk is full, the WAL keeps growing and the checkpoint is retried later."""
-        assert self._replica_file is not None, "the file is open"
+        assert self._file is not None, "the file is open"
         self._next_checkpoint_at = math.inf
         began = boottime()
         try:
-            await self._write_job_queue.run(self._replica_file.checkpoint_if_due)
+            await self._queue.run(self._file.checkpoint_if_due)
             self._next_checkpoint_at = 2 * boottime() - began  # pause for as long as the checkpoint took
         except StorageFull:
             self._next_checkpoint_at = boottime() + limits.DISK_FULL_RETRY_SECONDS
@@ -318,17 +314,17 @@ class ReplicaDatabase:
 
         They stop reading it after `IN_PROCESS_READ_HEARTBEAT_TIMEOUT_SECONDS` without a heartbeat.
         """
-        if self._replica_file is not None and not self.is_closing:
-            self._replica_file.write_heartbeat_for_local_readers()
+        if self._file is not None and not self.is_closing:
+            self._file.write_heartbeat_for_local_readers()
 
     def mark_file_unusable(self) -> None:
         """Make the next process that opens this directory start with an empty database."""
-        if self._replica_file is not None:  # otherwise the directory may already belong to the next process
-            self._replica_file.mark_unusable()
+        if self._file is not None:  # otherwise the directory may already belong to the next process
+            self._file.mark_unusable()
 
     async def check_integrity(self, actor: str, region: str) -> DatabaseFileCheck:
         """Check the whole database file for corruption. Raise `Unreachable` if it is not open."""
-        file = self._replica_file
+        file = self._file
         if file is None or self.is_closing:
             raise Unreachable(actor, "the replica has not opened its database file yet")
 
@@ -353,19 +349,19 @@ class ReplicaDatabase:
         if self._read_pool is not None:
             await self._read_pool.close()
         await wait_until(lambda: not self._integrity_check_queue)
-        file = self._replica_file
-        self._replica_file = None
+        file = self._file
+        self._file = None
         if file is not None:
-            await self._write_job_queue.run(self._open_snapshots.close)
-            await self._write_job_queue.run(file.close)
-        await self._database_workers.stop()
-        if self._database_directory is not None:
-            self._database_directory.unlock()
+            await self._queue.run(self._open_snapshots.close)
+            await self._queue.run(file.close)
+        await self._workers.stop()
+        if self._directory is not None:
+            self._directory.unlock()
 
     @property
     def _initialized_change_applier(self) -> FileChangeApplier:
-        assert self._change_applier is not None, "the stream begins once the file is open"
-        return self._change_applier
+        assert self._applier is not None, "the stream begins once the file is open"
+        return self._applier
 
 
 ReplicaFileChange = core.AppendChunksToWal | core.TruncateWalChunks | core.PublishToReaders
@@ -385,7 +381,7 @@ class FileChangeApplier:
     """
 
     def __init__(self, file: ReplicaFile) -> None:
-        self._replica_file = file
+        self._file = file
         self._disk_full_event = machine.current_machine.new_threading_event()
 
     def apply(self, changes: Sequence[ReplicaFileChange]) -> None:
@@ -396,9 +392,7 @@ class FileChangeApplier:
             Corrupt: A change cannot be applied, or the file is unusable.
         """
         if self._disk_full_event.is_set():
-            raise StorageFull(
-                str(self._replica_file.database_path), "an earlier log entry did not fit on the disk"
-            )
+            raise StorageFull(str(self._file.database_path), "an earlier log entry did not fit on the disk")
         try:
             for change in changes:
                 self._apply_one_change(change)
@@ -411,7 +405,7 @@ class FileChangeApplier:
 
         Raises `Corrupt` if the database file is unusable.
         """
-        return self._replica_file.discard_unpublished_entries()
+        return self._file.discard_unpublished_entries()
 
     def resume_after_disk_full(self) -> None:
         """Accept log changes again after a full disk. They must follow the newest entry that readers see."""
@@ -420,11 +414,11 @@ class FileChangeApplier:
     def _apply_one_change(self, change: ReplicaFileChange) -> None:
         match change:
             case core.AppendChunksToWal():
-                self._replica_file.append_log_chunks(change.chunks, change.encoded)
+                self._file.append_log_chunks(change.chunks, change.encoded)
             case core.TruncateWalChunks():
-                self._replica_file.discard_log_chunks_after(change.position)
+                self._file.discard_log_chunks_after(change.position)
             case core.PublishToReaders():
-                self._replica_file.make_visible_to_readers(change.position)
+                self._file.make_visible_to_readers(change.position)
 
 
 class VisibleLogPositionTracker:

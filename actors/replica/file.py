@@ -63,7 +63,7 @@ class ReplicaFile:
     """A replica's SQLite file, which one thread writes. Read-only connections in any process can read it.
 
     These invariants hold: readers see exactly the log up to `reader_visible_position`, which is committed.
-    `_unpublished_log_chunks` continues from there, chunk by chunk. The database file never holds an uncommitted page.
+    `_unpublished_chunks` continues from there, chunk by chunk. The database file never holds an uncommitted page.
 
     `StorageFull` changes nothing, unless a checkpoint lost the pending chunks. After that, as after
     `Corrupt`, every call raises `Corrupt`. Readers are not affected.
@@ -73,7 +73,7 @@ class ReplicaFile:
             does.
         min_consistent_position: The entry up to which an earlier process may have partly written the file, or None once
             it is reached.
-        _wal_bytes_when_checkpoint_blocked: The WAL's size when readers first blocked a checkpoint, or None if the last
+        _blocked_wal_bytes: The WAL's size when readers first blocked a checkpoint, or None if the last
             one completed.
     """
 
@@ -89,19 +89,19 @@ class ReplicaFile:
         With `catches_up`, the file serves no reads until it has reached the position given to
         `set_catch_up_target`.
         """
-        self._database_file_generation = generation
+        self._generation = generation
         self.database_path = generation.database_path
         self.reader_visible_position = self.max_visible_position = generation.applied_position
         self.min_consistent_position = generation.replay_target_position
-        self._unpublished_log_chunks: list[UnpublishedLogChunk] = []
-        self._committed_unpublished_chunk_count = 0
-        self._checkpoint_threshold_wal_bytes = limits.WAL_CHECKPOINT_BYTES
-        self._wal_bytes_when_checkpoint_blocked: int | None = None
+        self._unpublished_chunks: list[UnpublishedLogChunk] = []
+        self._committed_chunk_count = 0
+        self._checkpoint_wal_bytes = limits.WAL_CHECKPOINT_BYTES
+        self._blocked_wal_bytes: int | None = None
         self._unusable_reason = ""
         self._is_catching_up = catches_up
-        self._catch_up_target_position: Bookmark | None = None
+        self._catch_up_target: Bookmark | None = None
         medium = medium or RealWalFileOperations()
-        self._position_file_writer = PositionFileWriter(generation.folder_path, medium)
+        self._position_file = PositionFileWriter(generation.folder_path, medium)
         self._write_lock_guard = WriteLockGuard(self.database_path)
         try:
             self._wal_index = WalIndex(_wal_or_shm_path(self.database_path, "shm"), medium)
@@ -113,9 +113,9 @@ class ReplicaFile:
         ):  # a stored traceback would keep the guard alive, and the next attempt needs its lock
             self._write_lock_guard.close()
             raise
-        self._position_file_writer.set_max_visible_position(self.max_visible_position)
+        self._position_file.set_max_visible_position(self.max_visible_position)
         if self.can_serve_reads:
-            self._position_file_writer.set_visible_position(self.reader_visible_position)
+            self._position_file.set_visible_position(self.reader_visible_position)
 
     @classmethod
     def open(cls, directory: DatabaseDirectory, database_id: str) -> ReplicaFile:
@@ -128,7 +128,7 @@ class ReplicaFile:
     @property
     def stored_file_metadata(self) -> DatabaseFileMetadata:
         """The stored record of which log entries the main database file contains, not counting its WAL."""
-        return self._database_file_generation.file_metadata
+        return self._generation.file_metadata
 
     @property
     def is_consistent(self) -> bool:
@@ -145,14 +145,14 @@ class ReplicaFile:
 
         It is the position at the start of the replication stream.
         """
-        self._catch_up_target_position = position
+        self._catch_up_target = position
 
     @property
     def last_appended_position(self) -> Bookmark:
         """The position of the last appended log chunk."""
         return (
-            self._unpublished_log_chunks[-1].position
-            if self._unpublished_log_chunks
+            self._unpublished_chunks[-1].position
+            if self._unpublished_chunks
             else self.reader_visible_position
         )
 
@@ -186,37 +186,37 @@ class ReplicaFile:
         """
         self._check_usable()
         count = self._count_pending_chunks_up_to(position)
-        if count and not self._unpublished_log_chunks[count - 1].is_last_in_entry:
+        if count and not self._unpublished_chunks[count - 1].is_last_in_entry:
             raise self._mark_corrupt(f"bookmark {position} is not the end of a log entry")
         self.max_visible_position = position
-        self._position_file_writer.set_max_visible_position(position)
-        self._committed_unpublished_chunk_count = count
+        self._position_file.set_max_visible_position(position)
+        self._committed_chunk_count = count
         if self._reaches_min_consistent_position(count):
             self._make_chunks_visible(count)
-            target = self._catch_up_target_position
+            target = self._catch_up_target
             if self._is_catching_up and target is not None:
                 self._is_catching_up = (position.epoch, position.sequence) < (target.epoch, target.sequence)
             if not self._is_catching_up:
-                self._position_file_writer.set_visible_position(position)
+                self._position_file.set_visible_position(position)
 
     def discard_log_chunks_after(self, position: Bookmark) -> None:
         """Discard the log chunks after `position`. Raise `Corrupt` if any is committed or visible to readers."""
         self._check_usable()
         count = self._count_pending_chunks_up_to(position)
-        if count < self._committed_unpublished_chunk_count:
+        if count < self._committed_chunk_count:
             raise self._mark_corrupt(f"cannot roll back to {position}, because later entries are committed")
-        if count < len(self._unpublished_log_chunks):
+        if count < len(self._unpublished_chunks):
             self._wal_appender.truncate(
-                self._unpublished_log_chunks[count - 1].wal_end_position
+                self._unpublished_chunks[count - 1].wal_end_position
                 if count
                 else self._wal_appender.visible_end_position
             )
-            del self._unpublished_log_chunks[count:]
+            del self._unpublished_chunks[count:]
 
     def discard_unpublished_entries(self) -> Bookmark:
         """Discard every entry that no reader sees, and return the visible position. The primary resends the rest."""
         if not self.is_consistent:
-            self._committed_unpublished_chunk_count = 0
+            self._committed_chunk_count = 0
             self.max_visible_position = self.reader_visible_position
         self.discard_log_chunks_after(self.reader_visible_position)
         return self.reader_visible_position
@@ -231,16 +231,16 @@ class ReplicaFile:
         if not self.is_consistent:
             return False
         if not self._wal_appender.visible_end_position.frame_count:
-            self._database_file_generation.set_applied_position(self.reader_visible_position)
+            self._generation.set_applied_position(self.reader_visible_position)
             return True
-        self._database_file_generation.set_replay_target_position(self.reader_visible_position)
-        path = self._database_file_generation.folder_path
+        self._generation.set_replay_target_position(self.reader_visible_position)
+        path = self._generation.folder_path
         with translate_disk_full(path), tempfile.TemporaryFile(dir=path) as saved:
             try:
                 with self._write_lock_guard.release_lock_temporarily():
                     if not self._write_lock_guard.checkpoint_wal():
                         return False
-                    self._database_file_generation.set_applied_position(self.reader_visible_position)
+                    self._generation.set_applied_position(self.reader_visible_position)
                     self._spool_pending_chunks_to_temp_file(saved)
                     self._write_lock_guard.restart_wal()
             finally:
@@ -253,13 +253,11 @@ class ReplicaFile:
 
     def checkpoint_if_due(self) -> None:
         """Checkpoint if the WAL has grown enough since the last checkpoint or blocked attempt."""
-        if self.wal_bytes >= self._checkpoint_threshold_wal_bytes:
+        if self.wal_bytes >= self._checkpoint_wal_bytes:
             done = self.checkpoint()
-            if done or self._wal_bytes_when_checkpoint_blocked is None:
-                self._wal_bytes_when_checkpoint_blocked = (
-                    None if done or not self.is_consistent else self.wal_bytes
-                )
-            self._checkpoint_threshold_wal_bytes = (
+            if done or self._blocked_wal_bytes is None:
+                self._blocked_wal_bytes = None if done or not self.is_consistent else self.wal_bytes
+            self._checkpoint_wal_bytes = (
                 limits.WAL_CHECKPOINT_BYTES
                 if done
                 else self.wal_bytes + _WAL_GROWTH_BEFORE_CHECKPOINT_RETRY_BYTES
@@ -268,16 +266,16 @@ class ReplicaFile:
     @property
     def wal_growth_since_checkpoint_blocked(self) -> int:
         """The growth of the WAL since readers began to block checkpoints, or 0 if they do not."""
-        since = self._wal_bytes_when_checkpoint_blocked
+        since = self._blocked_wal_bytes
         return 0 if since is None else self.wal_bytes - since
 
     def write_heartbeat_for_local_readers(self) -> None:
         """Tell clients that read this file directly that the replica is alive. Thread-safe."""
-        self._position_file_writer.write_heartbeat_for_local_readers()
+        self._position_file.write_heartbeat_for_local_readers()
 
     def mark_unusable(self) -> None:
         """Mark the file as unusable, so that the next replica to open this directory starts with an empty database."""
-        self._database_file_generation.invalidate()
+        self._generation.invalidate()
 
     def close(self) -> None:
         """Close the file without a checkpoint.
@@ -288,14 +286,12 @@ class ReplicaFile:
         self._write_lock_guard.close()
         self._wal_appender.close()
         self._wal_index.close()
-        self._position_file_writer.close()
+        self._position_file.close()
 
     # Appending
 
     def _append_log_chunk_to_wal(self, position: Bookmark, header: ChunkHeader, pages: ChunkPages) -> None:
-        continues_entry = (
-            bool(self._unpublished_log_chunks) and not self._unpublished_log_chunks[-1].is_last_in_entry
-        )
+        continues_entry = bool(self._unpublished_chunks) and not self._unpublished_chunks[-1].is_last_in_entry
         if position.sequence != self.last_appended_position.sequence + (not continues_entry):
             raise self._mark_corrupt(f"log entry {position} cannot follow {self.last_appended_position}")
         if pages.page_numbers:
@@ -305,7 +301,7 @@ class ReplicaFile:
             raise self._mark_corrupt(f"log entry {position} continues with a part that has no pages")
         else:
             written = None
-        self._unpublished_log_chunks.append(
+        self._unpublished_chunks.append(
             UnpublishedLogChunk(
                 position,
                 header.is_last_in_entry,
@@ -333,7 +329,7 @@ class ReplicaFile:
         """Return the number of pending log chunks up to `position`. Raise `Corrupt` if it is not among them."""
         if position.digest == self.reader_visible_position.digest:
             return 0
-        for count, pending in enumerate(self._unpublished_log_chunks, 1):
+        for count, pending in enumerate(self._unpublished_chunks, 1):
             if pending.position.digest == position.digest:
                 return count
         raise self._mark_corrupt(
@@ -349,7 +345,7 @@ class ReplicaFile:
         goal = self.min_consistent_position
         if goal is None or any(
             pending.is_last_in_entry and pending.position.digest == goal.digest
-            for pending in self._unpublished_log_chunks[:count]
+            for pending in self._unpublished_chunks[:count]
         ):
             return True
         if (
@@ -362,7 +358,7 @@ class ReplicaFile:
         return False
 
     def _make_chunks_visible(self, count: int) -> None:
-        visible = self._unpublished_log_chunks[:count]
+        visible = self._unpublished_chunks[:count]
         # the first header goes last, so WAL recovery finds all of the entries or none
         for pending in reversed(visible):
             if pending.appended_frames:
@@ -372,13 +368,13 @@ class ReplicaFile:
             self._wal_appender.publish_frames(commits[-1].wal_end_position, commits[-1].database_page_count)
         self.reader_visible_position = self.max_visible_position
         self.min_consistent_position = None
-        self._committed_unpublished_chunk_count = 0
-        del self._unpublished_log_chunks[:count]
+        self._committed_chunk_count = 0
+        del self._unpublished_chunks[:count]
 
     # Checkpoints
 
     def _spool_pending_chunks_to_temp_file(self, saved: IO[bytes]) -> None:
-        for pending in self._unpublished_log_chunks:
+        for pending in self._unpublished_chunks:
             if pending.appended_frames:
                 saved.write(self._wal_appender.read_back_frames(pending.appended_frames))
         saved.seek(0)
@@ -388,13 +384,13 @@ class ReplicaFile:
 
         Return False if SQLite did not restart the WAL.
         """
-        chunks = self._unpublished_log_chunks
+        chunks = self._unpublished_chunks
         try:
             if not self._wal_appender.detect_wal_restart():
                 return False
-            self._unpublished_log_chunks = []
+            self._unpublished_chunks = []
             for pending in chunks:
-                self._unpublished_log_chunks.append(self._reappend_chunk_after_wal_restart(pending, saved))
+                self._unpublished_chunks.append(self._reappend_chunk_after_wal_restart(pending, saved))
         except BaseException as error:
             self._mark_corrupt(
                 "uncommitted log entries were lost during a checkpoint: "
@@ -447,7 +443,7 @@ class WriteLockGuard:
             Corrupt: SQLite cannot use the file, or another connection has locked it.
             StorageFull: The disk is full.
         """
-        self._database_path = database
+        self._path = database
         with translate_sqlite_errors(database):
             self._connection = connect(str(database), apsw.SQLITE_OPEN_READWRITE)
         with translate_sqlite_errors(database, self._connection):
@@ -461,7 +457,7 @@ class WriteLockGuard:
 
         Raises `Corrupt` if another connection takes the lock.
         """
-        with translate_sqlite_errors(self._database_path, self._connection):
+        with translate_sqlite_errors(self._path, self._connection):
             self._connection.execute("COMMIT")
             try:
                 yield

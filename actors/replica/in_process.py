@@ -113,7 +113,7 @@ class InProcessReplica:
     """Lets a client read the file of a replica on its node directly, from any thread of the client's process.
 
     A restarted replica keeps its database file but gets a new WAL. SQLite keeps one state per file and
-    process, with the WAL that it opened first. All connections to the old replica (`_sqlite_engines`) must
+    process, with the WAL that it opened first. All connections to the old replica (`_engines`) must
     therefore close before the process opens the new one.
     """
 
@@ -122,15 +122,15 @@ class InProcessReplica:
 
         Raises OSError or ValueError if the file is missing or unusable.
         """
-        self._database_folder = folder
+        self._folder = folder
         self._creator_pid = os.getpid()
         self._config = config
         with (folder / REPLICA_POSITION_FILE_NAME).open("rb") as file:
             self._position_file_mmap = mmap.mmap(file.fileno(), _POSITION_FILE_BYTES, access=mmap.ACCESS_READ)
         if self._position_file_mmap[_BOOT_ID_OFFSET:] != current_boot_id():
             raise ValueError("the replica's copy was written before the last reboot")
-        self._idle_read_connections: deque[_ReaderLockFdAndSqliteEngine] = deque()
-        self._sqlite_engines: list[Engine] = []
+        self._idle_connections: deque[_ReaderLockFdAndSqliteEngine] = deque()
+        self._engines: list[Engine] = []
         self._is_closed = False
         self.unreported_read_counter = ReadQueryCounter()
         self._decode_log_position = lru_cache(_MAX_TORN_POSITION_READ_ATTEMPTS)(Bookmark.unpack)
@@ -180,7 +180,7 @@ class InProcessReplica:
     @property
     def has_connections(self) -> bool:
         """Whether any SQLite connection to the file is open."""
-        return bool(self._sqlite_engines)
+        return bool(self._engines)
 
     @property
     def is_alive(self) -> bool:
@@ -217,9 +217,9 @@ class InProcessReplica:
                 return None
             if engine is None:
                 engine = Engine.open_reader_in_client_process(
-                    str(self._database_folder / DATABASE_FILE_NAME), self._config, READ_CONNECTION_EXTENSIONS
+                    str(self._folder / DATABASE_FILE_NAME), self._config, READ_CONNECTION_EXTENSIONS
                 )
-                self._sqlite_engines.append(engine)
+                self._engines.append(engine)
             execution = engine.execute(query, seconds)
             # a position that was loaded before the query's snapshot might not cover it
             machine.current_machine.memory_barrier()
@@ -229,14 +229,14 @@ class InProcessReplica:
                 return None
             # a signal may leave the statement open, and later reads would see its old snapshot
             if engine is not None:
-                self._sqlite_engines.remove(engine)
+                self._engines.remove(engine)
                 engine.close()
                 engine = None
             raise
         finally:
             machine.current_machine.unlock_file(marks)
-            self._idle_read_connections.append((marks, engine))
-            if self._is_closed or len(self._idle_read_connections) > limits.MAX_IDLE_IN_PROCESS_CONNECTIONS:
+            self._idle_connections.append((marks, engine))
+            if self._is_closed or len(self._idle_connections) > limits.MAX_IDLE_IN_PROCESS_CONNECTIONS:
                 self.close_idle_connections(0 if self._is_closed else limits.MAX_IDLE_IN_PROCESS_CONNECTIONS)
         if max_visible is None or execution.wrote or execution.needs_writer or execution.error is not None:
             return None
@@ -250,26 +250,24 @@ class InProcessReplica:
 
     def close_idle_connections(self, kept: int = 0) -> None:
         """Close all but `kept` of the idle connections."""
-        while len(self._idle_read_connections) > kept and os.getpid() == self._creator_pid:
+        while len(self._idle_connections) > kept and os.getpid() == self._creator_pid:
             try:
-                marks, engine = self._idle_read_connections.pop()
+                marks, engine = self._idle_connections.pop()
             except IndexError:
                 return
             os.close(marks)
             if engine:
                 engine.close()
-                self._sqlite_engines.remove(engine)
+                self._engines.remove(engine)
 
     def _acquire_read_connection(self) -> _ReaderLockFdAndSqliteEngine | None:
         """Return an idle reader or a new one, or None if the replica's files are gone."""
         try:
-            return self._idle_read_connections.pop()
+            return self._idle_connections.pop()
         except IndexError:
             pass
         try:
-            return os.open(
-                self._database_folder / REPLICA_POSITION_FILE_NAME, os.O_RDONLY | os.O_CLOEXEC
-            ), None
+            return os.open(self._folder / REPLICA_POSITION_FILE_NAME, os.O_RDONLY | os.O_CLOEXEC), None
         except OSError as error:
             reraise_if_from_signal_handler(error)
             return None

@@ -28,13 +28,13 @@ class ReadQueryCounter:
     """
 
     def __init__(self) -> None:
-        self._query_statistics = InProcessReadCounts()
+        self._statistics = InProcessReadCounts()
         self._lock = threading.RLock()  # a signal handler may read too
 
     def count_query(self, statements: Sequence[Statement], results: Sequence[Rows]) -> None:
         """Add one successful query to the statistics. This runs for every in-process read, so it avoids clock calls."""
         with self._lock:
-            counts = self._query_statistics
+            counts = self._statistics
             query_ms = 0.0
             index = 0
             for result in results:
@@ -59,8 +59,8 @@ class ReadQueryCounter:
     def take_unreported_read_counts(self) -> InProcessReadCounts:
         """Return the accumulated statistics of read queries, and reset them to zero."""
         with self._lock:
-            counts = self._query_statistics
-            self._query_statistics = InProcessReadCounts()
+            counts = self._statistics
+            self._statistics = InProcessReadCounts()
         return counts
 
 

@@ -61,7 +61,7 @@ from raylite.runtime.stream.connection import Connection
 
 
 class Replica(ActorService):
-    """A read replica of one database in one region. `_log_subscription` is set once its database file is open."""
+    """A read replica of one database in one region. `_subscription` is set once its database file is open."""
 
     def __init__(
         self,
@@ -88,17 +88,17 @@ class Replica(ActorService):
         workers = DatabaseWorkerThreads(
             config.database, environment.crash_and_restart_actor, self.process_context.sql_resources
         )
-        self._replica_database = ReplicaDatabase(
+        self._database = ReplicaDatabase(
             config.database_id, config.database, settings, workers, self._pending_reads
         )
         self._visible_position = VisibleLogPositionTracker(empty_log_bookmark(config.database_id))
-        self._log_subscription: LogSubscription | None = None
-        self._export_request_handler: ExportRequestHandler | None = None
-        self._cursor_manager: CursorManager | None = None
-        self._time_travel_reader: ReplicaTimeTravelReader | None = None
+        self._subscription: LogSubscription | None = None
+        self._exports: ExportRequestHandler | None = None
+        self._cursors: CursorManager | None = None
+        self._time_travel: ReplicaTimeTravelReader | None = None
         self.live_query_server: LongPollServer | None = None
         self.idle_timer = IdleTimer()
-        self._file_open_finished_event = asyncio.Event()
+        self._open_finished = asyncio.Event()
         self._idempotent_shutdown = RunOnceShutdown()
         self.spawn(self._open_database_and_subscribe())
 
@@ -110,40 +110,40 @@ class Replica(ActorService):
         if self.runs_in_host_actor:
             with suppress(TimeoutError):
                 async with asyncio.timeout(limits.ACTOR_START_TIMEOUT_SECONDS):
-                    await self._file_open_finished_event.wait()
+                    await self._open_finished.wait()
 
     async def _open_database_and_subscribe(self) -> None:
         config = self.config
-        certain = await self._replica_database.open(
+        certain = await self._database.open(
             self.data_subdirectory(config.directory), self._check_primary_has_position
         )
         self._visible_position.position = certain
         log = core.ReplicaLog(config.database_id, certain)
         if self.settings.cold:
-            self._time_travel_reader = ReplicaTimeTravelReader(
+            self._time_travel = ReplicaTimeTravelReader(
                 self.settings, config.database_id, self.data_subdirectory("past")
             )
-        self._export_request_handler = ExportRequestHandler(
+        self._exports = ExportRequestHandler(
             self.name,
-            await threads.run_in_thread(ImportExportTempFolder, self._replica_database.temp_file_directory),
+            await threads.run_in_thread(ImportExportTempFolder, self._database.temp_file_directory),
             self._take_export_snapshot,
         )
-        self._cursor_manager = CursorManager(
+        self._cursors = CursorManager(
             config.database,
-            self._replica_database.temp_file_directory,
+            self._database.temp_file_directory,
             self.settings.config,
             self.query_responder,
             self._on_cursor_found_corruption,
         )
         self.idle_timer.is_busy_callbacks += (
-            self._export_request_handler.has_open_exports,
-            self._cursor_manager.has_open_cursors,
+            self._exports.has_open_exports,
+            self._cursors.has_open_cursors,
         )
         if not self.is_fenced:
-            self._log_subscription = LogSubscription(
-                self, config.database, log, self._replica_database, self._visible_position
+            self._subscription = LogSubscription(
+                self, config.database, log, self._database, self._visible_position
             )
-        self._file_open_finished_event.set()
+        self._open_finished.set()
 
     async def _check_primary_has_position(self, position: Bookmark) -> Bookmark | None:
         """Ask the primary whether its log has `position`, up to which the file was restored from cold storage.
@@ -178,13 +178,13 @@ class Replica(ActorService):
             if payload.watch is not None:
                 return self._submit_live_query(payload, payload.watch)
             return self._start_local_read_if_ready(payload) or self._serve_after_wait_or_forward(payload)
-        if isinstance(payload, CursorRequest) and self._cursor_manager is not None:
-            return self._cursor_manager.handle_request(payload)
+        if isinstance(payload, CursorRequest) and self._cursors is not None:
+            return self._cursors.handle_request(payload)
         if (
             isinstance(payload, StartExportRequest | ReadExportPartRequest | CloseTransferRequest)
-            and self._export_request_handler is not None
+            and self._exports is not None
         ):
-            return self._export_request_handler.handle_request(payload)
+            return self._exports.handle_request(payload)
         raise Unreachable(self.name, "the replica is still starting, or serves a different database")
 
     def _submit_live_query(self, query: Query, watch: LongPollOptions) -> Awaitable[Answer | Failure]:
@@ -204,9 +204,9 @@ class Replica(ActorService):
 
         Raises if the replica has not yet caught up with its primary.
         """
-        if self._log_subscription is None or not self._replica_database.can_serve_reads:
+        if self._subscription is None or not self._database.can_serve_reads:
             raise Unreachable(self.name, "the replica has not caught up with the primary yet")
-        return self._visible_position.position, self._log_subscription.replica_log_state.log_history
+        return self._visible_position.position, self._subscription.replica_log_state.log_history
 
     def _raise_if_not_running(self) -> None:
         if self.is_fenced:
@@ -220,10 +220,10 @@ class Replica(ActorService):
         `waited` is the time in seconds since the query arrived.
         """
         self._raise_if_not_running()
-        subscription = self._log_subscription
+        subscription = self._subscription
         if (
             subscription is None
-            or not self._replica_database.can_serve_reads
+            or not self._database.can_serve_reads
             or query.primary
             or query.at
             or query.transaction
@@ -238,7 +238,7 @@ class Replica(ActorService):
             history.check_bookmark(bookmark)
         seconds = min(query.seconds, self.settings.config.max_query_seconds)
         arrived = boottime() - waited
-        found = self._replica_database.read_pool.try_read_on_event_loop(query, seconds - waited)
+        found = self._database.read_pool.try_read_on_event_loop(query, seconds - waited)
         if found is not None and not (found[0].needs_writer or isinstance(found[0].error, Corrupt)):
             return self.query_responder.build_response(query, *found, arrived)
         return self._run_read_and_build_response(ScheduledRequest(query, arrived, seconds), found)
@@ -255,7 +255,7 @@ class Replica(ActorService):
         try:
             with self.idle_timer.mark_busy_during_query(query):
                 execution, position = found or await self._pending_reads.run_read_in_pool(
-                    self._replica_database.read_pool, request
+                    self._database.read_pool, request
                 )
             self._raise_if_not_running()
             if isinstance(execution.error, Corrupt):
@@ -275,8 +275,8 @@ class Replica(ActorService):
         with self.idle_timer.mark_busy_during_query(query):
             began = boottime()
             deadline = began + min(query.seconds, self.settings.config.max_query_seconds)
-            if query.at and self._time_travel_reader is not None and not query.primary:
-                found = await self._time_travel_reader.read(query, deadline, self._prepare_cursor(query))
+            if query.at and self._time_travel is not None and not query.primary:
+                found = await self._time_travel.read(query, deadline, self._prepare_cursor(query))
                 if found is not None:
                     return self.query_responder.build_response(query, *found, deadline - query.seconds)
             if not (query.at or query.primary) and await self._wait_for_bookmark(query.bookmark):
@@ -299,12 +299,12 @@ class Replica(ActorService):
         if not self.is_fenced and not (
             isinstance(answer, Failure) and answer.error_class_name == Corrupt.__name__
         ):
-            self._replica_database.mark_file_unusable()
+            self._database.mark_file_unusable()
             self.environment.crash_and_restart_actor(error)
         return answer
 
     def _prepare_cursor(self, query: Query) -> Cursor | None:
-        return self._cursor_manager.create_cursor_if_batched(query) if self._cursor_manager else None
+        return self._cursors.create_cursor_if_batched(query) if self._cursors else None
 
     def _on_cursor_found_corruption(self, error: Corrupt) -> None:
         """Restart the replica with an empty database, because a cursor found the file corrupt.
@@ -312,7 +312,7 @@ class Replica(ActorService):
         The cursor has already sent rows, so its query cannot be forwarded to the primary.
         """
         if not self.is_fenced:
-            self._replica_database.mark_file_unusable()
+            self._database.mark_file_unusable()
             self.crash_after_short_delay(error)
 
     async def _take_export_snapshot(self, request: StartExportRequest) -> SnapshotWithLogPosition:
@@ -327,22 +327,22 @@ class Replica(ActorService):
                 self.name, f"the replica has not caught up with {request.min_bookmark or 'the primary'} yet"
             )
         self._raise_if_not_running()
-        return SnapshotWithLogPosition(*await self._replica_database.take_snapshot())
+        return SnapshotWithLogPosition(*await self._database.take_snapshot())
 
     async def _wait_for_bookmark(self, bookmark_text: str) -> bool:
         """Wait briefly until readers see the log up to a client's bookmark, and return whether they do.
 
         Raise `BookmarkError` if the bookmark is not a position in this database's log.
         """
-        if self._log_subscription is None:
+        if self._subscription is None:
             return False
         if not bookmark_text:
-            return self._replica_database.can_serve_reads
+            return self._database.can_serve_reads
         bookmark = Bookmark.parse(bookmark_text)
-        history = self._log_subscription.replica_log_state.log_history
+        history = self._subscription.replica_log_state.log_history
         history.check_same_database(bookmark)
         if not await self._visible_position.wait_for_bookmark(
-            bookmark, lambda: self._replica_database.can_serve_reads
+            bookmark, lambda: self._database.can_serve_reads
         ):
             return False
         history.check_bookmark(bookmark)
@@ -350,7 +350,7 @@ class Replica(ActorService):
 
     async def _forward_to_primary(self, query: Query, deadline: float) -> WireMessage | None:
         """Forward a query to the primary, and return its response."""
-        connection = self._log_subscription.connection if self._log_subscription else None
+        connection = self._subscription.connection if self._subscription else None
         if connection is None:
             raise Unreachable(
                 primary_actor_name(self.config.database),
@@ -373,7 +373,7 @@ class Replica(ActorService):
     @property
     def position(self) -> Bookmark | None:
         """The newest entry that readers see, or None while the replica cannot serve reads."""
-        return self._visible_position.position if self._replica_database.can_serve_reads else None
+        return self._visible_position.position if self._database.can_serve_reads else None
 
     @property
     def memory_bytes(self) -> int:
@@ -381,21 +381,19 @@ class Replica(ActorService):
 
         Unlike a primary, a replica keeps no recent log entries or idempotency keys in memory.
         """
-        return (
-            self._log_subscription.replica_log_state.log_history.memory_bytes if self._log_subscription else 0
-        )
+        return self._subscription.replica_log_state.log_history.memory_bytes if self._subscription else 0
 
     def fence(self) -> None:
         """Immediately stop serving reads and applying log entries. See `ActorService.fence`."""
-        self._replica_database.is_closing = True
-        self._replica_database.stop_reads()
-        if self._cursor_manager is not None:
-            self._cursor_manager.stop()
+        self._database.is_closing = True
+        self._database.stop_reads()
+        if self._cursors is not None:
+            self._cursors.stop()
         if self.live_query_server is not None:
             self.live_query_server.stop()
-        self._file_open_finished_event.set()
-        if self._log_subscription is not None:
-            self._log_subscription.close()
+        self._open_finished.set()
+        if self._subscription is not None:
+            self._subscription.close()
         super().fence()
 
     async def stop(self) -> None:
@@ -405,16 +403,16 @@ class Replica(ActorService):
 
     async def _stop_and_close_database(self) -> None:
         await super().stop()
-        if self._export_request_handler is not None:
-            await self._export_request_handler.stop()
-        if self._cursor_manager is not None:
-            await self._cursor_manager.close()
-        await self._replica_database.close()
+        if self._exports is not None:
+            await self._exports.stop()
+        if self._cursors is not None:
+            await self._cursors.close()
+        await self._database.close()
         await self.process_context.stop_unless_owned_by_host()
 
     async def check(self) -> DatabaseFileCheck:
         """Check the whole database file for corruption. Raise `Unreachable` if it is not open yet."""
-        return await self._replica_database.check_integrity(self.name, self.region)
+        return await self._database.check_integrity(self.name, self.region)
 
     async def record_client_side_reads(self, database_id: str, counts: InProcessReadCounts) -> None:
         """Add the reads that a client ran directly on the replica's file to the query statistics.
@@ -428,7 +426,7 @@ class Replica(ActorService):
         """Return the queries in progress and the running cursors, each with its start time."""
         return (
             *self.idle_timer.queries_in_progress.values(),
-            *(self._cursor_manager.running_queries if self._cursor_manager else ()),
+            *(self._cursors.running_queries if self._cursors else ()),
         )
 
     async def usage_reports(self, stored: ReportId) -> list[UsageReport]:
@@ -441,8 +439,8 @@ class Replica(ActorService):
 
     async def status(self) -> ActorStatus:
         """Return the replica's state, position, lag and problems."""
-        subscription = self._log_subscription
-        local = self._replica_database
+        subscription = self._subscription
+        local = self._database
         connected = subscription is not None and subscription.connection is not None
         problems = self.listen_port_errors() + (() if connected else ("no connection to the primary",))
         if local.disk_full_error is not None:

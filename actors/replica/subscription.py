@@ -40,9 +40,9 @@ class LogSubscription:
         visible: VisibleLogPositionTracker,
     ) -> None:
         self.replica_log_state = log
-        self._replica_actor = service
-        self._database_name = database
-        self._replica_database = local
+        self._actor = service
+        self._name = database
+        self._database = local
         self._visible_position = visible
         self._last_primary_message_at: float | None = None
         self._primary_skips_idle_heartbeats = False
@@ -71,7 +71,7 @@ class LogSubscription:
     def _subscribe(self, connection: Connection) -> None:
         """Ask the primary to stream its log. A primary that is still starting refuses, and is dialled again."""
         log = self.replica_log_state
-        service = self._replica_actor
+        service = self._actor
         message = m.ReplicaSubscribeRequest(
             log.database_id, service.name, service.region, log.reader_visible_position, log.epoch
         )
@@ -87,23 +87,22 @@ class LogSubscription:
         While the disk is full, appends are not acknowledged, so the primary resends them. A notice that the
         replica's log has diverged is still handled, because the primary sends it only once.
         """
-        if self._replica_actor.is_fenced:
-            raise Unreachable(self._replica_actor.name, "the replica has stopped")
+        if self._actor.is_fenced:
+            raise Unreachable(self._actor.name, "the replica has stopped")
         self._last_primary_message_at = boottime()
         match payload:
             case m.AppendRequest():
                 self._primary_skips_idle_heartbeats = payload.omits_periodic_heartbeats
                 if payload.uncapped_commit_position is not None:
-                    self._replica_database.set_catch_up_target(payload.uncapped_commit_position)
-                if self._replica_database.disk_full_error is not None:
+                    self._database.set_catch_up_target(payload.uncapped_commit_position)
+                if self._database.disk_full_error is not None:
                     return None
                 effects = self.replica_log_state.receive(payload)
             case m.ReplicaLogDiverged():
                 effects = self.replica_log_state.on_log_diverged(payload)
             case _:
                 raise Unreachable(
-                    self._replica_actor.name,
-                    f"unexpected {type(payload).__name__} message from the primary",
+                    self._actor.name, f"unexpected {type(payload).__name__} message from the primary"
                 )
         return self._apply_replication_effects(effects)
 
@@ -125,7 +124,7 @@ class LogSubscription:
         if not changes:
             return reply
         try:
-            applied = self._replica_database.apply_changes(changes)
+            applied = self._database.apply_changes(changes)
         except Exception as error:  # noqa: BLE001 - it is judged as if the thread had met it
             return self._on_changes_applied(changes, reply, error)
         return (
@@ -140,7 +139,7 @@ class LogSubscription:
         deferred: asyncio.Future[WireMessage | None] = asyncio.get_running_loop().create_future()
 
         def end(applied: asyncio.Future[None]) -> None:
-            stopped = Unreachable(self._replica_actor.name, "the thread that applies log entries was stopped")
+            stopped = Unreachable(self._actor.name, "the thread that applies log entries was stopped")
             error = stopped if applied.cancelled() else applied.exception()
             result = self._on_changes_applied(changes, reply, error)
             if not deferred.done():
@@ -156,24 +155,24 @@ class LogSubscription:
 
         Return the reply for the primary, or None if the changes failed.
         """
-        if self._replica_actor.is_fenced:
+        if self._actor.is_fenced:
             return None
         if isinstance(error, StorageFull):
-            self._replica_actor.spawn(self._wait_for_disk_space(error))
+            self._actor.spawn(self._wait_for_disk_space(error))
             return None
         if error is not None:
-            if not self._replica_database.is_closing:
+            if not self._database.is_closing:
                 self._crash_replica(error)
             return None
         for change in changes:
             if isinstance(change, core.PublishToReaders):
                 self._visible_position.advance(change)
-        if self._replica_database.is_wal_over_limit:
+        if self._database.is_wal_over_limit:
             self._discard_file_and_restart(
                 "a long-running read blocked checkpoints until the WAL reached its size limit"
             )
-        elif self._replica_database.is_checkpoint_due:
-            self._replica_actor.spawn(self._replica_database.checkpoint())
+        elif self._database.is_checkpoint_due:
+            self._actor.spawn(self._database.checkpoint())
         return reply
 
     async def _wait_for_disk_space(self, error: StorageFull) -> None:
@@ -181,18 +180,18 @@ class LogSubscription:
 
         The primary then asks where to resume its stream.
         """
-        if self._replica_database.disk_full_error is not None:
+        if self._database.disk_full_error is not None:
             return
-        self._replica_database.disk_full_error = error
+        self._database.disk_full_error = error
         try:
             self.replica_log_state.reset_to_visible_position(
-                await self._replica_database.discard_unpublished_entries()
+                await self._database.discard_unpublished_entries()
             )
         except Corrupt as corruption:
             self._crash_replica(corruption)
             return
         await asyncio.sleep(limits.DISK_FULL_RETRY_SECONDS)
-        self._replica_database.resume_after_disk_full()
+        self._database.resume_after_disk_full()
         if (
             self._primary_skips_idle_heartbeats and self.connection is not None
         ):  # such a primary stops probing a silent replica
@@ -200,17 +199,13 @@ class LogSubscription:
 
     def _crash_replica(self, error: BaseException) -> None:
         """Crash the replica, because its in-memory log has entries that the file lacks. Only a restart repairs that."""
-        self._replica_actor.environment.crash_and_restart_actor(error)
+        self._actor.environment.crash_and_restart_actor(error)
 
     def _discard_file_and_restart(self, reason: str) -> None:
         """Discard an unusable database file and crash the replica, whose next process starts with an empty file."""
-        self._replica_database.mark_file_unusable()
-        self._replica_actor.environment.crash_and_restart_actor(
-            Unreachable(
-                self._replica_actor.name,
-                reason,
-                "The replica restarts and rebuilds its copy automatically.",
-            )
+        self._database.mark_file_unusable()
+        self._actor.environment.crash_and_restart_actor(
+            Unreachable(self._actor.name, reason, "The replica restarts and rebuilds its copy automatically.")
         )
 
     async def _write_heartbeats_and_watch_primary(self) -> None:
@@ -219,10 +214,10 @@ class LogSubscription:
         Also report the primary to the registry if its messages stop arriving.
         """
         while True:
-            self._replica_database.write_heartbeat_for_local_readers()
+            self._database.write_heartbeat_for_local_readers()
             await asyncio.sleep(limits.MIN_LEADER_LEASE_SECONDS / 4)
             if self._primary_skips_idle_heartbeats or self._last_primary_message_at is None:
                 continue
             if boottime() - self._last_primary_message_at > 2 * limits.MIN_LEADER_LEASE_SECONDS:
                 self._last_primary_message_at = boottime()
-                await self._replica_actor.environment.actor_client.report_primary_missing(self._database_name)
+                await self._actor.environment.actor_client.report_primary_missing(self._name)

@@ -182,7 +182,7 @@ class Cursor:
     _discarded_batch_count = _released_bytes = _active_fetches = 0
 
     def __init__(self, cursors: CursorManager, query: Query) -> None:
-        self._cursor_manager = cursors
+        self._cursors = cursors
         self.query = query
 
     @property
@@ -227,9 +227,9 @@ class Cursor:
     def check_free_space(self, size_bytes: int) -> None:
         """Raise if there is not enough disk space for a batch of this size."""
         try:
-            self._cursor_manager.check_disk_space_for_batch(size_bytes)
+            self._cursors.check_disk_space_for_batch(size_bytes)
         except OSError as error:
-            raise self._translate_disk_error(error, self._cursor_manager.batch_file_folder) from error
+            raise self._translate_disk_error(error, self._cursors.batch_file_folder) from error
 
     def open_with_first_batch(self, first: Rows) -> float | None:
         """Open the cursor, and pass the first batch of rows to `send_first_batch` if that is set.
@@ -241,13 +241,13 @@ class Cursor:
         self._changed = asyncio.Event()
         self.id = token_hex(_CURSOR_ID_BYTES)
         self.opened_at = boottime()
-        self._cursor_manager.register_open_cursor(self)
+        self._cursors.register_open_cursor(self)
         if self.send_first_batch is None:
             return None
         self.send_first_batch(ExecutionResult([first], False, cursor_id=self.id))
         self._first_response_meta = first.meta
         self._call_on_event_loop(self.restart_expiry_timer)
-        return self._cursor_manager.config.max_query_seconds
+        return self._cursors.config.max_query_seconds
 
     def store_next_batch(self, rows: list[Row], *, is_last: bool) -> None:
         """Write the next batch of rows to its file."""
@@ -270,11 +270,11 @@ class Cursor:
     def raise_if_closed(self) -> None:
         """Raise `CursorLost` if the cursor is closed."""
         if self.is_closed:
-            raise CursorLost(self._cursor_manager.database_name, _CURSOR_LOST_REASON)
+            raise CursorLost(self._cursors.database_name, _CURSOR_LOST_REASON)
 
     def _call_on_event_loop(self, callback: Callable[..., None], *arguments: object) -> None:
         with contextlib.suppress(RuntimeError):  # the loop is closed
-            self._cursor_manager.loop.call_soon_threadsafe(callback, *arguments)
+            self._cursors.loop.call_soon_threadsafe(callback, *arguments)
 
     # The event loop
 
@@ -283,7 +283,7 @@ class Cursor:
         if self._expiry_timer is not None:
             self._expiry_timer.cancel()
         if not self.is_closed:
-            self._expiry_timer = self._cursor_manager.loop.call_later(limits.CURSOR_LEASE_SECONDS, self.close)
+            self._expiry_timer = self._cursors.loop.call_later(limits.CURSOR_LEASE_SECONDS, self.close)
 
     async def fetch(self, batch: int) -> CursorBatch | None:
         """Return the batch with this number and delete the earlier ones. Return None if it is not ready in time."""
@@ -300,7 +300,7 @@ class Cursor:
         if batch >= len(self._batch_sizes) and not self._has_statement_ended:
             return None
         if not self._discarded_batch_count <= batch < len(self._batch_sizes):
-            raise CursorLost(self._cursor_manager.database_name, "the client fetched a batch out of order")
+            raise CursorLost(self._cursors.database_name, "the client fetched a batch out of order")
         released = range(self._discarded_batch_count, batch)
         self._discarded_batch_count, self._released_bytes = (
             batch,
@@ -324,7 +324,7 @@ class Cursor:
         self.restart_expiry_timer()
         self._changed.set()
         if self._has_statement_ended:
-            self._batch_removal_task = self._cursor_manager.loop.create_task(
+            self._batch_removal_task = self._cursors.loop.create_task(
                 self._delete_batches_after_fetches(self._batch_removal_task, forget=True)
             )
 
@@ -333,7 +333,7 @@ class Cursor:
         self._changed.set()
 
     def _on_statement_ended(self, execution: ExecutionResult | None) -> None:
-        cursors = self._cursor_manager
+        cursors = self._cursors
         if execution is not None and execution.results and execution.error is None:
             self._make_batch_fetchable(self._last_batch_bytes)
             self._record_query_statistics(execution.results[0])
@@ -359,7 +359,7 @@ class Cursor:
         final = first.meta
         reported = self._first_response_meta or first.meta
         rows_read = max(final.rows_read, len(first.rows) + self._spooled_row_count) if final.rows_read else 0
-        self._cursor_manager.statistics_recorder.record_rows_after_first_batch(
+        self._cursors.statistics_recorder.record_rows_after_first_batch(
             self.query.statements[0].sql,
             self._spooled_row_count,
             rows_read - (reported.rows_read or 0),
@@ -382,12 +382,12 @@ class Cursor:
         await threads.run_in_thread(self._delete_batch_files, batches)
         self._released_bytes = self._stored_bytes
         if forget:
-            self._cursor_manager.remove(self)
+            self._cursors.remove(self)
 
     # Files
 
     def _batch_file_path(self, batch: int) -> Path:
-        return self._cursor_manager.batch_file_folder / f"cursor-{self.id}-{batch}"
+        return self._cursors.batch_file_folder / f"cursor-{self.id}-{batch}"
 
     def _read_batch_file(self, batch: int, released: Iterable[int]) -> bytes:
         self._delete_batch_files(released)
@@ -402,5 +402,5 @@ class Cursor:
         if is_disk_full(error):
             return StorageFull(str(path), describe_exception(error, str(path)))
         return CursorLost(
-            self._cursor_manager.database_name, f"temporary storage failed: {describe_exception(error)}"
+            self._cursors.database_name, f"temporary storage failed: {describe_exception(error)}"
         )

@@ -64,19 +64,19 @@ class FairSemaphore:
 
     def __init__(self, limit: int, further_limit: int) -> None:
         self._total_slot_count = limit
-        self._used_slot_limit_for_extra_grants = further_limit
-        self._slot_counts_by_holder: dict[SlotAvailableCallback, int] = {}
+        self._extra_grant_limit = further_limit
+        self._slots_by_holder: dict[SlotAvailableCallback, int] = {}
         self._used_slot_count = 0
         self._waiter_callbacks: dict[SlotAvailableCallback, None] = {}
-        self._waiters_with_reserved_slot: set[SlotAvailableCallback] = set()
+        self._reserved_waiters: set[SlotAvailableCallback] = set()
 
     def try_acquire(self, holder: SlotAvailableCallback) -> bool:
         """Take a slot for the database that the callback `holder` identifies, and return whether it got one.
 
         If not, `holder` is called once a slot is reserved for it, and must call this method again to take it.
         """
-        if holder in self._waiters_with_reserved_slot:
-            self._waiters_with_reserved_slot.remove(holder)
+        if holder in self._reserved_waiters:
+            self._reserved_waiters.remove(holder)
         elif self._has_free_slot(holder):
             self._grant_slot(holder)
         else:
@@ -87,19 +87,17 @@ class FairSemaphore:
     def release(self, holder: SlotAvailableCallback) -> None:
         """Release one of the holder's slots, and offer free slots to waiting databases."""
         self._used_slot_count -= 1
-        if remaining := self._slot_counts_by_holder.pop(holder) - 1:
-            self._slot_counts_by_holder[holder] = remaining
+        if remaining := self._slots_by_holder.pop(holder) - 1:
+            self._slots_by_holder[holder] = remaining
         while self._waiter_callbacks:
-            first = next(
-                (one for one in self._waiter_callbacks if one not in self._slot_counts_by_holder), None
-            )
+            first = next((one for one in self._waiter_callbacks if one not in self._slots_by_holder), None)
             first = first or next(
-                (one for one in self._waiter_callbacks if one not in self._waiters_with_reserved_slot), None
+                (one for one in self._waiter_callbacks if one not in self._reserved_waiters), None
             )
             if first is None or not self._has_free_slot(first):
                 break
             self._grant_slot(first)
-            self._waiters_with_reserved_slot.add(first)
+            self._reserved_waiters.add(first)
             asyncio.get_running_loop().call_soon(self._notify_waiter_of_reserved_slot, first)
 
     def cancel_wait(self, holder: SlotAvailableCallback) -> None:
@@ -108,20 +106,18 @@ class FairSemaphore:
 
     def _has_free_slot(self, holder: SlotAvailableCallback) -> bool:
         return self._used_slot_count < (
-            self._used_slot_limit_for_extra_grants
-            if holder in self._slot_counts_by_holder
-            else self._total_slot_count
+            self._extra_grant_limit if holder in self._slots_by_holder else self._total_slot_count
         )
 
     def _grant_slot(self, holder: SlotAvailableCallback) -> None:
         self._waiter_callbacks.pop(holder, None)
-        self._slot_counts_by_holder[holder] = self._slot_counts_by_holder.get(holder, 0) + 1
+        self._slots_by_holder[holder] = self._slots_by_holder.get(holder, 0) + 1
         self._used_slot_count += 1
 
     def _notify_waiter_of_reserved_slot(self, holder: SlotAvailableCallback) -> None:
         try:
             holder()
         finally:
-            if holder in self._waiters_with_reserved_slot:  # its request has timed out
-                self._waiters_with_reserved_slot.remove(holder)
+            if holder in self._reserved_waiters:  # its request has timed out
+                self._reserved_waiters.remove(holder)
                 self.release(holder)

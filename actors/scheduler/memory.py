@@ -117,22 +117,20 @@ class SharedMemoryBudget(MemoryBudget):
 
     def __init__(self, config: Config) -> None:
         heap = config.sqlite_heap_bytes
-        self._heap_pressure_threshold_bytes = heap // 2
-        self._heap_abort_threshold_bytes = heap * 3 // 4
-        self._min_abortable_query_heap_bytes = heap // _MIN_ABORTABLE_HEAP_SHARE_DIVISOR
+        self._heap_pressure_bytes = heap // 2
+        self._heap_abort_bytes = heap * 3 // 4
+        self._min_abortable_bytes = heap // _MIN_ABORTABLE_HEAP_SHARE_DIVISOR
         # Whatever the settings are, raylite's own queries must be able to return a row of the largest size.
         self._max_result_bytes = (
             max(config.result_bytes, limits.ROW_BYTES)
             + _ROW_OVERHEAD_BYTES * config.result_rows
             + HOST_RESULT_MEMORY_HEADROOM_BYTES
         )
-        self._running_query_meters: dict[
-            QueryMemoryMeter, None
-        ] = {}  # threads change it, so read it through a copy
-        self._meter_of_query_allowed_to_run: QueryMemoryMeter | None = None
-        self._aborted_query_meter: QueryMemoryMeter | None = None
-        self._aborted_query_wait_deadline = 0.0
-        self._last_heap_used_bytes = self._query_round_robin_index = self._started_query_count = 0
+        self._meters: dict[QueryMemoryMeter, None] = {}  # threads change it, so read it through a copy
+        self._favored_meter: QueryMemoryMeter | None = None
+        self._aborted_meter: QueryMemoryMeter | None = None
+        self._abort_wait_deadline = 0.0
+        self._last_heap_used_bytes = self._round_robin_index = self._started_query_count = 0
         apsw.hard_heap_limit(heap)
         apsw.soft_heap_limit(heap // 4)
 
@@ -182,30 +180,30 @@ class SharedMemoryBudget(MemoryBudget):
     def track_query_memory(self, engine: Engine) -> Generator[QueryMemoryMeter]:
         """Meter the memory that one connection uses until the block exits."""
         deadline = engine.deadline
-        while self._aborted_query_meter is not None and boottime() < self._aborted_query_wait_deadline:
+        while self._aborted_meter is not None and boottime() < self._abort_wait_deadline:
             machine.current_machine.sleep(_MEMORY_POLL_SECONDS)
         meter = QueryMemoryMeter(deadline, engine.result_limits)
-        meter.ran_alongside_other_query = bool(self._running_query_meters)
+        meter.ran_alongside_other_query = bool(self._meters)
         self._started_query_count += 1
         started = self._started_query_count
-        self._running_query_meters[meter] = None
+        self._meters[meter] = None
         deadline.pause_under_memory_pressure = lambda: self._pause_while_other_query_runs(meter)
         try:
             yield meter
         finally:
             deadline.pause_under_memory_pressure = None
-            del self._running_query_meters[meter]
+            del self._meters[meter]
             meter.ran_alongside_other_query = (
                 meter.ran_alongside_other_query or self._started_query_count != started
             )
-            if self._aborted_query_meter is meter:
-                self._aborted_query_meter = None
+            if self._aborted_meter is meter:
+                self._aborted_meter = None
 
     def _should_retry_after_out_of_memory(self, meter: QueryMemoryMeter, seconds: float) -> bool:
         """Return whether a query that lacked memory should run again. If so, wait up to `seconds` for memory."""
         if not meter.ran_alongside_other_query:
             return False
-        if meter.heap_bytes_when_aborted - apsw.memory_used() >= self._min_abortable_query_heap_bytes:
+        if meter.heap_bytes_when_aborted - apsw.memory_used() >= self._min_abortable_bytes:
             return False  # stopping it freed the memory
         self._wait_for_memory_pressure_to_end(seconds)
         return True
@@ -215,7 +213,7 @@ class SharedMemoryBudget(MemoryBudget):
         return (
             meter.ran_alongside_other_query
             and not meter.heap_bytes_when_aborted
-            and apsw.memory_used() >= self._heap_pressure_threshold_bytes
+            and apsw.memory_used() >= self._heap_pressure_bytes
         )
 
     def open_connection(self, connect: Callable[[], ConnectionT]) -> ConnectionT:
@@ -231,48 +229,46 @@ class SharedMemoryBudget(MemoryBudget):
 
     def stop_query_if_over_budget(self) -> None:
         """Attribute heap growth to running queries, and stop one if over budget. Call this every few milliseconds."""
-        meters = [*self._running_query_meters]
+        meters = [*self._meters]
         self._enforce_result_memory_limit(meters)
         before = self._last_heap_used_bytes
         used = apsw.memory_used()
         self._last_heap_used_bytes = used
-        if used < self._heap_pressure_threshold_bytes or not meters:
-            self._meter_of_query_allowed_to_run = None
+        if used < self._heap_pressure_bytes or not meters:
+            self._favored_meter = None
             for meter in meters:
                 meter.attributed_heap_bytes = 0
                 meter.memory_pressure_check_count = 0
                 meter.is_paused_until_next_memory_check = False
                 meter.heap_bytes_at_start = used
             return
-        self._query_round_robin_index += 1
-        self._meter_of_query_allowed_to_run = meters[self._query_round_robin_index % len(meters)]
+        self._round_robin_index += 1
+        self._favored_meter = meters[self._round_robin_index % len(meters)]
         for meter in meters:
             if not meter.is_paused_until_next_memory_check:
                 growth = used - (before if meter.memory_pressure_check_count else meter.heap_bytes_at_start)
                 meter.attributed_heap_bytes = max(0, meter.attributed_heap_bytes + growth)
             meter.memory_pressure_check_count += 1
-            meter.is_paused_until_next_memory_check = (
-                meter.is_paused and meter is not self._meter_of_query_allowed_to_run
-            )
-        if used >= self._heap_abort_threshold_bytes:
+            meter.is_paused_until_next_memory_check = meter.is_paused and meter is not self._favored_meter
+        if used >= self._heap_abort_bytes:
             self._abort_largest_query(meters, used)
 
     def _abort_largest_query(self, meters: list[QueryMemoryMeter], used: int) -> None:
-        if self._aborted_query_meter in meters and boottime() < self._aborted_query_wait_deadline:
+        if self._aborted_meter in meters and boottime() < self._abort_wait_deadline:
             return
         # Of equal charges the newest query's counts, because it loses least if it has to run again.
         running = [one for one in reversed(meters) if not one.heap_bytes_when_aborted]
         largest = max(running, key=lambda one: one.attributed_heap_bytes, default=None)
-        if largest is None or largest.attributed_heap_bytes < self._min_abortable_query_heap_bytes:
+        if largest is None or largest.attributed_heap_bytes < self._min_abortable_bytes:
             return
         if len(meters) > 1 and largest.memory_pressure_check_count < _MIN_MEMORY_CHECKS_BEFORE_ABORT:
             return
         largest.heap_bytes_when_aborted = used
-        self._aborted_query_meter = largest
-        self._aborted_query_wait_deadline = boottime() + _MEMORY_RELEASE_WAIT_SECONDS
-        largest.deadline.interrupt(out_of_memory_error(self._heap_abort_threshold_bytes))
-        if largest not in self._running_query_meters:
-            self._aborted_query_meter = None
+        self._aborted_meter = largest
+        self._abort_wait_deadline = boottime() + _MEMORY_RELEASE_WAIT_SECONDS
+        largest.deadline.interrupt(out_of_memory_error(self._heap_abort_bytes))
+        if largest not in self._meters:
+            self._aborted_meter = None
 
     def _enforce_result_memory_limit(self, meters: list[QueryMemoryMeter]) -> None:
         running = [
@@ -294,8 +290,8 @@ class SharedMemoryBudget(MemoryBudget):
         deadline = meter.deadline
         while (
             meter.memory_pressure_check_count
-            and (turn := self._meter_of_query_allowed_to_run) is not meter
-            and turn in self._running_query_meters
+            and (turn := self._favored_meter) is not meter
+            and turn in self._meters
         ):
             if deadline.interruption_error is not None or boottime() > deadline.ends_at:
                 break
@@ -306,9 +302,5 @@ class SharedMemoryBudget(MemoryBudget):
     def _wait_for_memory_pressure_to_end(self, seconds: float) -> None:
         until = boottime() + min(seconds, _MEMORY_RELEASE_WAIT_SECONDS)
         machine.current_machine.sleep(_MEMORY_POLL_SECONDS)
-        while (
-            apsw.memory_used() >= self._heap_pressure_threshold_bytes
-            and self._running_query_meters
-            and boottime() < until
-        ):
+        while apsw.memory_used() >= self._heap_pressure_bytes and self._meters and boottime() < until:
             machine.current_machine.sleep(_MEMORY_POLL_SECONDS)

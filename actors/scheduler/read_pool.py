@@ -145,63 +145,60 @@ class ReadPool:
         on_primary: bool,
         extensions: EngineExtensionFactories,
     ) -> None:
-        self._database_name = name
-        self._database_workers = workers
-        self._database_state_provider = source
-        self._read_outcome_handler = sink
+        self._name = name
+        self._workers = workers
+        self._database = source
+        self._outcome_handler = sink
         open_engine = partial(
             Engine.open_primary_reader if on_primary else Engine.open_replica_reader, path, config, extensions
         )
-        resources = self._sql_resources = workers.resources
+        resources = self._resources = workers.resources
         self.admission_control = resources.admission_control
-        self._allows_reads_on_event_loop = resources.allows_sql_on_event_loop
-        self._free_long_read_connections = [
+        self._may_use_event_loop = resources.allows_sql_on_event_loop
+        self._free_long_connections = [
             _ReadConnection(open_engine, resources.memory_budget)
             for _ in range(limits.MAX_CONCURRENT_SLOW_READS)
         ]
-        self._free_short_read_connections = [_ReadConnection(open_engine, resources.memory_budget)]
-        self._database_file = DatabaseFileToOpen(
-            os.fsencode(path), on_primary, extension_import_paths(extensions)
-        )
-        self._subprocess_read_count = 0
-        self._first_attempt_read_queue = RequestQueue[ScheduledRequest](self._on_queue_timeout)
-        self._slow_read_queue = RequestQueue[ScheduledRequest](self._on_queue_timeout)
-        self._subprocess_read_queue = RequestQueue[ScheduledRequest](self._on_queue_timeout)
-        self._running_reads: dict[_ConnectionOrSubprocessReader, ScheduledRequest] = {}
+        self._free_short_connections = [_ReadConnection(open_engine, resources.memory_budget)]
+        self._file = DatabaseFileToOpen(os.fsencode(path), on_primary, extension_import_paths(extensions))
+        self._subprocess_count = 0
+        self._first_attempt_queue = RequestQueue[ScheduledRequest](self._on_queue_timeout)
+        self._slow_queue = RequestQueue[ScheduledRequest](self._on_queue_timeout)
+        self._subprocess_queue = RequestQueue[ScheduledRequest](self._on_queue_timeout)
+        self._running: dict[_ConnectionOrSubprocessReader, ScheduledRequest] = {}
         self._known_fast_statements = FastStatementCache(exclude_counts=True)
-        self._long_read_retry_timer: asyncio.TimerHandle | None = None
-        self._is_starting_queued_reads = self._is_closed = False
+        self._retry_timer: asyncio.TimerHandle | None = None
+        self._is_starting = self._is_closed = False
         workers.add_idle_callback(self._close_connections)
 
     @property
     def database_name(self) -> str:
         """The database's name."""
-        return self._database_name
+        return self._name
 
     @property
     def may_block_wal_restart(self) -> bool:
         """Whether a read is running that may keep the WAL from restarting for a long time."""
         return (
-            len(self._free_long_read_connections) < limits.MAX_CONCURRENT_SLOW_READS
-            or self._subprocess_read_count > 0
+            len(self._free_long_connections) < limits.MAX_CONCURRENT_SLOW_READS or self._subprocess_count > 0
         )
 
     def try_read_on_event_loop(self, query: Query, seconds: float) -> ReadResultWithLogPosition | None:
         """Run a read on the event loop if its SQL was fast before. Return None if the read must be queued instead."""
-        if not self._allows_reads_on_event_loop:
+        if not self._may_use_event_loop:
             return None
         if (
             query.only_reads
-            or not self._free_long_read_connections
+            or not self._free_long_connections
             or not self._known_fast_statements.is_fast(query.statements)
         ):
             return None
-        engine = self._free_long_read_connections[-1].engine
-        source = self._database_state_provider
+        engine = self._free_long_connections[-1].engine
+        source = self._database
         if (
             engine is None
             or self._is_closed
-            or not self._database_workers.may_block_event_loop
+            or not self._workers.may_block_event_loop
             or source.is_committing()
         ):
             return None
@@ -213,7 +210,7 @@ class ReadPool:
         finally:
             engine.is_on_event_loop = False
         took = boottime() - began
-        self._database_workers.add_loop_blocked_time(took)
+        self._workers.add_loop_blocked_time(took)
         if execution.sql_over_time_budget or took > limits.SLOW_QUERY_THRESHOLD_SECONDS:
             self._known_fast_statements.mark_slow(query.statements)
         return (
@@ -227,87 +224,85 @@ class ReadPool:
         # Read-only tokens have their own limit, so that they cannot fill the queue of other clients.
         is_untrusted = request.query.only_reads
         waiting = (
-            len(self._subprocess_read_queue)
+            len(self._subprocess_queue)
             if is_untrusted
-            else len(self._first_attempt_read_queue) + len(self._slow_read_queue)
+            else len(self._first_attempt_queue) + len(self._slow_queue)
         )
         limit = limits.WAITING_QUERIES // 2
         if self._is_closed:
-            self._read_outcome_handler.fail_request(request, self._build_pool_closed_error())
+            self._outcome_handler.fail_request(request, self._build_pool_closed_error())
         elif waiting >= limit:
-            what = f"the read queue of database {self._database_name!r} is full ({limit:,} reads)"
-            self._read_outcome_handler.fail_request(
-                request, Overloaded(what, limit, SEE_QUERIES_COMMAND_HINT)
-            )
+            what = f"the read queue of database {self._name!r} is full ({limit:,} reads)"
+            self._outcome_handler.fail_request(request, Overloaded(what, limit, SEE_QUERIES_COMMAND_HINT))
         else:
-            (self._subprocess_read_queue if is_untrusted else self._first_attempt_read_queue).push(request)
+            (self._subprocess_queue if is_untrusted else self._first_attempt_queue).push(request)
             self._start_queued_reads()
 
     def stop(self) -> None:
         """Reject queued and later reads, and interrupt running reads."""
         self._is_closed = True
-        if self._long_read_retry_timer is not None:
-            self._long_read_retry_timer.cancel()
-        self._sql_resources.long_read_slots.cancel_wait(self._start_queued_reads)
-        self._sql_resources.subprocess_reader_slots.cancel_wait(self._start_queued_reads)
+        if self._retry_timer is not None:
+            self._retry_timer.cancel()
+        self._resources.long_read_slots.cancel_wait(self._start_queued_reads)
+        self._resources.subprocess_reader_slots.cancel_wait(self._start_queued_reads)
         for request in (
-            *self._first_attempt_read_queue.drain(),
-            *self._slow_read_queue.drain(),
-            *self._subprocess_read_queue.drain(),
+            *self._first_attempt_queue.drain(),
+            *self._slow_queue.drain(),
+            *self._subprocess_queue.drain(),
         ):
-            self._read_outcome_handler.fail_request(request, self._build_pool_closed_error())
+            self._outcome_handler.fail_request(request, self._build_pool_closed_error())
 
     async def close(self) -> None:
         """Stop the pool, wait for the running reads and close the connections. Safe to repeat."""
         self.stop()
         await wait_until(
-            lambda: not self._running_reads
+            lambda: not self._running
         )  # `_interrupt_if_overdue_or_closed` interrupts them, or reports one as stuck
         self._close_connections()
 
     def _close_connections(self) -> None:
-        for connection in (*self._free_long_read_connections, *self._free_short_read_connections):
+        for connection in (*self._free_long_connections, *self._free_short_connections):
             connection.close()
-        for reader in self._sql_resources.free_subprocess_readers:
-            reader.kill_child_if_file_open(self._database_file)
+        for reader in self._resources.free_subprocess_readers:
+            reader.kill_child_if_file_open(self._file)
 
     def _start_queued_reads(self) -> None:
-        if self._is_starting_queued_reads:
+        if self._is_starting:
             return
-        self._is_starting_queued_reads = True
+        self._is_starting = True
         try:
             while self._start_next_read():
                 pass
         finally:
-            self._is_starting_queued_reads = False
+            self._is_starting = False
 
     def _start_next_read(self) -> bool:
         if (
-            (request := self._slow_read_queue.first())
-            and self._free_long_read_connections
+            (request := self._slow_queue.first())
+            and self._free_long_connections
             and self._may_start_long_read(request)
-            and self._sql_resources.long_read_slots.try_acquire(self._start_queued_reads)
+            and self._resources.long_read_slots.try_acquire(self._start_queued_reads)
         ):
-            self._slow_read_queue.remove(request)
+            self._slow_queue.remove(request)
             self._start_long_read(request)
         elif (
-            (request := self._first_attempt_read_queue.first())
-            and self._free_long_read_connections
-            and not self._database_state_provider.needs_wal_restart()
-            and self._sql_resources.long_read_slots.try_acquire(self._start_queued_reads)
+            (request := self._first_attempt_queue.first())
+            and self._free_long_connections
+            and not self._database.needs_wal_restart()
+            and self._resources.long_read_slots.try_acquire(self._start_queued_reads)
         ):
-            self._first_attempt_read_queue.remove(request)
+            self._first_attempt_queue.remove(request)
             self._start_long_read(request)
-        elif request and self._free_short_read_connections:
-            self._first_attempt_read_queue.remove(request)
+        elif request and self._free_short_connections:
+            self._first_attempt_queue.remove(request)
             self._start_short_read(request)
         elif (
-            (request := self._subprocess_read_queue.first())
-            and self._subprocess_read_count < limits.MAX_READER_PROCESSES
+            (request := self._subprocess_queue.first())
+            and self._subprocess_count < limits.MAX_READER_PROCESSES
             and self._may_start_long_read(request)
-            and self._sql_resources.subprocess_reader_slots.try_acquire(self._start_queued_reads)
+            and self._resources.subprocess_reader_slots.try_acquire(self._start_queued_reads)
         ):
-            self._subprocess_read_queue.remove(request)
+            self._subprocess_queue.remove(request)
             self._start_subprocess_read(request)
         else:
             return False
@@ -319,22 +314,22 @@ class ReadPool:
         Slow reads are held back while the WAL needs a restart, but for at most half of their timeout.
         """
         if (
-            not self._database_state_provider.needs_wal_restart()
+            not self._database.needs_wal_restart()
             or boottime() >= (request.arrived_at + request.deadline) / 2
         ):
             return True
-        if self._long_read_retry_timer is None:
-            self._long_read_retry_timer = asyncio.get_running_loop().call_later(
+        if self._retry_timer is None:
+            self._retry_timer = asyncio.get_running_loop().call_later(
                 limits.SLOW_QUERY_THRESHOLD_SECONDS, self._retry_paused_long_reads
             )
         return False
 
     def _retry_paused_long_reads(self) -> None:
-        self._long_read_retry_timer = None
+        self._retry_timer = None
         self._start_queued_reads()
 
     def _start_long_read(self, request: ScheduledRequest) -> None:
-        connection = self._free_long_read_connections.pop()
+        connection = self._free_long_connections.pop()
         execute = (
             connection.execute
             if request.cursor is None
@@ -354,7 +349,7 @@ class ReadPool:
         loop = asyncio.get_running_loop()
 
         def respond(first: ExecutionResult) -> None:
-            position = self._database_state_provider.wait_for_max_visible_position(request.deadline)
+            position = self._database.wait_for_max_visible_position(request.deadline)
             with contextlib.suppress(RuntimeError):  # the loop is closed
                 loop.call_soon_threadsafe(self._respond_with_first_batch, request, first, position)
 
@@ -373,32 +368,32 @@ class ReadPool:
         self, request: ScheduledRequest, first: ExecutionResult, position: Bookmark
     ) -> None:
         if self._is_closed:
-            self._read_outcome_handler.fail_request(request, self._build_pool_closed_error())
+            self._outcome_handler.fail_request(request, self._build_pool_closed_error())
         elif not request.is_finished:
-            self._read_outcome_handler.on_read_finished(request, first, position)
+            self._outcome_handler.on_read_finished(request, first, position)
 
     def _release_long_read_connection(self, connection: _ReadConnection) -> None:
-        self._free_long_read_connections.append(connection)
-        self._sql_resources.long_read_slots.release(self._start_queued_reads)
+        self._free_long_connections.append(connection)
+        self._resources.long_read_slots.release(self._start_queued_reads)
 
     def _start_short_read(self, request: ScheduledRequest) -> None:
-        connection = self._free_short_read_connections.pop()
+        connection = self._free_short_connections.pop()
         execute = partial(connection.execute, budget=limits.SLOW_QUERY_THRESHOLD_SECONDS)
         self._run_read_on_thread(
-            request, connection, execute, partial(self._free_short_read_connections.append, connection)
+            request, connection, execute, partial(self._free_short_connections.append, connection)
         )
 
     def _start_subprocess_read(self, request: ScheduledRequest) -> None:
-        free = self._sql_resources.free_subprocess_readers
+        free = self._resources.free_subprocess_readers
         reader = free.pop()
-        self._subprocess_read_count += 1
+        self._subprocess_count += 1
 
         def release() -> None:
             free.append(reader)
-            self._subprocess_read_count -= 1
-            self._sql_resources.subprocess_reader_slots.release(self._start_queued_reads)
+            self._subprocess_count -= 1
+            self._resources.subprocess_reader_slots.release(self._start_queued_reads)
 
-        self._run_read_on_thread(request, reader, partial(reader.execute, file=self._database_file), release)
+        self._run_read_on_thread(request, reader, partial(reader.execute, file=self._file), release)
 
     def _run_read_on_thread(
         self,
@@ -407,14 +402,14 @@ class ReadPool:
         execute: Callable[[Query, float, WriterChangeCounters], ExecutionResult],
         release: Callable[[], None],
     ) -> None:
-        source = self._database_state_provider
+        source = self._database
 
         def read() -> ReadResultWithLogPosition:
             execution = execute(request.query, request.deadline - boottime(), source.writer_change_counters())
             return execution, source.wait_for_max_visible_position(request.deadline)
 
         def done(job: ThreadJob[ReadResultWithLogPosition]) -> None:
-            del self._running_reads[reader]
+            del self._running[reader]
             release()
             if request.cursor is not None and request.cursor.has_sent_first_batch:
                 with contextlib.suppress(Error):  # the cursor reports the outcome, but a bug must surface
@@ -424,8 +419,8 @@ class ReadPool:
             self._start_queued_reads()
 
         request.apply_event(RequestEvent.START)
-        self._running_reads[reader] = request
-        self._database_workers.start_job(
+        self._running[reader] = request
+        self._workers.start_job(
             read,
             done,
             partial(self._interrupt_if_overdue_or_closed, reader, request),
@@ -438,24 +433,24 @@ class ReadPool:
         try:
             execution, position = job.result()
         except Error as error:
-            self._read_outcome_handler.fail_request(request, error)
+            self._outcome_handler.fail_request(request, error)
             return
         except Exception:  # a bug ends only this primary or replica, so its caller still needs a response
-            self._read_outcome_handler.fail_request(request, self._build_pool_closed_error())
+            self._outcome_handler.fail_request(request, self._build_pool_closed_error())
             raise
         if self._is_closed:
-            self._read_outcome_handler.fail_request(request, self._build_pool_closed_error())
+            self._outcome_handler.fail_request(request, self._build_pool_closed_error())
         elif execution.sql_over_time_budget:
             request.apply_event(RequestEvent.REQUEUE)
-            self._slow_read_queue.push(request)
+            self._slow_queue.push(request)
         else:
             if (
-                self._allows_reads_on_event_loop
+                self._may_use_event_loop
                 and execution.error is None
                 and not (execution.needs_writer or request.query.only_reads)
             ):
                 self._known_fast_statements.record_durations(request.query.statements, execution.results)
-            self._read_outcome_handler.on_read_finished(request, execution, position)
+            self._outcome_handler.on_read_finished(request, execution, position)
 
     def _interrupt_if_overdue_or_closed(
         self, reader: _ConnectionOrSubprocessReader, request: ScheduledRequest
@@ -467,18 +462,17 @@ class ReadPool:
             and reader.engine
             and (error := interrupt_overdue_statement(reader.engine))
         ):
-            self._read_outcome_handler.fail_request(request, error)
-            self._database_workers.mark_job_stuck()
-            self._read_outcome_handler.on_statement_stuck(error)
+            self._outcome_handler.fail_request(request, error)
+            self._workers.mark_job_stuck()
+            self._outcome_handler.on_statement_stuck(error)
 
     def _on_queue_timeout(self, request: ScheduledRequest) -> None:
-        what = f"the query timed out waiting for a read connection of database {self._database_name!r}"
-        self._read_outcome_handler.fail_request(
-            request, Overloaded(what, len(self._running_reads), SEE_QUERIES_COMMAND_HINT)
+        what = f"the query timed out waiting for a read connection of database {self._name!r}"
+        self._outcome_handler.fail_request(
+            request, Overloaded(what, len(self._running), SEE_QUERIES_COMMAND_HINT)
         )
 
     def _build_pool_closed_error(self) -> Unreachable:
         return Unreachable(
-            f"database {self._database_name!r}",
-            "the read cannot run, because the database file is being closed",
+            f"database {self._name!r}", "the read cannot run, because the database file is being closed"
         )

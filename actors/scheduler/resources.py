@@ -49,50 +49,50 @@ class IdleDatabaseDetector:
     """
 
     def __init__(self, seconds: float | None) -> None:
-        self._idle_period_seconds = seconds
+        self._period_seconds = seconds
         self._loop = asyncio.get_running_loop()
-        self._callbacks_of_active_databases: dict[Callable[[], None], None] = {}
-        self._callbacks_of_inactive_databases: dict[Callable[[], None], None] = {}
-        self._idle_check_timer: asyncio.TimerHandle | None = None
+        self._active_callbacks: dict[Callable[[], None], None] = {}
+        self._inactive_callbacks: dict[Callable[[], None], None] = {}
+        self._timer: asyncio.TimerHandle | None = None
 
     def record_activity(self, on_idle: Callable[[], None]) -> None:
         """Restart a database's idle period, at whose end `on_idle` is called.
 
         The callback also identifies the database. It must not raise.
         """
-        if self._idle_period_seconds is None:
+        if self._period_seconds is None:
             return
-        self._callbacks_of_active_databases[on_idle] = None
-        self._callbacks_of_inactive_databases.pop(on_idle, None)
-        if self._idle_check_timer is None:
-            self._idle_check_timer = self._loop.call_later(
-                self._idle_period_seconds, self._call_idle_callbacks, self._idle_period_seconds
+        self._active_callbacks[on_idle] = None
+        self._inactive_callbacks.pop(on_idle, None)
+        if self._timer is None:
+            self._timer = self._loop.call_later(
+                self._period_seconds, self._call_idle_callbacks, self._period_seconds
             )
 
     def unregister(self, on_idle: Callable[[], None]) -> None:
         """Stop tracking a database, so that its `on_idle` callback is not called."""
-        self._callbacks_of_active_databases.pop(on_idle, None)
-        self._callbacks_of_inactive_databases.pop(on_idle, None)
+        self._active_callbacks.pop(on_idle, None)
+        self._inactive_callbacks.pop(on_idle, None)
 
     def stop(self) -> None:
         """Forget all databases and cancel the timer."""
-        self._callbacks_of_active_databases.clear()
-        self._callbacks_of_inactive_databases.clear()
-        if self._idle_check_timer is not None:
-            self._idle_check_timer.cancel()
+        self._active_callbacks.clear()
+        self._inactive_callbacks.clear()
+        if self._timer is not None:
+            self._timer.cancel()
 
     def _call_idle_callbacks(self, seconds: float) -> None:
-        for on_idle in [*islice(self._callbacks_of_inactive_databases, _IDLE_CALLBACKS_PER_LOOP_ITERATION)]:
-            self._callbacks_of_inactive_databases.pop(on_idle, None)
+        for on_idle in [*islice(self._inactive_callbacks, _IDLE_CALLBACKS_PER_LOOP_ITERATION)]:
+            self._inactive_callbacks.pop(on_idle, None)
             on_idle()
-        if self._callbacks_of_inactive_databases:
-            self._idle_check_timer = self._loop.call_later(0, self._call_idle_callbacks, seconds)
+        if self._inactive_callbacks:
+            self._timer = self._loop.call_later(0, self._call_idle_callbacks, seconds)
             return
-        self._callbacks_of_inactive_databases = self._callbacks_of_active_databases
-        self._callbacks_of_active_databases = {}
-        self._idle_check_timer = (
+        self._inactive_callbacks = self._active_callbacks
+        self._active_callbacks = {}
+        self._timer = (
             self._loop.call_later(seconds, self._call_idle_callbacks, seconds)
-            if self._callbacks_of_inactive_databases
+            if self._inactive_callbacks
             else None
         )
 

@@ -49,12 +49,12 @@ def main(setup_json: str, parent: PipeToParent) -> NoReturn:
 
 class _ReadOnlyQueryServer:
     def __init__(self, setup: ChildProcessSettings) -> None:
-        self._child_process_settings = setup
-        self._sqlite_engine: Engine | None = None
+        self._settings = setup
+        self._engine: Engine | None = None
 
     def execute(self, request: SubprocessReadRequest) -> ExecutionResult:
         try:
-            engine = self._sqlite_engine = self._sqlite_engine or self._open_sqlite_engine(request.file)
+            engine = self._engine = self._engine or self._open_sqlite_engine(request.file)
         except Error as error:
             return ExecutionResult([], False, error)
         engine.set_change_counters(request.writer_change_counters)
@@ -62,12 +62,12 @@ class _ReadOnlyQueryServer:
         set_kill_alarm(seconds)
         execution = engine.execute(request.query, seconds)
         clear_kill_alarm()
-        if not self._child_process_settings.keeps_file_open:
-            self._sqlite_engine = None
+        if not self._settings.keeps_file_open:
+            self._engine = None
             engine.close()
         return execution
 
     def _open_sqlite_engine(self, file: DatabaseFileToOpen) -> Engine:
         connect = Engine.open_primary_reader if file.is_primary_file else Engine.open_replica_reader
         extensions = [pkgutil.resolve_name(name) for name in file.extensions]
-        return connect(os.fsdecode(file.path), self._child_process_settings.config, extensions)
+        return connect(os.fsdecode(file.path), self._settings.config, extensions)

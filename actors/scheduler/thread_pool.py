@@ -82,18 +82,18 @@ class ThreadPool:
         self._check_memory_budget = check
         self._on_fatal_error = crash
         self._max_loop_blocked_seconds = blocked_seconds
-        self._slow_job_threshold_seconds = skip_wait_after_seconds
+        self._slow_job_seconds = skip_wait_after_seconds
         self._loop = asyncio.get_running_loop()
         self._threads: dict[_ThreadJobQueue, threading.Thread] = {}
         self._stopping_threads: list[threading.Thread] = []
         self._idle_threads: list[tuple[_ThreadJobQueue, float]] = []
         self._running_jobs: dict[ThreadJob[Any], tuple[DatabaseJobState, _ThreadJobQueue, float]] = {}
-        self._running_jobs_not_yet_slow: set[ThreadJob[Any]] = set()
+        self._jobs_not_yet_slow: set[ThreadJob[Any]] = set()
         self._queued_jobs: dict[DatabaseJobState, deque[ThreadJob[Any]]] = {}
         self._job_check_timer: asyncio.TimerHandle | None = None
-        self._idle_thread_exit_timer: asyncio.TimerHandle | None = None
+        self._idle_timer: asyncio.TimerHandle | None = None
         self._loop_blocked_seconds = 0.0
-        self._is_stopped = self._uses_stuck_job_check_interval = False
+        self._is_stopped = self._uses_stuck_interval = False
         self.may_block_event_loop = True
 
     def add_loop_blocked_time(self, seconds: float) -> None:
@@ -133,14 +133,14 @@ class ThreadPool:
                     blocking=False
                 ):  # the thread may have read `must_wake_event_loop_when_done` too early
                     self._loop.call_soon(self._finish_job, job)
-        if self._job_check_timer is None or self._uses_stuck_job_check_interval:
+        if self._job_check_timer is None or self._uses_stuck_interval:
             self._set_job_check_timer(rarely=False)
 
     async def stop(self) -> None:
         """End the idle threads. A busy or stuck thread exits when its job returns. Safe to repeat."""
         self._is_stopped = True
-        if self._idle_thread_exit_timer is not None:
-            self._idle_thread_exit_timer.cancel()
+        if self._idle_timer is not None:
+            self._idle_timer.cancel()
         self._stopping_threads += [self._end_thread(inbox) for inbox, _ in self._idle_threads]
         self._idle_threads.clear()
         threads = self._stopping_threads
@@ -158,7 +158,7 @@ class ThreadPool:
             del job  # its result may be large, and the next job far off
 
     def _take_free_thread(self) -> _ThreadJobQueue | None:
-        if len(self._running_jobs_not_yet_slow) >= MAX_CONCURRENT_FAST_JOBS:
+        if len(self._jobs_not_yet_slow) >= MAX_CONCURRENT_FAST_JOBS:
             return None
         if self._idle_threads:
             return self._idle_threads.pop()[0]
@@ -178,7 +178,7 @@ class ThreadPool:
         """Hand a job to a thread, and return its start time."""
         now = boottime()
         self._running_jobs[job] = tenant, inbox, now
-        self._running_jobs_not_yet_slow.add(job)
+        self._jobs_not_yet_slow.add(job)
         inbox.put(job)
         return now
 
@@ -197,19 +197,17 @@ class ThreadPool:
             return
         (tenant, inbox, started_at) = running
         now = boottime()
-        self._running_jobs_not_yet_slow.discard(job)
+        self._jobs_not_yet_slow.discard(job)
         tenant.unfinished_job_count -= 1
         tenant.was_last_job_slow = (
-            job.must_wake_event_loop_when_done and now - started_at > self._slow_job_threshold_seconds
+            job.must_wake_event_loop_when_done and now - started_at > self._slow_job_seconds
         )
         if self._is_stopped:
             self._stopping_threads.append(self._end_thread(inbox))
         else:
             self._idle_threads.append((inbox, now))
-            if self._idle_thread_exit_timer is None:
-                self._idle_thread_exit_timer = self._loop.call_later(
-                    THREAD_IDLE_EXIT_SECONDS, self._end_idle_threads
-                )
+            if self._idle_timer is None:
+                self._idle_timer = self._loop.call_later(THREAD_IDLE_EXIT_SECONDS, self._end_idle_threads)
         if self._queued_jobs:
             self._start_queued_jobs()
         try:
@@ -222,7 +220,7 @@ class ThreadPool:
         slow_since = boottime() - limits.SLOW_QUERY_THRESHOLD_SECONDS
         for job, (tenant, _, started_at) in [*self._running_jobs.items()]:
             if started_at <= slow_since:
-                self._running_jobs_not_yet_slow.discard(job)
+                self._jobs_not_yet_slow.discard(job)
             if job.periodic_watchdog_callback is not None and job in self._running_jobs:
                 try:
                     job.periodic_watchdog_callback()
@@ -240,7 +238,7 @@ class ThreadPool:
     def _set_job_check_timer(self, *, rarely: bool) -> None:
         if self._job_check_timer is not None:
             self._job_check_timer.cancel()
-        self._uses_stuck_job_check_interval = rarely
+        self._uses_stuck_interval = rarely
         self._job_check_timer = self._loop.call_later(
             STUCK_JOB_CHECK_INTERVAL_SECONDS if rarely else JOB_CHECK_INTERVAL_SECONDS,
             self._check_running_jobs,
@@ -250,11 +248,9 @@ class ThreadPool:
         idle_since = boottime() - THREAD_IDLE_EXIT_SECONDS
         while self._idle_threads and self._idle_threads[0][1] <= idle_since:
             self._end_thread(self._idle_threads.pop(0)[0])
-        self._idle_thread_exit_timer = None
+        self._idle_timer = None
         if self._idle_threads:
-            self._idle_thread_exit_timer = self._loop.call_later(
-                THREAD_IDLE_EXIT_SECONDS, self._end_idle_threads
-            )
+            self._idle_timer = self._loop.call_later(THREAD_IDLE_EXIT_SECONDS, self._end_idle_threads)
 
     def _end_thread(self, inbox: _ThreadJobQueue) -> threading.Thread:
         inbox.put(None)

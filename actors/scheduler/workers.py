@@ -32,7 +32,7 @@ class DatabaseWorkerThreads:
     def __init__(
         self, name: str, crash: Callable[[BaseException], None], resources: SqlExecutionResources
     ) -> None:
-        self._database_name = name
+        self._name = name
         self.resources = resources
         self._thread_pool = resources.thread_pool
         self._state_in_thread_pool = DatabaseJobState(crash)
@@ -70,9 +70,7 @@ class DatabaseWorkerThreads:
                 That is cheaper than a wake-up through the loop, and the two threads do not compete for the GIL.
         """
         if self._is_stopped:
-            raise Unreachable(
-                "the database is closing", f"the SQLite threads of {self._database_name!r} have stopped"
-            )
+            raise Unreachable("the database is closing", f"the SQLite threads of {self._name!r} have stopped")
         self.resources.idle_database_detector.record_activity(self._call_idle_callbacks)
         self._thread_pool.start_job(self._state_in_thread_pool, ThreadJob(function, done, watch), wait)
 
@@ -117,7 +115,7 @@ class DatabaseWorkerThreads:
         self.resources.idle_database_detector.unregister(self._call_idle_callbacks)
         await wait_until(lambda: not self._state_in_thread_pool.unfinished_job_count or boottime() > deadline)
         if self._state_in_thread_pool.unfinished_job_count:
-            reason = f"a SQLite thread of {self._database_name!r} did not stop within {seconds:g} s"
+            reason = f"a SQLite thread of {self._name!r} did not stop within {seconds:g} s"
             raise Unreachable("cannot close the database", reason)
 
     def _call_idle_callbacks(self) -> None:
@@ -145,7 +143,7 @@ class SerialJobQueue:
     """Runs functions on worker threads one at a time, in order. The caller bounds the length of the queue."""
 
     def __init__(self, workers: DatabaseWorkerThreads) -> None:
-        self._database_workers = workers
+        self._workers = workers
         self._jobs: deque[tuple[Callable[[], Any], asyncio.Future[Any]]] = deque()
 
     def __len__(self) -> int:
@@ -164,7 +162,7 @@ class SerialJobQueue:
             function, future = self._jobs[0]
             if not future.cancelled():
                 try:
-                    self._database_workers.start_job(function, self._on_job_done)
+                    self._workers.start_job(function, self._on_job_done)
                 except Unreachable as error:
                     future.set_exception(error)
                 else:

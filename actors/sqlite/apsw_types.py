@@ -133,12 +133,7 @@ class Connection(Protocol):
         ...
 
     def create_scalar_function(
-        self,
-        name: str,
-        callable: Callable[..., Any] | None,
-        numargs: int = -1,
-        *,
-        flags: int = 0,
+        self, name: str, callable: Callable[..., Any] | None, numargs: int = -1, *, flags: int = 0
     ) -> None:
         """Register a scalar function. `flags` takes SQLITE_DETERMINISTIC and similar flags."""
         ...

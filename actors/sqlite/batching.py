@@ -64,11 +64,11 @@ class ResultBatcher:
         trace: QueryTracer,
         size: DatabaseSizeTracker,
     ) -> None:
-        self._database_path = path
+        self._path = path
         self._connection = connection
         self._authorizer = authorizer
         self._query_tracer = trace
-        self._database_size_tracker = size
+        self._size = size
         self.sink: ResultBatchSink | None = None
 
     def yield_first_batch(
@@ -123,9 +123,7 @@ class ResultBatcher:
         first = StatementRun(run.compiled_statement, run.started_at, 0)
         first.rows = run.rows
         first.duration_seconds = boottime() - run.started_at
-        seconds = sink.open_with_first_batch(
-            first.build_result_rows(self._database_size_tracker.current_size_bytes())
-        )
+        seconds = sink.open_with_first_batch(first.build_result_rows(self._size.current_size_bytes()))
         self._query_tracer.deadline.raise_if_cursor_closed = sink.raise_if_closed
         if seconds is not None:
             self._query_tracer.deadline.extend(seconds)
@@ -151,7 +149,7 @@ class ResultBatcher:
         except apsw.InterruptError:
             raise
         except apsw.Error as error:  # a replica would forward SQLite's own error, but rows may have been sent
-            raise translate_error(error, self._database_path) from error
+            raise translate_error(error, self._path) from error
         sink.store_next_batch(batch, is_last=True)
 
     def _refresh_columns(self, statement: Statement, run: StatementRun) -> None:

@@ -29,8 +29,8 @@ class CommitNotifier:
         self.started_commit_count = self.finished_commit_count = 0
         self.on_wal_frame_count_changed: Callable[[int], None] = lambda frames: None
         self._on_commit = on_commit
-        self._pending_commit_frame_count: int | None = None
-        self._deferred_commit_frame_count: int | None = None
+        self._pending_frame_count: int | None = None
+        self._deferred_frame_count: int | None = None
         self.defers_commit_callback = False
 
     @property
@@ -39,7 +39,7 @@ class CommitNotifier:
 
         No further query may run in that case. The value is valid only between queries.
         """
-        return self.is_commit_callback_unfinished or self._deferred_commit_frame_count is not None
+        return self.is_commit_callback_unfinished or self._deferred_frame_count is not None
 
     def on_commit_start(self) -> bool:
         """Count a commit that is starting.
@@ -52,7 +52,7 @@ class CommitNotifier:
 
     def on_wal_commit(self, _connection: apsw.Connection | None, _database: str, frames: int) -> int:
         """Record the WAL's frame count after a commit. This is SQLite's WAL hook."""
-        self._pending_commit_frame_count = frames
+        self._pending_frame_count = frames
         return apsw.SQLITE_OK
 
     def deliver_pending_commit(self) -> bool:
@@ -61,15 +61,15 @@ class CommitNotifier:
         Return whether there was such a commit. If `defers_commit_callback` is set, the commit is kept for
         `deliver_deferred_commit` instead.
         """
-        frames = self._pending_commit_frame_count
-        self._pending_commit_frame_count = None
+        frames = self._pending_frame_count
+        self._pending_frame_count = None
         if frames is None:
-            if self._deferred_commit_frame_count is None:
+            if self._deferred_frame_count is None:
                 self.finished_commit_count = self.started_commit_count
             return False
         self.on_wal_frame_count_changed(frames)
         if self.defers_commit_callback:
-            self._deferred_commit_frame_count = frames
+            self._deferred_frame_count = frames
         else:
             self._call_commit_callback(frames, ())
             self.finished_commit_count = self.started_commit_count
@@ -77,8 +77,8 @@ class CommitNotifier:
 
     def deliver_deferred_commit(self, done: Sequence[ExecutionResult]) -> None:
         """Call `on_commit` for a commit that was held back until its queries' results were known, if there is one."""
-        frames = self._deferred_commit_frame_count
-        self._deferred_commit_frame_count = None
+        frames = self._deferred_frame_count
+        self._deferred_frame_count = None
         self.defers_commit_callback = False
         if frames is not None:
             self._call_commit_callback(frames, done)

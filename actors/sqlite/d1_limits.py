@@ -27,8 +27,8 @@ class D1Limits:
     def __init__(self, connection: Connection, authorizer: Authorizer, internal: InternalSqlRunner) -> None:
         self._connection = connection
         self._authorizer = authorizer
-        self._internal_sql_runner = internal
-        self._original_sqlite_limits = {limit: connection.limit(limit) for limit in d1_rules.D1_SQLITE_LIMITS}
+        self._internal_sql = internal
+        self._originals = {limit: connection.limit(limit) for limit in d1_rules.D1_SQLITE_LIMITS}
         self.last_query_dialect = Dialect.RAYLITE
 
     def enforce_for_dialect(self, dialect: Dialect) -> AbstractContextManager[None]:
@@ -47,21 +47,21 @@ class D1Limits:
             # Cached statements were authorized under raylite's rules. This makes SQLite recompile them.
             self._connection.set_authorizer(self._authorizer)
         # Load the schema first: SQLite's limits also apply to it, and it may exceed D1's.
-        self._internal_sql_runner.reload_schema_if_changed()
+        self._internal_sql.reload_schema_if_changed()
         self._set_sqlite_limits(d1_rules.D1_SQLITE_LIMITS)
         self._authorizer.applies_d1_rules = True
         try:
             yield
         finally:
             self._authorizer.applies_d1_rules = False
-            self._set_sqlite_limits(self._original_sqlite_limits)
+            self._set_sqlite_limits(self._originals)
 
     def set_limits_suspended(self, *, is_suspended: bool) -> None:
         """Suspend or restore Cloudflare D1's SQL limits.
 
         A schema change needs them suspended, because SQLite parses the schema again, which may exceed them.
         """
-        self._set_sqlite_limits(self._original_sqlite_limits if is_suspended else d1_rules.D1_SQLITE_LIMITS)
+        self._set_sqlite_limits(self._originals if is_suspended else d1_rules.D1_SQLITE_LIMITS)
 
     def _set_sqlite_limits(self, given: dict[int, int]) -> None:
         for limit, value in given.items():

@@ -14,13 +14,13 @@ class D1MetadataTracker:
 
     def __init__(self, connection: Connection, internal: InternalSqlRunner) -> None:
         self._connection = connection
-        self._internal_sql_runner = internal
+        self._internal_sql = internal
         self._page_size_bytes = internal.select_integer("PRAGMA page_size")
-        self._last_database_size_bytes = self._last_rowid = 0
+        self._last_size_bytes = self._last_rowid = 0
 
     def start_query(self) -> None:
         """Record the database's size and last rowid before a query's first statement, to detect changes later."""
-        self._last_database_size_bytes, self._last_rowid = (
+        self._last_size_bytes, self._last_rowid = (
             self._read_used_database_bytes(),
             self._connection.last_insert_rowid(),
         )
@@ -31,16 +31,16 @@ class D1MetadataTracker:
         `changes` is the number of rows that the statement changed.
         """
         if readonly:
-            return self._last_database_size_bytes, False
+            return self._last_size_bytes, False
         size = self._read_used_database_bytes()
         rowid = self._connection.last_insert_rowid()
-        changed = changes != 0 or (size, rowid) != (self._last_database_size_bytes, self._last_rowid)
-        self._last_database_size_bytes = size
+        changed = changes != 0 or (size, rowid) != (self._last_size_bytes, self._last_rowid)
+        self._last_size_bytes = size
         self._last_rowid = rowid
         return size, changed
 
     def _read_used_database_bytes(self) -> int:
         return (
-            self._internal_sql_runner.select_integer(PAGE_COUNT_SQL)
-            - self._internal_sql_runner.select_integer(FREELIST_COUNT_SQL)
+            self._internal_sql.select_integer(PAGE_COUNT_SQL)
+            - self._internal_sql.select_integer(FREELIST_COUNT_SQL)
         ) * self._page_size_bytes

@@ -33,7 +33,7 @@ class QueryDeadline:
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
         self._started_at = 0.0
-        self._query_cancellation_id = 0
+        self._cancellation_id = 0
         self.ends_at = math.inf
         self.interruption_error: Error | None = None
         self.raise_if_import_aborted: Callable[[], None] | None = None
@@ -49,7 +49,7 @@ class QueryDeadline:
         """Start timing a query. `number` identifies it for cancellation."""
         self.interruption_error = self.raise_if_import_aborted = None
         self._started_at = now
-        self._query_cancellation_id = number
+        self._cancellation_id = number
         self.ends_at = now + max(0.0, seconds)
 
     def clear(self) -> None:
@@ -66,7 +66,7 @@ class QueryDeadline:
         """Raise if the query has timed out, or was cancelled or interrupted. Called before each statement."""
         if self.interruption_error is not None:
             raise self.interruption_error
-        if self._query_cancellation_id in cancelled_query_numbers:
+        if self._cancellation_id in cancelled_query_numbers:
             raise Cancelled("the query")
         if now > self.ends_at:
             raise self._build_timeout_error()
@@ -78,7 +78,7 @@ class QueryDeadline:
         """
         if self.pause_under_memory_pressure is not None:
             self.pause_under_memory_pressure()
-        if self._query_cancellation_id in cancelled_query_numbers:
+        if self._cancellation_id in cancelled_query_numbers:
             self.interruption_error = Cancelled("the query")
             return True
         if (check := self.raise_if_import_aborted or self.raise_if_cursor_closed) is not None:

@@ -169,7 +169,7 @@ class Engine:
         self._last_rowid_before_transaction = self._last_rowid_before_subtransaction = 0
         self._last_rowid_and_change_counts = (0, 0, 0)
         self.authorizer = Authorizer()
-        self._commit_notifier = CommitNotifier(on_commit)
+        self._commits = CommitNotifier(on_commit)
         if not in_process:
             apsw.hard_heap_limit(config.sqlite_heap_bytes)  # applies to the whole process
         try:
@@ -178,12 +178,12 @@ class Engine:
             raise translate_error(error, path) from error
         try:
             self.internal_sql_runner = InternalSqlRunner(self.connection, self.authorizer)
-            self._point_statement_detector = PointStatementDetector(self.internal_sql_runner)
+            self._point_statements = PointStatementDetector(self.internal_sql_runner)
             self._table_rebuilds = TableRebuilds(self.connection, self.internal_sql_runner)
             self.query_tracer = QueryTracer(
                 self.connection,
                 self.authorizer,
-                self._commit_notifier,
+                self._commits,
                 config,
                 reader,
                 is_remote=reader and not errors_are_final,
@@ -203,11 +203,11 @@ class Engine:
             self._configure_connection()
             for extension in self._extensions:
                 extension.on_database_opened()
-            self._result_batcher = ResultBatcher(
+            self._batcher = ResultBatcher(
                 path, self.connection, self.authorizer, self.query_tracer, self._size
             )
             self._d1_limits = D1Limits(self.connection, self.authorizer, self.internal_sql_runner)
-            self._d1_metadata_tracker = D1MetadataTracker(self.connection, self.internal_sql_runner)
+            self._d1_metadata = D1MetadataTracker(self.connection, self.internal_sql_runner)
         except (apsw.Error, MemoryError) as error:
             self.connection.close(True)  # the error's traceback would keep the file open
             raise translate_error(error, path) from error
@@ -302,7 +302,7 @@ class Engine:
             budget_seconds: The time after which a read stops, so that it can restart on another connection.
             sink: Receives the rows after the first batch of a large result.
         """
-        if self._commit_notifier.has_undelivered_commit:
+        if self._commits.has_undelivered_commit:
             return ExecutionResult([], False, self.undelivered_commit_error())
         try:
             validate_query(query)
@@ -317,9 +317,9 @@ class Engine:
                 -1,
             )
         trace.is_on_event_loop = self.is_on_event_loop
-        self._result_batcher.sink = sink
+        self._batcher.sink = sink
         trace.start_query(query.mode, seconds, query.number, refusal, budget_seconds, query.recalls)
-        self._commit_notifier.defers_commit_callback = query.mode is not Mode.SCRIPT
+        self._commits.defers_commit_callback = query.mode is not Mode.SCRIPT
         try:
             if self.limits is not self._settled_limits:  # saves a call if the database has no limit
                 self._apply_limits(query)
@@ -330,11 +330,11 @@ class Engine:
                 with self._d1_limits.enforce_for_dialect(query.dialect):
                     self._run_query(query)
         except QUERY_ERRORS as caught:
-            if self._commit_notifier.is_commit_callback_unfinished:
+            if self._commits.is_commit_callback_unfinished:
                 raise
             problem = self._handle_query_failure(caught)
         trace.end_query()
-        self._result_batcher.sink = None
+        self._batcher.sink = None
         if trace.needs_writer and query.only_reads and self._is_reader_on_primary:
             trace.needs_writer = False
             problem = refusal
@@ -348,7 +348,7 @@ class Engine:
             self.internal_sql_runner.reset_pragmas()
             self._has_changed_pragmas = False
         if trace.needs_writer or trace.sql_over_time_budget:
-            self._commit_notifier.deliver_deferred_commit(())
+            self._commits.deliver_deferred_commit(())
             return ExecutionResult(
                 [], trace.has_query_written, None, trace.needs_writer, trace.sql_over_time_budget
             )
@@ -366,7 +366,7 @@ class Engine:
                 query.transaction and not self.in_transaction and isinstance(problem, ConstraintError)
             ),
         )
-        self._commit_notifier.deliver_deferred_commit([execution])
+        self._commits.deliver_deferred_commit([execution])
         return execution
 
     def execute_group_commit(self, queries: Sequence[Query], seconds: float) -> list[ExecutionResult]:
@@ -378,13 +378,13 @@ class Engine:
             GroupCommitRolledBack: A query failed, or would have failed if it had been committed separately.
                 None took effect.
         """
-        if self._commit_notifier.has_undelivered_commit:
+        if self._commits.has_undelivered_commit:
             raise GroupCommitRolledBack(None)
         finished: list[tuple[list[StatementRun], bool]] = []
         committed = False
         result_bytes = 0
         row_id = self.query_tracer.last_row_id
-        self._commit_notifier.defers_commit_callback = True
+        self._commits.defers_commit_callback = True
         try:
             self._apply_limits(None)
             self._begin_transaction()
@@ -413,11 +413,11 @@ class Engine:
         self.query_tracer.end_query()
         cause = self.running_query if len(finished) < len(queries) else None
         self.running_query = None
-        changed = self._commit_notifier.deliver_pending_commit()
+        changed = self._commits.deliver_pending_commit()
         size = self._size.current_size_bytes()
         if not (committed or changed):
             self._reset_after_rollback(row_id)
-            self._commit_notifier.deliver_deferred_commit(())
+            self._commits.deliver_deferred_commit(())
             raise GroupCommitRolledBack(cause)
         self.save_change_counters_for_readers()
         executions: list[ExecutionResult] = []
@@ -425,7 +425,7 @@ class Engine:
             if changed:
                 flag_statements_that_changed_db(done)
             executions.append(ExecutionResult([one.build_result_rows(size) for one in done], wrote))
-        self._commit_notifier.deliver_deferred_commit(executions)
+        self._commits.deliver_deferred_commit(executions)
         return executions
 
     def is_point_query(self, query: Query) -> bool:
@@ -433,7 +433,7 @@ class Engine:
 
         See `PointStatementDetector`.
         """
-        return self._is_plain_single_statement(query) and self._point_statement_detector.is_point_statement(
+        return self._is_plain_single_statement(query) and self._point_statements.is_point_statement(
             query.statements[0]
         )
 
@@ -443,7 +443,7 @@ class Engine:
         After the second success, its bytecode is inspected to see whether it touches a fixed number of rows.
         """
         if self._is_plain_single_statement(query):
-            self._point_statement_detector.record_successful_run(query.statements[0])
+            self._point_statements.record_successful_run(query.statements[0])
 
     # Interactive transactions
 
@@ -535,7 +535,7 @@ class Engine:
             poll: Called during long statements. It raises to abort the job.
             keeps_results: Whether to return the results of `run_statement`.
         """
-        if self._commit_notifier.has_undelivered_commit:
+        if self._commits.has_undelivered_commit:
             return ExecutionResult([], False, self.undelivered_commit_error())
         if refusal is not None:
             return ExecutionResult([], False, refusal)
@@ -553,7 +553,7 @@ class Engine:
         trace.end_query()
         done = trace.finished_statements
         trace.finished_statements = []
-        if changed := self._commit_notifier.deliver_pending_commit():
+        if changed := self._commits.deliver_pending_commit():
             flag_statements_that_changed_db(done)
         if self.authorizer.saw_pragma_setting or not enforces_foreign_keys(self.connection):
             self.internal_sql_runner.reset_pragmas()
@@ -605,7 +605,7 @@ class Engine:
         `on_progress` receives the number of pages copied so far, and may raise to abort. After an `Error`, such as
         `StorageFull`, the database is unchanged.
         """
-        if self._commit_notifier.has_undelivered_commit:
+        if self._commits.has_undelivered_commit:
             raise self.undelivered_commit_error()
 
         def before_step(pages: int) -> None:
@@ -615,26 +615,26 @@ class Engine:
 
         try:
             self._apply_limits(None)
-            overwrite_database(self.connection, source, before_step, self._commit_notifier.on_commit_start)
-            self._point_statement_detector.is_schema_version_current = False
+            overwrite_database(self.connection, source, before_step, self._commits.on_commit_start)
+            self._point_statements.is_schema_version_current = False
             for extension in self._extensions:
                 extension.on_database_opened()
             # SQLite calls the WAL hook only after a statement succeeds.
             self.internal_sql_runner.execute_retrying_if_interrupted("SELECT 1")
         except QUERY_ERRORS as caught:
             self._clean_up_after_failure()
-            self._commit_notifier.deliver_pending_commit()
+            self._commits.deliver_pending_commit()
             if isinstance(caught, Error):
                 raise
             raise self._explain_error(caught) or translate_error(caught, self.path) from caught
-        self._commit_notifier.deliver_pending_commit()
+        self._commits.deliver_pending_commit()
 
     def commit_directly_to_wal(self, append: Callable[[Callable[[], object]], int]) -> None:
         """Pass a commit to `on_commit` that `append` writes to the WAL without this connection.
 
         `append` calls its argument before the commit becomes visible, and returns the WAL's new frame count.
         """
-        commits = self._commit_notifier
+        commits = self._commits
         if commits.has_undelivered_commit:
             raise self.undelivered_commit_error()
         try:
@@ -643,7 +643,7 @@ class Engine:
             raise translate_error(error, self.path) from error
         finally:
             commits.deliver_pending_commit()
-        self._point_statement_detector.is_schema_version_current = False
+        self._point_statements.is_schema_version_current = False
         with contextlib.suppress(*QUERY_ERRORS):  # the commit stands, and the next query meets the same error
             self.internal_sql_runner.reload_schema_if_changed()
         for extension in self._extensions:
@@ -693,11 +693,7 @@ class Engine:
 
         It is infinite between queries, and while `on_commit` handles a commit, which can wait for the followers.
         """
-        return (
-            math.inf
-            if self._commit_notifier.is_commit_callback_unfinished
-            else self.query_tracer.deadline.ends_at
-        )
+        return math.inf if self._commits.is_commit_callback_unfinished else self.query_tracer.deadline.ends_at
 
     def time_out_query(self) -> None:
         """Make the running statement time out at SQLite's next step. Any thread may call this."""
@@ -730,12 +726,12 @@ class Engine:
 
         Any thread may read this.
         """
-        return self._commit_notifier
+        return self._commits
 
     @property
     def has_undelivered_commit(self) -> bool:
         """Whether a commit could not be passed to `on_commit`. The engine then rejects every query."""
-        return self._commit_notifier.has_undelivered_commit
+        return self._commits.has_undelivered_commit
 
     def undelivered_commit_error(self) -> Error:
         """Return the error that rejects every query after a commit could not be added to the log."""
@@ -817,7 +813,7 @@ class Engine:
             extension.after_write()
 
     def _call_in_transaction(self, job: WriteTransactionBody) -> None:
-        self._point_statement_detector.is_schema_version_current = False
+        self._point_statements.is_schema_version_current = False
         self._prepare_extensions_for_write()
         self._notify_transaction_start()
         self._begin_transaction()
@@ -839,7 +835,7 @@ class Engine:
         except QUERY_ERRORS:
             del self.query_tracer.finished_statements[before:]  # they will be rolled back
             raise
-        if needs_transaction and self._commit_notifier.deliver_pending_commit():
+        if needs_transaction and self._commits.deliver_pending_commit():
             for run in self.query_tracer.finished_statements[before:]:
                 run.changed_database |= run.database_bytes_after is None  # D1 measures its own flag
 
@@ -857,7 +853,7 @@ class Engine:
         """
         for extension in self._extensions:
             extension.after_rollback()
-        self._point_statement_detector.is_schema_version_current = False
+        self._point_statements.is_schema_version_current = False
         for cursor in (self._traced_cursor, self.cursor_without_exec_trace):
             cursor.close(True)
         self._traced_cursor, self.cursor_without_exec_trace = (
@@ -878,7 +874,7 @@ class Engine:
 
     def _reset_after_rollback(self, row_id: int) -> None:
         """Restore `last_insert_rowid()` to `row_id` after a rollback, and mark the schema as possibly changed."""
-        self._point_statement_detector.is_schema_version_current = False
+        self._point_statements.is_schema_version_current = False
         self.query_tracer.last_row_id = row_id
         self.connection.set_last_insert_rowid(row_id)
 
@@ -933,7 +929,7 @@ class Engine:
             self._begin_transaction()
             self._run_with_extension_write_hooks(query)
             self._commit()
-        if self._commit_notifier.deliver_pending_commit():
+        if self._commits.deliver_pending_commit():
             flag_statements_that_changed_db(self.query_tracer.finished_statements)
 
     def _run_statement_via_extension(self, statement: Statement) -> None:
@@ -956,7 +952,7 @@ class Engine:
             self.query_tracer.has_query_written = self._transaction_has_written
             self._commit()
             self.in_transaction = False
-            self._commit_notifier.deliver_pending_commit()
+            self._commits.deliver_pending_commit()
         elif self._needs_savepoint(query):
             self.internal_sql_runner.execute(SAVEPOINT_SQL)
             self._has_open_query_savepoint = True
@@ -1017,7 +1013,7 @@ class Engine:
         """Run the query's statements in the open transaction, or in autocommit mode if there is none."""
         self._table_rebuilds.start_query()
         if query.dialect is Dialect.D1:
-            self.query_tracer.enable_d1_limits_and_metadata(self._d1_metadata_tracker, self._d1_limits)
+            self.query_tracer.enable_d1_limits_and_metadata(self._d1_metadata, self._d1_limits)
         if query.mode is Mode.MANY:
             self._run_for_each_parameter_row(query.statements[0])
             self.query_tracer.parameter_row_number = 0  # a later failure is not caused by the last row
@@ -1029,7 +1025,7 @@ class Engine:
                 self.query_tracer.result_limits.max_values = statement.max_values
             if statement.batch_bytes and query.mode is Mode.RUN:
                 self.query_tracer.first_row_batch_selector = partial(
-                    self._result_batcher.yield_first_batch, statement
+                    self._batcher.yield_first_batch, statement
                 )
             try:
                 if statement.raw_text:
@@ -1135,7 +1131,7 @@ class Engine:
     def _compile_and_run(self, statement: Statement) -> None:
         sql = statement.sql
         params = statement.params
-        self._point_statement_detector.is_schema_version_current = (
+        self._point_statements.is_schema_version_current = (
             False  # a schema change is never a cached statement
         )
         self.query_tracer.set_next_sql_text(sql)
@@ -1179,7 +1175,7 @@ class Engine:
         if not (is_recorded or any(one.should_wrap_script_statements(script) for one in self._extensions)):
             self._run_sql_without_parameters(script)
             return
-        self._point_statement_detector.is_schema_version_current = False
+        self._point_statements.is_schema_version_current = False
         self.query_tracer.set_next_sql_text(script)
         # SQLite would compile the next statement before the previous one is committed, and a PRAGMA acts at that time.
         for sql in _split_script(script):
@@ -1192,7 +1188,7 @@ class Engine:
 
     def _run_sql_without_parameters(self, sql: str) -> None:
         """Run any number of statements without parameters."""
-        self._point_statement_detector.is_schema_version_current = False
+        self._point_statements.is_schema_version_current = False
         self.query_tracer.set_next_sql_text(sql)
         self._run_on_traced_cursor(sql)
 
@@ -1262,12 +1258,12 @@ class Engine:
         """
         done = self.query_tracer.finished_statements
         if self.query_tracer.query_mode in (Mode.BATCH, Mode.MANY):
-            if self._commit_notifier.deliver_pending_commit():  # the error came after the commit
+            if self._commits.deliver_pending_commit():  # the error came after the commit
                 flag_statements_that_changed_db(done)
                 return None
             done.clear()
             return error
-        if self._commit_notifier.deliver_pending_commit():
+        if self._commits.deliver_pending_commit():
             kept = "The rows written before the failing row were committed, as OR FAIL specifies."
         elif any(one.changed_database for one in done):
             kept = f"Statement {len(done) + 1} failed. The statements before it were committed."
@@ -1291,8 +1287,8 @@ class Engine:
         self.internal_sql_runner.execute_retrying_if_interrupted("PRAGMA synchronous=OFF")
         # This clears the WAL hook, so it comes first.
         self.internal_sql_runner.execute_retrying_if_interrupted("PRAGMA wal_autocheckpoint=0")
-        connection.set_commit_hook(self._commit_notifier.on_commit_start)
-        connection.set_wal_hook(self._commit_notifier.on_wal_commit)
+        connection.set_commit_hook(self._commits.on_commit_start)
+        connection.set_wal_hook(self._commits.on_wal_commit)
         mode = self.internal_sql_runner.execute_retrying_if_interrupted("PRAGMA journal_mode")
         if mode != [("wal",)] and not self._are_query_errors_final:
             connection.close(True)
@@ -1302,7 +1298,7 @@ class Engine:
         max_pages = limits.DATABASE_BYTES // self.page_size_bytes
         self.internal_sql_runner.select_integer(f"PRAGMA max_page_count={max_pages}")
         self.query_tracer.before_script_statement = self._apply_limits_in_script
-        self._commit_notifier.on_wal_frame_count_changed = self._size.update_from_commit
+        self._commits.on_wal_frame_count_changed = self._size.update_from_commit
 
     def _create_traced_cursor(self) -> Cursor:
         cursor = self.connection.cursor()

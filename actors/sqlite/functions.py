@@ -58,7 +58,7 @@ class _VarianceAggregate:
 
     def __init__(self, *, sample: bool, root: bool) -> None:
         self._bessel_correction = int(sample)
-        self._variance_or_stddev_exponent = 0.5 if root else 1.0
+        self._exponent = 0.5 if root else 1.0
         self._count = 0
         self._mean = 0.0
         self._sum_of_squared_deviations = 0.0
@@ -75,11 +75,7 @@ class _VarianceAggregate:
     def final(self) -> float | None:
         """Return the result, or None if there were too few values."""
         count = self._count - self._bessel_correction
-        return (
-            (self._sum_of_squared_deviations / count) ** self._variance_or_stddev_exponent
-            if count > 0
-            else None
-        )
+        return (self._sum_of_squared_deviations / count) ** self._exponent if count > 0 else None
 
 
 class _FoldingAggregate:

@@ -41,7 +41,7 @@ class PointStatementDetector:
     """
 
     def __init__(self, internal: InternalSqlRunner) -> None:
-        self._internal_sql_runner = internal
+        self._internal_sql = internal
         self._plan_kinds_by_sql: BoundedStringKeyCache[_QueryPlanKind] = BoundedStringKeyCache(
             limits.SQL_CACHE_ENTRIES
         )
@@ -72,7 +72,7 @@ class PointStatementDetector:
         elif plan is _QueryPlanKind.NOT_YET_INSPECTED:
             try:
                 self._reset_if_schema_changed()
-                opcodes = self._internal_sql_runner.explain_opcodes(sql, statement.params)
+                opcodes = self._internal_sql.explain_opcodes(sql, statement.params)
             except apsw.Error:
                 return
             except UnicodeDecodeError:  # EXPLAIN shows a blob literal as text
@@ -88,7 +88,7 @@ class PointStatementDetector:
     def _reset_if_schema_changed(self) -> bool:
         if self.is_schema_version_current:
             return False
-        version = self._internal_sql_runner.select_integer(SCHEMA_VERSION_SQL)
+        version = self._internal_sql.select_integer(SCHEMA_VERSION_SQL)
         self.is_schema_version_current = True
         if version == self._schema_version:
             return False

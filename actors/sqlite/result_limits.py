@@ -44,7 +44,7 @@ class ResultSizeLimiter:
 
     def __init__(self, connection: Connection, deadline: QueryDeadline, config: Config) -> None:
         self._connection = connection
-        self._query_deadline = deadline
+        self._deadline = deadline
         self._config = config
         self._max_rows = config.result_rows
         self._max_bytes = config.result_bytes
@@ -132,7 +132,7 @@ class ResultSizeLimiter:
         self._connection.limit(apsw.SQLITE_LIMIT_LENGTH, min(most, limits.ROW_BYTES))
         self.used_bytes += names
         if self.used_bytes > self._max_bytes:
-            self._query_deadline.interrupt(self._too_large_error())
+            self._deadline.interrupt(self._too_large_error())
 
     def count_row_against_limits(self, row: Row) -> None:
         """Add a row to the result's row and byte counts. Interrupt the statement if either exceeds its limit."""
@@ -140,13 +140,13 @@ class ResultSizeLimiter:
         self.values += len(row)
         self.used_bytes += estimate_row_bytes(row) + self._column_name_bytes_per_row
         if self.used_bytes > self._max_bytes:
-            self._query_deadline.interrupt(self._too_large_error())
+            self._deadline.interrupt(self._too_large_error())
         elif self.rows > self._max_rows:
-            self._query_deadline.interrupt(
+            self._deadline.interrupt(
                 LimitExceeded("the result", self.rows, self._max_rows, "rows", _RESULT_LIMIT_ADVICE)
             )
         elif self.values > self.max_values:
-            self._query_deadline.interrupt(
+            self._deadline.interrupt(
                 LimitExceeded("the result", self.values, self.max_values, "values", _RESULT_LIMIT_ADVICE)
             )
 

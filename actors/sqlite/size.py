@@ -22,11 +22,11 @@ class DatabaseSizeTracker:
     """
 
     def __init__(self, path: str, connection: Connection, internal: InternalSqlRunner, reader: bool) -> None:
-        self._database_path = path
+        self._path = path
         self._connection = connection
-        self._internal_sql_runner = internal
+        self._internal_sql = internal
         self._is_read_connection = reader
-        self._wal_file_descriptor: int | None = None
+        self._wal_fd: int | None = None
         self.page_size_bytes = internal.select_integer("PRAGMA page_size")
         self._page_count = internal.select_integer(PAGE_COUNT_SQL)
         self._data_version = connection.data_version()
@@ -36,10 +36,10 @@ class DatabaseSizeTracker:
 
         This takes 1 us, whereas a PRAGMA takes 10 us.
         """
-        if self._wal_file_descriptor is None:
-            self._wal_file_descriptor = os.open(f"{self._database_path}-wal", os.O_RDONLY | os.O_CLOEXEC)
+        if self._wal_fd is None:
+            self._wal_fd = os.open(f"{self._path}-wal", os.O_RDONLY | os.O_CLOEXEC)
         at = _WAL_HEADER_BYTES + (frames - 1) * (_FRAME_HEADER_BYTES + self.page_size_bytes) + 4
-        self._page_count = int.from_bytes(os.pread(self._wal_file_descriptor, 4, at), "big")
+        self._page_count = int.from_bytes(os.pread(self._wal_fd, 4, at), "big")
 
     def invalidate(self) -> None:
         """Mark the cached database size as stale, so that it is read again after the next query.
@@ -53,7 +53,7 @@ class DatabaseSizeTracker:
         if self._is_read_connection and self._connection.data_version() != self._data_version:
             # The query has already succeeded, so a failure here only leaves the size stale.
             with contextlib.suppress(apsw.Error):
-                self._page_count = self._internal_sql_runner.select_integer(PAGE_COUNT_SQL)
+                self._page_count = self._internal_sql.select_integer(PAGE_COUNT_SQL)
                 self._data_version = self._connection.data_version()
         return self._page_count * self.page_size_bytes
 
@@ -64,6 +64,6 @@ class DatabaseSizeTracker:
 
     def close(self) -> None:
         """Close the WAL file descriptor. Idempotent."""
-        if self._wal_file_descriptor is not None:
-            os.close(self._wal_file_descriptor)
-            self._wal_file_descriptor = None
+        if self._wal_fd is not None:
+            os.close(self._wal_fd)
+            self._wal_fd = None

@@ -57,7 +57,7 @@ class Snapshot:
         """
         self.is_open = False
         self.wal_position = (b"", 0)
-        self._database_path = database
+        self._path = database
         self._first_page_content = first_page
         self._get_wal_bytes = wal_bytes
         self._max_wal_bytes = most_wal_bytes
@@ -100,9 +100,7 @@ class Snapshot:
         _write_at_offset(target, 0, self._first_page_content)
 
     def _copy_pages_and_close(self, target: Path, on_progress: Callable[[int], None]) -> None:
-        closed = Unreachable(
-            f"cannot copy the database file {self._database_path}", "the file is being closed"
-        )
+        closed = Unreachable(f"cannot copy the database file {self._path}", "the file is being closed")
 
         def check_progress(size: int) -> None:
             if not self.is_open:
@@ -110,7 +108,7 @@ class Snapshot:
             if self._get_wal_bytes() >= self._max_wal_bytes:
                 limit = self._max_wal_bytes
                 what = (
-                    f"copying the database file {self._database_path} was aborted, "
+                    f"copying the database file {self._path} was aborted, "
                     f"because concurrent writes grew its WAL to {limit:,} bytes"
                 )
                 raise Overloaded(what, limit, "Try again when the database receives fewer writes.")

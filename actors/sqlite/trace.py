@@ -121,7 +121,7 @@ class QueryTracer:
     ) -> None:
         self._connection = connection
         self._authorizer = authorizer
-        self._commit_notifier = commits
+        self._commits = commits
         self._is_read_connection = reader
         self._is_writer_in_other_process = is_remote
         self.extensions: Sequence[EngineExtension] = ()
@@ -146,12 +146,12 @@ class QueryTracer:
         self.session_last_rowid_and_changes: tuple[int, int] | None = None
         self.finished_statements: list[StatementRun] = []
         self.has_query_written = self.needs_writer = False
-        self._error_if_write_attempted: Error | None = None
+        self._write_refusal: Error | None = None
         self.read_only_error: Error | None = None
         self.before_script_statement: Callable[[str], None] = lambda sql: None
-        self._d1_metadata_tracker: D1MetadataTracker | None = None
+        self._d1_metadata: D1MetadataTracker | None = None
         self._d1_limits: D1Limits | None = None
-        self._d1_limits_suspended_for_ddl: D1Limits | None = None
+        self._suspended_d1_limits: D1Limits | None = None
         self.consumed_sql_characters = self.parameter_row_number = 0
         self.set_scanned_row_counting(True)
         self._progress_handler_steps = 0
@@ -185,13 +185,13 @@ class QueryTracer:
         elif self.session_last_rowid_and_changes is not None:
             self._connection.set_last_insert_rowid(self.last_row_id)
         self.session_last_rowid_and_changes = recalls
-        self._d1_metadata_tracker = self._d1_limits_suspended_for_ddl = self.first_row_batch_selector = None
+        self._d1_metadata = self._suspended_d1_limits = self.first_row_batch_selector = None
         self.result_limits.reset_for_new_query()
         authorizer = self._authorizer
         authorizer.allows_vacuum = authorizer.allows_savepoints = False
         authorizer.saw_pragma_setting = authorizer.saw_schema_change = authorizer.saw_writing_pragma = False
         authorizer.last_refusal_error = None
-        self._error_if_write_attempted = refusal
+        self._write_refusal = refusal
         self._current_statement = None
         self.parameter_row_number = 0
         now = boottime()
@@ -212,7 +212,7 @@ class QueryTracer:
 
     def enable_d1_limits_and_metadata(self, metadata: D1MetadataTracker, d1_limits: D1Limits) -> None:
         """Apply Cloudflare D1's result limits to the current query, and collect D1's metadata for its statements."""
-        self._d1_metadata_tracker = metadata
+        self._d1_metadata = metadata
         self._d1_limits = d1_limits
         self.result_limits.apply_d1_limits()
         metadata.start_query()
@@ -250,9 +250,9 @@ class QueryTracer:
         """Record the SQL text that SQLite runs next."""
         # The previous statement may have compiled others, which set these flags.
         self._authorizer.saw_schema_change = self._authorizer.saw_writing_pragma = False
-        if self._d1_limits_suspended_for_ddl is not None:
-            self._d1_limits_suspended_for_ddl.set_limits_suspended(is_suspended=False)
-            self._d1_limits_suspended_for_ddl = None
+        if self._suspended_d1_limits is not None:
+            self._suspended_d1_limits.set_limits_suspended(is_suspended=False)
+            self._suspended_d1_limits = None
         self._current_sql_text = sql
         self._current_sql_characters = len(sql)
         self.consumed_sql_characters = 0
@@ -321,9 +321,9 @@ class QueryTracer:
         if self.consumed_sql_characters != self._current_sql_characters and not self._is_script:
             self._check_single_statement()
         self._current_statement = StatementRun(compiled, now, self._connection.total_changes())
-        if compiled.changes_schema and self._d1_metadata_tracker is not None and self._d1_limits is not None:
-            self._d1_limits_suspended_for_ddl = self._d1_limits
-            self._d1_limits_suspended_for_ddl.set_limits_suspended(is_suspended=True)
+        if compiled.changes_schema and self._d1_metadata is not None and self._d1_limits is not None:
+            self._suspended_d1_limits = self._d1_limits
+            self._suspended_d1_limits.set_limits_suspended(is_suspended=True)
         authorizer.saw_schema_change = authorizer.saw_writing_pragma = authorizer.was_called_since_reset = (
             False
         )
@@ -339,7 +339,7 @@ class QueryTracer:
 
     def raise_if_writes_are_refused(self) -> None:
         """Raise `read_only_error`, or the `refusal` error that `start_query` was given, if there is one."""
-        if (refusal := self._error_if_write_attempted or self.read_only_error) is not None:
+        if (refusal := self._write_refusal or self.read_only_error) is not None:
             # The error is shared between queries, so its traceback must not retain this one.
             raise refusal.with_traceback(None)
 
@@ -390,9 +390,9 @@ class QueryTracer:
             and _TIME_FUNCTION_PATTERN.search(statement.sql)
         ):
             return False
-        if self._d1_limits_suspended_for_ddl is not None:
-            self._d1_limits_suspended_for_ddl.set_limits_suspended(is_suspended=False)
-            self._d1_limits_suspended_for_ddl = None
+        if self._suspended_d1_limits is not None:
+            self._suspended_d1_limits.set_limits_suspended(is_suspended=False)
+            self._suspended_d1_limits = None
         now = boottime()
         self.deadline.raise_if_expired_or_interrupted(now)
         if not cached.readonly:
@@ -421,7 +421,7 @@ class QueryTracer:
         cached = self._statement_cache.get(statement.sql)
         first = self.finished_statements[0]
         connection = self._connection
-        if cached is None or cached.readonly or cached.columns or self._d1_metadata_tracker is not None:
+        if cached is None or cached.readonly or cached.columns or self._d1_metadata is not None:
             return False
         if not params_fit_statement_cache([one for row in statement.rows for one in row]):
             return False
@@ -505,10 +505,10 @@ class QueryTracer:
         ):
             self.last_row_id = current.last_row_id
         current.scanned_row_count = self._scanned_row_count
-        current.changed_database = self._commit_notifier.deliver_pending_commit()
-        if self._d1_metadata_tracker is not None:
+        current.changed_database = self._commits.deliver_pending_commit()
+        if self._d1_metadata is not None:
             current.database_bytes_after, current.changed_database = (
-                self._d1_metadata_tracker.measure_size_and_changed_flag(
+                self._d1_metadata.measure_size_and_changed_flag(
                     current.total_changed_rows, readonly=current.compiled_statement.readonly
                 )
             )
@@ -589,7 +589,7 @@ class QueryTracer:
                 'Run it by itself: `db.execute("VACUUM")`, or `raylite execute NAME --command VACUUM`.',
             )
         self._authorizer.allows_vacuum = True
-        self._commit_notifier.on_commit_start()  # VACUUM does not call the commit hook
+        self._commits.on_commit_start()  # VACUUM does not call the commit hook
 
     def _check_single_statement(self) -> None:
         rest = self.sql_after_current_statement()
@@ -615,7 +615,7 @@ class QueryTracer:
         now = boottime()
         # SQLite also calls the handler after a statement has committed, and would then report it as interrupted.
         if (
-            self._commit_notifier.finished_commit_count < self._commit_notifier.started_commit_count
+            self._commits.finished_commit_count < self._commits.started_commit_count
             and not self._authorizer.allows_vacuum
         ):
             return False

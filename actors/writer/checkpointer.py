@@ -32,46 +32,43 @@ class Checkpointer:
         spawn: SpawnTaskCallback,
     ) -> None:
         self.disk_full_error: StorageFull | None = None
-        self._database_name = name
-        self._database_file = file
+        self._name = name
+        self._file = file
         self._writer = writer
         self._read_pool = reads
         self._leader_state = leader
         self._spawn_task = spawn
-        self._is_checkpoint_in_progress = False
+        self._is_running = False
 
     def wal_limit_error(self) -> StorageFull | Overloaded | None:
         """Return the error for writes while the WAL is too large and awaits a checkpoint, or None."""
-        size = self._database_file.wal_bytes
+        size = self._file.wal_bytes
         if size < limits.WAL_PAUSE_BYTES:
             return None
         bound = (
-            limits.WAL_SNAPSHOT_BYTES
-            if self._read_pool.may_block_wal_restart
-            else self._database_file.wal_limit_bytes
+            limits.WAL_SNAPSHOT_BYTES if self._read_pool.may_block_wal_restart else self._file.wal_limit_bytes
         )
         if size < bound:
             return None
         what = (
-            f"writes to database {self._database_name!r} are paused until its WAL is checkpointed, "
+            f"writes to database {self._name!r} are paused until its WAL is checkpointed, "
             f"because the WAL has reached {bound:,} bytes"
         )
         return self.disk_full_error or Overloaded(what, bound)
 
     def start_if_due(self) -> None:
         """Make a checkpoint the writer's next job, if the WAL is large and no entry waits for a quorum."""
-        if self._database_file.wal_bytes < limits.WAL_CHECKPOINT_BYTES or self._is_checkpoint_in_progress:
+        if self._file.wal_bytes < limits.WAL_CHECKPOINT_BYTES or self._is_running:
             return
         if (
             not self._leader_state.commit_index.uncommitted_chunk_count
             and self._writer.state is not WriterState.CLOSED
         ):
-            self._is_checkpoint_in_progress = True
+            self._is_running = True
             committed = self._leader_state.commit_position
             self._spawn_task(
                 self._await_checkpoint(
-                    self._writer.run_maintenance(partial(self._database_file.checkpoint, committed)),
-                    committed,
+                    self._writer.run_maintenance(partial(self._file.checkpoint, committed)), committed
                 )
             )
 
@@ -93,5 +90,5 @@ class Checkpointer:
         if self.wal_limit_error() is None:
             self._writer.resume_after_checkpoint()
         await asyncio.sleep(pause)
-        self._is_checkpoint_in_progress = False
+        self._is_running = False
         self.start_if_due()

@@ -86,12 +86,12 @@ class PrimaryDatabaseFile:
     ) -> None:
         """Open the file. `deliver` gets every new log chunk in order, even if the write's client no longer waits."""
         self.database_path = generation.database_path
-        self._file_generation = generation
-        self._log_entry_writer = writer
-        self._on_new_log_chunks = deliver
+        self._generation = generation
+        self._entry_writer = writer
+        self._on_new_chunks = deliver
         self._idempotency_keys = generation.idempotency_keys
         self._running_queries: Sequence[Query] = ()
-        self._query_outcomes_to_store: Sequence[ExecutionResult] = ()
+        self._outcomes_to_store: Sequence[ExecutionResult] = ()
         self._open_snapshots = OpenSnapshots()
         self._page_restorer: PageRestorer | None = None
         self.memory_budget = MemoryBudget()
@@ -118,7 +118,7 @@ class PrimaryDatabaseFile:
         A retry whose idempotency key is known does not run, and gets the stored result or error. If the key may
         have been evicted, the query does not run either, and fails with `KeyForgotten`.
         """
-        before = self._log_entry_writer.last_chunk_position
+        before = self._entry_writer.last_chunk_position
         stored = self.find_result_by_idempotency_key(query)
         if stored is not None:
             return stored
@@ -132,7 +132,7 @@ class PrimaryDatabaseFile:
         if (
             query.repeated
             and must_store_outcome(execution)
-            and self._log_entry_writer.last_chunk_position == before
+            and self._entry_writer.last_chunk_position == before
         ):
             # The retry changed nothing, but an earlier attempt may still be in flight, and must not run later.
             self.append_query_outcome_to_log(query, execution)
@@ -145,7 +145,7 @@ class PrimaryDatabaseFile:
         If the write has not run, an error is logged under its key and returned, so that a delayed attempt can
         never run. SQLite is not used.
         """
-        before = self._log_entry_writer.last_chunk_position
+        before = self._entry_writer.last_chunk_position
         stored = self.find_result_by_idempotency_key(query)
         if stored is not None:
             return stored
@@ -158,7 +158,7 @@ class PrimaryDatabaseFile:
     def build_unexecuted_query_result(self, error: Error | None = None) -> JobResult:
         """Return the `JobResult` of a query that is not run. `error` says why."""
         return self.build_job_result(
-            ExecutionResult([], False, error), self._log_entry_writer.last_chunk_position
+            ExecutionResult([], False, error), self._entry_writer.last_chunk_position
         )
 
     def commit_group(self, queries: Sequence[Query], seconds: float) -> list[JobResult]:
@@ -169,7 +169,7 @@ class PrimaryDatabaseFile:
 
         Raises `GroupCommitRolledBack` if a query fails. None of the queries has then taken effect.
         """
-        before = self._log_entry_writer.last_chunk_position
+        before = self._entry_writer.last_chunk_position
         stored = list(map(self.find_result_by_idempotency_key, queries))
         self._running_queries = [query for query, one in zip(queries, stored, strict=True) if one is None]
         try:
@@ -181,7 +181,7 @@ class PrimaryDatabaseFile:
                 )
         finally:
             self._running_queries = ()
-        position = self._log_entry_writer.last_chunk_position
+        position = self._entry_writer.last_chunk_position
         new_results = iter([JobResult(one, position, one.wrote and position != before) for one in executions])
         return [one or next(new_results) for one in stored]
 
@@ -195,11 +195,11 @@ class PrimaryDatabaseFile:
     ) -> Generator[None]:
         """Return a context in which a commit also logs each query's result or error under its idempotency key."""
         self._running_queries = queries
-        self._query_outcomes_to_store = outcomes
+        self._outcomes_to_store = outcomes
         try:
             yield
         finally:
-            self._running_queries = self._query_outcomes_to_store = ()
+            self._running_queries = self._outcomes_to_store = ()
 
     def append_query_outcome_to_log(self, query: Query, outcome: ExecutionResult) -> None:
         """Append a log entry that changes no page, and stores `outcome` under the query's idempotency key.
@@ -207,8 +207,8 @@ class PrimaryDatabaseFile:
         Any other attempt at the query then gets this result or error instead of running.
         """
         with self.store_query_outcomes_on_commit((query,), (outcome,)):
-            self._on_new_log_chunks(
-                [self._log_entry_writer.create_empty_entry(self._encode_query_outcomes([outcome]))]
+            self._on_new_chunks(
+                [self._entry_writer.create_empty_entry(self._encode_query_outcomes([outcome]))]
             )
 
     def build_job_result(self, execution: ExecutionResult, before: Bookmark) -> JobResult:
@@ -216,17 +216,17 @@ class PrimaryDatabaseFile:
 
         `before` was the newest log entry when the query began.
         """
-        position = self._log_entry_writer.last_chunk_position
+        position = self._entry_writer.last_chunk_position
         return JobResult(execution, position, position != before)
 
     @property
     def newest_entry_position(self) -> Bookmark:
         """The newest log entry, which may not be committed yet."""
-        return self._log_entry_writer.last_chunk_position
+        return self._entry_writer.last_chunk_position
 
     def run_on_write_connection(self, write: Callable[[Engine], ExecutionResult]) -> JobResult:
         """Call `write` with the write connection's `Engine`, within the memory budget, and return its result."""
-        before = self._log_entry_writer.last_chunk_position
+        before = self._entry_writer.last_chunk_position
         with self.memory_budget.track_query_memory(self.engine):
             return self.build_job_result(write(self.engine), before)
 
@@ -238,15 +238,13 @@ class PrimaryDatabaseFile:
         """
         from raylite.actors.writer.page_restore import PageRestorer  # noqa: PLC0415 - it imports NumPy
 
-        before = self._log_entry_writer.last_chunk_position
+        before = self._entry_writer.last_chunk_position
         self._page_restorer = self._page_restorer or PageRestorer(self.database_path, self._database_fd)
-        with operations.track(
-            self._file_generation.file_metadata.database_id, "restoring", len(pages)
-        ) as advance:
+        with operations.track(self._generation.file_metadata.database_id, "restoring", len(pages)) as advance:
             self.engine.commit_directly_to_wal(
                 partial(self._page_restorer.commit, source, pages, snapshot.wal_position, advance)
             )
-        position = self._log_entry_writer.last_chunk_position
+        position = self._entry_writer.last_chunk_position
         return before, JobResult(ExecutionResult([], wrote=True), position, position != before)
 
     def snapshot(self) -> tuple[Snapshot, JobResult]:
@@ -254,7 +252,7 @@ class PrimaryDatabaseFile:
         committed_page_one = self._wal_reader.committed_page_one() or os.pread(
             self._database_fd, PAGE_SIZE, 0
         )
-        result = JobResult(ExecutionResult([], False), self._log_entry_writer.last_chunk_position, False)
+        result = JobResult(ExecutionResult([], False), self._entry_writer.last_chunk_position, False)
         snapshot = Snapshot(self.database_path, committed_page_one, lambda: self._wal_reader.used_wal_bytes)
         snapshot.wal_position = self._wal_reader.position
         return self._open_snapshots.add(snapshot), result
@@ -273,12 +271,11 @@ class PrimaryDatabaseFile:
         while commits.finished_commit_count < begun:
             if boottime() > deadline:
                 raise Unreachable(
-                    "the primary",
-                    "the read timed out waiting for a concurrent write to be added to the log",
+                    "the primary", "the read timed out waiting for a concurrent write to be added to the log"
                 )
             machine.current_machine.sleep(pause)
             pause = min(2 * pause, _MAX_COMMIT_POLL_INTERVAL_SECONDS)
-        return self._log_entry_writer.last_entry_position
+        return self._entry_writer.last_entry_position
 
     @property
     def wal_bytes(self) -> int:
@@ -297,27 +294,27 @@ class PrimaryDatabaseFile:
 
     def append_membership_change_to_log(self, members: Members) -> None:
         """Create a log entry that changes the database's set of followers, and pass it on for replication."""
-        self._on_new_log_chunks([self._log_entry_writer.create_membership_entry(members)])
+        self._on_new_chunks([self._entry_writer.create_membership_entry(members)])
 
     def checkpoint(self, committed: Bookmark) -> int:
         """Checkpoint the WAL, unless it has log entries after `committed`, the position that a quorum has stored.
 
         Return the bytes of the WAL that are still in use, which is 0 after a complete checkpoint.
         """
-        if committed.digest != self._log_entry_writer.last_chunk_position.digest:
+        if committed.digest != self._entry_writer.last_chunk_position.digest:
             return self._wal_reader.used_wal_bytes
-        self._file_generation.set_replay_target_position(committed)
+        self._generation.set_replay_target_position(committed)
         frames, copied = self.engine.checkpoint_passive()
         if frames != copied:
             return self._wal_reader.used_wal_bytes
-        self._file_generation.set_applied_position(committed, self._idempotency_keys)
+        self._generation.set_applied_position(committed, self._idempotency_keys)
         self._wal_reader.reset_used_wal_bytes()
         return self._wal_reader.used_wal_bytes
 
     def check_integrity(self, actor: str, region: str) -> DatabaseFileCheck:
         """Check the integrity of the whole database file in one read transaction."""
         return check_file_integrity_and_digest(
-            self.engine, actor, region, self._log_entry_writer.last_chunk_position
+            self.engine, actor, region, self._entry_writer.last_chunk_position
         )
 
     def release_memory(self) -> None:
@@ -344,7 +341,7 @@ class PrimaryDatabaseFile:
         """
         if not query.key:
             return None
-        tail = self._log_entry_writer.last_chunk_position
+        tail = self._entry_writer.last_chunk_position
         stored = self._idempotency_keys.find_write_result(query.key)
         sequence = 0
         if stored is not None:
@@ -368,24 +365,22 @@ class PrimaryDatabaseFile:
             for query, execution in zip(self._running_queries, executions, strict=bool(executions))
             if query.key and (execution.wrote or query.repeated)
         ]
-        self._idempotency_keys.add_write_results(
-            self._log_entry_writer.last_chunk_position.sequence + 1, notes
-        )
+        self._idempotency_keys.add_write_results(self._entry_writer.last_chunk_position.sequence + 1, notes)
         return encode_idempotency_records(notes)
 
     def _create_log_entry_for_commit(self, frames: int, executions: Sequence[ExecutionResult]) -> None:
         commit = self._wal_reader.read_commit(frames)
         pages = commit.page_and_frame_numbers
-        notes = self._encode_query_outcomes(self._query_outcomes_to_store or executions)
+        notes = self._encode_query_outcomes(self._outcomes_to_store or executions)
         chunks: list[NewlyWrittenChunk] = []
         chunk_bytes = 0
-        for one in self._log_entry_writer.create_write_entry(
+        for one in self._entry_writer.create_write_entry(
             commit.page_size, commit.database_page_count, pages, self._wal_reader.read_page, notes
         ):
             chunks.append(one)
             chunk_bytes += one.size_bytes
             if chunk_bytes >= limits.MAX_APPEND_MESSAGE_BYTES:
-                self._on_new_log_chunks(chunks)
+                self._on_new_chunks(chunks)
                 chunks = []
                 chunk_bytes = 0
-        self._on_new_log_chunks(chunks)
+        self._on_new_chunks(chunks)

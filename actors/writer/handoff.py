@@ -19,22 +19,22 @@ class LogChunkHandoffQueue:
     """
 
     def __init__(self, deliver: Callable[[Sequence[NewlyWrittenChunk]], None]) -> None:
-        self._on_new_log_chunks = deliver
+        self._on_new_chunks = deliver
         self._is_closed = False
         self._pending_chunks: deque[Sequence[NewlyWrittenChunk]] = deque()
-        self._put_allowed_event = machine.current_machine.new_threading_event()
-        self._put_allowed_event.set()
+        self._put_allowed = machine.current_machine.new_threading_event()
+        self._put_allowed.set()
 
     @property
     def would_block(self) -> bool:
         """Whether adding chunks would block the writer's thread, because too many chunks await a quorum."""
-        return not self._put_allowed_event.is_set()
+        return not self._put_allowed.is_set()
 
     def put(self, chunks: Sequence[NewlyWrittenChunk]) -> None:
         """Queue new log chunks for the event loop. Blocks the writer's thread while too many await a quorum."""
         if not self._is_closed:
             self._pending_chunks.append(chunks)
-            self._put_allowed_event.wait(limits.CONFIRM_SECONDS)
+            self._put_allowed.wait(limits.CONFIRM_SECONDS)
 
     def update_backpressure(self, leader: Leader | None) -> None:
         """Make `put` block while too many chunks await a quorum, and unblock it otherwise.
@@ -47,9 +47,9 @@ class LogChunkHandoffQueue:
             and leader.chunk_window.end_chunk_ordinal - leader.commit_index.quorum_acked_chunk_ordinal
             > limits.MAX_UNCOMMITTED_LOG_CHUNKS
         ):
-            self._put_allowed_event.clear()
+            self._put_allowed.clear()
         else:
-            self._put_allowed_event.set()
+            self._put_allowed.set()
 
     def flush(self) -> None:
         """Pass the queued chunks to the `deliver` callback, on the event loop.
@@ -59,8 +59,8 @@ class LogChunkHandoffQueue:
         chunks: list[NewlyWrittenChunk] = []
         while self._pending_chunks:
             chunks += self._pending_chunks.popleft()
-        if (chunks or not self._put_allowed_event.is_set()) and not self._is_closed:
-            self._on_new_log_chunks(chunks)
+        if (chunks or not self._put_allowed.is_set()) and not self._is_closed:
+            self._on_new_chunks(chunks)
 
     def close(self) -> None:
         """Stop passing log chunks on for replication, and unblock the writer's thread.
@@ -68,4 +68,4 @@ class LogChunkHandoffQueue:
         Queued and later chunks are discarded, because clients were told that those writes were not applied.
         """
         self._is_closed = True
-        self._put_allowed_event.set()  # nothing more will be committed, and `stop` waits for the thread
+        self._put_allowed.set()  # nothing more will be committed, and `stop` waits for the thread

@@ -19,7 +19,7 @@ _QUERY_MODES_ALLOWING_GROUP_COMMIT: Final = (Mode.RUN, Mode.BATCH)
 class QueryJob(WriteJob):
     """The write job for a query that may write, a step of an interactive transaction, or an idempotency key lookup."""
 
-    __slots__ = ("_should_record_query_plan",)
+    __slots__ = ("_should_record_plan",)
 
     def __init__(self, query: Query, arrived: float, seconds: float) -> None:
         # A retry runs alone, because its outcome is stored even if it changes nothing.
@@ -29,7 +29,7 @@ class QueryJob(WriteJob):
             and all(may_use_statement_cache(one.sql) for one in query.statements)
         )
         super().__init__(query, arrived, seconds, may_group)
-        self._should_record_query_plan = False
+        self._should_record_plan = False
 
     def run(self, file: PrimaryDatabaseFile, seconds: float, refusal: Error | None) -> JobResult:
         """Run the query or, if the client only asks whether a write took effect, look up its idempotency key."""
@@ -37,7 +37,7 @@ class QueryJob(WriteJob):
         if query.mode is Mode.SETTLE:
             return file.resolve_in_doubt_write(query)
         result = file.run_query(query, seconds, refusal, self.cursor)
-        if self._should_record_query_plan and result.execution_result.error is None:
+        if self._should_record_plan and result.execution_result.error is None:
             file.engine.record_successful_query(query)
         return result
 
@@ -52,7 +52,7 @@ class QueryJob(WriteJob):
         if transaction is not None and query.mode is Mode.COMMIT:
             return transaction.may_commit_on_event_loop
         is_point = file.engine.is_point_query(query)
-        self._should_record_query_plan = not is_point
+        self._should_record_plan = not is_point
         if transaction is not None and not (is_point and query.step < limits.MAX_GROUP_COMMIT_QUERIES):
             transaction.may_commit_on_event_loop = False
         return is_point
@@ -76,12 +76,12 @@ class QueryGroupCommit(GroupCommit):
 
     def __init__(self, jobs: Sequence[WriteJob], file: PrimaryDatabaseFile) -> None:
         super().__init__(jobs)
-        self._database_file = file
+        self._file = file
 
     def run(self) -> None:
         """Commit all queries or none."""
         try:
-            results = self._database_file.commit_group(
+            results = self._file.commit_group(
                 [job.query for job in self.jobs], limits.SLOW_QUERY_THRESHOLD_SECONDS
             )
         except GroupCommitRolledBack as error:

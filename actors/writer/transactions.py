@@ -30,15 +30,13 @@ class TransactionManager:
     """
 
     def __init__(self, name: str, writer: Writer, idleness: IdleTimer, config: Config) -> None:
-        self._database_name = name
+        self._name = name
         self._writer = writer
-        self._database_idle_timer = idleness
+        self._idle_timer = idleness
         self._config = config
-        self._open_transactions: dict[str, InteractiveTransaction] = {}
-        self._end_reasons_by_transaction_id: BoundedStringKeyCache[str] = BoundedStringKeyCache(
-            limits.WAITING_QUERIES
-        )
-        self._clients_watched_for_disconnect: set[Connection] = set()
+        self._open: dict[str, InteractiveTransaction] = {}
+        self._end_reasons: BoundedStringKeyCache[str] = BoundedStringKeyCache(limits.WAITING_QUERIES)
+        self._watched_clients: set[Connection] = set()
 
     def attach_job_to_transaction(self, job: WriteJob, caller: Connection | None) -> None:
         """Register the job as the next query of its interactive transaction. The first query begins it.
@@ -50,7 +48,7 @@ class TransactionManager:
         """
         query = job.query
         name = query.transaction.hex()
-        transaction = self._open_transactions.get(name)
+        transaction = self._open.get(name)
         is_idle = transaction is not None and transaction.state is TransactionState.IDLE
         last_step = transaction.latest_query_job.query.step if transaction else 0
         if query.mode is Mode.COMMIT:
@@ -61,17 +59,17 @@ class TransactionManager:
         if query.mode is Mode.ROLLBACK and not is_idle:
             if transaction is not None:
                 self._abort(transaction, _ROLLED_BACK_REASON)
-            elif name not in self._end_reasons_by_transaction_id:  # the first query may still be in flight
-                self._end_reasons_by_transaction_id.put(name, _ROLLED_BACK_REASON)
+            elif name not in self._end_reasons:  # the first query may still be in flight
+                self._end_reasons.put(name, _ROLLED_BACK_REASON)
             raise self.build_transaction_lost_error(query)
         if transaction is None:
-            if query.step or name in self._end_reasons_by_transaction_id:
+            if query.step or name in self._end_reasons:
                 raise self.build_transaction_lost_error(query)
             job.transaction = self._begin(name, job, caller)
             return
         if not is_idle or (query.step <= last_step and query.mode is not Mode.COMMIT):
             raise TransactionLost(
-                self._database_name, "the primary received a query of this transaction twice or out of order"
+                self._name, "the primary received a query of this transaction twice or out of order"
             )
         transaction.state = TransactionState.BUSY
         transaction.latest_query_job = job
@@ -105,10 +103,10 @@ class TransactionManager:
     def build_transaction_lost_error(self, query: Query) -> TransactionLost:
         """Return the error for a query whose transaction is not open."""
         name = query.transaction.hex()
-        transaction = self._open_transactions.get(name)
+        transaction = self._open.get(name)
         return TransactionLost(
-            self._database_name,
-            (transaction.end_reason if transaction else self._end_reasons_by_transaction_id.get(name))
+            self._name,
+            (transaction.end_reason if transaction else self._end_reasons.get(name))
             or _UNKNOWN_TRANSACTION_REASON,
         )
 
@@ -117,30 +115,28 @@ class TransactionManager:
         """The first query and the start time of each transaction that waits for its client."""
         return [
             (one.first_query, one.deadline - self._config.transaction_seconds)
-            for one in self._open_transactions.values()
+            for one in self._open.values()
             if one.state is TransactionState.IDLE
         ]
 
     def cancel_by_query_id(self, number: int) -> None:
         """Roll back the open transaction whose first query has the id `number`, as `raylite queries` shows it."""
-        for transaction in [
-            one for one in self._open_transactions.values() if one.first_query.number == number
-        ]:
+        for transaction in [one for one in self._open.values() if one.first_query.number == number]:
             self._abort(transaction, "the transaction was cancelled")
 
     def stop(self) -> None:
         """Abort all open transactions, because the primary is stopping."""
-        for transaction in [*self._open_transactions.values()]:
+        for transaction in [*self._open.values()]:
             self._abort(transaction, "the primary stopped")
 
     def _begin(self, name: str, job: WriteJob, caller: Connection | None) -> InteractiveTransaction:
         statements = job.query.statements
         sql = f"(idle in a transaction that began with) {statements[0].sql if statements else ''}"
         first = msgspec.structs.replace(job.query, statements=(Statement(sql),))
-        transaction = self._open_transactions[name] = InteractiveTransaction(name, caller, first, job)
-        self._database_idle_timer.adjust_operations_in_progress(1)
-        if caller is not None and caller not in self._clients_watched_for_disconnect:
-            self._clients_watched_for_disconnect.add(caller)
+        transaction = self._open[name] = InteractiveTransaction(name, caller, first, job)
+        self._idle_timer.adjust_operations_in_progress(1)
+        if caller is not None and caller not in self._watched_clients:
+            self._watched_clients.add(caller)
             caller.on_closed(lambda _: self._on_client_disconnected(caller))
         return transaction
 
@@ -163,10 +159,8 @@ class TransactionManager:
         self._abort(transaction, reason)
 
     def _on_client_disconnected(self, caller: Connection) -> None:
-        self._clients_watched_for_disconnect.discard(caller)
-        for transaction in [
-            one for one in self._open_transactions.values() if one.client_connection is caller
-        ]:
+        self._watched_clients.discard(caller)
+        for transaction in [one for one in self._open.values() if one.client_connection is caller]:
             self._abort(transaction, "the client's connection to the primary was closed")
 
     def _abort(self, transaction: InteractiveTransaction, reason: str) -> None:
@@ -180,6 +174,6 @@ class TransactionManager:
             transaction.timeout_timer.cancel()
         transaction.state = TransactionState.ENDED
         transaction.end_reason = transaction.end_reason or reason
-        del self._open_transactions[transaction.transaction_id]
-        self._end_reasons_by_transaction_id.put(transaction.transaction_id, transaction.end_reason)
-        self._database_idle_timer.adjust_operations_in_progress(-1)
+        del self._open[transaction.transaction_id]
+        self._end_reasons.put(transaction.transaction_id, transaction.end_reason)
+        self._idle_timer.adjust_operations_in_progress(-1)

@@ -127,27 +127,27 @@ class Writer:
         owner: WriterToPrimaryCallbacks,
         transaction_seconds: float,
     ) -> None:
-        self._database_name = name
-        self._database_file = file
-        self._worker_threads = workers
-        self._primary_callbacks = owner
-        self._log_chunk_handoff_queue = handoff
+        self._name = name
+        self._file = file
+        self._workers = workers
+        self._primary = owner
+        self._outbox = handoff
         self._transaction_timeout_seconds = transaction_seconds
         self._loop = asyncio.get_running_loop()
         self.state = WriterState.IDLE
         self.open_transaction: InteractiveTransaction | None = None
         self.has_commit_missing_from_log = False
-        self._write_job_queue = RequestQueue[WriteJob](self._on_queue_timeout)
-        self._high_priority_job_queue = RequestQueue[WriteJob](self._on_queue_timeout)
-        self._awaiting_checkpoint_queue = RequestQueue[WriteJob](self._on_checkpoint_wait_timeout)
-        self._jobs_awaiting_group_resource = RequestQueue[WriteJob](self._on_resource_wait_timeout)
-        self._running_group_commit: GroupCommit | None = None
+        self._queue = RequestQueue[WriteJob](self._on_queue_timeout)
+        self._priority_queue = RequestQueue[WriteJob](self._on_queue_timeout)
+        self._checkpoint_waiters = RequestQueue[WriteJob](self._on_checkpoint_wait_timeout)
+        self._resource_waiters = RequestQueue[WriteJob](self._on_resource_wait_timeout)
+        self._running_group: GroupCommit | None = None
         self._maintenance_queue: deque[tuple[Callable[[], Any], asyncio.Future[Any]]] = deque()
         self._running_jobs: Sequence[WriteJob] | None = None
-        self._group_commit_wait_timer: asyncio.TimerHandle | None = None
-        self._is_starting_queued_jobs = False
+        self._group_timer: asyncio.TimerHandle | None = None
+        self._is_starting = False
         file.memory_budget = workers.resources.memory_budget
-        self._allows_jobs_on_event_loop = workers.resources.allows_sql_on_event_loop
+        self._may_use_event_loop = workers.resources.allows_sql_on_event_loop
         workers.add_idle_callback(self._release_memory)
         workers.record_activity()
 
@@ -159,7 +159,7 @@ class Writer:
     @property
     def is_next_job_speculative(self) -> bool:
         """Whether a transaction is queued next that can run before earlier entries have a quorum."""
-        job = self._write_job_queue.first()
+        job = self._queue.first()
         return job is not None and type(job.query) is SpeculativeQuery
 
     def submit(self, job: WriteJob) -> None:
@@ -167,39 +167,36 @@ class Writer:
         query = job.query
         limit = limits.WAITING_QUERIES
         if self.state is WriterState.CLOSED:
-            self._primary_callbacks.fail_request(job, self._build_writer_closed_error())
+            self._primary.fail_request(job, self._build_writer_closed_error())
         elif query.mode is Mode.SETTLE or (
             self.open_transaction is not None and job.transaction is self.open_transaction
         ):
-            self._high_priority_job_queue.push(job)
+            self._priority_queue.push(job)
             self._start_queued_jobs()
         elif (
-            len(self._write_job_queue)
-            + len(self._awaiting_checkpoint_queue)
-            + len(self._jobs_awaiting_group_resource)
-            >= limit
+            len(self._queue) + len(self._checkpoint_waiters) + len(self._resource_waiters) >= limit
             and not query.repeated
         ):
             # A retry is exempt, because only the writer can tell its client the outcome of the write.
-            what = f"the write queue of database {self._database_name!r} is full ({limit:,} writes)"
-            self._primary_callbacks.fail_request(job, Overloaded(what, limit, SEE_QUERIES_COMMAND_HINT))
+            what = f"the write queue of database {self._name!r} is full ({limit:,} writes)"
+            self._primary.fail_request(job, Overloaded(what, limit, SEE_QUERIES_COMMAND_HINT))
         elif job.may_join_group_commit:
             job.group_commit_wait_deadline = boottime() + limits.GROUP_COMMIT_WAIT_SECONDS
-            self._write_job_queue.push(job)
-            if len(self._write_job_queue) == 1:  # jobs that arrived together join the group first
+            self._queue.push(job)
+            if len(self._queue) == 1:  # jobs that arrived together join the group first
                 self.start_next_job_soon()
         else:
-            self._write_job_queue.push(job)
+            self._queue.push(job)
             self._start_queued_jobs()
 
     def reject_if_queued(self, job: WriteJob, error: Error) -> None:
         """Remove a job from the queue and fail it with `error`. Do nothing if it is no longer queued."""
         if (
-            self._write_job_queue.remove(job)
-            or self._high_priority_job_queue.remove(job)
-            or self._awaiting_checkpoint_queue.remove(job)
+            self._queue.remove(job)
+            or self._priority_queue.remove(job)
+            or self._checkpoint_waiters.remove(job)
         ):
-            self._primary_callbacks.fail_request(job, error)
+            self._primary.fail_request(job, error)
             self.start_next_job_soon()
 
     def run_maintenance(self, function: Callable[[], _ResultT]) -> asyncio.Future[_ResultT]:
@@ -221,20 +218,20 @@ class Writer:
         The transaction's `end_reason` must be set first.
         """
         job = transaction.latest_query_job
-        self.reject_if_queued(job, TransactionLost(self._database_name, transaction.end_reason))
+        self.reject_if_queued(job, TransactionLost(self._name, transaction.end_reason))
         if job.state is RequestState.RUNNING and job.query.mode is not Mode.COMMIT:
-            self._database_file.engine.interrupt()
+            self._file.engine.interrupt()
         self._loop.call_soon(self._start_queued_jobs)
 
     def resume_after_checkpoint(self) -> None:
         """Requeue the writes that waited for a checkpoint, ahead of newer jobs."""
-        for job in reversed(self._awaiting_checkpoint_queue.drain()):
-            self._write_job_queue.push(job, front=True)
+        for job in reversed(self._checkpoint_waiters.drain()):
+            self._queue.push(job, front=True)
         self.start_next_job_soon()
 
     def start_next_job_soon(self) -> None:
         """Try to start the next queued job, once the event loop has handled its current events."""
-        if self._write_job_queue:
+        if self._queue:
             self._loop.call_soon(self._start_queued_jobs)
 
     def stop(self) -> None:
@@ -243,18 +240,18 @@ class Writer:
         A running job that is not part of a group commit continues.
         """
         self._apply_state_transition(WriterEvent.CLOSE)
-        if self._group_commit_wait_timer is not None:
-            self._group_commit_wait_timer.cancel()
+        if self._group_timer is not None:
+            self._group_timer.cancel()
         for queue in (
-            self._high_priority_job_queue,
-            self._awaiting_checkpoint_queue,
-            self._jobs_awaiting_group_resource,
-            self._write_job_queue,
+            self._priority_queue,
+            self._checkpoint_waiters,
+            self._resource_waiters,
+            self._queue,
         ):
             for job in queue.drain():
-                self._primary_callbacks.fail_request(job, self._build_writer_closed_error())
-        if self._running_group_commit is not None:
-            self._running_group_commit.interrupt()
+                self._primary.fail_request(job, self._build_writer_closed_error())
+        if self._running_group is not None:
+            self._running_group.interrupt()
         while self._maintenance_queue:
             future = self._maintenance_queue.popleft()[1]
             if not future.done():
@@ -268,42 +265,42 @@ class Writer:
 
         def has_ended() -> bool:
             if self._running_jobs:  # maintenance is never interrupted
-                self._database_file.engine.interrupt()
+                self._file.engine.interrupt()
             return self._running_jobs is None
 
         await wait_until(has_ended)
 
     def _release_memory(self) -> None:
         if self.state is not WriterState.CLOSED:
-            self._database_file.release_memory()
+            self._file.release_memory()
 
     # Choosing the next job
 
     def _start_queued_jobs(self) -> None:
-        if self._is_starting_queued_jobs:
+        if self._is_starting:
             return
-        self._is_starting_queued_jobs = True
+        self._is_starting = True
         try:
             while self.state in (WriterState.IDLE, WriterState.IN_TRANSACTION) and self._start_next_job():
                 pass
         except Exception as error:  # noqa: BLE001 - the loop would only log it, and jobs would wait for ever
-            self._primary_callbacks.crash_primary_on_bug(error)
+            self._primary.crash_primary_on_bug(error)
         finally:
-            self._is_starting_queued_jobs = False
+            self._is_starting = False
 
     def _start_next_job(self) -> bool:
-        if (job := self._high_priority_job_queue.first()) is not None:
-            self._high_priority_job_queue.remove(job)
+        if (job := self._priority_queue.first()) is not None:
+            self._priority_queue.remove(job)
             self._start_single_job(job, None)
         elif self.open_transaction is not None:
             if not self.open_transaction.end_reason:
                 return False
-            self._run_on_write_connection((), self._database_file.engine.roll_back, self._on_rollback_ended)
+            self._run_on_write_connection((), self._file.engine.roll_back, self._on_rollback_ended)
         elif self._maintenance_queue:
             function, future = self._maintenance_queue.popleft()
             if not future.cancelled():
                 self._run_on_write_connection((), function, partial(resolve_future_from_job, future))
-        elif (job := self._write_job_queue.first()) is not None:
+        elif (job := self._queue.first()) is not None:
             return self._start_head_of_queue(job)
         else:
             return False
@@ -311,40 +308,40 @@ class Writer:
 
     def _start_head_of_queue(self, head: WriteJob) -> bool:
         now = boottime()
-        wal_refusal = self._primary_callbacks.wal_limit_error()
+        wal_refusal = self._primary.wal_limit_error()
         if now >= head.deadline:  # the queue's timer is late
-            self._write_job_queue.remove(head)
+            self._queue.remove(head)
             self._on_queue_timeout(head)
             return True
         if wal_refusal is not None and (head.transaction is not None or head.requires_group_commit):
             # A transaction or a group cannot pause once it has begun.
-            self._write_job_queue.remove(head)
-            self._awaiting_checkpoint_queue.push(head)
+            self._queue.remove(head)
+            self._checkpoint_waiters.push(head)
             return True
         group = [head]
         if (
             head.may_join_group_commit
             and wal_refusal is None
-            and self._primary_callbacks.write_rejection_error() is None
+            and self._primary.write_rejection_error() is None
         ):
-            if now < head.group_commit_wait_deadline and self._primary_callbacks.is_awaiting_quorum():
-                if self._group_commit_wait_timer is None:
-                    self._group_commit_wait_timer = self._loop.call_later(
+            if now < head.group_commit_wait_deadline and self._primary.is_awaiting_quorum():
+                if self._group_timer is None:
+                    self._group_timer = self._loop.call_later(
                         head.group_commit_wait_deadline - now, self._end_group_commit_wait, head
                     )
                 return False
             kind = head.group_commit_compatibility_key
             candidates = [
                 one
-                for one in islice(self._write_job_queue, limits.MAX_GROUP_COMMIT_QUERIES)
+                for one in islice(self._queue, limits.MAX_GROUP_COMMIT_QUERIES)
                 if one.group_commit_compatibility_key == kind
             ]
             group = _take_group(candidates, now)
-        if self._group_commit_wait_timer is not None:
-            self._group_commit_wait_timer.cancel()
-            self._group_commit_wait_timer = None
+        if self._group_timer is not None:
+            self._group_timer.cancel()
+            self._group_timer = None
         for job in group:
-            self._write_job_queue.remove(job)
+            self._queue.remove(job)
         if len(group) > 1 or head.requires_group_commit:
             self._start_group_commit(group)
         else:
@@ -352,16 +349,16 @@ class Writer:
         return True
 
     def _end_group_commit_wait(self, head: WriteJob) -> None:
-        self._group_commit_wait_timer = None
+        self._group_timer = None
         head.group_commit_wait_deadline = 0.0
         self._start_queued_jobs()
 
     # Running a job
 
     def _start_single_job(self, job: WriteJob, wal_refusal: Error | None) -> None:
-        file = self._database_file
+        file = self._file
         deadline = job.deadline
-        refusal = self._primary_callbacks.write_rejection_error() or wal_refusal
+        refusal = self._primary.write_rejection_error() or wal_refusal
         if (transaction := job.transaction) is not None:
             self.open_transaction = transaction
             transaction.deadline = min(transaction.deadline, boottime() + self._transaction_timeout_seconds)
@@ -370,42 +367,33 @@ class Writer:
         def run() -> JobResult:
             # `abort_transaction` may have interrupted the engine before the statement began.
             if transaction is not None and transaction.end_reason:
-                return file.build_unexecuted_query_result(
-                    TransactionLost(self._database_name, transaction.end_reason)
-                )
+                return file.build_unexecuted_query_result(TransactionLost(self._name, transaction.end_reason))
             return job.run(file, deadline - boottime(), refusal)
 
-        is_short = self._allows_jobs_on_event_loop and job.may_run_on_event_loop(file)
-        inline = (
-            is_short
-            and self._worker_threads.may_block_event_loop
-            and not self._log_chunk_handoff_queue.would_block
-        )
+        is_short = self._may_use_event_loop and job.may_run_on_event_loop(file)
+        inline = is_short and self._workers.may_block_event_loop and not self._outbox.would_block
         self._run_on_write_connection(
             (job,), run, partial(self._on_job_ended, job, wal_refusal), inline=inline
         )
 
     def _start_group_commit(self, jobs: Sequence[WriteJob]) -> None:
-        group = self._running_group_commit = jobs[0].create_group_commit(
-            jobs,
-            self._database_file,
-            self._primary_callbacks.write_rejection_error(),
-            self._on_group_resource_ready,
+        group = self._running_group = jobs[0].create_group_commit(
+            jobs, self._file, self._primary.write_rejection_error(), self._on_group_resource_ready
         )
         if group is None:
             for job in jobs:
-                self._jobs_awaiting_group_resource.push(job)
+                self._resource_waiters.push(job)
         else:
             self._run_on_write_connection(jobs, group.run, partial(self._on_group_commit_ended, group))
 
     def _on_group_resource_ready(self, error: Error | None) -> None:
-        waiting = self._jobs_awaiting_group_resource.drain()
+        waiting = self._resource_waiters.drain()
         if error is not None:
             for job in waiting:
-                self._primary_callbacks.fail_request(job, error)
+                self._primary.fail_request(job, error)
             return
         for job in reversed(waiting):
-            self._write_job_queue.push(job, front=True)
+            self._queue.push(job, front=True)
         self._start_queued_jobs()
 
     def _run_on_write_connection(
@@ -419,8 +407,8 @@ class Writer:
         def done(work: ThreadJob[_ResultT]) -> None:
             self._running_jobs = None
             # New log entries reach the core before the responses that wait for them.
-            self._log_chunk_handoff_queue.flush()
-            if not self._database_file.engine.in_transaction:
+            self._outbox.flush()
+            if not self._file.engine.in_transaction:
                 self.open_transaction = None
             self._apply_state_transition(
                 WriterEvent.END_JOB if self.open_transaction is None else WriterEvent.END_JOB_IN_TRANSACTION
@@ -433,35 +421,35 @@ class Writer:
         for job in jobs:
             job.apply_event(RequestEvent.START)
         if inline:
-            self._worker_threads.run_on_event_loop(function, done)
+            self._workers.run_on_event_loop(function, done)
         else:
-            self._worker_threads.start_job(function, done, self._poll_running_job, wait=True)
+            self._workers.start_job(function, done, self._poll_running_job, wait=True)
 
     def _on_job_ended(self, job: WriteJob, wal_refusal: Error | None, work: ThreadJob[JobResult]) -> None:
         try:
             result = work.result()
         except Exception as error:  # noqa: BLE001 - `_handle_job_error` raises what is not a raylite error
-            self._primary_callbacks.fail_request(job, self._handle_job_error(error))
+            self._primary.fail_request(job, self._handle_job_error(error))
             return
         if wal_refusal is None or result.execution_result.error is not wal_refusal:
-            self._primary_callbacks.on_write_finished(job, result)
+            self._primary.on_write_finished(job, result)
         elif self._prepare_for_requeue(job):
-            self._awaiting_checkpoint_queue.push(job)
+            self._checkpoint_waiters.push(job)
 
     def _on_group_commit_ended(self, group: GroupCommit, work: ThreadJob[None]) -> None:
-        self._running_group_commit = None
+        self._running_group = None
         group.close()
         try:
             work.result()
         except Exception as error:  # noqa: BLE001 - as in `_on_job_ended`
             cause = self._handle_job_error(error)
             for job in group.jobs:
-                self._primary_callbacks.fail_request(job, OutcomeUnknown(self._database_name, cause.summary))
+                self._primary.fail_request(job, OutcomeUnknown(self._name, cause.summary))
             return
         if group.rollback_cause is not None:
             self._stop_if_commit_missing_from_log(group.rollback_cause)
         for job, result in group.finished_jobs:
-            self._primary_callbacks.on_write_finished(job, result)
+            self._primary.on_write_finished(job, result)
         if len(group.finished_jobs) < len(group.jobs):
             for job in group.jobs_to_run_alone:
                 job.may_join_group_commit = False
@@ -471,14 +459,14 @@ class Writer:
         for job in last_first:
             if self._prepare_for_requeue(job):
                 job.group_commit_wait_deadline = 0.0
-                self._write_job_queue.push(job, front=True)
+                self._queue.push(job, front=True)
 
     def _prepare_for_requeue(self, job: WriteJob) -> bool:
         if job.is_finished:
             return False
         job.apply_event(RequestEvent.REQUEUE)
         if self.state is WriterState.CLOSED:
-            self._primary_callbacks.fail_request(job, self._build_writer_closed_error())
+            self._primary.fail_request(job, self._build_writer_closed_error())
         return not job.is_finished
 
     def _on_rollback_ended(self, work: ThreadJob[None]) -> None:
@@ -487,7 +475,7 @@ class Writer:
         except Exception as error:  # noqa: BLE001 - the connection may still hold uncommitted changes
             self.has_commit_missing_from_log = True
             self.stop()
-            self._primary_callbacks.report_corruption(error)
+            self._primary.report_corruption(error)
 
     def _handle_job_error(self, error: Exception) -> Error:
         self._stop_if_commit_missing_from_log(error)
@@ -496,32 +484,32 @@ class Writer:
         return error
 
     def _stop_if_commit_missing_from_log(self, error: Exception) -> None:
-        if self._database_file.has_commit_missing_from_log:
+        if self._file.has_commit_missing_from_log:
             self.has_commit_missing_from_log = True
             self.stop()
-            self._primary_callbacks.report_corruption(error)
+            self._primary.report_corruption(error)
 
     def _poll_running_job(self) -> None:
-        self._log_chunk_handoff_queue.flush()  # a script or a large transaction produces log entries while it runs
-        if self._running_group_commit is not None:
-            self._requeue_at_front(self._running_group_commit.take_unstarted_jobs())
-        error = interrupt_overdue_statement(self._database_file.engine)
+        self._outbox.flush()  # a script or a large transaction produces log entries while it runs
+        if self._running_group is not None:
+            self._requeue_at_front(self._running_group.take_unstarted_jobs())
+        error = interrupt_overdue_statement(self._file.engine)
         if error is None:
             return
         running = self._running_jobs or ()
         if len(running) > 1 and boottime() < max(one.deadline for one in running) + limits.STUCK_SECONDS:
             return  # a group is interrupted early, but its queries have their own timeouts
-        self._worker_threads.mark_job_stuck()
-        self._primary_callbacks.on_statement_stuck(error)  # from here on no log entry leaves this process
+        self._workers.mark_job_stuck()
+        self._primary.on_statement_stuck(error)  # from here on no log entry leaves this process
         self.stop()
         reason = f"another query that was to commit together with this one failed: {error.summary}"
         for job in running:
             if job.query.mode is Mode.SCRIPT:  # its earlier statements have committed
-                self._primary_callbacks.fail_request(job, OutcomeUnknown(self._database_name, error.summary))
-            elif len(running) == 1 or job.query is self._database_file.engine.running_query:
-                self._primary_callbacks.fail_request(job, error)
+                self._primary.fail_request(job, OutcomeUnknown(self._name, error.summary))
+            elif len(running) == 1 or job.query is self._file.engine.running_query:
+                self._primary.fail_request(job, error)
             else:
-                self._primary_callbacks.fail_request(job, Unreachable("the primary", reason))
+                self._primary.fail_request(job, Unreachable("the primary", reason))
 
     def _apply_state_transition(self, event: WriterEvent) -> None:
         self.state = WRITER_TRANSITIONS[self.state, event]
@@ -530,30 +518,26 @@ class Writer:
 
     def _on_queue_timeout(self, job: WriteJob) -> None:
         blocker = "earlier queries" if self.open_transaction is None else "an open transaction"
-        what = f"the query timed out waiting for {blocker} on database {self._database_name!r}"
-        self._primary_callbacks.fail_request(
-            job, Overloaded(what, len(self._write_job_queue), SEE_QUERIES_COMMAND_HINT)
-        )
+        what = f"the query timed out waiting for {blocker} on database {self._name!r}"
+        self._primary.fail_request(job, Overloaded(what, len(self._queue), SEE_QUERIES_COMMAND_HINT))
 
     def _on_checkpoint_wait_timeout(self, job: WriteJob) -> None:
-        refusal = self._primary_callbacks.wal_limit_error()
+        refusal = self._primary.wal_limit_error()
         if refusal is None:
             self._on_queue_timeout(job)
         else:
-            self._primary_callbacks.fail_request(job, refusal)
+            self._primary.fail_request(job, refusal)
 
     def _on_resource_wait_timeout(self, job: WriteJob) -> None:
-        self._primary_callbacks.fail_request(
+        self._primary.fail_request(
             job,
             Overloaded(
-                job.describe_resource_wait_timeout(),
-                len(self._jobs_awaiting_group_resource),
-                SEE_QUERIES_COMMAND_HINT,
+                job.describe_resource_wait_timeout(), len(self._resource_waiters), SEE_QUERIES_COMMAND_HINT
             ),
         )
 
     def _build_writer_closed_error(self) -> Unreachable:
-        return Unreachable(f"database {self._database_name!r}", "the primary stopped before the query ran")
+        return Unreachable(f"database {self._name!r}", "the primary stopped before the query ran")
 
 
 def _take_group(candidates: Sequence[WriteJob], now: float) -> list[WriteJob]:

@@ -49,9 +49,9 @@ class FunctionCallGroup(GroupCommit):
     ) -> None:
         super().__init__(jobs)
         self.function_process = process
-        self._call_context = context
+        self._context = context
         self._primary_file = file
-        self._error_if_write_attempted = refusal
+        self._write_refusal = refusal
         self._unstarted_jobs = deque(
             jobs[1:]
         )  # the thread takes from the left, and the event loop from the right
@@ -65,7 +65,7 @@ class FunctionCallGroup(GroupCommit):
 
     def close(self) -> None:
         """Return the group's function process to the process pool."""
-        self._call_context.process_pool.release(self.function_process)
+        self._context.process_pool.release(self.function_process)
 
     def take_unstarted_jobs(self) -> list[WriteJob]:
         """Remove and return the calls that have not started, last first, once the time to start calls is over.
@@ -159,7 +159,9 @@ class FunctionCallGroup(GroupCommit):
         if result is None and call.number in cancelled_query_numbers:
             result = file.build_unexecuted_query_result(Cancelled(f"the function {call.function_name}"))
         if result is None and boottime() >= job.queue_wait_deadline:
-            what = f"the call timed out waiting for earlier queries on database {self._call_context.database_name!r}"
+            what = (
+                f"the call timed out waiting for earlier queries on database {self._context.database_name!r}"
+            )
             result = file.build_unexecuted_query_result(
                 Overloaded(what, len(self.jobs), SEE_QUERIES_COMMAND_HINT)
             )
@@ -176,11 +178,11 @@ class FunctionCallGroup(GroupCommit):
         recording = QueryRecording(free_bytes if len(self.jobs) > 1 else 0)  # a lone call is never replayed
         run = FunctionCallRunner(
             call,
-            self._call_context,
+            self._context,
             file,
             self.function_process,
             recording,
-            self._error_if_write_attempted,
+            self._write_refusal,
             lambda: self._is_interrupted,
         )
         try:
@@ -201,7 +203,7 @@ class FunctionCallGroup(GroupCommit):
 
     def _build_transaction_query(self, mode: Mode, statements: tuple[Statement, ...], step: int) -> Query:
         database = self.jobs[0].query.database
-        seconds = self._call_context.config.transaction_seconds
+        seconds = self._context.config.transaction_seconds
         return Query(
             database, mode, statements, "", seconds, transaction=FUNCTION_CALL_TRANSACTION_ID, step=step
         )

@@ -63,7 +63,7 @@ class FunctionCallJob(WriteJob):
     Later writes may overtake it until a child process is free to run the function.
     """
 
-    __slots__ = ("_job_factory",)
+    __slots__ = ("_factory",)
 
     group_commit_compatibility_key = "calls"
     requires_group_commit = True
@@ -71,7 +71,7 @@ class FunctionCallJob(WriteJob):
     def __init__(self, calls: FunctionCallJobFactory, call: Call, arrived: float, seconds: float) -> None:
         # A retry runs alone, so that two attempts at one call are never in the same group.
         super().__init__(call, arrived, seconds, may_group=not call.repeated)
-        self._job_factory = calls
+        self._factory = calls
 
     def create_group_commit(
         self,
@@ -81,16 +81,16 @@ class FunctionCallJob(WriteJob):
         wake: RequeueWaitingJobsCallback,
     ) -> GroupCommit | None:
         """Return a group that runs the function calls in one transaction, or None if no child process is free."""
-        process = self._job_factory.try_acquire_process(wake)
+        process = self._factory.try_acquire_process(wake)
         return (
             None
             if process is None
-            else FunctionCallGroup(jobs, self._job_factory.call_context, file, process, refusal)
+            else FunctionCallGroup(jobs, self._factory.call_context, file, process, refusal)
         )
 
     def describe_resource_wait_timeout(self) -> str:
         """Return the error text for a call that timed out while it waited for a process to run its function."""
-        database_name = self._job_factory.call_context.database_name
+        database_name = self._factory.call_context.database_name
         return f"the call on database {database_name!r} timed out waiting for a process to run its function"
 
     def add_failure_details(self, failure: Failure, execution: ExecutionResult) -> Failure:

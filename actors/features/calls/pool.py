@@ -63,12 +63,12 @@ class FunctionProcessPool:
         self._max_processes = size
         self._loop = asyncio.get_running_loop()
         self._idle_processes: list[tuple[FunctionProcess, float]] = []
-        self._callbacks_awaiting_process: dict[ProcessAvailableCallback, None] = {}
-        self._processes_reserved_for_waiters: dict[
+        self._waiters: dict[ProcessAvailableCallback, None] = {}
+        self._reserved_processes: dict[
             ProcessAvailableCallback, tuple[FunctionProcess, asyncio.TimerHandle]
         ] = {}
-        self._process_count = self._starting_process_count = 0
-        self._idle_process_stop_timer: asyncio.TimerHandle | None = None
+        self._process_count = self._starting_count = 0
+        self._idle_timer: asyncio.TimerHandle | None = None
         self._is_stopped = False
 
     def try_acquire(self, borrower: ProcessAvailableCallback) -> FunctionProcess | None:
@@ -77,8 +77,8 @@ class FunctionProcessPool:
         If none is free, return None. The callback `borrower` is then called with None once one is free, or
         with the error if none could be started.
         """
-        if borrower in self._processes_reserved_for_waiters:
-            offered, timer = self._processes_reserved_for_waiters.pop(borrower)
+        if borrower in self._reserved_processes:
+            offered, timer = self._reserved_processes.pop(borrower)
             timer.cancel()
             return offered
         while self._idle_processes:
@@ -86,7 +86,7 @@ class FunctionProcessPool:
             if idle.os_process.is_alive():
                 return idle
             self._discard_process(idle)
-        self._callbacks_awaiting_process[borrower] = None
+        self._waiters[borrower] = None
         self._start_process_if_needed()
         return None
 
@@ -95,42 +95,40 @@ class FunctionProcessPool:
         if used.is_closed or self._is_stopped:
             self._discard_process(used)
             self._start_process_if_needed()
-        elif self._callbacks_awaiting_process:
-            borrower = next(iter(self._callbacks_awaiting_process))
-            del self._callbacks_awaiting_process[borrower]
+        elif self._waiters:
+            borrower = next(iter(self._waiters))
+            del self._waiters[borrower]
             # The borrower's writer may be busy, or held by a transaction for much longer.
-            self._processes_reserved_for_waiters[borrower] = (
+            self._reserved_processes[borrower] = (
                 used,
                 self._loop.call_later(limits.SLOW_QUERY_THRESHOLD_SECONDS, self.cancel_wait, borrower),
             )
             self._loop.call_soon(borrower, None)
         else:
             self._idle_processes.append((used, boottime()))
-            if self._idle_process_stop_timer is None:
-                self._idle_process_stop_timer = self._loop.call_later(
-                    limits.CALL_IDLE_SECONDS, self._end_idle_processes
-                )
+            if self._idle_timer is None:
+                self._idle_timer = self._loop.call_later(limits.CALL_IDLE_SECONDS, self._end_idle_processes)
 
     def cancel_wait(self, borrower: ProcessAvailableCallback) -> None:
         """Remove the borrower from the wait queue, and release any process that was reserved for it."""
-        self._callbacks_awaiting_process.pop(borrower, None)
-        if borrower in self._processes_reserved_for_waiters:
-            offered, timer = self._processes_reserved_for_waiters.pop(borrower)
+        self._waiters.pop(borrower, None)
+        if borrower in self._reserved_processes:
+            offered, timer = self._reserved_processes.pop(borrower)
             timer.cancel()
             self.release(offered)
 
     async def stop(self) -> None:
         """End all processes. One that is in use ends when it is released. Safe to repeat."""
         self._is_stopped = True
-        self._callbacks_awaiting_process.clear()
-        for borrower in [*self._processes_reserved_for_waiters]:
+        self._waiters.clear()
+        for borrower in [*self._reserved_processes]:
             self.cancel_wait(borrower)
-        if self._idle_process_stop_timer is not None:
-            self._idle_process_stop_timer.cancel()
+        if self._idle_timer is not None:
+            self._idle_timer.cancel()
         while self._idle_processes:
             self._discard_process(self._idle_processes.pop()[0])
         deadline = boottime() + limits.STUCK_SECONDS
-        while self._starting_process_count and boottime() < deadline:  # noqa: ASYNC110 - only while a process starts
+        while self._starting_count and boottime() < deadline:  # noqa: ASYNC110 - only while a process starts
             await asyncio.sleep(PIPE_POLL_SECONDS)
 
     def _discard_process(self, ended: FunctionProcess) -> None:
@@ -138,7 +136,7 @@ class FunctionProcessPool:
         self._process_count -= 1
 
     def _end_idle_processes(self) -> None:
-        self._idle_process_stop_timer = None
+        self._idle_timer = None
         now = boottime()
         while (
             self._idle_processes
@@ -147,17 +145,17 @@ class FunctionProcessPool:
             self._discard_process(self._idle_processes.pop(0)[0])
         if self._idle_processes:
             seconds = self._idle_processes[0][1] + limits.CALL_IDLE_SECONDS - now
-            self._idle_process_stop_timer = self._loop.call_later(seconds, self._end_idle_processes)
+            self._idle_timer = self._loop.call_later(seconds, self._end_idle_processes)
 
     def _start_process_if_needed(self) -> None:
         if (
             self._is_stopped
-            or self._starting_process_count >= len(self._callbacks_awaiting_process)
+            or self._starting_count >= len(self._waiters)
             or self._process_count >= self._max_processes
         ):
             return
         self._process_count += 1
-        self._starting_process_count += 1
+        self._starting_count += 1
         try:
             machine.current_machine.start_thread(self._start_process, "function process")
         except RuntimeError as error:
@@ -197,13 +195,13 @@ class FunctionProcessPool:
         )
 
     def _on_process_start_finished(self, outcome: FunctionProcess | Error) -> None:
-        self._starting_process_count -= 1
+        self._starting_count -= 1
         if isinstance(outcome, FunctionProcess):
             self.release(outcome)
             return
         self._process_count -= 1
         if not self._process_count:  # otherwise the waiting borrowers get one of the others
-            waiting = self._callbacks_awaiting_process
-            self._callbacks_awaiting_process = {}
+            waiting = self._waiters
+            self._waiters = {}
             for borrower in waiting:
                 borrower(outcome)

@@ -95,18 +95,18 @@ class FunctionCallRunner:
         is_interrupted: Callable[[], bool],
     ) -> None:
         self.call = call
-        self._call_context = context
+        self._context = context
         self._primary_file = file
         self._process = process
         self.query_recording = recording
-        self._error_if_write_attempted = refusal
+        self._write_refusal = refusal
         self._is_interrupted = is_interrupted
         self.should_commit_writes = self._has_written = False
         self._last_rowid_and_changes = call.recalls or (0, 0)
         self._printed_output = bytearray(), bytearray()
-        self._started_at = self._times_out_at = self._evict_from_group_commit_at = 0.0
+        self._started_at = self._times_out_at = self._evict_at = 0.0
         self._fatal_error: Error | None = None
-        self._error_that_caused_rollback: Error | None = None
+        self._rollback_cause: Error | None = None
         self._sql_duration_ms = 0.0
         self._changed_row_count = self._rows_read = self._rows_written = 0
 
@@ -119,8 +119,8 @@ class FunctionCallRunner:
             following: The next call of the group, which is sent to the process in advance.
         """
         self._started_at = boottime()
-        self._evict_from_group_commit_at = evict_at
-        self._times_out_at = min(deadline, self._started_at + self._call_context.config.transaction_seconds)
+        self._evict_at = evict_at
+        self._times_out_at = min(deadline, self._started_at + self._context.config.transaction_seconds)
         engine = self._primary_file.engine
         try:
             engine.begin_subtransaction(self.call)
@@ -189,7 +189,7 @@ class FunctionCallRunner:
     def _build_invoke_message(self, call: Call, seconds: float) -> RunFunctionRequest:
         recalls = call.recalls or (0, 0)
         return RunFunctionRequest(
-            self._call_context.database_name,
+            self._context.database_name,
             call.database,
             call.pickled_function,
             call.function_digest,
@@ -201,18 +201,18 @@ class FunctionCallRunner:
     def _run_function_query(self, step: FunctionQueryRequest) -> Answer | Failure:
         if self._fatal_error is not None:
             return error_to_failure(self._fatal_error)
-        if self._error_that_caused_rollback is not None:
-            reason = f"a statement failed: {self._error_that_caused_rollback.summary}"
-            return error_to_failure(TransactionLost(self._call_context.database_name, reason))
+        if self._rollback_cause is not None:
+            reason = f"a statement failed: {self._rollback_cause.summary}"
+            return error_to_failure(TransactionLost(self._context.database_name, reason))
         call = self.call
         now = boottime()
-        seconds = min(self._times_out_at - now, self._evict_from_group_commit_at - now, step.seconds)
+        seconds = min(self._times_out_at - now, self._evict_at - now, step.seconds)
         query = Query(
             call.database, step.query_mode, step.statements, "", seconds, number=call.number,
             transaction=FUNCTION_CALL_TRANSACTION_ID,
             step=1, recalls=step.last_rowid_and_changes,
         )  # fmt: skip
-        execution = self._primary_file.run_query_in_open_transaction(query, self._error_if_write_attempted)
+        execution = self._primary_file.run_query_in_open_transaction(query, self._write_refusal)
         if self._primary_file.engine.in_transaction:
             self.query_recording.add(query, execution)
         if (error := execution.error) is None:
@@ -222,8 +222,8 @@ class FunctionCallRunner:
             return Answer(
                 execution.results,
                 "",
-                self._call_context.primary_actor_name,
-                self._call_context.region,
+                self._context.primary_actor_name,
+                self._context.region,
                 True,
                 execution.wrote,
             )
@@ -232,7 +232,7 @@ class FunctionCallRunner:
         elif not isinstance(error, Invalid):  # such as a full disk, which the function must not hide
             self._fatal_error = error
         elif not self._primary_file.engine.in_transaction:
-            self._error_that_caused_rollback = error
+            self._rollback_cause = error
         return error_to_failure(error)
 
     def _add_statement_counters(self, rows: Rows) -> None:
@@ -261,11 +261,11 @@ class FunctionCallRunner:
         if self._fatal_error is not None:
             raise self._fatal_error
         size = len(finished.pickled_result)
-        limit = self._call_context.config.result_bytes
+        limit = self._context.config.result_bytes
         if finished.failure is None and size > limit:
             raise LimitExceeded("the function's pickled result", size, limit, "bytes", "Return less data.")
-        if finished.should_commit_writes and self._error_that_caused_rollback is not None:
-            raise self._error_that_caused_rollback
+        if finished.should_commit_writes and self._rollback_cause is not None:
+            raise self._rollback_cause
         if finished.should_commit_writes and self._primary_file.engine.has_deferred_foreign_key_violation:
             raise ConstraintError("FOREIGN KEY constraint failed", apsw.SQLITE_CONSTRAINT_FOREIGNKEY)
         self.should_commit_writes = finished.should_commit_writes
@@ -291,7 +291,7 @@ class FunctionCallRunner:
             raise Cancelled(f"the function {self.call.function_name}")
         now = boottime()
         self._check_time_limit(now)
-        if now >= self._evict_from_group_commit_at:
+        if now >= self._evict_at:
             raise CallEvictedFromGroupCommit
         if now >= self._process.memory_measured_at + PIPE_POLL_SECONDS:
             self._check_memory_limit(now)
@@ -305,7 +305,7 @@ class FunctionCallRunner:
 
     def _check_memory_limit(self, now: float) -> None:
         process = self._process
-        limit = self._call_context.config.function_memory_bytes
+        limit = self._context.config.function_memory_bytes
         process.memory_measured_at, process.resident_bytes = now, process.os_process.resident_bytes()
         if process.resident_bytes > limit:
             what = f"the memory of the function {self.call.function_name}"
@@ -316,7 +316,7 @@ class FunctionCallRunner:
 
         Otherwise kill its process if it left a thread running, or more than half of that limit in use.
         """
-        limit = self._call_context.config.function_memory_bytes
+        limit = self._context.config.function_memory_bytes
         now = boottime()
         if finished.is_out_of_memory:
             what = f"the memory that the function {self.call.function_name} needs"

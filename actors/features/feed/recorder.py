@@ -48,18 +48,18 @@ class ChangeFeedRecorder(EngineExtension):
 
     def __init__(self, engine: Engine) -> None:
         self._connection = engine.connection
-        self._internal_sql_runner = engine.internal_sql_runner
-        self._query_deadline = engine.deadline
-        self._feed_store = ChangeFeedStore(engine.connection, engine.internal_sql_runner)
-        self._feed_settings_planner = FeedSettingsPlanner(engine.internal_sql_runner)
-        engine.query_tracer.change_counter = self._feed_store
+        self._internal_sql = engine.internal_sql_runner
+        self._deadline = engine.deadline
+        self._store = ChangeFeedStore(engine.connection, engine.internal_sql_runner)
+        self._planner = FeedSettingsPlanner(engine.internal_sql_runner)
+        engine.query_tracer.change_counter = self._store
         engine.extension_handlers_by_sql[ALTER_FEED_SQL] = self._create_settings_change_job
-        self._change_buffer = ChangeFeedBuffer(Path(engine.path).parent)
-        self._preupdate_hook_error: Exception | None = None
+        self._buffer = ChangeFeedBuffer(Path(engine.path).parent)
+        self._hook_error: Exception | None = None
         self._transaction_id = b""
-        self._feed_settings = _EMPTY_FEED_SETTINGS
-        self._preupdate_correctors_by_table: dict[str, PreupdateRowCorrector] = {}
-        self._inserted_row_to_reread: tuple[PreupdateRowCorrector, Row, int] | None = None
+        self._settings = _EMPTY_FEED_SETTINGS
+        self._correctors: dict[str, PreupdateRowCorrector] = {}
+        self._row_to_reread: tuple[PreupdateRowCorrector, Row, int] | None = None
         self._schema_version: int | None = None
         self._has_sqlite_hooks = False
 
@@ -75,10 +75,9 @@ class ChangeFeedRecorder(EngineExtension):
         """Read the change feed's settings again if the schema version has changed, as it can in a rollback."""
         if (
             self.needs_write_hooks
-            and (version := self._internal_sql_runner.select_integer(SCHEMA_VERSION_SQL))
-            != self._schema_version
+            and (version := self._internal_sql.select_integer(SCHEMA_VERSION_SQL)) != self._schema_version
         ):
-            self._apply_feed_settings(self._feed_store.read_settings() or _EMPTY_FEED_SETTINGS, version)
+            self._apply_feed_settings(self._store.read_settings() or _EMPTY_FEED_SETTINGS, version)
 
     def on_transaction_start(self) -> None:
         """Give the next changes a new transaction id in the feed, even if they share a commit with earlier ones."""
@@ -86,23 +85,23 @@ class ChangeFeedRecorder(EngineExtension):
 
     def after_write(self) -> None:
         """Append the pending changes to the feed."""
-        if self._preupdate_hook_error is not None:
-            raise self._preupdate_hook_error
-        if self._inserted_row_to_reread is not None:
+        if self._hook_error is not None:
+            raise self._hook_error
+        if self._row_to_reread is not None:
             self._read_back_last_insert()
-        if self._change_buffer:
+        if self._buffer:
             self._transaction_id = self._transaction_id or machine.current_machine.secure_random_bytes(
                 TRANSACTION_ID_BYTES
             )
-            self._feed_store.append(
-                self._transaction_id, self._iter_record_parts_within_deadline(), self._feed_settings
+            self._store.append(
+                self._transaction_id, self._iter_record_parts_within_deadline(), self._settings
             )
-            self._change_buffer.clear()
+            self._buffer.clear()
 
     def after_rollback(self) -> None:
         """Forget the pending changes, because their statements were rolled back."""
-        self._preupdate_hook_error = self._inserted_row_to_reread = None
-        self._change_buffer.clear()
+        self._hook_error = self._row_to_reread = None
+        self._buffer.clear()
 
     def is_deletion(self, statements: Sequence[Statement]) -> bool:
         """Return whether the statements change the feed's settings without enabling a table."""
@@ -122,22 +121,17 @@ class ChangeFeedRecorder(EngineExtension):
         On exit, it buffers an entry for each table of the feed that was created, altered or dropped.
         """
         self._read_back_last_insert()
-        before = self._feed_settings_planner.table_names() if first_word(sql) == "ALTER" else None
+        before = self._planner.table_names() if first_word(sql) == "ALTER" else None
         yield
         rename = None
-        if (
-            before is not None
-            and len(gone := before - (after := self._feed_settings_planner.table_names())) == 1
-        ):
+        if before is not None and len(gone := before - (after := self._planner.table_names())) == 1:
             rename = TableRename(gone.pop(), (after - before).pop())
-        settings, entries = self._feed_settings_planner.settings_after_schema_change(
-            self._feed_settings, sql.strip(), rename
-        )
-        if settings != self._feed_settings:
-            self._feed_store.write_settings(settings)
-        self._apply_feed_settings(settings, self._internal_sql_runner.select_integer(SCHEMA_VERSION_SQL))
+        settings, entries = self._planner.settings_after_schema_change(self._settings, sql.strip(), rename)
+        if settings != self._settings:
+            self._store.write_settings(settings)
+        self._apply_feed_settings(settings, self._internal_sql.select_integer(SCHEMA_VERSION_SQL))
         for entry in entries:
-            self._change_buffer.add(entry)
+            self._buffer.add(entry)
             if entry.old is None and entry.new is not None:
                 self._record_existing_rows(entry.new)
 
@@ -147,8 +141,8 @@ class ChangeFeedRecorder(EngineExtension):
     def _change_feed_settings(self, alteration: FeedSettingsChange) -> None:
         """Change the feed's settings within the open transaction, and trim every row beyond the retention limits."""
         self.on_database_opened()
-        before = self._feed_store.read_settings()
-        settings, gaps = self._feed_settings_planner.settings_after_alter_request(
+        before = self._store.read_settings()
+        settings, gaps = self._planner.settings_after_alter_request(
             before or _EMPTY_FEED_SETTINGS, alteration
         )
         if (
@@ -157,26 +151,26 @@ class ChangeFeedRecorder(EngineExtension):
         ):
             return
         if before is None:
-            self._feed_store.create_tables()
+            self._store.create_tables()
         transaction = machine.current_machine.secure_random_bytes(TRANSACTION_ID_BYTES)
         # Trim first, because a database at its size limit has no space for another row.
-        self._feed_store.append(transaction, [], settings, limits.DATABASE_BYTES)
-        self._feed_store.write_settings(settings)
+        self._store.append(transaction, [], settings, limits.DATABASE_BYTES)
+        self._store.write_settings(settings)
         for gap in gaps:
-            self._change_buffer.add(gap)
+            self._buffer.add(gap)
         # Even an empty row matters. A restore to an earlier state removes it, and so invalidates later snapshots.
-        encoded_record_parts = self._change_buffer.encoded_record_parts() if gaps else [(b"", False)]
-        self._feed_store.append(transaction, encoded_record_parts, settings, limits.DATABASE_BYTES)
-        self._change_buffer.clear()
+        encoded_record_parts = self._buffer.encoded_record_parts() if gaps else [(b"", False)]
+        self._store.append(transaction, encoded_record_parts, settings, limits.DATABASE_BYTES)
+        self._buffer.clear()
 
     def _iter_record_parts_within_deadline(self) -> Iterator[tuple[bytes, bool]]:
         """Yield the buffered parts of change records, and raise if the query times out meanwhile.
 
         SQLite itself checks the timeout only during long statements.
         """
-        for number, part in enumerate(self._change_buffer.encoded_record_parts()):
+        for number, part in enumerate(self._buffer.encoded_record_parts()):
             if number:
-                self._query_deadline.raise_if_expired_or_interrupted(machine.boottime())
+                self._deadline.raise_if_expired_or_interrupted(machine.boottime())
             yield part
 
     def _record_existing_rows(self, table: FeedTable) -> None:
@@ -185,7 +179,7 @@ class ChangeFeedRecorder(EngineExtension):
             for row in self._connection.execute(
                 f"SELECT * FROM {quote_identifier(table.name)}", can_cache=False
             ):
-                self._change_buffer.add(RowChangeEntry(None, row), table)
+                self._buffer.add(RowChangeEntry(None, row), table)
         except UnicodeDecodeError:
             raise _invalid_utf8_error(table) from None
 
@@ -195,16 +189,16 @@ class ChangeFeedRecorder(EngineExtension):
         if is_on != self._has_sqlite_hooks:
             connection.preupdate_hook(self._on_row_change if is_on else None)
             connection.set_commit_hook(self._has_pending_changes if is_on else None, id=ChangeFeedRecorder)
-            connection.create_scalar_function("total_changes", self._feed_store.total_changes, 0)
+            connection.create_scalar_function("total_changes", self._store.total_changes, 0)
             # This expires the compiled statements. Without a hook, SQLite compiles DELETE to clear a table at once.
             connection.set_authorizer(connection.authorizer)
             self._has_sqlite_hooks = is_on
-        known = {one.table.sql: one for one in self._preupdate_correctors_by_table.values()}
-        self._preupdate_correctors_by_table = {
-            one.name: known.get(one.sql) or PreupdateRowCorrector(one, self._internal_sql_runner)
+        known = {one.table.sql: one for one in self._correctors.values()}
+        self._correctors = {
+            one.name: known.get(one.sql) or PreupdateRowCorrector(one, self._internal_sql)
             for one in settings.tables
         }
-        self._feed_settings = settings
+        self._settings = settings
         self._schema_version = schema_version
         self.needs_write_hooks = is_on
 
@@ -213,40 +207,36 @@ class ChangeFeedRecorder(EngineExtension):
 
         The hook cannot fail its statement, so any error is saved, and `after_write` raises it.
         """
-        recorded = self._preupdate_correctors_by_table.get(update.table_name)
-        if recorded is None or self._preupdate_hook_error is not None or update.database_name != "main":
+        recorded = self._correctors.get(update.table_name)
+        if recorded is None or self._hook_error is not None or update.database_name != "main":
             return
         try:
             self._read_back_last_insert()
             old, new = cast("Row | None", update.old), cast("Row | None", update.new)
             if old is None and new is not None and recorded.may_lack_column_defaults(new):
-                self._inserted_row_to_reread = recorded, new, update.rowid_new
+                self._row_to_reread = recorded, new, update.rowid_new
             else:
-                self._change_buffer.add(
+                self._buffer.add(
                     RowChangeEntry(recorded.correct_row(old), recorded.correct_row(new)), recorded.table
                 )
         except UnicodeDecodeError:
-            self._preupdate_hook_error = _invalid_utf8_error(recorded.table)
+            self._hook_error = _invalid_utf8_error(recorded.table)
         except Exception as error:  # noqa: BLE001 - raised by `after_write`
-            self._preupdate_hook_error = error
+            self._hook_error = error
 
     def _read_back_last_insert(self) -> None:
         """Read back and record the last inserted row, if the preupdate hook may have omitted its column defaults."""
-        if self._inserted_row_to_reread is not None:
-            table, row, rowid = self._inserted_row_to_reread
-            self._change_buffer.add(RowChangeEntry(None, table.read_stored_row(row, rowid)), table.table)
-            self._inserted_row_to_reread = None
+        if self._row_to_reread is not None:
+            table, row, rowid = self._row_to_reread
+            self._buffer.add(RowChangeEntry(None, table.read_stored_row(row, rowid)), table.table)
+            self._row_to_reread = None
 
     def _has_pending_changes(self) -> bool:
         """Return whether some row changes have not yet been appended to the feed.
 
         This is a commit hook, so True rolls the transaction back.
         """
-        return (
-            bool(self._change_buffer)
-            or self._preupdate_hook_error is not None
-            or self._inserted_row_to_reread is not None
-        )
+        return bool(self._buffer) or self._hook_error is not None or self._row_to_reread is not None
 
 
 def _decode_settings_change(statement: Statement) -> FeedSettingsChange:

@@ -29,20 +29,20 @@ class PreupdateRowCorrector:
 
     def __init__(self, table: FeedTable, internal: InternalSqlRunner) -> None:
         self.table = table
-        self._internal_sql_runner = internal
-        self._real_affinity_column_indexes: list[int] = []
+        self._internal_sql = internal
+        self._real_columns: list[int] = []
         self._last_column_with_default = 0
-        self._key_column_indexes: list[int] = []
+        self._key_columns: list[int] = []
         self._select_row_sql = ""
         if "DEFAULT" in table.sql.upper():
             self._read_column_metadata()
 
     def correct_row(self, row: Row | None) -> Row | None:
         """Return a row from SQLite's preupdate hook with the values that a SELECT would return for it."""
-        if row is None or not self._real_affinity_column_indexes:
+        if row is None or not self._real_columns:
             return row
         values = list(row)
-        for index in self._real_affinity_column_indexes:
+        for index in self._real_columns:
             if isinstance(value := values[index], int):
                 values[index] = float(value)
         return tuple(values)
@@ -57,26 +57,22 @@ class PreupdateRowCorrector:
 
     def read_stored_row(self, inserted: Row, rowid: int) -> Row:
         """Read an inserted row back from the table, with its column defaults. Call this before its next change."""
-        return self._internal_sql_runner.execute_with_params(
-            self._select_row_sql, *([inserted[index] for index in self._key_column_indexes] or [rowid])
+        return self._internal_sql.execute_with_params(
+            self._select_row_sql, *([inserted[index] for index in self._key_columns] or [rowid])
         )[0]
 
     def _read_column_metadata(self) -> None:
         table = self.table
         name = apsw.format_sql_value(self.table.name)
-        columns = self._internal_sql_runner.execute(f"PRAGMA main.table_xinfo({name})")
+        columns = self._internal_sql.execute(f"PRAGMA main.table_xinfo({name})")
         defaults = [index for index, one in enumerate(columns) if str(one[4] or "NULL").upper() != "NULL"]
         if not defaults:
             return
         self._last_column_with_default = defaults[-1]
-        self._real_affinity_column_indexes = [
-            index for index in defaults if _has_real_affinity(table.types[index])
-        ]
-        if self._internal_sql_runner.execute(f"PRAGMA main.table_list({name})")[0][4]:  # WITHOUT ROWID
-            key = [
-                one for one in self._internal_sql_runner.execute(f"PRAGMA main.index_xinfo({name})") if one[5]
-            ]
-            self._key_column_indexes = [table.columns.index(str(one[2])) for one in key]
+        self._real_columns = [index for index in defaults if _has_real_affinity(table.types[index])]
+        if self._internal_sql.execute(f"PRAGMA main.table_list({name})")[0][4]:  # WITHOUT ROWID
+            key = [one for one in self._internal_sql.execute(f"PRAGMA main.index_xinfo({name})") if one[5]]
+            self._key_columns = [table.columns.index(str(one[2])) for one in key]
             terms = [
                 f"{quote_identifier(str(one[2]))} = ? COLLATE {quote_identifier(str(one[4]))}" for one in key
             ]

@@ -71,39 +71,39 @@ class ChangeFeedStore:
 
     def __init__(self, connection: Connection, internal: InternalSqlRunner) -> None:
         self._connection = connection
-        self._internal_sql_runner = internal
-        self._feed_table_change_count = self._last_user_change_count = 0
-        self._total_changes_after_feed_write = -1
+        self._internal_sql = internal
+        self._own_change_count = self._last_user_change_count = 0
+        self._total_changes_after_write = -1
 
     def changes(self) -> int:
         """Return SQLite's `changes()`, ignoring the statements that write the change feed's own tables."""
         connection = self._connection
         # The feed's last statement changes one row. Any later write changes the total, or else changes no row.
-        if connection.total_changes() == self._total_changes_after_feed_write and connection.changes() == 1:
+        if connection.total_changes() == self._total_changes_after_write and connection.changes() == 1:
             return self._last_user_change_count
         return connection.changes()
 
     def total_changes(self) -> int:
         """Return SQLite's `total_changes()`, not counting the writes to the change feed's own tables."""
-        return self._connection.total_changes() - self._feed_table_change_count
+        return self._connection.total_changes() - self._own_change_count
 
     def read_settings(self) -> FeedSettings | None:
         """Return the settings, or None if the database has no feed."""
-        if not self._internal_sql_runner.execute(_FEED_EXISTS_SQL):
+        if not self._internal_sql.execute(_FEED_EXISTS_SQL):
             return None
         return msgspec.json.decode(
-            str(self._internal_sql_runner.execute(_READ_SETTINGS_SQL)[0][0]), type=FeedSettings
+            str(self._internal_sql.execute(_READ_SETTINGS_SQL)[0][0]), type=FeedSettings
         )
 
     def create_tables(self) -> None:
         """Create the change feed's settings table and changes table."""
         with self._hide_from_change_counters(), _temporarily_allow_schema_writes(self._connection):
-            self._internal_sql_runner.execute(_CREATE_TABLES_SQL)
+            self._internal_sql.execute(_CREATE_TABLES_SQL)
 
     def write_settings(self, settings: FeedSettings) -> None:
         """Replace the change feed's stored settings."""
         with self._hide_from_change_counters():
-            self._internal_sql_runner.execute_with_params(
+            self._internal_sql.execute_with_params(
                 _WRITE_SETTINGS_SQL, msgspec.json.encode(settings).decode()
             )
 
@@ -125,14 +125,13 @@ class ChangeFeedStore:
         """
         now_us = machine.wall_us()
         anchor, start, oldest_us = cast(
-            "tuple[int, int, int | None]",
-            self._internal_sql_runner.execute_with_params(_FEED_POSITION_RANGE_SQL)[0],
+            "tuple[int, int, int | None]", self._internal_sql.execute_with_params(_FEED_POSITION_RANGE_SQL)[0]
         )
         with self._hide_from_change_counters():
             head = start
             for body, continues in parts:
                 head += ROW_OVERHEAD_BYTES + len(body)
-                self._internal_sql_runner.execute_with_params(
+                self._internal_sql.execute_with_params(
                     _APPEND_CHANGE_SQL, head, transaction, now_us, continues, body
                 )
             slack_seconds = min(settings.keep_seconds / _RETENTION_SLACK_DIVISOR, _MAX_SECONDS_PAST_RETENTION)
@@ -153,17 +152,17 @@ class ChangeFeedStore:
         Those are the rows that start before the byte position `excess`, or were written by the time
         `expired_us`. In any case, deletion stops at the position `furthest` and at the rows of `transaction`.
         """
-        for (anchor,) in self._internal_sql_runner.execute_with_params(
+        for (anchor,) in self._internal_sql.execute_with_params(
             _LAST_TRIMMABLE_ROW_SQL, transaction, furthest, excess, expired_us
         ):
             # A user's table can reference the feed. Its actions and triggers must not run without the authorizer.
             enforced = enforces_foreign_keys(self._connection)
             set_foreign_key_enforcement(self._connection, False)
             try:
-                self._internal_sql_runner.execute_with_params(
+                self._internal_sql.execute_with_params(
                     f"DELETE FROM {CHANGES_TABLE} WHERE position < ?", anchor
                 )
-                self._internal_sql_runner.execute_with_params(
+                self._internal_sql.execute_with_params(
                     f"UPDATE {CHANGES_TABLE} SET body = NULL WHERE position = ?", anchor
                 )
             finally:
@@ -179,11 +178,11 @@ class ChangeFeedStore:
             yield
         finally:
             connection.set_last_insert_rowid(row_id)
-            self._last_user_change_count, self._total_changes_after_feed_write = (
+            self._last_user_change_count, self._total_changes_after_write = (
                 changes,
                 connection.total_changes(),
             )
-            self._feed_table_change_count += self._total_changes_after_feed_write - total
+            self._own_change_count += self._total_changes_after_write - total
 
 
 def drop_change_feed_tables(connection: Connection) -> None:

@@ -46,11 +46,11 @@ class FeedSettingsPlanner:
     """Computes the change feed's settings after a schema change or a request to alter the feed. It writes nothing."""
 
     def __init__(self, internal: InternalSqlRunner) -> None:
-        self._internal_sql_runner = internal
+        self._internal_sql = internal
 
     def table_names(self) -> set[str]:
         """Return the names of all tables."""
-        return {str(name) for (name,) in self._internal_sql_runner.execute(_TABLE_NAMES_SQL)}
+        return {str(name) for (name,) in self._internal_sql.execute(_TABLE_NAMES_SQL)}
 
     def settings_after_alter_request(
         self, settings: FeedSettings, alteration: FeedSettingsChange
@@ -72,7 +72,7 @@ class FeedSettingsPlanner:
             key = casefold_table_name(name)
             if key in tables or key in absent:
                 disabled[key] = tables.pop(key).name if key in tables else absent.pop(key)
-            elif key not in disabled and not self._internal_sql_runner.execute_with_params(
+            elif key not in disabled and not self._internal_sql.execute_with_params(
                 _TABLE_DEFINITION_SQL, name
             ):
                 raise StatementError(f"no such table: {name}")
@@ -142,7 +142,7 @@ class FeedSettingsPlanner:
 
     def _read_table_definition(self, name: str, known: FeedTable | None = None) -> FeedTable | None:
         """Return the definition of the ordinary table with this name, or None. Reuse `known` if it is still current."""
-        found = self._internal_sql_runner.execute_with_params(_TABLE_DEFINITION_SQL, name)
+        found = self._internal_sql.execute_with_params(_TABLE_DEFINITION_SQL, name)
         if not found or found[0][1] != "table":
             return None
         name = str(found[0][0])
@@ -151,7 +151,7 @@ class FeedSettingsPlanner:
             return known
         if self._table_kind(name) != "table":
             return None
-        columns = self._internal_sql_runner.execute(f"PRAGMA main.table_xinfo({apsw.format_sql_value(name)})")
+        columns = self._internal_sql.execute(f"PRAGMA main.table_xinfo({apsw.format_sql_value(name)})")
         for _, column, *_, hidden in columns:
             if (
                 hidden == _XINFO_VIRTUAL_GENERATED_CODE
@@ -166,5 +166,5 @@ class FeedSettingsPlanner:
         return FeedTable(name, names, types, [column for _, column in key], sql)
 
     def _table_kind(self, name: str) -> str | None:
-        found = self._internal_sql_runner.execute(f"PRAGMA main.table_list({apsw.format_sql_value(name)})")
+        found = self._internal_sql.execute(f"PRAGMA main.table_list({apsw.format_sql_value(name)})")
         return str(found[0][2]) if found else None

@@ -43,7 +43,7 @@ class DumpSchemaRestorer:
 
     def __init__(self, connection: Connection, internal: InternalSqlRunner) -> None:
         self._connection = connection
-        self._internal_sql_runner = internal
+        self._internal_sql = internal
         self._pending_virtual_tables: list[tuple[str, str]] = []
         self._virtual_table_sql_bytes = 0
         self._last_queued_virtual_table: str | None = None
@@ -129,21 +129,21 @@ class DumpSchemaRestorer:
         )
 
     def _insert_schema_row(self, name: str, sql: str) -> None:
-        version = self._internal_sql_runner.select_integer(SCHEMA_VERSION_SQL)
+        version = self._internal_sql.select_integer(SCHEMA_VERSION_SQL)
         text = apsw.format_sql_value
         self._connection.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, 0)
         self._connection.config(apsw.SQLITE_DBCONFIG_WRITABLE_SCHEMA, 1)
         try:
-            self._internal_sql_runner.execute(
+            self._internal_sql.execute(
                 f"INSERT INTO sqlite_schema VALUES ('table', {text(name)}, {text(name)}, 0, {text(sql)})"
             )
-            self._internal_sql_runner.execute(
+            self._internal_sql.execute(
                 f"PRAGMA schema_version={version + 1}"
             )  # other connections reload their schema
         finally:
             self._connection.config(apsw.SQLITE_DBCONFIG_WRITABLE_SCHEMA, 0)
             self._connection.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, 1)
-        self._internal_sql_runner.execute("PRAGMA writable_schema=RESET")
+        self._internal_sql.execute("PRAGMA writable_schema=RESET")
 
     def _execute_with_authorizer(self, sql: str) -> list[Row]:
         """Run SQL under the authorizer. A virtual table compiles SQL of its own, which its arguments can influence."""

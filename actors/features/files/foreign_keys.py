@@ -40,28 +40,24 @@ class ImportForeignKeyChecker:
         self, connection: Connection, internal: InternalSqlRunner, run: Callable[[str], None]
     ) -> None:
         self._connection = connection
-        self._internal_sql_runner = internal
+        self._internal_sql = internal
         self._run_statement = run
         self._is_enforcing = True
-        self._is_enforcement_off_until_commit = self._file_has_disabled_foreign_keys = (
-            self._needs_violation_check
-        ) = False
+        self._is_off_until_commit = self._is_disabled_by_file = self._needs_violation_check = False
         self._tables_before_import: set[str] = set()
         self._changed_tables: set[str] = set()
         # About the current statement:
-        self._is_statement_compiled = self._statement_only_inserts = (
-            self._is_enforcement_off_for_statement
-        ) = False
-        self._table_dropped_by_statement: str | None = None
+        self._is_statement_compiled = self._statement_only_inserts = self._is_off_for_statement = False
+        self._dropped_table: str | None = None
 
     def start_deferring_violations(self) -> None:
         """Start deferring foreign key violations until the end of the import. The transaction must be open."""
-        self._internal_sql_runner.execute(f"PRAGMA {DEFER_FOREIGN_KEYS_PRAGMA}=ON")
+        self._internal_sql.execute(f"PRAGMA {DEFER_FOREIGN_KEYS_PRAGMA}=ON")
         self._tables_before_import = self._read_table_names()
 
     def apply_foreign_keys_pragma(self, *, on: bool, in_transaction: bool) -> None:
         """Apply `PRAGMA foreign_keys`. `in_transaction` is True between the file's own BEGIN and COMMIT."""
-        self._file_has_disabled_foreign_keys |= not on
+        self._is_disabled_by_file |= not on
         if on == self._is_enforcing:
             return
         if not in_transaction:
@@ -71,7 +67,7 @@ class ImportForeignKeyChecker:
             self.resume_enforcement()
         else:
             # SQLite would ignore OFF here, and a table rebuild would delete the child rows. Honour it until COMMIT.
-            self._is_enforcement_off_until_commit = True
+            self._is_off_until_commit = True
             self._set_enforcement(False)
 
     def resume_enforcement(self) -> None:
@@ -80,8 +76,8 @@ class ImportForeignKeyChecker:
         SQLite itself ignores that PRAGMA in a transaction, so the file must not leave violations. The changed
         tables are therefore checked before the import commits.
         """
-        if self._is_enforcement_off_until_commit:
-            self._is_enforcement_off_until_commit = False
+        if self._is_off_until_commit:
+            self._is_off_until_commit = False
             self._needs_violation_check = True
             self._set_enforcement(True)
 
@@ -92,7 +88,7 @@ class ImportForeignKeyChecker:
         """
         self._is_statement_compiled = False
         self._statement_only_inserts = word in _INSERT_KEYWORDS
-        self._table_dropped_by_statement = None
+        self._dropped_table = None
         try:
             self._run_statement(sql)
         except apsw.SQLError:
@@ -102,12 +98,12 @@ class ImportForeignKeyChecker:
             self._skip_enforcement_for_statement()
             self._run_statement(sql)
         finally:
-            if self._is_enforcement_off_for_statement:
-                self._is_enforcement_off_for_statement = False
+            if self._is_off_for_statement:
+                self._is_off_for_statement = False
                 set_foreign_key_enforcement(self._connection, True)
         if self._is_enforcing and self._connection.status(apsw.SQLITE_DBSTATUS_DEFERRED_FKS)[0]:
             self._needs_violation_check = True
-            self._internal_sql_runner.execute(
+            self._internal_sql.execute(
                 f"PRAGMA {DEFER_FOREIGN_KEYS_PRAGMA}=OFF; PRAGMA {DEFER_FOREIGN_KEYS_PRAGMA}=ON"
             )
 
@@ -117,7 +113,7 @@ class ImportForeignKeyChecker:
             self._changed_tables.add((first or "").lower())
             self._statement_only_inserts &= action == apsw.SQLITE_INSERT
             if action == apsw.SQLITE_DROP_TABLE:
-                self._table_dropped_by_statement = first
+                self._dropped_table = first
         elif action == apsw.SQLITE_ALTER_TABLE:
             self._changed_tables.add((second or "").lower())
 
@@ -127,7 +123,7 @@ class ImportForeignKeyChecker:
         That check is `PRAGMA foreign_key_check` on the affected tables, before the commit.
         """
         self._is_statement_compiled = True
-        if not self._is_enforcing or self._is_enforcement_off_for_statement:
+        if not self._is_enforcing or self._is_off_for_statement:
             return
         # A statement without actions gains nothing from the counter once the rows must be checked anyway.
         is_covered_by_check = self._statement_only_inserts and self._needs_violation_check
@@ -148,10 +144,10 @@ class ImportForeignKeyChecker:
             if {child.lower(), parent.lower()} & changed
         }
         for child in sorted(children):
-            if not self._internal_sql_runner.execute(f"SELECT 1 FROM {quote_identifier(child)} LIMIT 1"):
+            if not self._internal_sql.execute(f"SELECT 1 FROM {quote_identifier(child)} LIMIT 1"):
                 continue  # the check would reject a key without a unique index even though no row uses it
             check = f"SELECT * FROM pragma_foreign_key_check({apsw.format_sql_value(child)}) LIMIT 1"
-            for _, rowid, parent, _ in self._internal_sql_runner.execute(check):
+            for _, rowid, parent, _ in self._internal_sql.execute(check):
                 row = "a row" if rowid is None else f"rowid {rowid!r}"
                 message = f"FOREIGN KEY constraint failed: {row} of {child!r} has no parent in {parent!r}"
                 raise ConstraintError(message, apsw.SQLITE_CONSTRAINT_FOREIGNKEY, -1)
@@ -164,15 +160,15 @@ class ImportForeignKeyChecker:
         on again after the first of several rebuilds, and the later drops would delete their child rows. If the
         table is not replaced, its orphans fail the foreign key check before the commit.
         """
-        if self._table_dropped_by_statement is None or not self._file_has_disabled_foreign_keys:
+        if self._dropped_table is None or not self._is_disabled_by_file:
             return False
-        return self._table_dropped_by_statement.lower() in {
+        return self._dropped_table.lower() in {
             parent.lower() for _, parent in self._read_child_and_parent_tables()
         }
 
     def _skip_enforcement_for_statement(self) -> None:
         """Run the current statement without foreign keys. SQLite compiles it again."""
-        self._is_enforcement_off_for_statement = self._needs_violation_check = True
+        self._is_off_for_statement = self._needs_violation_check = True
         set_foreign_key_enforcement(self._connection, False)
 
     def _set_enforcement(self, on: bool) -> None:
@@ -182,8 +178,8 @@ class ImportForeignKeyChecker:
     def _read_child_and_parent_tables(self) -> list[tuple[str, str]]:
         return [
             (str(child), str(parent))
-            for child, parent in self._internal_sql_runner.execute(_FOREIGN_KEY_REFERENCES_SQL)
+            for child, parent in self._internal_sql.execute(_FOREIGN_KEY_REFERENCES_SQL)
         ]
 
     def _read_table_names(self) -> set[str]:
-        return {str(name).lower() for (name,) in self._internal_sql_runner.execute(_TABLE_NAMES_SQL)}
+        return {str(name).lower() for (name,) in self._internal_sql.execute(_TABLE_NAMES_SQL)}

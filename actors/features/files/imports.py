@@ -125,12 +125,12 @@ class ImportJob(InternalWriteJob):
 
     def __init__(self, load: FileLoadState, seconds: float) -> None:
         super().__init__(seconds)
-        self._file_load_state = load
+        self._load_state = load
 
     def run(self, file: PrimaryDatabaseFile, seconds: float, refusal: Error | None) -> JobResult:
         """Import the uploaded file into the database. After an error, the database is unchanged."""
         return file.run_on_write_connection(
-            lambda engine: apply_uploaded_file(engine, self._file_load_state, seconds, refusal)
+            lambda engine: apply_uploaded_file(engine, self._load_state, seconds, refusal)
         )
 
 
@@ -150,7 +150,7 @@ class ImportRequestHandler:
     ) -> None:
         self._actor_name = owner
         self._region = region
-        self._upload_file_spool = spool
+        self._spool = spool
         self._job_runner = runner
         self._count_import = count
         self._open_imports: ActiveImportsOrExports[FileImport] = ActiveImportsOrExports(owner)
@@ -206,9 +206,7 @@ class ImportRequestHandler:
         try:
             async with self._job_runner.track_query_once_primary_is_open(request.database_id):
                 file = await threads.run_in_thread(
-                    self._upload_file_spool.create_file,
-                    request.file_bytes,
-                    discard=ImportExportTempFile.remove,
+                    self._spool.create_file, request.file_bytes, discard=ImportExportTempFile.remove
                 )
         except BaseException:  # including a cancellation
             self._open_imports.release_slot()
@@ -288,29 +286,29 @@ class PrimaryImportExportHandler:
     ) -> None:
         self._actor_name = name
         self._job_runner = runner
-        self._export_handler = ExportRequestHandler(name, spool, self._take_export_snapshot)
-        self._import_handler = ImportRequestHandler(name, region, spool, runner, count)
+        self._exports = ExportRequestHandler(name, spool, self._take_export_snapshot)
+        self._imports = ImportRequestHandler(name, region, spool, runner, count)
 
     def handle_request(
         self, request: TransferRequest, connection: Connection | None
     ) -> Awaitable[TransferReply | None]:
         """Serve one request of an import or export. A running import is cancelled if its client's connection closes."""
-        if self._import_handler.is_import_request(request):
-            return self._import_handler.handle_request(request, connection)
+        if self._imports.is_import_request(request):
+            return self._imports.handle_request(request, connection)
         if isinstance(request, StartExportRequest | ReadExportPartRequest | CloseTransferRequest):
-            return self._export_handler.handle_request(request)
+            return self._exports.handle_request(request)
         raise Unreachable(
             self._actor_name, "the primary no longer has this import", "Start the import again."
         )
 
     def has_open_transfers(self) -> bool:
         """Return whether any import or export is open."""
-        return self._export_handler.has_open_exports() or self._import_handler.has_open_imports()
+        return self._exports.has_open_exports() or self._imports.has_open_imports()
 
     async def stop(self) -> None:
         """End all imports and exports."""
-        await self._export_handler.stop()
-        await self._import_handler.stop()
+        await self._exports.stop()
+        await self._imports.stop()
 
     async def _take_export_snapshot(self, request: StartExportRequest) -> SnapshotWithLogPosition:
         await self._job_runner.wait_until_primary_is_open(limits.TRANSFER_PART_TIMEOUT_SECONDS)

@@ -43,13 +43,13 @@ class SqlFileTransaction:
     def __init__(self, engine: Engine) -> None:
         self._authorizer = engine.authorizer
         self._record_skipped_statement = engine.query_tracer.record_emulated_statement
-        self._foreign_key_checker = ImportForeignKeyChecker(
+        self._foreign_keys = ImportForeignKeyChecker(
             engine.connection, engine.internal_sql_runner, engine.run_statement
         )
         self._schema_restorer = DumpSchemaRestorer(engine.connection, engine.internal_sql_runner)
         self._has_unmatched_begin = False
-        self.on_statement_compiled = self._foreign_key_checker.on_statement_compiled
-        self._foreign_key_checker.start_deferring_violations()
+        self.on_statement_compiled = self._foreign_keys.on_statement_compiled
+        self._foreign_keys.start_deferring_violations()
 
     def authorize(
         self, action: int, first: str | None, second: str | None, database: str | None, trigger: str | None
@@ -59,7 +59,7 @@ class SqlFileTransaction:
         Return the result code of the connection's usual authorizer.
         """
         if not self._authorizer.is_bypassed:
-            self._foreign_key_checker.record_authorizer_action(action, first, second)
+            self._foreign_keys.record_authorizer_action(action, first, second)
         return self._authorizer(action, first, second, database, trigger)
 
     def execute(self, sql: str) -> None:
@@ -71,11 +71,11 @@ class SqlFileTransaction:
             self._record_skipped_statement(sql)
             return
         try:
-            self._foreign_key_checker.run_imported_statement(word, sql)
+            self._foreign_keys.run_imported_statement(word, sql)
         except apsw.SQLError as error:
             if not self._schema_restorer.create_sequence_table_if_missing(error):
                 raise
-            self._foreign_key_checker.run_imported_statement(word, sql)
+            self._foreign_keys.run_imported_statement(word, sql)
 
     def prepare_commit(self) -> None:
         """Prepare to commit the import.
@@ -88,7 +88,7 @@ class SqlFileTransaction:
                 "Use a complete copy, or add the missing COMMIT"
             )
         self._schema_restorer.add_pending_virtual_tables()
-        self._foreign_key_checker.check_changed_tables()
+        self._foreign_keys.check_changed_tables()
 
     def _intercept_control_statement(self, word: str, sql: str) -> bool:
         """Emulate or skip a BEGIN, COMMIT, VACUUM or PRAGMA that cannot run inside the import's transaction.
@@ -109,14 +109,14 @@ class SqlFileTransaction:
                 "cannot start a transaction within a transaction: the previous BEGIN has no COMMIT"
             )
         self._has_unmatched_begin = word == "BEGIN"
-        self._foreign_key_checker.resume_enforcement()
+        self._foreign_keys.resume_enforcement()
         return True
 
     def _apply_pragma(self, name: str, value: str | None) -> bool:
         if value is None:
             return name in _IGNORED_STORAGE_PRAGMAS and name not in ALLOWED_PRAGMAS
         if name == FOREIGN_KEYS_PRAGMA:
-            self._foreign_key_checker.apply_foreign_keys_pragma(
+            self._foreign_keys.apply_foreign_keys_pragma(
                 on=is_pragma_value_on(value), in_transaction=self._has_unmatched_begin
             )
         elif name == "writable_schema" and not is_pragma_value_on(value):

@@ -58,7 +58,7 @@ class ActiveImportsOrExports(Generic[ImportOrExportT]):
         self._transfers_by_id: dict[str, ImportOrExportT] = {}
         self._idle_timers: dict[str, asyncio.TimerHandle] = {}
         self._cleanup_tasks: set[asyncio.Task[None]] = set()
-        self._opening_transfer_count = 0
+        self._opening_count = 0
         self._is_stopped = False
 
     def reserve_slot(self) -> None:
@@ -68,24 +68,21 @@ class ActiveImportsOrExports(Generic[ImportOrExportT]):
         """
         if self._is_stopped:
             raise Unreachable(self._actor_name, "the actor is stopping")
-        if (
-            self._opening_transfer_count + len(self._transfers_by_id) + len(self._cleanup_tasks)
-            >= limits.TRANSFERS
-        ):
+        if self._opening_count + len(self._transfers_by_id) + len(self._cleanup_tasks) >= limits.TRANSFERS:
             raise Overloaded(
                 f"{self._actor_name} is already running its maximum of {limits.TRANSFERS} imports or exports",
                 limits.TRANSFERS,
                 "Try again when one of them has finished.",
             )
-        self._opening_transfer_count += 1
+        self._opening_count += 1
 
     def release_slot(self) -> None:
         """Give back a reserved slot, because its transfer could not be opened."""
-        self._opening_transfer_count -= 1
+        self._opening_count -= 1
 
     def add(self, transfer: ImportOrExportT) -> str:
         """Put a transfer into its reserved slot, and return its id. It expires after a time without requests."""
-        self._opening_transfer_count -= 1
+        self._opening_count -= 1
         key = token_hex(8)
         self._transfers_by_id[key] = transfer
         self._idle_timers[key] = self._start_idle_timer(key)
@@ -160,7 +157,7 @@ class FileExport:
         self.size_bytes = snapshot.size_bytes
         self._cancellation_token = stop
         self._copied_bytes = 0
-        self._file_digest = ""
+        self._digest = ""
         self._copy_error: Error | None = None
         self._copy_task = asyncio.get_running_loop().create_task(self._copy_snapshot(snapshot))
 
@@ -182,9 +179,9 @@ class FileExport:
         if self._copy_error is not None:
             raise self._copy_error
         data = b""
-        if self._file_digest:
+        if self._digest:
             data = await threads.run_in_thread(self.temp_file.read, offset, limits.TRANSFER_PART_BYTES)
-        return ExportedFilePart(data, self._copied_bytes, self._file_digest)
+        return ExportedFilePart(data, self._copied_bytes, self._digest)
 
     async def cancel_and_wait(self) -> None:
         """Cancel the copy, and wait until it has stopped."""
@@ -197,7 +194,7 @@ class FileExport:
             await threads.run_in_thread(
                 snapshot.copy_to_file_and_close, self.temp_file.path, self._on_copy_progress
             )
-            self._file_digest = await threads.run_in_thread(
+            self._digest = await threads.run_in_thread(
                 self.temp_file.compute_content_hash, self._cancellation_token.raise_if_cancelled_or_expired
             )
         except Error as error:
@@ -220,7 +217,7 @@ class ExportRequestHandler:
         spool: ImportExportTempFolder,
         take: Callable[[StartExportRequest], Awaitable[SnapshotWithLogPosition]],
     ) -> None:
-        self._export_file_spool = spool
+        self._spool = spool
         self._take_snapshot = take
         self._open_exports: ActiveImportsOrExports[FileExport] = ActiveImportsOrExports(owner)
         self.has_open_exports = self._open_exports.has_open_transfers
@@ -248,9 +245,7 @@ class ExportRequestHandler:
             taken = await self._take_snapshot(request)
             try:
                 file = await threads.run_in_thread(
-                    self._export_file_spool.create_file,
-                    taken.snapshot.size_bytes,
-                    discard=ImportExportTempFile.remove,
+                    self._spool.create_file, taken.snapshot.size_bytes, discard=ImportExportTempFile.remove
                 )
             except BaseException:  # including a cancellation
                 taken.snapshot.close()

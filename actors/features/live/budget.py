@@ -28,7 +28,7 @@ class LiveQueryCpuBudget:
         self.waiting_poll_count = 0
         self.paused_query_heap: list[tuple[float, int, asyncio.Event]] = []
         self._pause_heap_tiebreaker = 0
-        self._cpu_credit_seconds_per_query = self._cpu_credit_updated_at = 0.0
+        self._credit_seconds_per_query = self._credit_updated_at = 0.0
         self._pause_end_timer: asyncio.TimerHandle | None = None
 
     async def pause_until_cpu_cost_repaid(self, cost_seconds: float) -> None:
@@ -41,7 +41,7 @@ class LiveQueryCpuBudget:
         ended = asyncio.Event()
         heapq.heappush(
             self.paused_query_heap,
-            (self._cpu_credit_seconds_per_query + cost_seconds, self._pause_heap_tiebreaker, ended),
+            (self._credit_seconds_per_query + cost_seconds, self._pause_heap_tiebreaker, ended),
         )
         self._resume_due_queries()
         await ended.wait()
@@ -53,20 +53,20 @@ class LiveQueryCpuBudget:
         """
         now = boottime()
         if self.paused_query_heap:
-            self._cpu_credit_seconds_per_query += (
-                (now - self._cpu_credit_updated_at) * limits.WATCH_CPU_SHARE / len(self.paused_query_heap)
+            self._credit_seconds_per_query += (
+                (now - self._credit_updated_at) * limits.WATCH_CPU_SHARE / len(self.paused_query_heap)
             )
-        self._cpu_credit_updated_at = now
+        self._credit_updated_at = now
 
     def _resume_due_queries(self) -> None:
         self._accrue_cpu_credit()
-        while self.paused_query_heap and self.paused_query_heap[0][0] <= self._cpu_credit_seconds_per_query:
+        while self.paused_query_heap and self.paused_query_heap[0][0] <= self._credit_seconds_per_query:
             heapq.heappop(self.paused_query_heap)[2].set()
         if self._pause_end_timer is not None:
             self._pause_end_timer.cancel()
         if self.paused_query_heap:
             seconds = (
-                (self.paused_query_heap[0][0] - self._cpu_credit_seconds_per_query)
+                (self.paused_query_heap[0][0] - self._credit_seconds_per_query)
                 * len(self.paused_query_heap)
                 / limits.WATCH_CPU_SHARE
             )

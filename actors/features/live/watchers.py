@@ -136,14 +136,14 @@ class LongPollServer:
         *,
         primary: bool,
     ) -> None:
-        self._actor_service = service
+        self._actor = service
         self._get_committed_position = progress
         self._is_primary = primary
-        self._live_query_cpu_budget = budget
-        self._database_idle_timer = idleness
+        self._cpu_budget = budget
+        self._idle_timer = idleness
         self._loop = asyncio.get_running_loop()
-        self._poll_groups_by_query: dict[bytes, _LiveQueryPollGroup] = {}
-        self._poll_groups_awaiting_commit: dict[_LiveQueryPollGroup, None] = {}
+        self._groups_by_query: dict[bytes, _LiveQueryPollGroup] = {}
+        self._groups_awaiting_commit: dict[_LiveQueryPollGroup, None] = {}
         self._waiting_poll_count = 0
         # Read-only tokens have their own slots, so that their queries cannot delay other clients.
         self._semaphores_by_is_read_only = {
@@ -184,42 +184,42 @@ class LongPollServer:
             only_reads=query.only_reads, recalls=query.recalls,
         )  # fmt: skip
         key = msgspec.msgpack.encode(shared)  # Python's own comparison would confuse 1 and 1.0
-        if (group := self._poll_groups_by_query.get(key)) is None:
-            group = self._poll_groups_by_query[key] = _LiveQueryPollGroup(key, shared)
-            group.rerun_task = self._actor_service.spawn(self._serve_poll_group(group))
-            self._database_idle_timer.adjust_operations_in_progress(1)
+        if (group := self._groups_by_query.get(key)) is None:
+            group = self._groups_by_query[key] = _LiveQueryPollGroup(key, shared)
+            group.rerun_task = self._actor.spawn(self._serve_poll_group(group))
+            self._idle_timer.adjust_operations_in_progress(1)
         if group.empty_group_removal_timer is not None:
             group.empty_group_removal_timer.cancel()
             group.empty_group_removal_timer = None
         seconds = max(0.0, min(limits.LIVE_QUERY_LONG_POLL_SECONDS, watch.max_wait_seconds, query.seconds))
         group.waiting_polls[waiter] = self._loop.call_later(seconds, self._on_poll_timeout, group, waiter)
         self._waiting_poll_count += 1
-        self._live_query_cpu_budget.waiting_poll_count += 1
+        self._cpu_budget.waiting_poll_count += 1
         if is_due or len(group.waiting_polls) == 1:
             group.commit_or_new_poll_event.set()
         return waiter.response
 
     def on_commit(self) -> None:
         """Wake the live queries that wait to run again, because a new commit has become visible to readers."""
-        if self._poll_groups_awaiting_commit:
-            sleeping = self._poll_groups_awaiting_commit
-            self._poll_groups_awaiting_commit = {}
+        if self._groups_awaiting_commit:
+            sleeping = self._groups_awaiting_commit
+            self._groups_awaiting_commit = {}
             for group in sleeping:
                 group.commit_or_new_poll_event.set()
 
     def stop(self) -> None:
         """Fail all polls, so that their clients move to another actor."""
-        for group in [*self._poll_groups_by_query.values()]:
-            self._fail_poll_group(group, Unreachable(self._actor_service.name, "the actor has stopped"))
+        for group in [*self._groups_by_query.values()]:
+            self._fail_poll_group(group, Unreachable(self._actor.name, "the actor has stopped"))
             self._remove_poll_group(group)
 
     def _check_poll_limits(self) -> None:
         for count, limit, where in (
-            (self._waiting_poll_count, limits.WATCHERS, self._actor_service.name),
+            (self._waiting_poll_count, limits.WATCHERS, self._actor.name),
             (
-                self._live_query_cpu_budget.waiting_poll_count,
+                self._cpu_budget.waiting_poll_count,
                 limits.HOST_WATCHERS,
-                f"the host of {self._actor_service.name}",
+                f"the host of {self._actor.name}",
             ),
         ):
             if count >= limit:
@@ -259,7 +259,7 @@ class LongPollServer:
         position = str(self._get_committed_position()[0])
         due = [one for one in group.waiting_polls if one.needs_result_at_position(position)]
         if not due:
-            self._poll_groups_awaiting_commit[group] = group.waiting_to_run_since = None
+            self._groups_awaiting_commit[group] = group.waiting_to_run_since = None
             group.commit_or_new_poll_event.clear()
             await group.commit_or_new_poll_event.wait()
         elif not group.query.statements:
@@ -269,7 +269,7 @@ class LongPollServer:
             run = await self._rerun_query(group, position)
             await _wait_until_group_has_poll(group)  # the run may have ended between two polls
             group.is_paused_for_cpu_budget = True
-            await self._live_query_cpu_budget.pause_until_cpu_cost_repaid(self._deliver_result(group, run))
+            await self._cpu_budget.pause_until_cpu_cost_repaid(self._deliver_result(group, run))
             group.is_paused_for_cpu_budget = False
 
     async def _rerun_query(self, group: _LiveQueryPollGroup, position: str) -> _LiveQueryRun:
@@ -328,7 +328,7 @@ class LongPollServer:
                 )
                 run.seconds = boottime() - began
 
-            reading = self._actor_service.spawn(read())
+            reading = self._actor.spawn(read())
             await asyncio.wait([reading], timeout=SLOW_LIVE_QUERY_SECONDS)
             group.is_query_slow = not reading.done()
             if group.is_query_slow and slots is semaphores.fast_query_slots:
@@ -377,7 +377,7 @@ class LongPollServer:
 
     async def _run_read_query(self, query: Query) -> Answer | Failure:
         try:
-            response = self._actor_service.handle_request(None, replace(query, expect_read=True))
+            response = self._actor.handle_request(None, replace(query, expect_read=True))
             answer = await response if isinstance(response, Awaitable) else response
         except Error as error:
             return error_to_failure(error)
@@ -389,7 +389,7 @@ class LongPollServer:
         return answer
 
     def _build_empty_response(self, bookmark: str, next_poll_bookmark: str) -> Answer:
-        service = self._actor_service
+        service = self._actor
         return Answer(
             [],
             bookmark,
@@ -428,7 +428,7 @@ class LongPollServer:
             return
         timer.cancel()
         self._waiting_poll_count -= 1
-        self._live_query_cpu_budget.waiting_poll_count -= 1
+        self._cpu_budget.waiting_poll_count -= 1
         if not group.waiting_polls:
             self._start_group_removal_timer(group)
         waiter.response.resolve(answer)
@@ -449,9 +449,9 @@ class LongPollServer:
         if group.empty_group_removal_timer is not None:
             group.empty_group_removal_timer.cancel()
         group.rerun_task.cancel()
-        del self._poll_groups_by_query[group.encoded_query]
-        self._poll_groups_awaiting_commit.pop(group, None)
-        self._database_idle_timer.adjust_operations_in_progress(-1)
+        del self._groups_by_query[group.encoded_query]
+        self._groups_awaiting_commit.pop(group, None)
+        self._idle_timer.adjust_operations_in_progress(-1)
 
 
 async def _acquire_with_timeout(slots: asyncio.Semaphore, seconds: float) -> bool:

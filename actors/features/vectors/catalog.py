@@ -176,7 +176,7 @@ def describe_indexes(connection: Connection) -> list[VectorIndex]:
     found = {
         case_folded_column_key(one): VectorIndex(
             one.table, one.column, one.metric, one.dimensions, one.training_row_count, one.recall,
-            one.first_unindexed_rowid is not None, one.unusable_reason,
+            one.first_unindexed_rowid is not None, one.unusable_reason
         )
         for one in read_index_builds(connection)
         if one.table

@@ -58,10 +58,10 @@ class VectorIndexer:
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
-        self._readability_checked_build_ids: set[int] = set()
+        self._checked_build_ids: set[int] = set()
         self._read_errors_by_build_id: dict[int, str] = {}
         self._columns_with_rebuilt_index: set[tuple[bytes, bytes]] = set()
-        self._build_round_robin_counter = 0
+        self._round_robin_counter = 0
         self._are_triggers_up_to_date = False
 
     def has_catalog_tables(self) -> bool:
@@ -95,8 +95,8 @@ class VectorIndexer:
         ) is not None:
             self._rebuild_unreadable_index(unreadable)
         elif behind := [one for one in builds if self._has_indexing_backlog(one)]:
-            self._build_round_robin_counter += 1
-            self._index_pending_rows(behind[self._build_round_robin_counter % len(behind)])
+            self._round_robin_counter += 1
+            self._index_pending_rows(behind[self._round_robin_counter % len(behind)])
         else:
             for table in (
                 (INDEX_DDL_REQUESTS_TABLE,)
@@ -209,7 +209,7 @@ class VectorIndexer:
         self._execute_statements(vector_schema.index_removal_statements(build))
         for table in (INDEX_BUILDS_TABLE, TRAINED_MODELS_TABLE):
             self._execute_sql(f"DELETE FROM {table} WHERE id = ?", build.id)
-        self._readability_checked_build_ids.discard(build.id)  # the next build can get the same id
+        self._checked_build_ids.discard(build.id)  # the next build can get the same id
         self._read_errors_by_build_id.pop(build.id, None)
 
     def _can_vec1_read_index(self, build: VectorIndexBuild) -> bool:
@@ -217,14 +217,14 @@ class VectorIndexer:
 
         Each is tested once, because another release of vec1 may have written it.
         """
-        if build.training_row_count and build.id not in self._readability_checked_build_ids:
+        if build.training_row_count and build.id not in self._checked_build_ids:
             try:
                 self._execute_sql(
                     f"SELECT rowid FROM {build.vec1_table_name}(zeroblob({VECTOR_ELEMENT_BYTES * build.dimensions}), 1)"
                 )
             except apsw.Error as error:
                 self._mark_build_unreadable(build, error)
-            self._readability_checked_build_ids.add(build.id)
+            self._checked_build_ids.add(build.id)
         return build.id not in self._read_errors_by_build_id
 
     def _mark_build_unreadable(self, build: VectorIndexBuild, error: apsw.Error) -> None:

@@ -48,30 +48,30 @@ class VectorIndexScheduler:
         self._database_id = database_id
         self._job_runner = runner
         self._spawn_task = spawn
-        self._vector_extension = file.engine.get_extension(VectorExtension)
+        self._extension = file.engine.get_extension(VectorExtension)
         self._is_running = False
         self._restart_event = asyncio.Event()
         self._status = indexer_status_by_path[file.engine.path] = IndexerStatus()
 
     def start_if_needed(self) -> None:
         """Start the background indexing task if the indexer has work and the task is not running."""
-        if self._vector_extension.has_new_request:
+        if self._extension.has_new_request:
             self.restart()
-        elif self._vector_extension.has_indexing_work and not self._is_running:
+        elif self._extension.has_indexing_work and not self._is_running:
             self._is_running = True
             self._spawn_task(self._run_index_steps_until_done())
 
     def restart(self) -> None:
         """Forget earlier failures and continue at once, because the database's limits or the requests have changed."""
         self._status.stall_reason = ""
-        self._vector_extension.has_new_request = False
+        self._extension.has_new_request = False
         self._restart_event.set()
         self.start_if_needed()
 
     async def _run_index_steps_until_done(self) -> None:
         failures = 0
         try:
-            while self._vector_extension.has_indexing_work and failures < _MAX_INDEX_STEP_ATTEMPTS:
+            while self._extension.has_indexing_work and failures < _MAX_INDEX_STEP_ATTEMPTS:
                 self._restart_event.clear()
                 error = await self._run_index_step()
                 if not self._restart_event.is_set():

@@ -70,7 +70,7 @@ def service(served: PythonSystem, actor: str = PRIMARY) -> Any:
 
 
 def cursors(served: PythonSystem, actor: str = PRIMARY) -> CursorManager:
-    found: CursorManager = service(served, actor)._cursor_manager
+    found: CursorManager = service(served, actor)._cursors
     return found
 
 
@@ -184,13 +184,13 @@ def test_slow_batch_times_out(connection: dbapi.Connection) -> None:
 
 def test_unread_cursor_holds_no_snapshot_and_no_connection(served: PythonSystem, database: Database) -> None:
     streams = [database.prepare(ALL).stream() for _ in range(2 * limits.MAX_CONCURRENT_SLOW_READS)]
-    eventually(lambda: not service(served)._query_dispatcher.read_pool.may_block_wal_restart)
+    eventually(lambda: not service(served)._dispatcher.read_pool.may_block_wal_restart)
     database.exec("DELETE FROM t")
 
     async def checkpoint() -> int:
         primary = service(served)
-        size: int = await primary._query_dispatcher.writer.run_maintenance(
-            partial(primary._database_file.checkpoint, primary.position)
+        size: int = await primary._dispatcher.writer.run_maintenance(
+            partial(primary._file.checkpoint, primary.position)
         )
         return size
 
@@ -323,7 +323,7 @@ def test_fetching_keeps_a_transaction_from_going_idle(
 ) -> None:
     connection.execute("BEGIN")
     cursor = connection.execute(ALL)
-    transaction = service(served)._query_dispatcher.writer.open_transaction
+    transaction = service(served)._dispatcher.writer.open_transaction
     before = transaction.idle_deadline
     assert [*cursor.fetchmany(15), cursor.fetchone(), *cursor.fetchmany(40)] == EXPECTED[:56]
     assert transaction.idle_deadline > before
@@ -400,7 +400,7 @@ def test_restart_raises_instead_of_ending_the_result(
 
     async def restart() -> None:
         await served.system.start_replica("weur").wait_until_started()
-        while service(served, REPLICA)._cursor_manager is None:
+        while service(served, REPLICA)._cursors is None:
             await asyncio.sleep(0.002)
 
     served.run(restart)

@@ -30,7 +30,7 @@ async def filled(driver: Driver) -> AsyncDatabase:
 def test_cursor_waits_for_a_quorum_of_the_writes_that_it_has_read() -> None:
     async def use(system: System, driver: Driver) -> None:
         database = await filled(driver)
-        cursors = system.service(primary_actor_name("shop"))._cursor_manager
+        cursors = system.service(primary_actor_name("shop"))._cursors
         for disk in system.disks.values():
             disk.sync_seconds = 0.5
         commit_index = core_of(system).leader.commit_index
@@ -50,7 +50,7 @@ def test_cursor_waits_for_a_quorum_of_the_writes_that_it_has_read() -> None:
 def test_cursor_survives_broken_connections_and_reports_a_failover() -> None:
     async def use(system: System, driver: Driver) -> None:
         database, found = await filled(driver), list[object]()
-        cursors = system.service(primary_actor_name("shop"))._cursor_manager
+        cursors = system.service(primary_actor_name("shop"))._cursors
         async for batch in await database.prepare(ALL).stream():
             found += batch
             await asyncio.sleep(system.network.latency())

@@ -117,7 +117,7 @@ def _refuses_own_work(patch: Patch) -> None:
     propose = Primary._append_membership_change_entry  # pyright: ignore[reportPrivateUsage]
 
     async def refused(self: Primary, writer: Writer, file: PrimaryDatabaseFile, members: Members) -> None:
-        if len(writer._write_job_queue) >= limits.WAITING_QUERIES - 16:  # pyright: ignore[reportPrivateUsage]
+        if len(writer._queue) >= limits.WAITING_QUERIES - 16:  # pyright: ignore[reportPrivateUsage]
             raise Overloaded("primary", limits.WAITING_QUERIES)
         await propose(self, writer, file, members)
 
@@ -136,7 +136,7 @@ def _drops_sqlites_locks(patch: Patch) -> None:
     snapshot = PrimaryDatabaseFile.snapshot
 
     def opened_and_closed(self: PrimaryDatabaseFile) -> Any:
-        os.close(os.open(self._file_generation.database_path, os.O_RDONLY))  # pyright: ignore[reportPrivateUsage]
+        os.close(os.open(self._generation.database_path, os.O_RDONLY))  # pyright: ignore[reportPrivateUsage]
         return snapshot(self)
 
     patch.setattr(PrimaryDatabaseFile, "snapshot", opened_and_closed)
@@ -188,7 +188,7 @@ def _lets_others_in(patch: Patch) -> None:
         if self.open_transaction is None:
             submit(self, request)
         else:
-            self._high_priority_job_queue.push(request)  # pyright: ignore[reportPrivateUsage]
+            self._priority_queue.push(request)  # pyright: ignore[reportPrivateUsage]
             self._start_queued_jobs()  # pyright: ignore[reportPrivateUsage]
 
     patch.setattr(Writer, "submit", overtake)
@@ -236,7 +236,7 @@ def _has_no_short_read_connection(patch: Patch) -> None:
 
     def without_lane(self: ReadPool, *args: Any, **kwargs: Any) -> None:
         create(self, *args, **kwargs)
-        self._free_short_read_connections.clear()  # pyright: ignore[reportPrivateUsage]
+        self._free_short_connections.clear()  # pyright: ignore[reportPrivateUsage]
 
     patch.setattr(ReadPool, "__init__", without_lane)
 

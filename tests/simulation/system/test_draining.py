@@ -250,8 +250,7 @@ def test_primary_serves_until_its_next_node_has_the_database():
         assert len(downloads) == 2
         assert all(downloads)
         assert not any(
-            system.service(f"primary:{name}")._database_file_generation.is_newly_created_file
-            for name in ("own", "guest")
+            system.service(f"primary:{name}")._generation.is_newly_created_file for name in ("own", "guest")
         )
         assert max(durations) < 3.0
 

@@ -36,7 +36,7 @@ def test_idle_database_sends_no_request_and_a_restart_puts_one_object():
         await insert(database, 1)
         await database.span()
         await asyncio.sleep(3)
-        assert system.actors[PRIMARY].service.archive_manager._upload_backlog_update_timer is None
+        assert system.actors[PRIMARY].service.archive_manager._backlog_timer is None
         requests = record_requests(system)
         await asyncio.sleep(12)
         assert requests == []

@@ -259,7 +259,7 @@ def test_hibernation_trims_and_a_wake_takes_two_round_trips() -> None:
         await world.rest(5.0)
         position = world.primary("shop").position
         assert await world.call(HOST, "call_guest", "primary:shop", "quiesce", database_id, 1.0, True)
-        directory = world.primary("shop")._database_directory
+        directory = world.primary("shop")._directory
         assert directory.read_file_metadata().applied_position == position
         await world.close("shop")
         await world.rest(3.0)
@@ -308,7 +308,7 @@ def test_replicas_do_not_miss_an_idle_primary_and_a_fenced_one_serves_nothing() 
         await world.call(OTHER, "apply_guest_assignments", HostActorAssignments(50, (guest,)))
         await world.call(OTHER, "call_guest", "replica:shop:enam", "wait_until_started")
         replica = system.actors[OTHER].service.find_hosted_actor("replica:shop:enam")
-        assert replica._replica_database.is_open
+        assert replica._database.is_open
         node = system.nodes["node-1"]
         system.begin(
             "own", lambda _, surroundings: Replica(own, system.settings_on(node), surroundings), node

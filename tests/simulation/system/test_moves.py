@@ -137,7 +137,7 @@ def test_script_in_flight_to_a_stopping_primary_is_retried(placement, cause):
 def test_backlog_of_scripts_does_not_prevent_a_move():
     async def use(system, driver):
         database = await created(driver, "shop", placement="dedicated")
-        system.service(PRIMARY)._query_dispatcher.writer._start_queued_jobs = lambda: (
+        system.service(PRIMARY)._dispatcher.writer._start_queued_jobs = lambda: (
             None
         )  # its queue never advances
         scripts = asyncio.gather(*(script(database, number, None) for number in range(5)))
@@ -154,7 +154,7 @@ def test_script_in_flight_at_a_crash_is_not_retried():
     async def use(system, driver):
         database = await created(driver, "shop", placement="dedicated")
         position = (primary := system.service(PRIMARY)).position
-        primary._query_dispatcher._send_held_response = lambda *arguments: None
+        primary._dispatcher._send_held_response = lambda *arguments: None
         running = asyncio.create_task(script(database, 1, None))
         await until(lambda: primary.position != position)
         system.kill(PRIMARY)
@@ -181,7 +181,7 @@ def test_request_outlasts_a_move_that_is_abandoned(request_, tmp_path):
             async def draining(*arguments):
                 if not drains:
                     drains.append(1)
-                    primary._query_dispatcher.rejects_queries_until = system.loop.now + 1
+                    primary._dispatcher.rejects_queries_until = system.loop.now + 1
                 return await original(*arguments)
 
             setattr(owner, method, draining)
@@ -244,11 +244,11 @@ def test_primary_that_is_drained_before_it_opens_admits_nothing():
         old = system.service(PRIMARY)
         system.kill(PRIMARY)
         await until(lambda: system.service(PRIMARY) not in (None, old))
-        assert system.service(PRIMARY)._query_dispatcher is None
+        assert system.service(PRIMARY)._dispatcher is None
         assert await driver.peers.call(PRIMARY, "drain_queries", 1.0)
         running = asyncio.create_task(script(database, 1, None))
         await asyncio.sleep(10)
-        assert system.service(PRIMARY)._query_dispatcher is not None
+        assert system.service(PRIMARY)._dispatcher is not None
         assert not running.done()
         await move(system, driver)
         await running
@@ -379,11 +379,11 @@ def test_restore_in_flight_at_a_crash_applies_once(moment):
         bookmark = (await database.span()).newest
         await insert(database, 2)
         primary, reached = system.service(PRIMARY), asyncio.Event()
-        send = primary._query_dispatcher._send_held_response
+        send = primary._dispatcher._send_held_response
         if moment == "download":
             primary.archive_manager.rewind = lambda *_: reached.set() or asyncio.sleep(1000)
         else:
-            primary._query_dispatcher._send_held_response = lambda job, *rest: (
+            primary._dispatcher._send_held_response = lambda job, *rest: (
                 reached.set() if isinstance(job, RestoreJob) else send(job, *rest)
             )
         running = asyncio.create_task(restore(database, bookmark))
@@ -480,7 +480,7 @@ def test_queued_restore_continues_at_the_next_primary():
         bookmark = (await database.span()).newest
         await insert(database, 2)
         primary, queued = system.service(PRIMARY), asyncio.Event()
-        writer = primary._query_dispatcher.writer
+        writer = primary._dispatcher.writer
         submit = writer.submit
 
         def hold_restore(job):

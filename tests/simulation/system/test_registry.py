@@ -159,7 +159,7 @@ def test_undelete_keeps_writes_acknowledged_during_a_delayed_deletion(
             partial(driver.peers.call, REGISTRY_ACTOR_NAME),
         )
         settled = asyncio.Event()
-        system.actors[primary_actor_name("shop")].service._restart_after_quiesce_timer.start = settled.set
+        system.actors[primary_actor_name("shop")].service._restart_timer.start = settled.set
         delete = partial(call, "delete", "shop", seconds=180.0)
         deleting = None if rest_seconds else asyncio.create_task(delete())
         await settled.wait()

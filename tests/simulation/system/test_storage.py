@@ -67,7 +67,7 @@ def test_new_file_is_rebuilt_at_once_and_only_a_repeated_rebuild_waits(placement
             context = contextvars.copy_context()
             context.run(running.set, system.find(primary.name)[0].process)
             error = Corrupt("the database file", "page 2", "malformed")
-            system.loop.call_soon(primary._query_dispatcher.report_corruption, error, context=context)
+            system.loop.call_soon(primary._dispatcher.report_corruption, error, context=context)
             await asyncio.sleep(5)
             assert await rows(database) == [1]
             return system.service(primary_actor_name("shop")) is not primary

@@ -120,7 +120,7 @@ def test_live_query_leaves_a_replica_that_gets_no_commits_and_never_returns_to_i
         consumer = Consumer(session.prepare(ALL))
         await consumer.reaches([])
         await until(lambda: system.service(REPLICA).live_query_server)
-        system.service(REPLICA)._log_subscription.close()
+        system.service(REPLICA)._subscription.close()
         await insert(db, 1)
         result = await consumer.reaches([1], 20)
         assert result.meta.served_by != REPLICA
@@ -140,11 +140,11 @@ def test_commit_during_a_run_is_not_missed():
     async def use(system, driver):
         db = await prepared(driver, "shop")
         session = await near_session(driver)
-        system.service(REPLICA)._replica_database.read_pool.try_read_on_event_loop = lambda *_: None
+        system.service(REPLICA)._database.read_pool.try_read_on_event_loop = lambda *_: None
         starts = delay_reads(ALL, 0.0)
         consumer = Consumer(session.prepare(ALL))
         await consumer.reaches([])
-        source = system.service(REPLICA)._replica_database
+        source = system.service(REPLICA)._database
         position = source.wait_for_max_visible_position
         source.wait_for_max_visible_position = lambda deadline: (
             machine.current_machine.sleep(0.5) or position(deadline)
@@ -244,7 +244,7 @@ def test_idle_timeout_does_not_drop_a_committed_change():
         for live in lives:
             await anext(live)
         starts = delay_reads(ALL, 0.2)
-        system.service(REPLICA)._log_subscription.close()
+        system.service(REPLICA)._subscription.close()
         await insert(session, 1)
         for live in lives:
             assert [result.rows async for result in live] == [[(1,)]]
@@ -289,7 +289,7 @@ def test_waiters_are_bounded_and_leave_ordinary_queries_alone():
         for one in consumers:
             one.task.cancel()
         await asyncio.sleep(limits.LIVE_QUERY_LONG_POLL_SECONDS + 1)
-        await until(lambda: not primary.live_query_server._poll_groups_by_query, 150)
+        await until(lambda: not primary.live_query_server._groups_by_query, 150)
         assert (
             primary.process_context.live_query_cpu_budget.waiting_poll_count,
             primary.process_context.live_query_cpu_budget.paused_query_heap,
@@ -353,7 +353,7 @@ async def slow_consumers(system, db, count, seconds, **options):
     consumers = [Consumer(db.prepare(SLOW).bind(key), **options) for key in range(count)]
     for one in consumers:
         await one.reaches([0])
-    system.service(PRIMARY)._query_dispatcher.read_pool.try_read_on_event_loop = lambda *_: None
+    system.service(PRIMARY)._dispatcher.read_pool.try_read_on_event_loop = lambda *_: None
     return consumers, delay_reads(SLOW, seconds)
 
 

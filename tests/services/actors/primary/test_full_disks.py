@@ -226,7 +226,7 @@ def test_a_replica_without_room_hears_that_it_must_begin_anew(tmp_path: Path) ->
         replica, primary = system.start_replica("weur"), system.surroundings.services[PRIMARY]
         assert isinstance(primary, Primary)
         await copies_agree(primary, replica)
-        replica._replica_database.disk_full_error = StorageFull("its disk", "no room")  # pyright: ignore[reportPrivateUsage]
+        replica._database.disk_full_error = StorageFull("its disk", "no room")  # pyright: ignore[reportPrivateUsage]
         assert primary.replicator is not None
         primary.replicator._disconnect_diverged_replica(REPLICA)  # pyright: ignore[reportPrivateUsage]
 

@@ -212,7 +212,7 @@ def test_write_that_lacked_memory_beside_another_query_runs_again(
     async def main() -> None:
         async with tenants(tmp_path, monkeypatch) as host:
             long = host.start(host.shop, ENDLESS, number=34_003)
-            await until(lambda: host.resources.memory_budget._running_query_meters)
+            await until(lambda: host.resources.memory_budget._meters)
             apsw.hard_heap_limit(apsw.memory_used() + (2 << 20))
             await host.run(host.blog, "INSERT INTO t VALUES (length(randomblob(4000000)))")
             assert retries
@@ -232,9 +232,9 @@ def test_transaction_that_a_neighbour_left_without_memory_can_be_retried(
         async with tenants(tmp_path, monkeypatch) as host:
             number = 34_004 + pressure_bytes  # a cancelled number stays cancelled in this process
             long = host.start(host.shop, ENDLESS, number=number)
-            await until(lambda: host.resources.memory_budget._running_query_meters)
+            await until(lambda: host.resources.memory_budget._meters)
             await host.run(host.blog, "INSERT INTO t VALUES (1)", transaction=b"t")
-            host.resources.memory_budget._heap_pressure_threshold_bytes = pressure_bytes
+            host.resources.memory_budget._heap_pressure_bytes = pressure_bytes
             apsw.hard_heap_limit(apsw.memory_used() + (2 << 20))
             with pytest.raises(expected, match="memory"):
                 await host.run(

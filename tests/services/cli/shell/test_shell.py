@@ -268,8 +268,8 @@ def test_transaction_survives_a_failed_statement(shop, shell):
 
 
 async def expire_transaction():
-    transactions = primary()._query_dispatcher.transaction_manager
-    (transaction,) = transactions._open_transactions.values()
+    transactions = primary()._dispatcher.transaction_manager
+    (transaction,) = transactions._open.values()
     transaction.timeout_timer.cancel()
     transactions._on_transaction_timeout(transaction, transaction.idle_deadline)
 

@@ -273,7 +273,7 @@ def test_bookmark_of_a_read_covers_an_entry_that_became_visible_after_the_query_
 
     async def read() -> Any:
         source: Any = object.__new__(ReplicaDatabase)
-        source._replica_file = copy.file
+        source._file = copy.file
         resources = SqlExecutionResources.for_single_database_actor("test", Config(), pytest.fail)
         workers, reads = DatabaseWorkerThreads("test", pytest.fail, resources), PendingReads(pytest.fail)
         pool = ReadPool(

@@ -612,7 +612,7 @@ def test_feed_without_tables_runs_no_statement_of_its_own(db, monkeypatch):
     for method in ("execute", "execute_with_params"):
         monkeypatch.setattr(db.engine.internal_sql_runner, method, None)
     monkeypatch.setattr(
-        db.engine.get_extension(ChangeFeedRecorder), "_preupdate_correctors_by_table", None
+        db.engine.get_extension(ChangeFeedRecorder), "_correctors", None
     )  # the hook would raise
     db.run("INSERT INTO t (id) VALUES (2)")
     db.script("ALTER TABLE t ADD b; DELETE FROM t")
