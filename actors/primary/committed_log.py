@@ -40,7 +40,6 @@ class CommittedLog:
         return response.chunks
 
     def newest_position(self) -> Bookmark:
-        """Return the position of the newest committed log entry."""
         committed = self._replicator.state_machine.commit_position
         assert committed is not None, "the takeover is complete"
         return committed

@@ -91,7 +91,6 @@ class QuiescedPrimaryRestartTimer:
             )
 
     def close(self) -> None:
-        """Cancel the timer permanently."""
         self._is_closed = True
         if self._timer is not None:
             self._timer.cancel()

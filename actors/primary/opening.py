@@ -146,7 +146,6 @@ class StartupRequestGate:
             yield
 
     def report_corruption(self, error: Corrupt) -> None:
-        """Report that the primary's database file is corrupt."""
         self._require_dispatcher(self._database_id).report_corruption(error)
 
     def _require_dispatcher(self, database: str) -> QueryDispatcher:

@@ -276,7 +276,6 @@ class Primary(ActorService):
         return self.process_context.usage_outbox.statement_texts(labels)
 
     async def status(self) -> ActorStatus:
-        """Return the primary's state and problems."""
         full = (
             self._dispatcher.checkpointer.disk_full_error
             if self._dispatcher

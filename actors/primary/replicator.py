@@ -217,7 +217,6 @@ class Replicator:
         )
 
     def request_membership_review(self) -> None:
-        """Wake the tasks that rejoin and replace followers."""
         for due in self.membership_review_wakeups:
             due.set()
 

@@ -81,7 +81,6 @@ class ReplicaDatabase:
 
     @property
     def is_open(self) -> bool:
-        """Whether the database can be read and written."""
         return self._read_pool is not None and self._file is not None
 
     @property
@@ -206,7 +205,6 @@ class ReplicaDatabase:
 
     @property
     def directory(self) -> Path:
-        """The path of the replica's directory."""
         assert self._directory is not None, "it is claimed first"
         return self._directory.path
 
@@ -253,7 +251,6 @@ class ReplicaDatabase:
         return 0, 0, 0
 
     def is_committing(self) -> bool:
-        """Return False, because a replica has no commits of its own. See `read_pool.DatabaseStateProvider`."""
         return False
 
     def needs_wal_restart(self) -> bool:

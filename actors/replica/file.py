@@ -149,7 +149,6 @@ class ReplicaFile:
 
     @property
     def last_appended_position(self) -> Bookmark:
-        """The position of the last appended log chunk."""
         return (
             self._unpublished_chunks[-1].position
             if self._unpublished_chunks
@@ -466,7 +465,6 @@ class WriteLockGuard:
 
     @property
     def holds_lock(self) -> bool:
-        """Whether the guard holds SQLite's write lock."""
         return self._connection.in_transaction
 
     def checkpoint_wal(self) -> bool:

@@ -179,7 +179,6 @@ class InProcessReplica:
 
     @property
     def has_connections(self) -> bool:
-        """Whether any SQLite connection to the file is open."""
         return bool(self._engines)
 
     @property

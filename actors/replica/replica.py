@@ -349,7 +349,6 @@ class Replica(ActorService):
         return True
 
     async def _forward_to_primary(self, query: Query, deadline: float) -> WireMessage | None:
-        """Forward a query to the primary, and return its response."""
         connection = self._subscription.connection if self._subscription else None
         if connection is None:
             raise Unreachable(
@@ -438,7 +437,6 @@ class Replica(ActorService):
         return self.process_context.usage_outbox.statement_texts(labels)
 
     async def status(self) -> ActorStatus:
-        """Return the replica's state, position, lag and problems."""
         subscription = self._subscription
         local = self._database
         connected = subscription is not None and subscription.connection is not None

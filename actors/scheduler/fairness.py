@@ -101,7 +101,6 @@ class FairSemaphore:
             asyncio.get_running_loop().call_soon(self._notify_waiter_of_reserved_slot, first)
 
     def cancel_wait(self, holder: SlotAvailableCallback) -> None:
-        """Stop waiting for a slot."""
         self._waiter_callbacks.pop(holder, None)
 
     def _has_free_slot(self, holder: SlotAvailableCallback) -> bool:

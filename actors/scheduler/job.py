@@ -59,7 +59,6 @@ class ThreadJob(Generic[ResultT]):
             self._error = error
 
     def result(self) -> ResultT:
-        """Return the function's result, or raise its exception."""
         if self._error is not None:
             raise self._error
         return self._result

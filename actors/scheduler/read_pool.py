@@ -173,7 +173,6 @@ class ReadPool:
 
     @property
     def database_name(self) -> str:
-        """The database's name."""
         return self._name
 
     @property

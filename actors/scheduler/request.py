@@ -123,7 +123,6 @@ class RequestQueue(Generic[RequestT]):
         return next(iter(self._requests), None)
 
     def remove(self, request: RequestT) -> bool:
-        """Remove a request. Return whether it was in this queue."""
         return self._requests.pop(request, True) is None
 
     def drain(self) -> list[RequestT]:

@@ -42,7 +42,6 @@ class QueryDeadline:
 
     @property
     def is_query_running(self) -> bool:
-        """Whether a query is being timed."""
         return self.ends_at < math.inf
 
     def start(self, now: float, seconds: float, number: int) -> None:

@@ -501,7 +501,6 @@ class Engine:
 
     @property
     def has_deferred_foreign_key_violation(self) -> bool:
-        """Whether a deferred foreign key would make the commit fail."""
         return bool(self.connection.status(apsw.SQLITE_DBSTATUS_DEFERRED_FKS)[0])
 
     # Extensions and jobs
@@ -751,7 +750,6 @@ class Engine:
 
     @property
     def page_count(self) -> int:
-        """The size of the database in pages."""
         return self.internal_sql_runner.select_integer("PRAGMA page_count")
 
     def integrity_check(self) -> list[str]:
@@ -1187,7 +1185,6 @@ class Engine:
                 self._run_on_traced_cursor(sql)
 
     def _run_sql_without_parameters(self, sql: str) -> None:
-        """Run any number of statements without parameters."""
         self._point_statements.is_schema_version_current = False
         self.query_tracer.set_next_sql_text(sql)
         self._run_on_traced_cursor(sql)

@@ -64,7 +64,6 @@ class _VarianceAggregate:
         self._sum_of_squared_deviations = 0.0
 
     def step(self, value: Any) -> None:
-        """Add one row's value."""
         if value is not None:
             number = float(_call_raising_sqlite_errors(float, value))
             self._count += 1
@@ -86,7 +85,6 @@ class _FoldingAggregate:
         self._result: Any = None
 
     def step(self, value: Any) -> None:
-        """Add one row's value."""
         if value is not None:
             self._result = (
                 value
@@ -144,7 +142,6 @@ class _DjangoFunctionCollector:
         self.functions: dict[str, Callable[..., Any]] = {}
 
     def create_function(self, name: str, _count: int, function: Callable[..., Any], **_: object) -> None:
-        """Record a scalar function."""
         self.functions[name.lower()] = function
 
     def create_aggregate(self, *_: object) -> None:

@@ -65,7 +65,6 @@ class InternalSqlRunner:
         self._authorizer = authorizer
 
     def execute(self, sql: str) -> list[Row]:
-        """Run a statement and return its rows."""
         self._authorizer.is_bypassed = True
         try:
             return list(self._connection.execute(sql, can_cache=sql in _CACHEABLE_STATEMENTS))
@@ -114,7 +113,6 @@ class InternalSqlRunner:
         self.execute_retrying_if_interrupted(_RELOAD_SCHEMA_SQL)
 
     def select_integer(self, sql: str) -> int:
-        """Run a statement and return the single integer that it selects."""
         value = self.execute_retrying_if_interrupted(sql)[0][0]
         assert isinstance(value, int)
         return value

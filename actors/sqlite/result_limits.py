@@ -53,7 +53,6 @@ class ResultSizeLimiter:
         self._applies_d1_limits = self.is_value_size_limit_lowered = False
 
     def reset_for_new_query(self) -> None:
-        """Reset the counts for a new query."""
         if self.is_value_size_limit_lowered:  # the previous query failed before it returned rows
             self.restore_value_size_limit()
         self.rows = self.values = self.used_bytes = self._column_name_bytes_per_row = 0

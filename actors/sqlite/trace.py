@@ -247,7 +247,6 @@ class QueryTracer:
         self.first_row_batch_selector = None
 
     def set_next_sql_text(self, sql: str) -> None:
-        """Record the SQL text that SQLite runs next."""
         # The previous statement may have compiled others, which set these flags.
         self._authorizer.saw_schema_change = self._authorizer.saw_writing_pragma = False
         if self._suspended_d1_limits is not None:
@@ -546,7 +545,6 @@ class QueryTracer:
 
     @property
     def is_running_bulk_job(self) -> bool:
-        """Whether the current query is a bulk job, such as an import."""
         return self._is_running_bulk_job
 
     @property

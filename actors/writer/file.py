@@ -312,7 +312,6 @@ class PrimaryDatabaseFile:
         return self._wal_reader.used_wal_bytes
 
     def check_integrity(self, actor: str, region: str) -> DatabaseFileCheck:
-        """Check the integrity of the whole database file in one read transaction."""
         return check_file_integrity_and_digest(
             self.engine, actor, region, self._entry_writer.last_chunk_position
         )

@@ -64,7 +64,6 @@ class FunctionCallGroup(GroupCommit):
         self._is_interrupted = True
 
     def close(self) -> None:
-        """Return the group's function process to the process pool."""
         self._context.process_pool.release(self.function_process)
 
     def take_unstarted_jobs(self) -> list[WriteJob]:

@@ -32,7 +32,6 @@ class QueryRecording:
         self._queries_and_results: list[tuple[bytes, bytes]] | None = [] if limit_bytes > 0 else None
 
     def add(self, query: Query, execution: ExecutionResult) -> None:
-        """Record a query together with its results or error."""
         if self._queries_and_results is None:
             return
         encoded = _MSGPACK_ENCODER.encode(query)

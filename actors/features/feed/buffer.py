@@ -80,7 +80,6 @@ class ChangeFeedBuffer:
             yield from self._split_record_into_parts()
 
     def clear(self) -> None:
-        """Discard all entries."""
         self._reset_in_memory_record()
         spool = self._spill_file
         self._spill_file = None

@@ -96,12 +96,10 @@ class ChangeFeedStore:
         )
 
     def create_tables(self) -> None:
-        """Create the change feed's settings table and changes table."""
         with self._hide_from_change_counters(), _temporarily_allow_schema_writes(self._connection):
             self._internal_sql.execute(_CREATE_TABLES_SQL)
 
     def write_settings(self, settings: FeedSettings) -> None:
-        """Replace the change feed's stored settings."""
         with self._hide_from_change_counters():
             self._internal_sql.execute_with_params(
                 _WRITE_SETTINGS_SQL, msgspec.json.encode(settings).decode()

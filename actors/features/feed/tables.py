@@ -49,7 +49,6 @@ class FeedSettingsPlanner:
         self._internal_sql = internal
 
     def table_names(self) -> set[str]:
-        """Return the names of all tables."""
         return {str(name) for (name,) in self._internal_sql.execute(_TABLE_NAMES_SQL)}
 
     def settings_after_alter_request(

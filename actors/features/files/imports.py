@@ -87,7 +87,6 @@ class FileImport:
         )
 
     async def write_uploaded_part(self, request: UploadImportPartRequest) -> None:
-        """Store one uploaded part of the file."""
         if self.has_started:
             raise OutcomeUnknown(
                 f"the database with id {self.database_id}",
@@ -157,7 +156,6 @@ class ImportRequestHandler:
         self.has_open_imports = self._open_imports.has_open_transfers
 
     def is_import_request(self, request: TransferRequest) -> bool:
-        """Return whether the request concerns an import rather than an export."""
         match request:
             case (
                 StartImportUploadRequest()
@@ -174,7 +172,6 @@ class ImportRequestHandler:
     def handle_request(
         self, request: TransferRequest, connection: Connection | None
     ) -> Coroutine[object, object, TransferReply | None]:
-        """Serve a request to open, upload, run, poll or close an import."""
         match request:
             case StartImportUploadRequest():
                 return self._open_import(request)
@@ -302,11 +299,9 @@ class PrimaryImportExportHandler:
         )
 
     def has_open_transfers(self) -> bool:
-        """Return whether any import or export is open."""
         return self._exports.has_open_exports() or self._imports.has_open_imports()
 
     async def stop(self) -> None:
-        """End all imports and exports."""
         await self._exports.stop()
         await self._imports.stop()
 

@@ -104,7 +104,6 @@ class ActiveImportsOrExports(Generic[ImportOrExportT]):
         return transfer
 
     def has_open_transfers(self) -> bool:
-        """Return whether any import or export is open."""
         return bool(self._transfers_by_id)
 
     def __contains__(self, key: str) -> bool:
@@ -225,7 +224,6 @@ class ExportRequestHandler:
     def handle_request(
         self, request: StartExportRequest | ReadExportPartRequest | CloseTransferRequest
     ) -> Coroutine[object, object, TransferOpenedReply | ExportedFilePart | None]:
-        """Serve one request of an export."""
         match request:
             case StartExportRequest():
                 return self._open_export(request)

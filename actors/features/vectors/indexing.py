@@ -29,7 +29,6 @@ class IndexMaintenanceStepJob(InternalWriteJob):
     """One step of the vector indexer, in its own transaction."""
 
     def run(self, file: PrimaryDatabaseFile, seconds: float, refusal: Error | None) -> JobResult:
-        """Run one bounded step of vector index maintenance on the primary's file."""
         return file.run_on_write_connection(
             lambda engine: engine.get_extension(VectorExtension).run_index_maintenance_step(seconds, refusal)
         )
