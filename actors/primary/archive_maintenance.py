@@ -79,9 +79,8 @@ class ArchiveMaintenance:
             self._schedule_archive_state_read(
                 max(boottime(), self._last_state_read_at + limits.COLD_SNAPSHOT_CHECK_SECONDS)
             )
-        if (
-            self._last_retention_at is None
-        ):  # a new directory: assume no retention pass since the newest snapshot
+        # A new directory: assume no retention pass since the newest snapshot.
+        if self._last_retention_at is None:
             first_us = (
                 held.segment_chain.ranges[0].segment.last_timestamp_us
                 if held and held.segment_chain.ranges
@@ -132,9 +131,8 @@ class ArchiveMaintenance:
                 on_retention()
             if self._gap_message or not is_own:
                 self.on_segment_added()
-            if (
-                self._gap_message and self._gap_message == lost_before
-            ):  # at first the uploader may be about to repair it
+            # At first the uploader may be about to repair it.
+            if self._gap_message and self._gap_message == lost_before:
                 self._uploader.source_log_gap_event.set()
 
     def _schedule_archive_state_read(self, at: float) -> None:
@@ -176,9 +174,8 @@ class ArchiveMaintenance:
 
         Return False, and change nothing, if the archive's newest entry is not in this primary's log.
         """
-        archive = self._access.open_archive(
-            marker_age_seconds=0.0
-        )  # never delete from another system's store
+        # Never delete from another system's store.
+        archive = self._access.open_archive(marker_age_seconds=0.0)
         held = await self._job_runner.run_in_thread(archive.read_state)
         if not await self._uploader.archive_matches_own_log(held):
             self.problem_message = ""  # the uploader reports it

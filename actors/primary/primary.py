@@ -695,9 +695,8 @@ class Primary(ActorService):
     async def on_database_opened(self) -> None:
         """Start the hibernation timer, once queries can run. Subclasses can add their own work."""
         seconds = self.settings.hibernate_seconds
-        if (
-            seconds and not self.runs_in_host_actor
-        ):  # the registry learns of an idle hosted primary from its host
+        # The registry learns of an idle hosted primary from its host.
+        if seconds and not self.runs_in_host_actor:
             registrar = self.environment.actor_client.registry_proxy_for_actors(
                 2 * limits.PRIMARY_QUIESCE_TIMEOUT_SECONDS
             )
@@ -733,9 +732,8 @@ class Primary(ActorService):
             )
         if leader is None or self.idle_timer.idle_seconds < idle_seconds:
             return None
-        if (
-            self.settings.cold and self.archive_manager is None
-        ):  # not open yet, so it cannot upload the last writes
+        # The archive is not open yet, so it cannot upload the last writes.
+        if self.settings.cold and self.archive_manager is None:
             return None
         if compacts and self.replicator is not None:
             await self.replicator.wait_for_followers_to_reconnect()

@@ -89,9 +89,8 @@ class TimeTravel:
                     goal, deadline
                 ) or await archive.get_time_travel_database_file(goal)
                 execution = await archive.query_past_state(query, path, deadline, cursor)
-                if isinstance(
-                    execution.error, Corrupt
-                ):  # the copy may have inherited a fault of the live file
+                # The copy may have inherited a fault of the live file.
+                if isinstance(execution.error, Corrupt):
                     await threads.run_in_thread(partial(path.unlink, missing_ok=True))
                     await archive.get_time_travel_database_file(goal)
                 return execution, goal

@@ -108,9 +108,8 @@ class ReplicaFile:
             self._wal_appender = WalAppender(
                 _wal_or_shm_path(self.database_path, "wal"), self._wal_index, medium
             )
-        except (
-            BaseException
-        ):  # a stored traceback would keep the guard alive, and the next attempt needs its lock
+        except BaseException:
+            # A stored traceback would keep the guard alive, and the next attempt needs its lock.
             self._write_lock_guard.close()
             raise
         self._position_file.set_max_visible_position(self.max_visible_position)

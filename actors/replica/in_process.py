@@ -138,9 +138,8 @@ class InProcessReplica:
     @classmethod
     def find_live_replica(cls, directory: Path, config: Config = DEFAULT_CONFIG) -> InProcessReplica | None:
         """Return the live replica in `directory` or in a fallback directory beside it, or None if there is none."""
-        if not _OPEN_REPLICAS_LOCK.acquire(
-            blocking=False
-        ):  # held by another thread, or by one that was lost in a fork
+        # The lock may be held by another thread, or by one that was lost in a fork.
+        if not _OPEN_REPLICAS_LOCK.acquire(blocking=False):
             return None
         try:
             last = _OPEN_REPLICAS_BY_PATH.get(directory)
@@ -148,9 +147,8 @@ class InProcessReplica:
                 if last.is_alive:
                     return last
                 last.close()
-                if (
-                    last.has_connections
-                ):  # a read is finishing, or this is a forked child, where they never close
+                # A read is finishing, or this is a forked child, where they never close.
+                if last.has_connections:
                     return None
             for folder in list_generation_folders(directory):
                 try:

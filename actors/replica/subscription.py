@@ -54,9 +54,8 @@ class LogSubscription:
             handler=self._handle_replication_message,
             backoff=HOSTED_REPLICA_RECONNECT_BACKOFF if service.runs_in_host_actor else None,
         )
-        if (
-            not service.runs_in_host_actor
-        ):  # no client reads a hosted replica's file; the registry supervises hosts
+        # No client reads a hosted replica's file; the registry supervises hosts.
+        if not service.runs_in_host_actor:
             service.spawn(self._write_heartbeats_and_watch_primary())
 
     def close(self) -> None:
@@ -192,9 +191,8 @@ class LogSubscription:
             return
         await asyncio.sleep(limits.DISK_FULL_RETRY_SECONDS)
         self._database.resume_after_disk_full()
-        if (
-            self._primary_skips_idle_heartbeats and self.connection is not None
-        ):  # such a primary stops probing a silent replica
+        # Such a primary stops probing a silent replica.
+        if self._primary_skips_idle_heartbeats and self.connection is not None:
             self.connection.close("the replica asks for the log again after its disk was full")
 
     def _crash_replica(self, error: BaseException) -> None:

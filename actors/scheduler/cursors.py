@@ -176,9 +176,8 @@ class Cursor:
     _first_response_meta: StatementMeta | None = None
     _expiry_timer: asyncio.TimerHandle | None = None
     _batch_removal_task: asyncio.Task[None] | None = None
-    _spooled_row_count = _stored = _stored_bytes = _last_batch_bytes = (
-        0  # only the statement's thread changes these
-    )
+    # Only the statement's thread changes these.
+    _spooled_row_count = _stored = _stored_bytes = _last_batch_bytes = 0
     _discarded_batch_count = _released_bytes = _active_fetches = 0
 
     def __init__(self, cursors: CursorManager, query: Query) -> None:
@@ -341,9 +340,8 @@ class Cursor:
             self._error = (execution and execution.error) or CursorLost(
                 cursors.database_name, _CURSOR_LOST_REASON
             )
-            self.is_closed = (
-                self.is_closed or self._first_response_meta is None
-            )  # no client knows the cursor's id
+            # Without a first response, no client knows the cursor's id.
+            self.is_closed = self.is_closed or self._first_response_meta is None
         self._has_statement_ended = True
         self._changed.set()
         if self._first_response_meta is None:

@@ -254,9 +254,8 @@ class ReadPool:
     async def close(self) -> None:
         """Stop the pool, wait for the running reads and close the connections. Safe to repeat."""
         self.stop()
-        await wait_until(
-            lambda: not self._running
-        )  # `_interrupt_if_overdue_or_closed` interrupts them, or reports one as stuck
+        # `_interrupt_if_overdue_or_closed` interrupts the running reads, or reports one as stuck.
+        await wait_until(lambda: not self._running)
         self._close_connections()
 
     def _close_connections(self) -> None:

@@ -129,9 +129,8 @@ class ThreadPool:
                     self._finish_job(job)
                     return
                 job.must_wake_event_loop_when_done = True
-                if job.lock_released_when_done.acquire(
-                    blocking=False
-                ):  # the thread may have read `must_wake_event_loop_when_done` too early
+                # The thread may have read `must_wake_event_loop_when_done` too early.
+                if job.lock_released_when_done.acquire(blocking=False):
                     self._loop.call_soon(self._finish_job, job)
         if self._job_check_timer is None or self._uses_stuck_interval:
             self._set_job_check_timer(rarely=False)

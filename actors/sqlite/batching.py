@@ -116,9 +116,8 @@ class ResultBatcher:
     def _open_server_side_cursor(
         self, sink: ResultBatchSink, statement: Statement, run: StatementRun
     ) -> None:
-        if (
-            self._authorizer.was_called_since_reset
-        ):  # SQLite compiled the statement again, so the schema may have changed
+        # SQLite compiled the statement again, so the schema may have changed.
+        if self._authorizer.was_called_since_reset:
             self._refresh_columns(statement, run)
         first = StatementRun(run.compiled_statement, run.started_at, 0)
         first.rows = run.rows

@@ -352,10 +352,11 @@ class Engine:
             return ExecutionResult(
                 [], trace.has_query_written, None, trace.needs_writer, trace.sql_over_time_budget
             )
+        # Results may be large, so do not retain them.
         done, trace.finished_statements = (
             trace.finished_statements,
             [],
-        )  # results may be large, so do not retain them
+        )
         size = self._size.current_size_bytes()
         execution = ExecutionResult(
             [one.build_result_rows(size) for one in done],
@@ -489,9 +490,8 @@ class Engine:
             self.internal_sql_runner.execute_retrying_if_interrupted(RELEASE_SUBTRANSACTION_SQL)
             if self._has_changed_pragmas:
                 self.internal_sql_runner.reset_pragmas()
-                set_foreign_key_enforcement(
-                    self.connection, True
-                )  # the PRAGMA has no effect in a transaction
+                # The PRAGMA has no effect in a transaction.
+                set_foreign_key_enforcement(self.connection, True)
                 self._has_changed_pragmas = False
         except QUERY_ERRORS as caught:
             self._roll_back_and_raise(caught)
@@ -958,9 +958,8 @@ class Engine:
             try:
                 self._run_with_extension_write_hooks(query)
             except QUERY_ERRORS:
-                set_foreign_key_enforcement(
-                    self.connection, enforced
-                )  # a savepoint does not restore settings
+                # A savepoint does not restore settings.
+                set_foreign_key_enforcement(self.connection, enforced)
                 raise
             self.internal_sql_runner.execute(RELEASE_SAVEPOINT_SQL)
             self._has_open_query_savepoint = False
@@ -1129,9 +1128,8 @@ class Engine:
     def _compile_and_run(self, statement: Statement) -> None:
         sql = statement.sql
         params = statement.params
-        self._point_statements.is_schema_version_current = (
-            False  # a schema change is never a cached statement
-        )
+        # A schema change is never a cached statement.
+        self._point_statements.is_schema_version_current = False
         self.query_tracer.set_next_sql_text(sql)
         compiled = may_use_statement_cache(sql)
         if self._is_read_only and not compiled:  # a PRAGMA, maybe

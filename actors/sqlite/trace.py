@@ -488,9 +488,8 @@ class QueryTracer:
                 return
             if current.compiled_statement.columns:  # the number of the other reports is limited already
                 self.result_limits.count_script_statement_overhead()
-            current.compiled_statement = msgspec.structs.replace(
-                current.compiled_statement, sql=""
-            )  # the text can be very long
+            # The text can be very long.
+            current.compiled_statement = msgspec.structs.replace(current.compiled_statement, sql="")
         if current is None:
             raise StatementError("the query contains no SQL statement", 1, 0)
         current.duration_seconds = boottime() - current.started_at

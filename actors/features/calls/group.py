@@ -52,9 +52,8 @@ class FunctionCallGroup(GroupCommit):
         self._context = context
         self._primary_file = file
         self._write_refusal = refusal
-        self._unstarted_jobs = deque(
-            jobs[1:]
-        )  # the thread takes from the left, and the event loop from the right
+        # The thread takes from the left, and the event loop from the right.
+        self._unstarted_jobs = deque(jobs[1:])
         self._accepts_calls_until = boottime() + limits.SLOW_QUERY_THRESHOLD_SECONDS
         self._is_interrupted = False
         self._completed_calls: list[tuple[WriteJob, FunctionCallRunner, ExecutionResult]] = []

@@ -172,9 +172,8 @@ class FunctionCallRunner:
             self._process.call_started_in_advance = following if message.starts_next_call else None
         except (OSError, EOFError):
             reason = f"did not return, because its process ended with {describe_exit_status(self._process.close())}"
-            self._check_time_limit(
-                boottime()
-            )  # the process ends itself if the primary is paused past the deadline
+            # The process ends itself if the primary is paused past the deadline.
+            self._check_time_limit(boottime())
             raise FunctionError(call.function_name, reason) from None
         except (ValueError, RecursionError) as error:
             self._process.close()

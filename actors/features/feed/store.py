@@ -191,9 +191,8 @@ def drop_change_feed_tables(connection: Connection) -> None:
     find = f"SELECT rowid FROM sqlite_schema WHERE type = 'table' AND lower(name) GLOB '{FEED_TABLE_PREFIX}*'"
     while found := list(connection.execute(find)):
         scratch = f"_raylite_{machine.token_hex(8)}"
-        with _temporarily_allow_schema_writes(
-            connection
-        ):  # SQLite does not drop a table with a reserved name
+        # SQLite does not drop a table with a reserved name.
+        with _temporarily_allow_schema_writes(connection):
             connection.execute(
                 "UPDATE sqlite_schema SET name = ?1, tbl_name = ?1, sql = ?2 WHERE rowid = ?3",
                 (scratch, f"CREATE TABLE {scratch} (x)", found[0][0]),

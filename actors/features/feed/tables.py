@@ -152,9 +152,8 @@ class FeedSettingsPlanner:
             return None
         columns = self._internal_sql.execute(f"PRAGMA main.table_xinfo({apsw.format_sql_value(name)})")
         for _, column, *_, hidden in columns:
-            if (
-                hidden == _XINFO_VIRTUAL_GENERATED_CODE
-            ):  # APSW cannot read the rows of such a table in the preupdate hook
+            # APSW cannot read the rows of such a table in the preupdate hook.
+            if hidden == _XINFO_VIRTUAL_GENERATED_CODE:
                 raise NotAllowed(
                     f"the VIRTUAL generated column {column!r} in the change feed of table {name!r}",
                     "Declare the column as STORED, or leave the table out of the feed with `disable_changes()`.",

@@ -137,9 +137,8 @@ class DumpSchemaRestorer:
             self._internal_sql.execute(
                 f"INSERT INTO sqlite_schema VALUES ('table', {text(name)}, {text(name)}, 0, {text(sql)})"
             )
-            self._internal_sql.execute(
-                f"PRAGMA schema_version={version + 1}"
-            )  # other connections reload their schema
+            # This makes other connections reload their schema.
+            self._internal_sql.execute(f"PRAGMA schema_version={version + 1}")
         finally:
             self._connection.config(apsw.SQLITE_DBCONFIG_WRITABLE_SCHEMA, 0)
             self._connection.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, 1)

@@ -216,9 +216,8 @@ class ImportRequestHandler:
     ) -> ImportCommittedReply:
         upload.mark_started(request)
         disconnected: asyncio.Future[str] = connection.close_reason_future if connection else asyncio.Future()
-        disconnected.add_done_callback(
-            lambda _: upload.cancellation_token.cancel()
-        )  # it would only delay other writes
+        # An import whose client has gone would only delay other writes.
+        disconnected.add_done_callback(lambda _: upload.cancellation_token.cancel())
         try:
             # A drain must wait for the checksum too, because the client already counts the import as started.
             async with self._job_runner.track_query_once_primary_is_open(upload.database_id):

@@ -142,9 +142,8 @@ def _add_error_location(error: Error, where: str) -> Error:
     """Prefix a statement's error with its line in the file."""
     if isinstance(error, StatementError):
         message = error.message
-        if (
-            len(message) > _MAX_ERROR_MESSAGE_CHARACTERS
-        ):  # SQLite quotes a whole token, such as an unclosed string
+        # SQLite quotes a whole token, such as an unclosed string.
+        if len(message) > _MAX_ERROR_MESSAGE_CHARACTERS:
             half = _MAX_ERROR_MESSAGE_CHARACTERS // 2
             message = f"{message[:half]} ... {message[-half:]}"
         if "\N{NO-BREAK SPACE}" in message:

@@ -77,9 +77,8 @@ def _check_and_sanitize_file(load: FileLoadState, source: apsw.Connection) -> No
     register_functions_used_in_schemas(source)
     try:
         _check_format_and_integrity(cast_to_typed_connection(source))
-        drop_change_feed_tables(
-            cast_to_typed_connection(source)
-        )  # the writer trusts the feed's tables, so a file must not supply them
+        # The writer trusts the feed's tables, so a file must not supply them.
+        drop_change_feed_tables(cast_to_typed_connection(source))
         replace_indexes_with_rebuild_requests(cast_to_typed_connection(source))
         check_schema_has_no_vector_index(cast_to_typed_connection(source))
     except (apsw.CorruptError, apsw.NotADBError) as error:

@@ -173,9 +173,8 @@ class LongPollServer:
             DeferredReply(loop=self._loop),
         )
         is_due = waiter.needs_result_at_position(str(position))
-        if (
-            is_due and not query.statements
-        ):  # the timer of a short wait could fire before the group's task runs
+        # The timer of a short wait could fire before the group's task runs.
+        if is_due and not query.statements:
             waiter.response.resolve(self._build_empty_response(str(position), str(position)))
             return waiter.response
         self._check_poll_limits()

@@ -166,10 +166,8 @@ class VectorIndexer:
                 self._execute_sql("SAVEPOINT request")
                 try:
                     self._create_index_build(msgspec.structs.replace(request, table=table, column=column))
-                except (
-                    apsw.SQLError,
-                    UnicodeDecodeError,
-                ):  # a retry would fail too, and block later requests
+                except (apsw.SQLError, UnicodeDecodeError):
+                    # A retry would fail too, and block later requests.
                     self._execute_sql("ROLLBACK TO request")
 
     def _create_index_build(self, request: VectorIndexRequest, problem: str = "") -> None:
