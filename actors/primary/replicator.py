@@ -40,7 +40,8 @@ _SendResponseCallback = Callable[[Bookmark, Error | None], None]
 
 def _seconds_until_next_tick() -> float:
     """Return the time until the next multiple of the tick interval, which all primaries of a machine share."""
-    interval, margin = limits.PRIMARY_TICK_SECONDS, limits.PRIMARY_TICK_SECONDS / 10  # a timer can fire early
+    interval = limits.PRIMARY_TICK_SECONDS
+    margin = interval / 10  # a timer can fire early
     return interval + margin - (boottime() + margin) % interval
 
 

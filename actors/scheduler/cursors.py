@@ -301,10 +301,8 @@ class Cursor:
         if not self._discarded_batch_count <= batch < len(self._batch_sizes):
             raise CursorLost(self._cursors.database_name, "the client fetched a batch out of order")
         released = range(self._discarded_batch_count, batch)
-        self._discarded_batch_count, self._released_bytes = (
-            batch,
-            self._released_bytes + sum(self._batch_sizes[released.start : batch]),
-        )
+        self._discarded_batch_count = batch
+        self._released_bytes = self._released_bytes + sum(self._batch_sizes[released.start : batch])
         is_last = self._has_statement_ended and batch == len(self._batch_sizes) - 1
         self._active_fetches += 1
         try:

@@ -20,10 +20,8 @@ class D1MetadataTracker:
 
     def start_query(self) -> None:
         """Record the database's size and last rowid before a query's first statement, to detect changes later."""
-        self._last_size_bytes, self._last_rowid = (
-            self._read_used_database_bytes(),
-            self._connection.last_insert_rowid(),
-        )
+        self._last_size_bytes = self._read_used_database_bytes()
+        self._last_rowid = self._connection.last_insert_rowid()
 
     def measure_size_and_changed_flag(self, changes: int, *, readonly: bool) -> tuple[int, bool]:
         """Return the database's size in bytes after a statement, and whether the statement changed the database.

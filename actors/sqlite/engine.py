@@ -353,10 +353,8 @@ class Engine:
                 [], trace.has_query_written, None, trace.needs_writer, trace.sql_over_time_budget
             )
         # Results may be large, so do not retain them.
-        done, trace.finished_statements = (
-            trace.finished_statements,
-            [],
-        )
+        done = trace.finished_statements
+        trace.finished_statements = []
         size = self._size.current_size_bytes()
         execution = ExecutionResult(
             [one.build_result_rows(size) for one in done],
@@ -854,10 +852,8 @@ class Engine:
         self._point_statements.is_schema_version_current = False
         for cursor in (self._traced_cursor, self.cursor_without_exec_trace):
             cursor.close(True)
-        self._traced_cursor, self.cursor_without_exec_trace = (
-            self._create_traced_cursor(),
-            self.connection.cursor(),
-        )
+        self._traced_cursor = self._create_traced_cursor()
+        self.cursor_without_exec_trace = self.connection.cursor()
         is_there = self.connection.in_transaction
         if self.in_transaction and (self.query_tracer.query_mode is Mode.COMMIT or not is_there):
             self.roll_back()  # after some errors SQLite has already rolled back

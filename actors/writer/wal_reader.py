@@ -172,7 +172,8 @@ class WalReader:
         raw = os.pread(self._fd, WAL_HEADER_BYTES, 0)
         if raw != self._header_bytes:
             self._header = WalHeader.decode(raw)
-            self._header_bytes, self._recent_frames = raw, _RecentFrames(1, b"")
+            self._header_bytes = raw
+            self._recent_frames = _RecentFrames(1, b"")
             self._committed_frame_count = 0
             self._committed_end_offset = WAL_HEADER_BYTES
             self._page_one_frame_number = 0

@@ -305,7 +305,8 @@ class FunctionCallRunner:
     def _check_memory_limit(self, now: float) -> None:
         process = self._process
         limit = self._context.config.function_memory_bytes
-        process.memory_measured_at, process.resident_bytes = now, process.os_process.resident_bytes()
+        process.memory_measured_at = now
+        process.resident_bytes = process.os_process.resident_bytes()
         if process.resident_bytes > limit:
             what = f"the memory of the function {self.call.function_name}"
             raise LimitExceeded(what, process.resident_bytes, limit, "bytes", _MEMORY_LIMIT_ADVICE)

@@ -212,7 +212,8 @@ class ChangeFeedRecorder(EngineExtension):
             return
         try:
             self._read_back_last_insert()
-            old, new = cast("Row | None", update.old), cast("Row | None", update.new)
+            old = cast("Row | None", update.old)
+            new = cast("Row | None", update.new)
             if old is None and new is not None and recorded.may_lack_column_defaults(new):
                 self._row_to_reread = recorded, new, update.rowid_new
             else:

@@ -176,10 +176,8 @@ class ChangeFeedStore:
             yield
         finally:
             connection.set_last_insert_rowid(row_id)
-            self._last_user_change_count, self._total_changes_after_write = (
-                changes,
-                connection.total_changes(),
-            )
+            self._last_user_change_count = changes
+            self._total_changes_after_write = connection.total_changes()
             self._own_change_count += self._total_changes_after_write - total
 
 

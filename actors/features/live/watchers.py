@@ -357,10 +357,8 @@ class LongPollServer:
             _CHILD_PROCESS_OVERHEAD_SECONDS if group.query.only_reads else _QUERY_RUN_OVERHEAD_SECONDS
         )
         if isinstance(answer, Answer):
-            answer, digest = (
-                replace(answer, next_poll_bookmark=run.log_position_at_start),
-                hash_query_results(answer.results),
-            )
+            digest = hash_query_results(answer.results)
+            answer = replace(answer, next_poll_bookmark=run.log_position_at_start)
             cost_seconds += sum(one.meta.duration_ms for one in answer.results) / 1000
         elif isinstance(error_from_failure(answer), Invalid):
             cost_seconds += run.seconds
