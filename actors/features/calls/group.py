@@ -50,7 +50,7 @@ class FunctionCallGroup(GroupCommit):
         super().__init__(jobs)
         self.function_process = process
         self._context = context
-        self._primary_file = file
+        self._file = file
         self._write_refusal = refusal
         # The thread takes from the left, and the event loop from the right.
         self._unstarted_jobs = deque(jobs[1:])
@@ -106,10 +106,10 @@ class FunctionCallGroup(GroupCommit):
             self._commit_calls()
         finally:
             self._abort_call_started_in_advance()
-            self._primary_file.engine.roll_back()
+            self._file.engine.roll_back()
 
     def _take_next_job(self) -> WriteJob | None:
-        is_lost = self._completed_calls and not self._primary_file.engine.in_transaction
+        is_lost = self._completed_calls and not self._file.engine.in_transaction
         if is_lost or self.function_process.is_closed or self._is_interrupted:
             return None
         try:
@@ -135,7 +135,7 @@ class FunctionCallGroup(GroupCommit):
         is_new = (
             not call.repeated
             and call.number not in cancelled_query_numbers
-            and self._primary_file.find_result_by_idempotency_key(call) is None
+            and self._file.find_result_by_idempotency_key(call) is None
         )
         return call if is_in_time and is_new else None
 
@@ -151,7 +151,7 @@ class FunctionCallGroup(GroupCommit):
     def _run_call(self, job: WriteJob, evict_at: float, free_bytes: int) -> int:
         """Run one function call, and return the size in bytes of its result and its recorded queries."""
         call = job.query
-        file = self._primary_file
+        file = self._file
         assert isinstance(call, Call), "the writer groups calls only with calls"
         result = file.find_result_by_idempotency_key(call)
         if result is None and call.number in cancelled_query_numbers:
@@ -192,11 +192,11 @@ class FunctionCallGroup(GroupCommit):
         return estimate_row_bytes(execution.results[0].rows[0]) + recording.size_bytes
 
     def _begin_transaction(self) -> Error | None:
-        error = self._primary_file.run_query_in_open_transaction(
+        error = self._file.run_query_in_open_transaction(
             self._build_transaction_query(Mode.BATCH, (), 0)
         ).error
         if error is not None:
-            self._primary_file.engine.roll_back()
+            self._file.engine.roll_back()
         return error
 
     def _build_transaction_query(self, mode: Mode, statements: tuple[Statement, ...], step: int) -> Query:
@@ -208,7 +208,7 @@ class FunctionCallGroup(GroupCommit):
 
     def _commit_calls(self) -> None:
         runs = self._completed_calls
-        file = self._primary_file
+        file = self._file
         has_written = any(execution.wrote for _, _, execution in runs)
         if self._is_interrupted or not runs:
             return
@@ -237,8 +237,8 @@ class FunctionCallGroup(GroupCommit):
 
         A commit's log entry also stores each call's result or error, for retries.
         """
-        file = self._primary_file
-        before = self._primary_file.newest_entry_position
+        file = self._file
+        before = self._file.newest_entry_position
         error = None
         calls = [one[1].call for one in self._completed_calls]
         outcomes = [_result_to_store_for_retries(one[2]) for one in self._completed_calls]
@@ -264,13 +264,13 @@ class FunctionCallGroup(GroupCommit):
 
         Return whether every query had the same result or error as before, so that the functions need not run again.
         """
-        engine = self._primary_file.engine
+        engine = self._file.engine
         if self._begin_transaction() is not None:
             return False
         try:
             for run in runs:
                 engine.begin_subtransaction(run.call)
-                if not run.query_recording.replay(self._primary_file):
+                if not run.query_recording.replay(self._file):
                     return False
                 engine.end_subtransaction(keep=run.should_commit_writes)
         except Error:

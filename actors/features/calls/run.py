@@ -96,7 +96,7 @@ class FunctionCallRunner:
     ) -> None:
         self.call = call
         self._context = context
-        self._primary_file = file
+        self._file = file
         self._process = process
         self.query_recording = recording
         self._write_refusal = refusal
@@ -121,7 +121,7 @@ class FunctionCallRunner:
         self._started_at = boottime()
         self._evict_at = evict_at
         self._times_out_at = min(deadline, self._started_at + self._context.config.transaction_seconds)
-        engine = self._primary_file.engine
+        engine = self._file.engine
         try:
             engine.begin_subtransaction(self.call)
             try:
@@ -211,8 +211,8 @@ class FunctionCallRunner:
             transaction=FUNCTION_CALL_TRANSACTION_ID,
             step=1, recalls=step.last_rowid_and_changes,
         )  # fmt: skip
-        execution = self._primary_file.run_query_in_open_transaction(query, self._write_refusal)
-        if self._primary_file.engine.in_transaction:
+        execution = self._file.run_query_in_open_transaction(query, self._write_refusal)
+        if self._file.engine.in_transaction:
             self.query_recording.add(query, execution)
         if (error := execution.error) is None:
             self._has_written = self._has_written or execution.wrote
@@ -230,7 +230,7 @@ class FunctionCallRunner:
             self._fatal_error = Interrupted("the function's transaction")
         elif not isinstance(error, Invalid):  # such as a full disk, which the function must not hide
             self._fatal_error = error
-        elif not self._primary_file.engine.in_transaction:
+        elif not self._file.engine.in_transaction:
             self._rollback_cause = error
         return error_to_failure(error)
 
@@ -265,7 +265,7 @@ class FunctionCallRunner:
             raise LimitExceeded("the function's pickled result", size, limit, "bytes", "Return less data.")
         if finished.should_commit_writes and self._rollback_cause is not None:
             raise self._rollback_cause
-        if finished.should_commit_writes and self._primary_file.engine.has_deferred_foreign_key_violation:
+        if finished.should_commit_writes and self._file.engine.has_deferred_foreign_key_violation:
             raise ConstraintError("FOREIGN KEY constraint failed", apsw.SQLITE_CONSTRAINT_FOREIGNKEY)
         self.should_commit_writes = finished.should_commit_writes
         self._last_rowid_and_changes = finished.last_rowid_and_changes
