@@ -32,12 +32,12 @@ class Running:
     """
 
     def __init__(self, system: LocalBackend, *, is_new: bool = True) -> None:
-        self._in_process_backend = system
+        self._backend = system
         self._stops_system_on_exit = is_new
 
     def __repr__(self) -> str:
         state = "running" if self.lives else "stopped"
-        return f"<local raylite system in {self._in_process_backend.data_directory}, {state}>"
+        return f"<local raylite system in {self._backend.data_directory}, {state}>"
 
     def __enter__(self) -> Self:
         return self
@@ -49,7 +49,7 @@ class Running:
     @property
     def lives(self) -> bool:
         """Whether the system is still running."""
-        return process.in_process_backend is self._in_process_backend
+        return process.in_process_backend is self._backend
 
     def end(self) -> None:
         """Stop the system, as `raylite.shutdown` does. Do nothing if the system has already stopped."""

@@ -49,27 +49,27 @@ class Runtime:
         self.actor_client = peers or backends.load_ray_backend().actor_client
         self.routing_table_watcher = RoutingTableWatcher(settings, self.actor_client)
         self.attached_routers: WeakSet[DetachableRouter] = WeakSet()
-        self._transports_by_region: dict[str, ClientTransport] = {}
+        self._transports: dict[str, ClientTransport] = {}
         self.is_in_process_system = is_in_process_system
         self._is_closed = False
 
     def transport_for_region(self, region: str) -> ClientTransport:
         """Return the transport that all of this loop's handles in `region` share. Create it on first use."""
-        if region not in self._transports_by_region:
-            self._transports_by_region[region] = ClientTransport(
+        if region not in self._transports:
+            self._transports[region] = ClientTransport(
                 self.settings,
                 region,
                 self.actor_client,
                 self.routing_table_watcher,
                 streams=self.uses_direct_connections,
             )
-        return self._transports_by_region[region]
+        return self._transports[region]
 
     async def close(self) -> None:
         """Stop following the routing table, and close all connections. The handles become unusable."""
         self._is_closed = True
         await self.routing_table_watcher.close()
-        for caller in list(self._transports_by_region.values()):
+        for caller in list(self._transports.values()):
             await caller.close()
 
     def schedule_close(self) -> None:

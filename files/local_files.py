@@ -65,31 +65,31 @@ class ExportDestination:
 
     def __init__(self, path: Path, stop: CancellationToken) -> None:
         self._path = path
-        self._cancellation_token = stop
-        self._is_pipe_or_descriptor = (
+        self._stop = stop
+        self._is_stream = (
             pipes.is_pipe_socket_or_device(path) or pipes.file_descriptor_for_path(path) is not None
         )
-        self._temporary_file_cleanup_stack = contextlib.ExitStack()
+        self._cleanup = contextlib.ExitStack()
 
     def __enter__(self) -> Self:
-        if self._is_pipe_or_descriptor:
-            self._target = self._temporary_file_cleanup_stack.enter_context(temporary_folder()) / "output"
+        if self._is_stream:
+            self._target = self._cleanup.enter_context(temporary_folder()) / "output"
         else:
             self._target = _resolve_export_path(self._path)
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._temporary_file_cleanup_stack.close()
+        self._cleanup.close()
 
     def new_temporary_path(self) -> Path:
         """Return an unused path for a temporary file, on the destination's file system. See `temporary_path_beside`."""
-        return self._temporary_file_cleanup_stack.enter_context(temporary_path_beside(self._target))
+        return self._cleanup.enter_context(temporary_path_beside(self._target))
 
     def move_into_place(self, temporary: Path) -> int:
         """Move a complete temporary file to the destination, or copy it to the pipe. Return its size. Blocks."""
-        if not self._is_pipe_or_descriptor:
+        if not self._is_stream:
             return fsync_and_rename(temporary, self._target)
-        pipes.copy_file_to_stream(temporary, self._path, self._cancellation_token)
+        pipes.copy_file_to_stream(temporary, self._path, self._stop)
         return temporary.stat().st_size
 
 

@@ -42,7 +42,7 @@ class Gateway:
         log.start_logging(
             node_data_directory(settings.data_dir, settings.simulated_region_names) / "logs", name
         )
-        self._listen_attempted_event = asyncio.Event()
+        self._listen_attempted = asyncio.Event()
         self._listen_error = ""
         self._server = HttpServer(listen, settings)
         self._serve_task = asyncio.get_running_loop().create_task(self._listen_and_serve())
@@ -59,10 +59,10 @@ class Gateway:
             )
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(limits.ACTOR_START_TIMEOUT_SECONDS / 2):
-                await self._listen_attempted_event.wait()
+                await self._listen_attempted.wait()
         if self._listen_error:
             raise Unreachable(self.name, self._listen_error, LISTEN_FAILURE_ADVICE)
-        if not self._listen_attempted_event.is_set():
+        if not self._listen_attempted.is_set():
             raise Unreachable(
                 self.name, f"the gateway did not start within {limits.ACTOR_START_TIMEOUT_SECONDS / 2:g} s"
             )
@@ -106,12 +106,12 @@ class Gateway:
             try:
                 with open_listening_socket(self.options) as bound:
                     self._listen_error = ""
-                    await self._server.serve(bound, self._listen_attempted_event.set)
+                    await self._server.serve(bound, self._listen_attempted.set)
                 return
             except (OSError, Error) as error:
                 reason = error.summary if isinstance(error, Error) else error
                 self._listen_error = f"the gateway cannot listen at {self.options.url}: {reason}"
-                self._listen_attempted_event.set()
+                self._listen_attempted.set()
             await asyncio.sleep(limits.REGISTRY_MAINTENANCE_INTERVAL_SECONDS)
 
 

@@ -19,22 +19,19 @@ class CommitTimeSamples:
     """
 
     def __init__(self) -> None:
-        self._first_seen_times_and_bookmarks: list[tuple[float, str]] = []
+        self._samples: list[tuple[float, str]] = []
 
     def record_commit(self, bookmark: str, now: float) -> None:
         """Record that the primary had committed this bookmark by the time `now`."""
-        if self._first_seen_times_and_bookmarks and bookmark <= self._first_seen_times_and_bookmarks[-1][1]:
+        if self._samples and bookmark <= self._samples[-1][1]:
             return
-        if len(self._first_seen_times_and_bookmarks) >= MAX_COMMIT_HISTORY_SAMPLES:
-            del self._first_seen_times_and_bookmarks[1::2]
-        self._first_seen_times_and_bookmarks.append((now, bookmark))
+        if len(self._samples) >= MAX_COMMIT_HISTORY_SAMPLES:
+            del self._samples[1::2]
+        self._samples.append((now, bookmark))
 
     def has_commit_after(self, bookmark: str) -> bool:
         """Return whether the primary is known to have committed a log entry after this bookmark."""
-        return (
-            bool(self._first_seen_times_and_bookmarks)
-            and self._first_seen_times_and_bookmarks[-1][1] > bookmark
-        )
+        return bool(self._samples) and self._samples[-1][1] > bookmark
 
     def lag_ms(self, bookmark: str, now: float) -> float:
         """Return the lag of a replica at this bookmark: the time since the primary was first seen with a later commit.
@@ -43,9 +40,7 @@ class CommitTimeSamples:
 
         The time is rounded up to 1, 2, 5, 10, 20, ... seconds, so that clients do not get a route update every second.
         """
-        beyond = next(
-            (seen for seen, committed in self._first_seen_times_and_bookmarks if committed > bookmark), now
-        )
+        beyond = next((seen for seen, committed in self._samples if committed > bookmark), now)
         return 1000 * round_up_lag_seconds(now - beyond) if now - beyond >= 1 else 0.0
 
 

@@ -41,7 +41,7 @@ class PendingDownloads:
     """
 
     def __init__(self) -> None:
-        self._pending_files: dict[str, BinaryIO] = {}
+        self._files: dict[str, BinaryIO] = {}
 
     async def start_download(self, filename: str, write: Callable[[Path], object]) -> None:
         """Write a file on another thread, and make the browser download it.
@@ -51,15 +51,15 @@ class PendingDownloads:
         file = await run_or_show_error(partial(_write_temporary_file, filename.rpartition(".")[2], write))
         if file is None:
             return
-        if len(self._pending_files) >= MAX_PENDING_DOWNLOADS:
-            self._pending_files.pop(next(iter(self._pending_files))).close()
+        if len(self._files) >= MAX_PENDING_DOWNLOADS:
+            self._files.pop(next(iter(self._files))).close()
         token = secrets.token_urlsafe(16)
-        self._pending_files[token] = file
+        self._files[token] = file
         ui.download.from_url(DOWNLOAD_ROUTE.format(token=token), filename)
 
     async def send_file(self, token: str) -> Response:
         """Respond to the browser's HTTP request for a prepared file, or with 404 if the download has expired."""
-        file = self._pending_files.pop(token, None)
+        file = self._files.pop(token, None)
         if file is None:
             return PlainTextResponse("This download has expired. Start it again from the page.\n", 404)
         return StreamingResponse(_read_chunks(file), media_type="application/octet-stream")

@@ -46,7 +46,7 @@ class FilterBar:
             )
             add_toolbar_button("Add filter", "filter_alt", self._add_filter)
         self._form.visible = False
-        self._filter_chips = ui.row().classes("gap-0 empty:hidden")
+        self._chips = ui.row().classes("gap-0 empty:hidden")
 
     def toggle_form(self) -> None:
         """Show or hide the fields for a new filter."""
@@ -65,8 +65,8 @@ class FilterBar:
             RowFilter(by_name.get(name, Column(name)), operator, value)
             for name, operator, value in conditions
         )
-        self._filter_chips.clear()
-        with self._filter_chips:
+        self._chips.clear()
+        with self._chips:
             for condition, one in zip(conditions, self.active_filters, strict=True):
                 others = tuple(other for other in conditions if other != condition)
                 chip = ui.chip(str(one), removable=True, on_value_change=partial(self._on_change, others))

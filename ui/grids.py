@@ -122,18 +122,18 @@ class SqliteRowsGrid(Grid):
         self._foreign_keys: Sequence[ForeignKey] = ()
         self._is_editable = False
         self._moment = ""
-        self._ag_grid_api_js_expression = f"getElement({self.ag_grid_element.id}).api"
+        self._api_js = f"getElement({self.ag_grid_element.id}).api"
 
         def sort(event: Any) -> Awaitable[None]:
             column = event.args["column"]
             return on_sort(SortOrder(int(column["colId"]), column["sort"] == "desc") if column else None)
 
-        sorted_column = f"{self._ag_grid_api_js_expression}.getColumnState().find(one => one.sort) ?? null"
+        sorted_column = f"{self._api_js}.getColumnState().find(one => one.sort) ?? null"
         self.ag_grid_element.on("sortChanged", sort, js_handler=f"() => emit({{column: {sorted_column}}})")
 
     def on_row_selection_change(self, handler: Callable[[list[str]], object]) -> None:
         """Call the handler with the ids of the selected rows whenever they change."""
-        ids = f"() => emit({{ids: {self._ag_grid_api_js_expression}.getSelectedRows().map(row => row.id)}})"
+        ids = f"() => emit({{ids: {self._api_js}.getSelectedRows().map(row => row.id)}})"
         self.ag_grid_element.on("selectionChanged", lambda event: handler(event.args["ids"]), js_handler=ids)
 
     def show_note(self, text: str) -> None:

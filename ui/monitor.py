@@ -76,15 +76,15 @@ class SystemMonitor:
         every: float = 2.0,
     ) -> None:
         self.status = SystemStatus((), (), 0)
-        self._recently_viewed_databases: deque[str] = deque(maxlen=_MAX_RECENTLY_VIEWED_DATABASES)
+        self._recently_viewed: deque[str] = deque(maxlen=_MAX_RECENTLY_VIEWED_DATABASES)
         self.polled_databases: tuple[str, ...] = ()
         self.poll_error = ""
         self.query_load_history: deque[QueryLoadSample] = deque(maxlen=MAX_LOAD_SAMPLES)
         self._fetch_status = fetch_status
         self._admin = admin or RegistryAdmin(joined_runtime)
         self._poll_interval_seconds = every
-        self._last_successful_poll_at = 0.0
-        self._successful_poll_count = 0
+        self._last_success_at = 0.0
+        self._success_count = 0
 
     async def run(self) -> None:
         """Sample the system periodically until the task is cancelled."""
@@ -98,21 +98,21 @@ class SystemMonitor:
 
     async def poll_once(self) -> None:
         """Fetch the system's status once, and record the load since the previous sample."""
-        viewed = tuple(self._recently_viewed_databases)
+        viewed = tuple(self._recently_viewed)
         try:
             status = await asyncio.to_thread(self._fetch_status, viewed)
         except Error as error:  # for example, the registry is failing over
             self.poll_error = f"The figures on this page could not be refreshed: {error.summary}"
             return
         now = time.monotonic()
-        if self._successful_poll_count:
-            found = query_rates_of_all_actors(self.status, status, now - self._last_successful_poll_at)
+        if self._success_count:
+            found = query_rates_of_all_actors(self.status, status, now - self._last_success_at)
             self.query_load_history.append(QueryLoadSample(time.time(), found))
         self.status = status
-        self._last_successful_poll_at = now
+        self._last_success_at = now
         self.poll_error = ""
         self.polled_databases = viewed
-        self._successful_poll_count += 1
+        self._success_count += 1
 
     @property
     def problems(self) -> list[str]:
@@ -150,8 +150,8 @@ class SystemMonitor:
 
     def primary_and_replica_statuses(self, database: str) -> list[ActorStatus]:
         """Return the last polled status of a database's primary and replicas, and make later polls include them."""
-        if database not in self._recently_viewed_databases:
-            self._recently_viewed_databases.append(database)
+        if database not in self._recently_viewed:
+            self._recently_viewed.append(database)
         guests = (one for some in self.status.guests.values() for one in some)
         found = (one for one in (*self.status.actors, *guests) if is_primary_or_replica(one.actor))
         return [*with_zero_lag_if_caught_up(one for one in found if database_of_actor(one.actor) == database)]

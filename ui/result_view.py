@@ -34,7 +34,7 @@ class ResultView:
         self._download_filename = filename
         self._column_names: Sequence[str] = ()
         self._unsorted_rows: Sequence[Sequence[Value]] = ()
-        self._rows_in_display_order: Sequence[Sequence[Value]] = ()
+        self._shown_rows: Sequence[Sequence[Value]] = ()
         self._grid = SqliteRowsGrid(self._sort_rows)
         with add_toolbar():
             self._pager = Pager(self._show_current_page)
@@ -51,18 +51,16 @@ class ResultView:
         """Show a new query result in the grid. Several columns may have the same name."""
         self._column_names = columns
         self._unsorted_rows = rows
-        self._rows_in_display_order = rows
+        self._shown_rows = rows
         self._pager.reset_to_first_page()
         self._download_button.enabled = bool(columns)
         self._grid.set_columns_and_rows([*map(Column, columns)], self._current_page_rows() if columns else {})
 
     def _current_page_rows(self) -> dict[str, Sequence[Value]]:
         offset = self._pager.offset
-        rows = self._rows_in_display_order[offset : offset + ROWS_PER_PAGE]
+        rows = self._shown_rows[offset : offset + ROWS_PER_PAGE]
         self._pager.show_row_range(
-            len(rows),
-            len(self._rows_in_display_order),
-            has_more=offset + ROWS_PER_PAGE < len(self._rows_in_display_order),
+            len(rows), len(self._shown_rows), has_more=offset + ROWS_PER_PAGE < len(self._shown_rows)
         )
         return {str(number): row for number, row in enumerate(rows, offset)}
 
@@ -71,20 +69,18 @@ class ResultView:
         self._grid.scroll_to_top()
 
     async def _sort_rows(self, sort: SortOrder | None) -> None:
-        self._rows_in_display_order = self._unsorted_rows
+        self._shown_rows = self._unsorted_rows
         self._pager.offset = 0
         if sort is not None and sort.column_index < len(self._column_names):
-            self._rows_in_display_order = sorted(
-                self._rows_in_display_order,
+            self._shown_rows = sorted(
+                self._shown_rows,
                 key=lambda row: sqlite_value_sort_key(row[sort.column_index]),
                 reverse=sort.descending,
             )
         await self._show_current_page()
 
     async def _download_rows(self, form: str) -> None:
-        write = partial(
-            write_rows_to_file, form=form, columns=self._column_names, batches=[self._rows_in_display_order]
-        )
+        write = partial(write_rows_to_file, form=form, columns=self._column_names, batches=[self._shown_rows])
         await self._pending_downloads.start_download(
             f"{self._download_filename}.{SUFFIXES_BY_DOWNLOAD_FORMAT[form]}", write
         )

@@ -101,16 +101,14 @@ class SchemaTab:
         self._grid = Grid(
             [make_text_column_definition(name, name) for name in _GRID_COLUMNS], "No table to show"
         )
-        self._schema_sql_label = ui.label().classes(
-            "w-full max-h-[40vh] overflow-auto rounded p-3 bg-gray-500/10"
-        )
-        self._schema_sql_label.classes("font-mono whitespace-pre-wrap empty:hidden")
+        self._sql_label = ui.label().classes("w-full max-h-[40vh] overflow-auto rounded p-3 bg-gray-500/10")
+        self._sql_label.classes("font-mono whitespace-pre-wrap empty:hidden")
 
     async def show(self, location: Location) -> None:
         """Read and show the schema of the location's table."""
         name = self._table_name = location.table
         self._heading.text = name or ""
-        self._schema_sql_label.text = ""
+        self._sql_label.text = ""
         self._grid.show_loading()
         schema = TableSchemaDisplay([], "")
         problems = []
@@ -122,7 +120,7 @@ class SchemaTab:
         if name == self._table_name:
             show_error_messages(self._error_panel, problems)
             self._grid.set_rows(schema.columns)
-            self._schema_sql_label.text = schema.create_statements_sql
+            self._sql_label.text = schema.create_statements_sql
 
     async def _download_database_export(self, choice: str) -> None:
         ending, has_rows = _EXPORT_OPTIONS_BY_MENU_LABEL[choice]

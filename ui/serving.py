@@ -40,7 +40,7 @@ class AccessKeyMiddleware:
 
     def __init__(self, app: ASGIApp, key: str) -> None:
         self._app = app
-        self._access_key = key
+        self._key = key
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Check the key of an HTTP request or WebSocket connection, and pass it on or reject it."""
@@ -49,13 +49,13 @@ class AccessKeyMiddleware:
             return
         query = parse_qsl(scope["query_string"].decode("latin-1"), keep_blank_values=True)
         given = dict(query).get("key", "")
-        if scope["type"] == "http" and secrets.compare_digest(given.encode(), self._access_key.encode()):
+        if scope["type"] == "http" and secrets.compare_digest(given.encode(), self._key.encode()):
             rest = urlencode([pair for pair in query if pair[0] != "key"])
             answer = RedirectResponse(scope["path"] + (rest and f"?{rest}"), 303)
-            answer.set_cookie(ACCESS_KEY_COOKIE_NAME, self._access_key, httponly=True, samesite="strict")
+            answer.set_cookie(ACCESS_KEY_COOKIE_NAME, self._key, httponly=True, samesite="strict")
             await answer(scope, receive, send)
         elif secrets.compare_digest(
-            HTTPConnection(scope).cookies.get(ACCESS_KEY_COOKIE_NAME, "").encode(), self._access_key.encode()
+            HTTPConnection(scope).cookies.get(ACCESS_KEY_COOKIE_NAME, "").encode(), self._key.encode()
         ):
             await self._app(scope, receive, send)
         elif scope["type"] == "http":

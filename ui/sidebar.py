@@ -42,7 +42,7 @@ class TableSidebar:
     def __init__(self, source: DatabaseOrPastState) -> None:
         self._source = source
         self._location = Location()
-        self._table_kinds: Mapping[str, str] = {}
+        self._kinds: Mapping[str, str] = {}
         self._row_counts: dict[str, str] = {}
         self._entries: dict[str, tuple[ui.link, ui.label]] = {}
         # Without a value, NiceGUI asks the browser for one, and logs an error if the answer takes a second.
@@ -59,7 +59,7 @@ class TableSidebar:
         if source is not self._source:
             self.forget_row_counts()
         self._source = source
-        self._table_kinds = table_kinds
+        self._kinds = table_kinds
         self._location = location
         self._draw()
 
@@ -75,20 +75,20 @@ class TableSidebar:
     async def load_row_counts(self) -> None:
         """Count the rows of the listed tables that have no count yet. Views and virtual tables can be too slow."""
         counts = self._row_counts
-        if names := [one for one in self._entries if self._table_kinds[one] == "table" and one not in counts]:
+        if names := [one for one in self._entries if self._kinds[one] == "table" and one not in counts]:
             with suppress(Error):  # the links work without counts
                 counts.update(await asyncio.to_thread(count_rows, self._source, names))
                 self._draw()
 
     async def _on_search(self) -> None:
-        if self._table_kinds:
+        if self._kinds:
             self._draw()
             await self.load_row_counts()
 
     def _draw(self) -> None:
         part = (self._search.value or "").casefold()
         here = self._location
-        names = [name for name in self._table_kinds if part in name.casefold()]
+        names = [name for name in self._kinds if part in name.casefold()]
         if names[:MAX_LISTED_TABLES] != [*self._entries]:  # new links would lose the keyboard's focus
             self._list.clear()
             self._entries = {name: self._add_entry(name) for name in names[:MAX_LISTED_TABLES]}
@@ -96,7 +96,7 @@ class TableSidebar:
         for name, (link, detail) in self._entries.items():
             link.props["href"] = Location(tab, name, at=here.at).url
             link.props["aria-current"] = "page" if (tab, name) == (here.tab, here.table) else None
-            kind = self._table_kinds[name]
+            kind = self._kinds[name]
             detail.text = self._row_counts.get(name, "") if kind == "table" else kind
         if len(names) > MAX_LISTED_TABLES:
             self._note.text = f"Search to find {len(names) - MAX_LISTED_TABLES:,} more."

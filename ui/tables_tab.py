@@ -62,16 +62,16 @@ class TablesTab:
     def __init__(self, database: Database, downloads: PendingDownloads, navigator: Navigator) -> None:
         self._database = database
         self._pending_downloads = downloads
-        self._database_or_past_state: DatabaseOrPastState = database
+        self._source: DatabaseOrPastState = database
         self._navigator = navigator
         self._location = Location("tables")
         self._foreign_keys: Sequence[ForeignKey] = ()
         self._selected_table: Table | None = None
         self._sort_order: SortOrder | None = None
-        self._page_rows_by_grid_id: dict[str, Sequence[Value]] = {}
+        self._rows_by_id: dict[str, Sequence[Value]] = {}
         self._total_row_count: int | None = None
         self._selected_row_ids: list[str] = []
-        self._are_grid_columns_set = False
+        self._has_columns = False
         self._user_action_lock = asyncio.Lock()  # requests take effect in the order of the clicks
         with add_toolbar():
             self._heading = add_heading()
@@ -98,7 +98,7 @@ class TablesTab:
         with add_toolbar():
             self._pager = Pager(self._show_current_page)
             ui.space()
-            self._editing_hint_label = ui.label().classes("muted text-xs")
+            self._hint_label = ui.label().classes("muted text-xs")
         self._open_table(None, database)
 
     async def show(self, location: Location) -> None:
@@ -142,30 +142,30 @@ class TablesTab:
         """Show a table from the current or an earlier database state. Keep the sorting and page if possible."""
         is_same = table is not None and table == self._selected_table
         self._selected_table = table
-        self._database_or_past_state = source
+        self._source = source
         self._total_row_count = None
         self._filter_bar.show(table.columns if table else (), self._location.conditions)
         if not is_same:
             self._sort_order = None
-            self._page_rows_by_grid_id = {}
+            self._rows_by_id = {}
             self._selected_row_ids = []
-            self._are_grid_columns_set = False
+            self._has_columns = False
             self._pager.reset_to_first_page()
             self._grid.show_note(LOADING_TEXT)
         self._add_row_button.enabled = self._is_editable
         self._download_button.enabled = table is not None
         self._on_rows_selected(self._selected_row_ids)
         if self._is_editable:
-            self._editing_hint_label.text = f"Double-click a cell to edit it. {CELL_INPUT_HINT}"
+            self._hint_label.text = f"Double-click a cell to edit it. {CELL_INPUT_HINT}"
         elif isinstance(source, Past):
-            self._editing_hint_label.text = f"Read-only state at bookmark {source.bookmark}"
+            self._hint_label.text = f"Read-only state at bookmark {source.bookmark}"
         else:
-            self._editing_hint_label.text = "Read-only: these rows have no key." if table else ""
+            self._hint_label.text = "Read-only: these rows have no key." if table else ""
 
     @property
     def _is_editable(self) -> bool:
         return (
-            self._database_or_past_state is self._database
+            self._source is self._database
             and self._selected_table is not None
             and bool(self._selected_table.key_columns)
         )
@@ -196,7 +196,7 @@ class TablesTab:
             sql = table.select_page_sql(
                 self._filter_bar.active_filters, self._sort_order, ROWS_PER_PAGE + 1, offset
             )
-            found = await asyncio.to_thread(fetch_rows, self._database_or_past_state, sql)
+            found = await asyncio.to_thread(fetch_rows, self._source, sql)
         except Error as error:
             show_error_messages(self._error_panel, [str(error)])
             self._total_row_count = None
@@ -213,12 +213,12 @@ class TablesTab:
                 self._total_row_count = None
         split = len(table.key_columns)
         has_more = len(found) > ROWS_PER_PAGE
-        self._page_rows_by_grid_id = {
+        self._rows_by_id = {
             _grid_row_id(table.name, row[:split] or number): row
             for number, row in enumerate(found[:ROWS_PER_PAGE], offset)
         }
-        cells = {key: row[split:] for key, row in self._page_rows_by_grid_id.items()}
-        if self._are_grid_columns_set:
+        cells = {key: row[split:] for key, row in self._rows_by_id.items()}
+        if self._has_columns:
             self._grid.replace_displayed_rows(cells)
         else:
             self._grid.set_columns_and_rows(
@@ -228,7 +228,7 @@ class TablesTab:
                 foreign_keys=self._foreign_keys,
                 at=self._location.at,
             )
-        self._are_grid_columns_set = True
+        self._has_columns = True
         self._pager.show_row_range(len(cells), self._total_row_count, has_more=has_more)
 
     async def _count_matching_rows(self) -> None:
@@ -238,7 +238,7 @@ class TablesTab:
         """
         table, source, filters = asked = (
             self._selected_table,
-            self._database_or_past_state,
+            self._source,
             self._filter_bar.active_filters,
         )
         if table is None or self._total_row_count is not None:
@@ -249,14 +249,13 @@ class TablesTab:
             )
             async with self._user_action_lock:
                 if (
-                    asked
-                    == (self._selected_table, self._database_or_past_state, self._filter_bar.active_filters)
+                    asked == (self._selected_table, self._source, self._filter_bar.active_filters)
                     and self._total_row_count is None
                 ):
                     self._total_row_count = int(found[0][0] or 0)
                     has_more = self._pager.offset + ROWS_PER_PAGE < self._total_row_count
                     self._pager.show_row_range(
-                        len(self._page_rows_by_grid_id), self._total_row_count, has_more=has_more
+                        len(self._rows_by_id), self._total_row_count, has_more=has_more
                     )
 
     def _on_rows_selected(self, ids: list[str]) -> None:
@@ -265,7 +264,7 @@ class TablesTab:
 
     async def _on_cell_edited(self, event: Any) -> None:
         table = self._selected_table
-        row = self._page_rows_by_grid_id.get(event.args["rowId"])
+        row = self._rows_by_id.get(event.args["rowId"])
         text = event.args.get("newValue") or ""
         if table is None or row is None or not self._is_editable:
             ui.notify("Not saved: the row is no longer on this page.", type="warning")
@@ -300,11 +299,7 @@ class TablesTab:
     async def _delete_selected_rows(self) -> None:
         if (table := self._selected_table) is None:
             return
-        rows = [
-            self._page_rows_by_grid_id[one]
-            for one in self._selected_row_ids
-            if one in self._page_rows_by_grid_id
-        ]
+        rows = [self._rows_by_id[one] for one in self._selected_row_ids if one in self._rows_by_id]
         if rows and await confirm(f"Delete {count_with_noun(len(rows), 'row')} from {table.name}?", "Delete"):
             if (
                 changes := await self._write_or_show_error([table.delete_sql(row) for row in rows])
@@ -329,7 +324,7 @@ class TablesTab:
         if (table := self._selected_table) is not None:
             write = partial(
                 _write_table_to_file,
-                self._database_or_past_state,
+                self._source,
                 table,
                 table.matching_rows_sql(self._filter_bar.active_filters, self._sort_order),
                 form,

@@ -38,20 +38,18 @@ class TimeTravelTab:
 
     def __init__(self, database: Database, downloads: PendingDownloads, navigator: Navigator) -> None:
         self._database = database
-        self._bookmark_before_restore = ""
+        self._undo_bookmark = ""
         self._navigator = navigator
         self._table_name: str | None = None
         with add_toolbar():
-            self._restore_point_input = (
+            self._point_input = (
                 ui.input("Time (UTC) or bookmark")
                 .props(INPUT_FIELD_STYLE_PROPS)
                 .classes("w-[34rem] max-w-full")
             )
-            self._time_slider = ui.slider(min=0, max=1, step=1).classes("flex-1 min-w-[12rem] mx-3")
-            self._time_slider.on(
-                "update:model-value", lambda event: self._set_restore_time(1000 * event.args)
-            )
-        self._restorable_range_label = ui.label().classes("muted text-xs")
+            self._slider = ui.slider(min=0, max=1, step=1).classes("flex-1 min-w-[12rem] mx-3")
+            self._slider.on("update:model-value", lambda event: self._set_restore_time(1000 * event.args))
+        self._range_label = ui.label().classes("muted text-xs")
         with add_toolbar():
             self._heading = add_heading()
             self._compare_button = add_toolbar_button(
@@ -62,11 +60,11 @@ class TimeTravelTab:
             add_toolbar_button("Restore to this point", "history", self._restore_to_entered_point).props(
                 "color=negative"
             )
-        with add_toolbar() as self._undo_restore_toolbar:
-            self._undo_restore_label = ui.label().classes("text-sm [overflow-wrap:anywhere]")
+        with add_toolbar() as self._undo_toolbar:
+            self._undo_label = ui.label().classes("text-sm [overflow-wrap:anywhere]")
             add_toolbar_button("Undo the restore", "undo", self._undo_restore)
-        self._undo_restore_toolbar.visible = False
-        self._difference_summary_label = ui.label().classes("text-sm empty:hidden")
+        self._undo_toolbar.visible = False
+        self._difference_label = ui.label().classes("text-sm empty:hidden")
         self._table_diff_view = ResultView(downloads, "changes", _INSTRUCTION)
         self._compare_button.disable()
 
@@ -76,27 +74,27 @@ class TimeTravelTab:
             self._table_name = location.table
             self._heading.text = location.table or ""
             self._compare_button.enabled = location.table is not None
-            self._difference_summary_label.text = ""
+            self._difference_label.text = ""
             self._table_diff_view.show_note(_INSTRUCTION)
         if (span := await run_or_show_error(self._database.span)) is None:
             return
-        self._restorable_range_label.text = (
+        self._range_label.text = (
             f"Restore points range from {format_time_us(span.oldest_us)} to {format_time_us(span.newest_us)}."
         )
         # Rounding up keeps the first and the last entry within the slider's milliseconds.
         oldest_ms = span.oldest_us // 1000 + 1
         newest_ms = span.newest_us // 1000 + 1
-        self._time_slider.props.update(min=oldest_ms, max=max(newest_ms, oldest_ms + 1))
-        if not self._restore_point_input.value:
-            self._time_slider.value = newest_ms
+        self._slider.props.update(min=oldest_ms, max=max(newest_ms, oldest_ms + 1))
+        if not self._point_input.value:
+            self._slider.value = newest_ms
             self._set_restore_time(1000 * newest_ms)
 
     def _set_restore_time(self, time_us: int) -> None:
-        self._restore_point_input.value = format_time_us(time_us)
+        self._point_input.value = format_time_us(time_us)
 
     @property
     def _entered_restore_point(self) -> str:
-        return str(self._restore_point_input.value or "").strip()
+        return str(self._point_input.value or "").strip()
 
     async def _compare_with_present(self) -> None:
         name = self._table_name
@@ -104,7 +102,7 @@ class TimeTravelTab:
         database = self._database
         if name is None:
             return
-        self._difference_summary_label.text = ""
+        self._difference_label.text = ""
         self._table_diff_view.show_note("Comparing…")
         found = await run_or_show_error(lambda: diff_table_versions(database.at(point), database, name))
         if name != self._table_name:
@@ -114,7 +112,7 @@ class TimeTravelTab:
             return
         counts = Counter(row[0] for row in found.rows)
         limit = f" Only the first {MAX_COMPARED_ROWS:,} rows were compared." if found.is_partial else ""
-        self._difference_summary_label.text = (
+        self._difference_label.text = (
             f"Since {describe_point_in_time(point)}: {count_with_noun(counts['deleted'], 'row')} "
             f"deleted, {counts['added']:,} added, "
             f"{counts['changed']:,} changed.{limit}"
@@ -135,7 +133,7 @@ class TimeTravelTab:
         await self._confirm_and_restore(self._entered_restore_point)
 
     async def _undo_restore(self) -> None:
-        await self._confirm_and_restore(self._bookmark_before_restore)
+        await self._confirm_and_restore(self._undo_bookmark)
 
     async def _confirm_and_restore(self, point: str) -> None:
         if (understood := await run_or_show_error(partial(describe_point_in_time, point))) is None:
@@ -144,10 +142,10 @@ class TimeTravelTab:
         if await confirm(question, "Restore") and (
             done := await run_or_show_error(partial(self._database.restore, point))
         ):
-            self._bookmark_before_restore = done.undo
-            self._undo_restore_toolbar.visible = True
-            self._difference_summary_label.text = ""
-            self._undo_restore_label.text = (
+            self._undo_bookmark = done.undo
+            self._undo_toolbar.visible = True
+            self._difference_label.text = ""
+            self._undo_label.text = (
                 f"The database was restored. Its previous state has the bookmark {done.undo}."
             )
             self._table_diff_view.show_note(_INSTRUCTION)

@@ -29,14 +29,14 @@ class ResultPrinter:
         self.output_mode = mode
         self._shows_headers = headers
         self.statement_count = self.changed_row_count = 0
-        self._last_statement_meta: Meta | None = None
+        self._last_meta: Meta | None = None
         self._json_results: list[dict[str, object]] = []
 
     def add_result(self, result: Result | RowStream) -> None:
         """Print a statement's rows, or keep them for the final JSON output. A streamed result is closed afterwards."""
         self.statement_count += 1
         self.changed_row_count += result.meta.changes
-        self._last_statement_meta = result.meta
+        self._last_meta = result.meta
         if isinstance(result, RowStream):
             assert self.output_mode is not None, "the JSON document needs whole results"
             with result:
@@ -62,7 +62,7 @@ class ResultPrinter:
             return
         # In the other modes, standard output is data for a program.
         target = console if self.output_mode == "table" and self._shows_headers else stderr_console
-        if (meta := self._last_statement_meta) is not None:
+        if (meta := self._last_meta) is not None:
             done = (
                 f"{count_with_noun(self.statement_count, 'statement')}, "
                 f"{count_with_noun(self.changed_row_count, 'row')} changed"

@@ -57,12 +57,12 @@ class ShellConnection:
     def __init__(self, database: Database) -> None:
         self.database = database
         session = database.with_session(ALWAYS_PRIMARY)
-        self._session_query_executor = cast("SessionExecutor", session._executor)
+        self._session_executor = cast("SessionExecutor", session._executor)
         self._connection = Connection(session, isolation_level=None)
         self.transaction_lost_error: TransactionLost | None = None
         self._transaction_started_at: float | None = None
         self._transaction_idle_since = 0.0
-        self._interrupted_statement_outcome = InterruptOutcome.CANCELLED
+        self._interrupted_outcome = InterruptOutcome.CANCELLED
 
     @property
     def transaction_state(self) -> TransactionState:
@@ -81,7 +81,7 @@ class ShellConnection:
     @property
     def seconds_until_automatic_rollback(self) -> float:
         """The time until the primary rolls the open transaction back, if no further statement runs."""
-        config = self._session_query_executor.config
+        config = self._session_executor.config
         idle_until = self._transaction_idle_since + config.transaction_idle_seconds
         return (
             min(idle_until, (self._transaction_started_at or 0.0) + config.transaction_seconds) - boottime()
@@ -94,9 +94,7 @@ class ShellConnection:
 
     @statement_timeout_seconds.setter
     def statement_timeout_seconds(self, seconds: float) -> None:
-        self._connection.timeout = min(
-            max(seconds, 1.0), self._session_query_executor.config.max_query_seconds
-        )
+        self._connection.timeout = min(max(seconds, 1.0), self._session_executor.config.max_query_seconds)
 
     @contextmanager
     def execute(self, sql: str, parameters: Sequence[Value] = ()) -> Generator[Cursor]:
@@ -143,12 +141,12 @@ class ShellConnection:
 
         `await_cancellation` reports this `outcome` later.
         """
-        self._session_query_executor.cancelled_query_reply = None
+        self._session_executor.cancelled_query_reply = None
         try:
             with calling_thread.writes_on_event_loop():
                 yield
         except KeyboardInterrupt:
-            self._interrupted_statement_outcome = outcome
+            self._interrupted_outcome = outcome
             raise
 
     def detect_lost_transaction(self) -> None:
@@ -162,8 +160,8 @@ class ShellConnection:
 
         A second Ctrl-C ends the wait.
         """
-        outcome = self._interrupted_statement_outcome
-        self._interrupted_statement_outcome = InterruptOutcome.CANCELLED
+        outcome = self._interrupted_outcome
+        self._interrupted_outcome = InterruptOutcome.CANCELLED
         try:
             with suppress(Error):
                 self.fetch_rows(
@@ -174,7 +172,7 @@ class ShellConnection:
         return self._outcome_of_interrupted_write() if outcome is InterruptOutcome.UNKNOWN else outcome
 
     def _outcome_of_interrupted_write(self) -> InterruptOutcome:
-        reply = self._session_query_executor.cancelled_query_reply
+        reply = self._session_executor.cancelled_query_reply
         if reply is None or not reply.done() or reply.cancelled():
             return InterruptOutcome.UNKNOWN
         failure = reply.exception()

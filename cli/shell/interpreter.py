@@ -55,7 +55,7 @@ class ShellInterpreter:
         self.stops_on_error = True
         self.shows_row_counts = is_interactive
         self.shows_run_time = False
-        self._script_nesting_depth = 0
+        self._script_depth = 0
 
     def paging(self) -> AbstractContextManager[None]:
         """Return a context in which long output goes to the pager.
@@ -64,7 +64,7 @@ class ShellInterpreter:
         """
         may_wait = (
             self._is_interactive
-            and self._script_nesting_depth == 1
+            and self._script_depth == 1
             and self.connection.transaction_state is TransactionState.NONE
         )
         return self.output.paging() if may_wait else nullcontext()
@@ -95,11 +95,11 @@ class ShellInterpreter:
 
     def run_script(self, lines: Iterable[str], source: str) -> None:
         """Run the statements and dot commands of a script. Scripts can be nested with `.read`."""
-        if self._script_nesting_depth > MAX_SCRIPT_NESTING_DEPTH:
+        if self._script_depth > MAX_SCRIPT_NESTING_DEPTH:
             raise ParameterError(
                 f"more than {MAX_SCRIPT_NESTING_DEPTH} files are nested", "Check whether a file reads itself."
             )
-        self._script_nesting_depth += 1
+        self._script_depth += 1
         try:
             for entry in split_script(lines):
                 if not self._run_statement_or_command(entry, source) and self.stops_on_error:
@@ -113,7 +113,7 @@ class ShellInterpreter:
             if self.stops_on_error:
                 raise _ScriptStopped(source) from None
         finally:
-            self._script_nesting_depth -= 1
+            self._script_depth -= 1
 
     def close(self) -> None:
         """Roll back any open transaction, and close the output file.

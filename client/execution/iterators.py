@@ -59,7 +59,7 @@ class NextItemWaiter:
     """
 
     def __init__(self, busy_message: str, busy_advice: str) -> None:
-        self._concurrent_wait_error_args = busy_message, busy_advice
+        self._busy_error_args = busy_message, busy_advice
         self._fetch_task: asyncio.Task[object] | None = None
         self.is_closed = False
 
@@ -68,7 +68,7 @@ class NextItemWaiter:
         if self.is_closed:
             return None
         if self._fetch_task is not None:
-            raise ParameterError(*self._concurrent_wait_error_args)
+            raise ParameterError(*self._busy_error_args)
         self._fetch_task = task = asyncio.create_task(fetch())
         try:
             if not self.is_closed:  # another thread's `close` may have missed the task

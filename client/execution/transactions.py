@@ -56,24 +56,22 @@ class TransactionExecutor:
     def __init__(self, session: SessionExecutor, *, speculative: bool = False) -> None:
         self._is_speculative = speculative
         self.router = session.router
-        self._default_timeout_seconds = session.seconds
+        self._timeout_seconds = session.seconds
         self._session = session
         self.database_id = session.database_id
         self.config = session.config
         self.database_name = session.router.name
-        self._transaction_id = machine.current_machine.secure_random_bytes(_TRANSACTION_ID_BYTES)
+        self._id = machine.current_machine.secure_random_bytes(_TRANSACTION_ID_BYTES)
         self._sent_query_count = 0
         self._query_order_lock = SessionLock(self.database_name, "transaction")
         self._abort_error: Error | None = None
-        self._statement_interrupted_error = TransactionLost(
-            self.router.name, "the client interrupted a running statement"
-        )
+        self._interruption = TransactionLost(self.router.name, "the client interrupted a running statement")
         self.has_ended = self._is_commit_sent = False
 
     @property
     def rollback_seconds(self) -> float:
         """How long `roll_back_and_confirm` may wait for the primary."""
-        return self._default_timeout_seconds if self._has_unconfirmed_results else 0.0
+        return self._timeout_seconds if self._has_unconfirmed_results else 0.0
 
     def __reduce__(self) -> NoReturn:
         raise NotAllowed(
@@ -103,7 +101,7 @@ class TransactionExecutor:
         transaction. If the first statement could not run, its own error is raised and the transaction has not begun.
         Only COMMIT can raise `OutcomeUnknown`, so `permit` is not used.
         """
-        left = resolve_timeout_seconds(seconds, self._default_timeout_seconds, self.config)
+        left = resolve_timeout_seconds(seconds, self._timeout_seconds, self.config)
         if not self._query_order_lock.try_acquire():
             left = max(0.001, await self._query_order_lock.acquire(left))
         try:
@@ -204,7 +202,7 @@ class TransactionExecutor:
         self._sent_query_count += 1
         return (SpeculativeQuery if self._is_speculative else Query)(
             self.database_id, mode, statements, seen, seconds, primary=True,
-            transaction=self._transaction_id, step=step,
+            transaction=self._id, step=step,
             recalls=self._session.recalls,
         )  # fmt: skip
 
@@ -227,9 +225,7 @@ class TransactionExecutor:
             )
         if self._abort_error is not None:
             raise self._abort_error.with_traceback(None)
-        self._abort_error = (
-            self._statement_interrupted_error
-        )  # the transaction counts as lost unless a response arrives
+        self._abort_error = self._interruption  # the transaction counts as lost unless a response arrives
         self._is_commit_sent = mode is Mode.COMMIT
         self._has_applied_writes = None if self._is_commit_sent else False
         reply = None
@@ -266,7 +262,7 @@ class TransactionExecutor:
             if not isinstance(error, TransactionLost):  # otherwise the primary has already rolled back
                 self._send_rollback()
             if is_first and not error.may_have_applied:  # a retry begins a new transaction
-                self._transaction_id = machine.current_machine.secure_random_bytes(_TRANSACTION_ID_BYTES)
+                self._id = machine.current_machine.secure_random_bytes(_TRANSACTION_ID_BYTES)
                 self._sent_query_count = 0
                 self._abort_error = None
                 raise

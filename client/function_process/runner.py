@@ -84,23 +84,20 @@ class FunctionRunner:
     """
 
     def __init__(self, channel: MessageChannel[MessageToProcess], config: Config) -> None:
-        self._channel_to_primary = channel
+        self._channel = channel
         self._config = config
-        self._channel_to_primary_lock = threading.RLock()
-        self._function_cache: dict[bytes, _UnpickledFunction] = {}
-        self._print_quota_bytes_left = -1
-        self._next_queued_function_call: RunFunctionRequest | None = None
+        self._channel_lock = threading.RLock()
+        self._cache: dict[bytes, _UnpickledFunction] = {}
+        self._print_bytes_left = -1
+        self._next_call: RunFunctionRequest | None = None
 
     def serve_calls_from_primary(self, run: Callable[[RunFunctionRequest], FunctionFinishedMessage]) -> None:
         """Receive invocations from the primary and send back their results, until the channel fails.
 
         The callback `run`, a wrapper of `FunctionRunner.run`, executes each invocation.
         """
-        while isinstance(
-            invoke := self._next_queued_function_call or self._channel_to_primary.receive(),
-            RunFunctionRequest,
-        ):
-            self._next_queued_function_call = None
+        while isinstance(invoke := self._next_call or self._channel.receive(), RunFunctionRequest):
+            self._next_call = None
             began = boottime()
             finished = run(invoke)
             is_usual = not (
@@ -108,15 +105,11 @@ class FunctionRunner:
                 or finished.must_end_process
                 or len(finished.pickled_result) > limits.OUTCOME_BYTES
             )
-            if (
-                self._next_queued_function_call is not None
-                and is_usual
-                and boottime() < began + SHORT_CALL_THRESHOLD_SECONDS
-            ):
+            if self._next_call is not None and is_usual and boottime() < began + SHORT_CALL_THRESHOLD_SECONDS:
                 finished = msgspec.structs.replace(finished, starts_next_call=True)
             else:
-                self._next_queued_function_call = None  # the primary may end the group
-            self._channel_to_primary.send(finished)
+                self._next_call = None  # the primary may end the group
+            self._channel.send(finished)
             del invoke, finished  # they may be large, and the next call far off
 
     def run(self, invoke: RunFunctionRequest) -> FunctionFinishedMessage:
@@ -128,14 +121,14 @@ class FunctionRunner:
             self._config,
             self._query_primary,
         )
-        self._print_quota_bytes_left = limits.CALL_OUTPUT_BYTES
+        self._print_bytes_left = limits.CALL_OUTPUT_BYTES
         try:
             try:
                 pickled = self._call_function(invoke, executor)
             finally:
-                with self._channel_to_primary_lock:  # waits for a query of another thread
+                with self._channel_lock:  # waits for a query of another thread
                     executor.has_ended = True
-                    self._print_quota_bytes_left = -1
+                    self._print_bytes_left = -1
         except _FunctionPickleError as failed:
             reason, advice = failed.args
             failure = reason, _format_traceback(failed.__cause__), advice
@@ -173,24 +166,22 @@ class FunctionRunner:
 
     def forward_printed_output(self, data: bytes, *, is_stderr: bool) -> None:
         """Send the function's printed output to the primary, which reports it as truncated if it exceeds the limit."""
-        with self._channel_to_primary_lock:
-            if self._print_quota_bytes_left >= 0:
-                self._channel_to_primary.send(
-                    PrintedOutputMessage(data[: self._print_quota_bytes_left + 1], is_stderr)
-                )
-                self._print_quota_bytes_left -= len(data)
+        with self._channel_lock:
+            if self._print_bytes_left >= 0:
+                self._channel.send(PrintedOutputMessage(data[: self._print_bytes_left + 1], is_stderr))
+                self._print_bytes_left -= len(data)
 
     def _query_primary(
         self, executor: FunctionQueryExecutor, mode: Mode, statements: tuple[Statement, ...], seconds: float
     ) -> Answer | Failure:
         step = FunctionQueryRequest(mode, statements, seconds, executor.last_rowid_and_changes)
-        with self._channel_to_primary_lock:
+        with self._channel_lock:
             executor.check_transaction_open()
-            self._channel_to_primary.send(step)
-            while isinstance(response := self._channel_to_primary.receive(), RunFunctionRequest):
-                self._next_queued_function_call = response
+            self._channel.send(step)
+            while isinstance(response := self._channel.receive(), RunFunctionRequest):
+                self._next_call = response
             if isinstance(response, Failure):  # the transaction may be lost
-                self._next_queued_function_call = None
+                self._next_call = None
         return response
 
     def _call_function(self, invoke: RunFunctionRequest, executor: FunctionQueryExecutor) -> bytes:
@@ -226,7 +217,7 @@ class FunctionRunner:
 
         The cached copy is not used if an earlier call changed the objects that the function captures.
         """
-        loaded = self._function_cache.get(invoke.function_digest)
+        loaded = self._cache.get(invoke.function_digest)
         if loaded is not None and are_same_captured_objects(
             loaded.captured_objects, collect_captured_objects(loaded.function)
         ):
@@ -236,13 +227,13 @@ class FunctionRunner:
             type(function).__call__
         )
         loaded = _UnpickledFunction(function, is_async, collect_captured_objects(function))
-        if len(self._function_cache) >= MAX_CACHED_FUNCTIONS:
-            self._function_cache.clear()
+        if len(self._cache) >= MAX_CACHED_FUNCTIONS:
+            self._cache.clear()
         if (
             loaded.captured_objects is not None
             and len(invoke.pickled_function) <= _MAX_CACHED_FUNCTION_PICKLE_BYTES
         ):
-            self._function_cache[invoke.function_digest] = loaded
+            self._cache[invoke.function_digest] = loaded
         return loaded
 
 

@@ -59,7 +59,7 @@ class ArrowToSqliteConverter:
     """
 
     def __init__(self, target: TargetTable, options: TableLoadOptions) -> None:
-        self._target_table = target
+        self._target = target
         self._load_options = options
         self.user_notes: dict[str, str] = {}
 
@@ -71,7 +71,7 @@ class ArrowToSqliteConverter:
         `rows` is the length of the whole source, if known.
         """
         check_column_names(schema.names)
-        index = SavedPandasIndex(schema, rows, self._target_table)
+        index = SavedPandasIndex(schema, rows, self._target)
         self.user_notes |= {one: one for one in index.user_notes}
         # `Schema.empty_table` would import pandas, which takes tens of megabytes.
         empty = pa.RecordBatch.from_arrays([pa.nulls(0, one.type) for one in schema], schema=schema)
@@ -208,8 +208,7 @@ class ArrowToSqliteConverter:
             return self._convert_by_arrow_type(name, _times_to_text(name, column))
         elif (
             _is_float32_list_type(kind)
-            and self._target_table.target_type_for_column(name, self._load_options)
-            is not TargetColumnType.TEXT
+            and self._target.target_type_for_column(name, self._load_options) is not TargetColumnType.TEXT
         ):
             if any(one.null_count for one in leaf_arrays(column)):
                 self.add_user_note(name, "has vectors with missing elements, which were stored as NaN.")
@@ -221,7 +220,7 @@ class ArrowToSqliteConverter:
     def _convert_decimal_column(self, name: str, column: Any) -> ColumnValues:
         """Convert a decimal column to numbers if SQLite can keep its full precision, and otherwise to text."""
         kind = column.type
-        wanted = self._target_table.target_type_for_column(name, self._load_options)
+        wanted = self._target.target_type_for_column(name, self._load_options)
         text = column.cast(pa.string())  # Arrow's direct cast to a double can be off by one bit
         if kind.scale == 0 and kind.precision <= _MAX_EXACT_INTEGER_DIGITS:
             return convert_int64_array(text.cast(pa.int64()))
@@ -250,8 +249,7 @@ class ArrowToSqliteConverter:
         first = next((one for one in texts if one not in (None, "[]")), None)
         if (
             first
-            and self._target_table.target_type_for_column(name, self._load_options)
-            is not TargetColumnType.VECTOR
+            and self._target.target_type_for_column(name, self._load_options) is not TargetColumnType.VECTOR
         ):
             if _JSON_NUMBER_ARRAY_PATTERN.fullmatch(first) and "." in first:
                 self.add_user_note(

@@ -120,10 +120,10 @@ class RowEncoder:
     def __init__(self, target: TargetTable, options: TableLoadOptions | None = None) -> None:
         self.target_table = target
         self._load_options = options or TableLoadOptions()
-        self._converters_by_column: dict[str, ColumnConverter | None] = {}
+        self._converters: dict[str, ColumnConverter | None] = {}
         self.encoded_row_count = 0
         self.value_kinds_by_column: dict[str, ValueKinds] = {}
-        self._columns_with_nul_characters: set[str] = set()
+        self._columns_with_nul: set[str] = set()
 
     @property
     def user_notes(self) -> dict[str, str]:
@@ -131,12 +131,12 @@ class RowEncoder:
 
         Each key names a column and a kind of problem, so that the same problem is reported only once.
         """
-        converters = [one for one in self._converters_by_column.values() if one]
+        converters = [one for one in self._converters.values() if one]
         notes = {f"{one.name} {kind}": note for one in converters for kind, note in one.user_notes.items()}
         for name, kinds in self.value_kinds_by_column.items():
             if ValueKinds.TEXT in kinds and kinds & (ValueKinds.INTEGER | ValueKinds.REAL):
                 notes[f"{name} mixed"] = f"Column {quote_for_message(name)} has both numbers and text."
-            if name in self._columns_with_nul_characters:
+            if name in self._columns_with_nul:
                 notes[f"{name} NUL"] = (
                     f"Column {quote_for_message(name)} has text with a NUL character, "
                     "where SQLite's text functions stop."
@@ -150,9 +150,7 @@ class RowEncoder:
         """
         batch = {name: self._convert_column(name, column) for name, column in batch.items()}
         self.register_source_columns({name: column.value_kinds for name, column in batch.items()})
-        self._columns_with_nul_characters.update(
-            name for name, column in batch.items() if column.has_nul_character()
-        )
+        self._columns_with_nul.update(name for name, column in batch.items() if column.has_nul_character())
         taken = {name: column for name, column in batch.items() if self.target_table.should_load_column(name)}
         if batch and not taken:
             raise ParameterError(
@@ -200,15 +198,15 @@ class RowEncoder:
         }
 
     def _convert_column(self, name: str, column: ColumnValues) -> ColumnValues:
-        if name not in self._converters_by_column:
+        if name not in self._converters:
             check_column_names([name])
             wanted = (
                 self.target_table.target_type_for_column(name, self._load_options)
                 if self.target_table.should_load_column(name)
                 else None
             )
-            self._converters_by_column[name] = ColumnConverter(name, wanted) if wanted else None
-        converter = self._converters_by_column[name]
+            self._converters[name] = ColumnConverter(name, wanted) if wanted else None
+        converter = self._converters[name]
         if converter is None:
             return column
         if column.value_kinds not in _VALUE_KINDS_NEEDING_NO_CONVERSION.get(

@@ -41,7 +41,7 @@ class CsvBatchReader:
         self, file: TextFile, target: TargetTable, options: TableLoadOptions, notes: list[str]
     ) -> None:
         self._file = file
-        self._target_table = target
+        self._target = target
         self._load_options = options
         self._user_notes = notes
 
@@ -60,7 +60,7 @@ class CsvBatchReader:
                 names = self._column_names_from_header(reader.read_header(), layout)
             else:
                 names = csv_header.names_for_headerless_file(
-                    layout.column_count, self._target_table, self._file.display_name
+                    layout.column_count, self._target, self._file.display_name
                 )
             check_column_names(names)
             columns = [
@@ -106,9 +106,7 @@ class CsvBatchReader:
             sample = lines.read_sample_lines()
         if self._load_options.skip_lines is None and self._load_options.delimiter is None:
             csv_header.reject_pretty_printed_table(sample, self._file.display_name)
-        layout = csv_layout.detect_layout(
-            sample, skipped, self._load_options, usual_delimiter, self._target_table
-        )
+        layout = csv_layout.detect_layout(sample, skipped, self._load_options, usual_delimiter, self._target)
         if not layout.column_count:
             raise ParameterError(
                 f"there is nothing to load, because {self._file.display_name} has no header or rows"
@@ -135,14 +133,14 @@ class CsvBatchReader:
 
     def _column_names_from_header(self, header: Sequence[str], layout: CsvLayout) -> list[str]:
         """Return a distinct name for each column."""
-        if self._load_options.skip_lines is None and not self._target_table.column(header[0].strip()):
+        if self._load_options.skip_lines is None and not self._target.column(header[0].strip()):
             self._user_notes += csv_header.check_header_is_not_data(layout, self._file.display_name)
-        return csv_header.column_names_from_header(header, self._target_table, self._user_notes)
+        return csv_header.column_names_from_header(header, self._target, self._user_notes)
 
     def _target_column_type(self, name: str) -> TargetColumnType | None:
         return (
-            self._target_table.target_type_for_column(name, self._load_options)
-            if self._target_table.should_load_column(name)
+            self._target.target_type_for_column(name, self._load_options)
+            if self._target.should_load_column(name)
             else TargetColumnType.TEXT
         )
 

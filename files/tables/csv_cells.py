@@ -103,8 +103,8 @@ class CsvCellReader:
     """
 
     def __init__(self, lines: LineReader, layout: CsvLayout) -> None:
-        self._line_reader = lines
-        self._csv_layout = layout
+        self._lines = lines
+        self._layout = layout
         self._lines_consumed = layout.preamble_line_count
         self.is_every_field_quoted = self.has_unquoted_empty_field = False
         self.empty_text_column_indexes: set[int] = set()
@@ -114,14 +114,14 @@ class CsvCellReader:
         self.quoted_column_indexes: set[int] = set()
         delimiter = re.escape(layout.delimiter)
         self._empty_row_pattern = re.compile(rf"\n(?>(?:[^\S\n]|{delimiter})*)\n")
-        self._drop_blanks_and_delimiters_map = str.maketrans(dict.fromkeys(f" \t\r\n{layout.delimiter}"))
+        self._drop_separators = str.maketrans(dict.fromkeys(f" \t\r\n{layout.delimiter}"))
         lines.skip_lines(layout.preamble_line_count)
 
     def read_header(self) -> list[str]:
         """Read the names of the columns."""
-        for cells, text, _ in self._parse_lines([self._line_reader.next_line()]):
+        for cells, text, _ in self._parse_lines([self._lines.next_line()]):
             quoted = self._find_quoted_cells(cells, text)
-            names = cells[: self._csv_layout.column_count]
+            names = cells[: self._layout.column_count]
             self.is_every_field_quoted = all(quoted[: len(names)]) and not all(
                 map(NEEDS_QUOTES_PATTERN.search, names)
             )
@@ -131,8 +131,8 @@ class CsvCellReader:
 
     def read_row_blocks(self) -> Iterator[list[Any]]:
         """Yield the CSV file's rows in blocks. A block has one Arrow array of text for each column."""
-        while block := self._line_reader.next_block_of_lines(
-            _READ_BLOCK_CHARACTERS * (1 + self._csv_layout.column_count // _COLUMNS_PER_READ_SIZE_INCREASE)
+        while block := self._lines.next_block_of_lines(
+            _READ_BLOCK_CHARACTERS * (1 + self._layout.column_count // _COLUMNS_PER_READ_SIZE_INCREASE)
         ):
             columns = [] if self._skip_block_of_empty_rows(block) else self._parse_with_arrow(block)
             if columns is None:
@@ -146,13 +146,11 @@ class CsvCellReader:
                 self._parsed_row_count += len(columns[0])
                 self.has_unquoted_empty_field |= any(one.null_count for one in columns)
                 yield columns
-            check_empty_row_limit(self._line_reader.file_name, self.empty_row_count, self._parsed_row_count)
+            check_empty_row_limit(self._lines.file_name, self.empty_row_count, self._parsed_row_count)
 
     def _skip_block_of_empty_rows(self, block: str) -> bool:
         """Return whether a block has only empty rows. If so, add them to the count of skipped rows."""
-        if block[:100].translate(self._drop_blanks_and_delimiters_map) or block.translate(
-            self._drop_blanks_and_delimiters_map
-        ):
+        if block[:100].translate(self._drop_separators) or block.translate(self._drop_separators):
             return False
         lines = _count_lines(block)
         self.empty_row_count += lines
@@ -169,7 +167,7 @@ class CsvCellReader:
             (self._parses_quotes and '"' in block)
             or len(block) > _MAX_ARROW_BLOCK_CHARACTERS
             or block[0] == "\ufeff"
-            or self._csv_layout.has_space_after_delimiter
+            or self._layout.has_space_after_delimiter
         ):
             return None
         if "\r" in block:
@@ -177,12 +175,12 @@ class CsvCellReader:
         if self._empty_row_pattern.search(f"\n{block}" if block[-1] == "\n" else f"\n{block}\n"):
             return None
         data = block.encode()
-        names = [str(at) for at in range(self._csv_layout.column_count)]
+        names = [str(at) for at in range(self._layout.column_count)]
         try:
             table = pyarrow.csv.read_csv(
                 cast("BinaryIO", pa.BufferReader(data)),
                 pyarrow.csv.ReadOptions(use_threads=False, block_size=len(data) + 1, column_names=names),
-                pyarrow.csv.ParseOptions(delimiter=self._csv_layout.delimiter, quote_char=False),
+                pyarrow.csv.ParseOptions(delimiter=self._layout.delimiter, quote_char=False),
                 pyarrow.csv.ConvertOptions(
                     column_types=dict.fromkeys(names, pa.string()), null_values=[""], strings_can_be_null=True
                 ),
@@ -206,12 +204,12 @@ class CsvCellReader:
             in_quotes = start < len(lines) - 1
             if ('"' in line) if in_quotes else (len(line) >= _MAX_FIELDS_PER_ROW or '"' in line):
                 field_count += len(
-                    self._csv_layout.delimiter_offsets(line, _MAX_FIELDS_PER_ROW, starts_in_quotes=in_quotes)
+                    self._layout.delimiter_offsets(line, _MAX_FIELDS_PER_ROW, starts_in_quotes=in_quotes)
                 )
             if field_count >= _MAX_FIELDS_PER_ROW:
                 raise ParameterError(
-                    f"line {self._lines_consumed + 1} of {self._line_reader.file_name} has more than "
-                    f"{_MAX_FIELDS_PER_ROW:,} fields separated by {self._csv_layout.delimiter!r}",
+                    f"line {self._lines_consumed + 1} of {self._lines.file_name} has more than "
+                    f"{_MAX_FIELDS_PER_ROW:,} fields separated by {self._layout.delimiter!r}",
                     "Correct or remove that line.",
                 )
             return line
@@ -223,9 +221,9 @@ class CsvCellReader:
             size = 0
             for number in count():  # a quoted field continues beyond the block
                 more = (
-                    self._line_reader.next_line()
+                    self._lines.next_line()
                     if number < _MAX_LINES_BEFORE_BLOCK_READS
-                    else self._line_reader.next_lines_without_quotes()
+                    else self._lines.next_lines_without_quotes()
                 )
                 if not more:
                     return
@@ -234,7 +232,7 @@ class CsvCellReader:
                 lines.append(more)
                 yield checked(more)
 
-        reader: Any = self._csv_layout.create_reader(continued())
+        reader: Any = self._layout.create_reader(continued())
         while start < len(lines):
             line = self._lines_consumed + 1
             try:
@@ -245,7 +243,7 @@ class CsvCellReader:
                 is_closed = "expected after" in str(error)
                 problem = "has text after its closing quote" if is_closed else "is never closed"
                 raise ParameterError(
-                    f"a quoted field in line {line} of {self._line_reader.file_name} "
+                    f"a quoted field in line {line} of {self._lines.file_name} "
                     f"{problem}: {quote_for_message(lines[start])}",
                     _QUOTING_ERROR_ADVICE
                     if is_closed
@@ -264,7 +262,7 @@ class CsvCellReader:
 
     def _row_too_long_error(self, size: int, limit: int) -> LimitExceeded:
         return LimitExceeded(
-            f"the row that starts in line {self._lines_consumed + 1} of {self._line_reader.file_name}",
+            f"the row that starts in line {self._lines_consumed + 1} of {self._lines.file_name}",
             size,
             limit,
             "characters",
@@ -276,17 +274,17 @@ class CsvCellReader:
 
         Raise `ParameterError` if the row has too few fields, or extra fields that are not blank.
         """
-        width = self._csv_layout.column_count
+        width = self._layout.column_count
         has_quotes = self._parses_quotes and '"' in text
         if not any(map(str.strip, cells)) and (not has_quotes or self.is_every_field_quoted):
             self.empty_row_count += 1
             return None
         if len(cells) != width and (len(cells) < width or any(map(str.strip, cells[width:]))):
             raise ParameterError(
-                f"line {line} of {self._line_reader.file_name} "
+                f"line {line} of {self._lines.file_name} "
                 f"has {len(cells)} {'field' if len(cells) == 1 else 'fields'} "
-                f"separated by {self._csv_layout.delimiter!r}, but line "
-                f"{self._csv_layout.preamble_line_count + 1} has {width}: "
+                f"separated by {self._layout.delimiter!r}, but line "
+                f"{self._layout.preamble_line_count + 1} has {width}: "
                 f"{quote_for_message(text.rstrip())}",
                 "Correct or remove that line. If the header or the delimiter is wrong, "
                 "set `skip_lines=` or `delimiter=` (`--skip-lines`, `--delimiter`).",
@@ -305,7 +303,7 @@ class CsvCellReader:
         found = []
         at = 0
         for cell in cells:
-            while self._csv_layout.has_space_after_delimiter and text.startswith(" ", at):
+            while self._layout.has_space_after_delimiter and text.startswith(" ", at):
                 at += 1
             found.append(self._parses_quotes and text.startswith('"', at))
             at += len(cell) + (cell.count('"') + 2 if found[-1] else 0) + 1

@@ -99,46 +99,42 @@ class ColumnProfile:
             self.possible_number_formats = (
                 set()
             )  # the cells are passed on as text, for `RowEncoder` to convert
-        self.non_null_cell_count = self.cells_with_comma_count = self._observed_row_count = (
-            self._missing_value_marker_count
-        ) = self._number_like_cell_count = 0
-        self.has_cell_with_period = self.has_nonzero_digits_after_separator = (
-            self._has_cell_with_one_decimal_place
+        self.non_null_cell_count = self.cells_with_comma_count = self._row_count = self._missing_count = (
+            self._number_like_count
+        ) = 0
+        self.has_cell_with_period = self.has_nonzero_digits_after_separator = self._has_one_decimal = False
+        self._has_minus_sign = self._has_plus_sign = self._has_leading_zero = self._has_huge_integer = (
+            self._overflows_int64
         ) = False
-        self._has_minus_sign = self._has_plus_sign = self._has_leading_zero = (
-            self._has_integer_too_large_for_real
-        ) = self._overflows_int64 = False
-        self._may_be_ids_resembling_exponents = self._may_be_ip_addresses = True
-        self._min_and_max_cell_lengths: set[int] = set()
-        self._first_non_null_cell = self._version_number_example = ""
-        self.non_integer_example = self._non_numeric_cell_description = self._first_cell_losing_precision = ""
+        self._may_be_ids = self._may_be_ip_addresses = True
+        self._length_range: set[int] = set()
+        self._first_cell = self._version_example = ""
+        self.non_integer_example = self._non_numeric = self._first_lossy_cell = ""
 
     def observe_cells(self, cells: Any) -> None:
         """Update the profile with the column's next cells."""
-        first_row = self._observed_row_count + 1
-        self._observed_row_count = self._observed_row_count + len(cells)
-        if self._first_non_null_cell == "" and cells.null_count < len(cells):
-            self._first_non_null_cell = cells.drop_null()[0].as_py()
+        first_row = self._row_count + 1
+        self._row_count = self._row_count + len(cells)
+        if self._first_cell == "" and cells.null_count < len(cells):
+            self._first_cell = cells.drop_null()[0].as_py()
         if self._has_leading_zero and not self.must_be_numeric:
             return
-        is_noted = (
-            self._non_numeric_cell_description and 2 * self._number_like_cell_count < self.non_null_cell_count
-        )
+        is_noted = self._non_numeric and 2 * self._number_like_count < self.non_null_cell_count
         if not self.possible_number_formats and (self.target_type is not None or is_noted):
             return
         cleaned = _trim_and_nullify_missing_cells(cells)
         self.non_null_cell_count += len(cleaned) - cleaned.null_count
-        self._missing_value_marker_count += cleaned.null_count - cells.null_count
+        self._missing_count += cleaned.null_count - cells.null_count
         if cleaned.null_count == len(cleaned):
             return
         fitting = self._matching_number_formats(cleaned)
         if self.possible_number_formats and not fitting:
-            self._non_numeric_cell_description = self._describe_non_numeric_cell(cleaned, first_row)
+            self._non_numeric = self._describe_non_numeric_cell(cleaned, first_row)
             if self.target_type is not None:
-                raise type_mismatch_error(self.name, self.target_type, self._non_numeric_cell_description)
+                raise type_mismatch_error(self.name, self.target_type, self._non_numeric)
         self.possible_number_formats = fitting
         if not fitting:
-            self._number_like_cell_count += arrow_compute.sum(
+            self._number_like_count += arrow_compute.sum(
                 arrow_compute.match_substring_regex(cleaned, _NUMBER_LIKE_PATTERN)
             ).as_py()
         elif NumberFormat.HEX_BLOB not in fitting:
@@ -158,7 +154,7 @@ class ColumnProfile:
         }
 
     def _update_number_statistics(self, cleaned: Any, first_row: int) -> None:
-        self._number_like_cell_count += len(cleaned) - cleaned.null_count
+        self._number_like_count += len(cleaned) - cleaned.null_count
         self._has_leading_zero = self._has_leading_zero or _any_true(
             arrow_compute.match_substring_regex(cleaned, _LEADING_ZERO_PATTERN)
         )
@@ -186,14 +182,14 @@ class ColumnProfile:
         if (
             self.target_type is None
             and self.has_cell_with_period
-            and not (self._version_number_example and self._has_cell_with_one_decimal_place)
+            and not (self._version_example and self._has_one_decimal)
         ):
             self._detect_version_numbers(cleaned)
-        self._may_be_ids_resembling_exponents = self._may_be_ids_resembling_exponents and (
+        self._may_be_ids = self._may_be_ids and (
             _are_all_cells_digits(cleaned) or _all_cells_match_pattern(cleaned, _DIGITS_WITH_EXPONENT_PATTERN)
         )
         lengths = arrow_compute.min_max(arrow_compute.binary_length(cleaned)).as_py()
-        self._min_and_max_cell_lengths.update(lengths.values())
+        self._length_range.update(lengths.values())
         if lengths["max"] > 15 or not self.may_be_integers:
             long = cleaned.filter(
                 arrow_compute.match_substring_regex(cleaned, _POSSIBLE_PRECISION_LOSS_PATTERN)
@@ -208,13 +204,11 @@ class ColumnProfile:
 
         Ordinary decimals would have a fixed number of places (1.10, 1.90) or no trailing zeros (1.1, 1.9).
         """
-        if not self._version_number_example:
+        if not self._version_example:
             zeros = cleaned.filter(arrow_compute.ends_with(cleaned, "0"))
             found = zeros.filter(arrow_compute.match_substring_regex(zeros, r"^\d{1,4}\.[1-9]0$"))
-            self._version_number_example = found[0].as_py() if len(found) else ""
-        self._has_cell_with_one_decimal_place = self._has_cell_with_one_decimal_place or _any_true(
-            arrow_compute.match_like(cleaned, "%._")
-        )
+            self._version_example = found[0].as_py() if len(found) else ""
+        self._has_one_decimal = self._has_one_decimal or _any_true(arrow_compute.match_like(cleaned, "%._"))
 
     def _record_precision_loss(self, cell: str) -> None:
         """Record whether a long number would lose digits as a REAL or overflow an INTEGER."""
@@ -225,16 +219,14 @@ class ColumnProfile:
         ):
             digits = re.sub(r"\D", "", cell).lstrip("0")
             number = int(digits[:20] or 0)
-            self._has_integer_too_large_for_real = (
-                self._has_integer_too_large_for_real or float(number) != number
-            )
+            self._has_huge_integer = self._has_huge_integer or float(number) != number
             self._overflows_int64 = self._overflows_int64 or number > (1 << 63) - (cell[0] != "-")
-            if self._has_integer_too_large_for_real and not self._first_cell_losing_precision:
-                self._first_cell_losing_precision = cell
-        elif not self._first_cell_losing_precision:
+            if self._has_huge_integer and not self._first_lossy_cell:
+                self._first_lossy_cell = cell
+        elif not self._first_lossy_cell:
             decimal = "." if NumberFormat.DECIMAL_POINT in self.possible_number_formats else ","
             if loses_digits_as_real(cell.translate(TO_PYTHON_NUMBER_BY_DECIMAL_SEPARATOR[decimal])):
-                self._first_cell_losing_precision = cell
+                self._first_lossy_cell = cell
 
     def _describe_non_numeric_cell(self, cleaned: Any, first_row: int) -> str:
         """Describe, for a message, the cell that ruled out the column's last possible number format."""
@@ -256,16 +248,14 @@ class ColumnProfile:
     @property
     def cell_lengths_vary(self) -> bool:
         """Whether the cells differ in length, as amounts usually do and phone numbers do not."""
-        return len(self._min_and_max_cell_lengths) > 1
+        return len(self._length_range) > 1
 
     @property
     def is_numeric(self) -> bool:
         """Whether to load the column as numbers: the target type requires it, or no cell would lose information."""
         if self.must_be_numeric or not self.possible_number_formats - {NumberFormat.HEX_BLOB}:
             return self.must_be_numeric
-        is_too_long = self._overflows_int64 or (
-            self._has_integer_too_large_for_real and not self.may_be_integers
-        )
+        is_too_long = self._overflows_int64 or (self._has_huge_integer and not self.may_be_integers)
         is_phone_number = self.may_be_integers and self._has_plus_sign and not self._has_minus_sign
         return self.non_null_cell_count > 0 and not (
             self._has_leading_zero or is_too_long or is_phone_number or self._may_be_ids_or_ip_addresses
@@ -275,7 +265,7 @@ class ColumnProfile:
     def _may_be_ids_or_ip_addresses(self) -> bool:
         """Whether the cells parse as numbers, but could also be IP addresses or identifiers such as 12E12."""
         return bool(self.possible_number_formats and self.non_integer_example) and (
-            self._may_be_ip_addresses or self._may_be_ids_resembling_exponents
+            self._may_be_ip_addresses or self._may_be_ids
         )
 
     def user_notes(self) -> Iterator[str]:
@@ -284,30 +274,30 @@ class ColumnProfile:
         if self.chosen_number_format is NumberFormat.HEX_BLOB:
             yield (
                 f"Column {name} was read as BLOBs in hexadecimal, "
-                f"such as {quote_for_message(self._first_non_null_cell)}."
+                f"such as {quote_for_message(self._first_cell)}."
             )
         elif self.chosen_number_format is not None and not self._needs_per_value_conversion:
-            if self._missing_value_marker_count:
+            if self._missing_count:
                 yield f"Column {name} has NULL in place of NA or a similar marker."
-            if self._version_number_example and self._has_cell_with_one_decimal_place:
+            if self._version_example and self._has_one_decimal:
                 yield (
-                    f"Column {name} has {quote_for_message(self._version_number_example)}, which lost its zero. "
+                    f"Column {name} has {quote_for_message(self._version_example)}, which lost its zero. "
                     f"If it is a version, pass {column_type_option_hint(self.name, 'TEXT')}."
                 )
-            if self._first_cell_losing_precision and not self.has_integer_format:
-                yield rounding_warning_text(self.name, self._first_cell_losing_precision)
+            if self._first_lossy_cell and not self.has_integer_format:
+                yield rounding_warning_text(self.name, self._first_lossy_cell)
         elif self.target_type is not None:
             return
-        elif note := non_iso_date_warning(self.name, self._first_non_null_cell) or boolean_text_warning(
-            self.name, self._first_non_null_cell
+        elif note := non_iso_date_warning(self.name, self._first_cell) or boolean_text_warning(
+            self.name, self._first_cell
         ):
             yield note
         elif (
-            self._non_numeric_cell_description
+            self._non_numeric
             and not self._has_leading_zero
-            and 2 * self._number_like_cell_count >= self.non_null_cell_count
+            and 2 * self._number_like_count >= self.non_null_cell_count
         ):
-            yield f"Column {name} is TEXT, because {self._non_numeric_cell_description}."
+            yield f"Column {name} is TEXT, because {self._non_numeric}."
         elif self._may_be_ids_or_ip_addresses and not self._has_leading_zero:
             yield (
                 f"Column {name} is TEXT, because {self.non_integer_example}, which may be a code. "
@@ -324,7 +314,7 @@ class ColumnProfile:
         may_have_fraction = self.target_type is TargetColumnType.INTEGER and not self.has_integer_format
         return self.must_be_numeric and (
             self._has_leading_zero
-            or bool(self._first_cell_losing_precision)
+            or bool(self._first_lossy_cell)
             or self._overflows_int64
             or may_have_fraction
         )
@@ -354,7 +344,7 @@ class ColumnProfile:
                     for one in _trim_and_nullify_missing_cells(cells).to_pylist()
                 ],
             )
-        if self.chosen_number_format not in DECIMAL_COMMA_FORMATS and not self._missing_value_marker_count:
+        if self.chosen_number_format not in DECIMAL_COMMA_FORMATS and not self._missing_count:
             with contextlib.suppress(pa.ArrowInvalid):  # most numbers need no rewriting
                 return self._cast_to_numbers(cells)
         group = "." if self.chosen_number_format in DECIMAL_COMMA_FORMATS else ","

@@ -74,12 +74,12 @@ class _JsonScanner:
         self._file_name = name
         self._buffer = ""
         self._buffer_offset = 0
-        self._buffer_start_character_offset = 0
-        self._buffer_start_line_number = 1
+        self._buffer_start = 0
+        self._buffer_line = 1
 
     @property
     def consumed_character_count(self) -> int:
-        return self._buffer_start_character_offset + self._buffer_offset
+        return self._buffer_start + self._buffer_offset
 
     def read_top_level_objects(self) -> Iterator[JsonObject]:
         """Yield the objects at the top level, and those in arrays at the top level."""
@@ -146,14 +146,14 @@ class _JsonScanner:
             )
         more = self._text_stream.read(max(_READ_BLOCK_CHARACTERS, pending))
         if more:
-            self._buffer_start_line_number += self._buffer.count("\n", 0, self._buffer_offset)
+            self._buffer_line += self._buffer.count("\n", 0, self._buffer_offset)
             self._buffer = self._buffer[self._buffer_offset :] + more
-            self._buffer_start_character_offset = self.consumed_character_count
+            self._buffer_start = self.consumed_character_count
             self._buffer_offset = 0
         return bool(more)
 
     def _syntax_error(self, problem: str, at: int, advice: str = "") -> ParameterError:
-        line = self._buffer_start_line_number + self._buffer.count("\n", 0, at)
+        line = self._buffer_line + self._buffer.count("\n", 0, at)
         rest = self._buffer[at : at + 100]
         if not rest:
             return ParameterError(
@@ -212,20 +212,18 @@ class _ColumnBatchBuilder:
     """Converts JSON objects to batches of columns. Keys that differ only in case are one column, as in SQLite."""
 
     def __init__(self, target: TargetTable, options: TableLoadOptions, notes: list[str]) -> None:
-        self._target_table = target
+        self._target = target
         self._load_options = options
         self._user_notes = notes
-        self._column_decoders_by_json_key: dict[str, _JsonColumnDecoder] = {}
-        self._columns_by_casefolded_name: dict[bytes, _JsonColumnDecoder] = {}
+        self._decoders: dict[str, _JsonColumnDecoder] = {}
+        self._folded_columns: dict[bytes, _JsonColumnDecoder] = {}
         self.converted_row_count = 0
 
     def build_batch(self, records: Sequence[JsonObject]) -> ColumnBatch:
         """Convert the next JSON objects to a batch of columns."""
         spellings: dict[_JsonColumnDecoder, list[str]] = {}
         for key in dict.fromkeys(chain.from_iterable(records)):
-            spellings.setdefault(
-                self._column_decoders_by_json_key.get(key) or self._add_column_for_key(key), []
-            ).append(key)
+            spellings.setdefault(self._decoders.get(key) or self._add_column_for_key(key), []).append(key)
         batch = {}
         for column, keys in spellings.items():
             found = (
@@ -234,7 +232,7 @@ class _ColumnBatchBuilder:
                 else self._merge_keys_differing_in_case(records, keys)
             )
             values = column.convert(found, self.converted_row_count + 1)
-            if (existing := self._target_table.column(column.name)) and existing.has_default:
+            if (existing := self._target.column(column.name)) and existing.has_default:
                 absent = [at for at, one in enumerate(records) if one.keys().isdisjoint(keys)]
                 values = ColumnValues(values.value_kinds, values.values, row_indexes_using_default=absent)
             batch[column.name] = values
@@ -243,17 +241,17 @@ class _ColumnBatchBuilder:
 
     def _add_column_for_key(self, key: str) -> _JsonColumnDecoder:
         check_column_names([key])
-        if column := self._columns_by_casefolded_name.get(casefold_identifier(key)):
+        if column := self._folded_columns.get(casefold_identifier(key)):
             self._user_notes.append(
                 f"The keys {quote_for_message(column.name)} and {quote_for_message(key)} were loaded into one column."
             )
         else:
-            check_column_count(len(self._columns_by_casefolded_name) + 1)
-            wanted = self._target_table.target_type_for_column(key, self._load_options)
-            column = self._columns_by_casefolded_name[casefold_identifier(key)] = _JsonColumnDecoder(
+            check_column_count(len(self._folded_columns) + 1)
+            wanted = self._target.target_type_for_column(key, self._load_options)
+            column = self._folded_columns[casefold_identifier(key)] = _JsonColumnDecoder(
                 key, wanted, self._user_notes
             )
-        self._column_decoders_by_json_key[key] = column
+        self._decoders[key] = column
         return column
 
     def _merge_keys_differing_in_case(self, records: Sequence[JsonObject], keys: Sequence[str]) -> list[Any]:
@@ -277,16 +275,14 @@ class _JsonColumnDecoder:
         self.name = name
         self._target_type = wanted
         self._user_notes = notes
-        self._has_seen_first_value = False
+        self._has_seen_value = False
         self._noted_problems: set[str] = set()
-        self._uses_base64_or_byte_arrays: bool | None = None
+        self._has_encoded_blobs: bool | None = None
 
     def convert(self, found: list[Any], first_row: int) -> ColumnValues:
         """Decode the column's next JSON values to SQLite values."""
-        if not self._has_seen_first_value and (
-            first := next((one for one in found if one is not None), None)
-        ):
-            self._has_seen_first_value = True
+        if not self._has_seen_value and (first := next((one for one in found if one is not None), None)):
+            self._has_seen_value = True
             if self._target_type is None and (
                 note := non_iso_date_warning(self.name, first) or hex_or_base64_text_warning(self.name, first)
             ):
@@ -348,18 +344,18 @@ class _JsonColumnDecoder:
         Ordinary words can be valid base64, so the column must use these notations in every row or in none.
         """
         present = [at for at, one in enumerate(found) if one is not None]
-        if not present or self._uses_base64_or_byte_arrays is False:
+        if not present or self._has_encoded_blobs is False:
             return found
         decoded = list(found)
         for at in present:
             decoded[at] = _decode_blob(found[at], has_byte_arrays=wanted is TargetColumnType.BLOB)
             if decoded[at] is None:
-                if self._uses_base64_or_byte_arrays:
+                if self._has_encoded_blobs:
                     problem = f"row {first_row + at} is not in base64 or a list of bytes, as earlier rows are"
                     raise type_mismatch_error(self.name, wanted, problem)
-                self._uses_base64_or_byte_arrays = False
+                self._has_encoded_blobs = False
                 return found
-        if self._uses_base64_or_byte_arrays is None:
+        if self._has_encoded_blobs is None:
             if all(
                 isinstance(found[at], str) and _UNPREFIXED_HEX_PATTERN.fullmatch(found[at]) for at in present
             ):
@@ -370,7 +366,7 @@ class _JsonColumnDecoder:
                 raise type_mismatch_error(
                     self.name, wanted, problem, "Write hexadecimal BLOBs as \\x00ff or X'00ff'."
                 )
-            self._uses_base64_or_byte_arrays = True
+            self._has_encoded_blobs = True
             notation = "base64" if isinstance(found[present[0]], str) else "lists of bytes"
             self._user_notes.append(
                 f"Column {quote_for_message(self.name)} is {wanted}, so its values were read as {notation}."

@@ -35,31 +35,31 @@ class TableExportFile:
     def __init__(self, path: Path, table_format: Format, stop: CancellationToken) -> None:
         self._path = path
         self._format = table_format
-        self._cancellation_token = stop
-        self._file_exit_stack = contextlib.ExitStack()
+        self._stop = stop
+        self._open_files = contextlib.ExitStack()
 
     def __enter__(self) -> Self:
         with contextlib.ExitStack() as undo:
-            self._destination = undo.enter_context(ExportDestination(self._path, self._cancellation_token))
+            self._destination = undo.enter_context(ExportDestination(self._path, self._stop))
             self._temporary_path = self._destination.new_temporary_path()
             self._cleanup = undo.pop_all()
         return self
 
     def __exit__(self, *_: object) -> None:
         with self._cleanup, contextlib.suppress(OSError):  # files are open here only after an earlier error
-            self._file_exit_stack.close()
+            self._open_files.close()
 
     def start(self, table: TargetTable, columns: Sequence[str], escape_formulas: bool) -> None:
         """Create the temporary export file, and write any header that its format needs."""
         with translate_temp_file_os_errors(self._path):
-            self._temporary_file = self._file_exit_stack.enter_context(self._temporary_path.open("xb"))
+            self._temporary_file = self._open_files.enter_context(self._temporary_path.open("xb"))
             file: BinaryIO = self._temporary_file
             if self._path.suffix.lower() == ".gz":
-                file = self._file_exit_stack.enter_context(open_gzip_writer(file))
+                file = self._open_files.enter_context(open_gzip_writer(file))
             if self._format is Format.PARQUET:
                 found = {name: table.column(name) for name in columns}
                 declared = {name: (one and one.affinity) or ColumnType.ANY for name, one in found.items()}
-                spool = self._file_exit_stack.enter_context(
+                spool = self._open_files.enter_context(
                     tempfile.TemporaryFile(dir=self._temporary_path.parent)  # noqa: SIM115
                 )
                 self._writer = ParquetWriter(file, declared, spool)
@@ -79,6 +79,6 @@ class TableExportFile:
     def finish(self) -> int:
         """Complete the export file, and deliver it to the destination path or pipe. Return its size in bytes."""
         with translate_temp_file_os_errors(self._path):
-            self._writer.finish(self._cancellation_token.raise_if_cancelled_or_expired)
-            self._file_exit_stack.close()
+            self._writer.finish(self._stop.raise_if_cancelled_or_expired)
+            self._open_files.close()
         return self._destination.move_into_place(self._temporary_path)

@@ -42,8 +42,8 @@ class SavedPandasIndex:
 
     def __init__(self, schema: pa.Schema, rows: int | None, target: TargetTable) -> None:
         self.user_notes: list[str] = []
-        self._unnamed_index_columns: set[str] = set()
-        self._range_indexes_by_name: dict[str, range] = {}
+        self._unnamed_columns: set[str] = set()
+        self._ranges: dict[str, range] = {}
         try:
             levels = msgspec.json.decode((schema.metadata or {}).get(b"pandas", b"{}"), type=_PandasMetadata)
         except (msgspec.DecodeError, UnicodeError):
@@ -60,7 +60,7 @@ class SavedPandasIndex:
             elif (
                 _UNNAMED_INDEX_PATTERN.fullmatch(level) and level in schema.names and not target.column(level)
             ):
-                self._unnamed_index_columns.add(level)
+                self._unnamed_columns.add(level)
                 self.user_notes.append(
                     f"Column {quote_for_message(level)} is a pandas index without a name, so it was skipped."
                 )
@@ -71,11 +71,10 @@ class SavedPandasIndex:
         for batch in batches:
             end = start + max((len(one.values) for one in batch.values()), default=0)
             index = {
-                name: ColumnValues.from_values(list(keys[start:end]))
-                for name, keys in self._range_indexes_by_name.items()
+                name: ColumnValues.from_values(list(keys[start:end])) for name, keys in self._ranges.items()
             }
             yield index | {
-                name: column for name, column in batch.items() if name not in self._unnamed_index_columns
+                name: column for name, column in batch.items() if name not in self._unnamed_columns
             }
             start = end
 
@@ -87,7 +86,7 @@ class SavedPandasIndex:
                 f"The pandas index {quote_for_message(name)} was skipped, because the table lacks the column."
             )
         elif fits and level.step and all(one in INT64_RANGE for one in (*keys[:1], *keys[-1:])):
-            self._range_indexes_by_name[name] = keys
+            self._ranges[name] = keys
             self.user_notes.append(
                 f"Column {quote_for_message(name)} is the pandas index, which was saved as {keys}."
             )

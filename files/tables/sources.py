@@ -59,7 +59,7 @@ class TableSourceReader:
     def __init__(
         self, target: TargetTable, options: TableLoadOptions, report: Callable[[Step], None]
     ) -> None:
-        self._target_table = target
+        self._target = target
         self._load_options = options
         self._on_progress = report
         self._arrow_converter = ArrowToSqliteConverter(target, options)
@@ -87,9 +87,9 @@ class TableSourceReader:
         if found in (Format.JSON, Format.JSONL):
             is_document = found is Format.JSON
             return read_json_batches(
-                file, self._target_table, self._load_options, self.user_notes, is_document=is_document
+                file, self._target, self._load_options, self.user_notes, is_document=is_document
             )
-        source = CsvBatchReader(file, self._target_table, self._load_options, self.user_notes)
+        source = CsvBatchReader(file, self._target, self._load_options, self.user_notes)
         return source.read_batches(named, scratch, self._on_progress)
 
     def read_in_memory_data(self, source: Any) -> Iterator[ColumnBatch]:
@@ -161,9 +161,7 @@ class TableSourceReader:
         require_extra("reading an Excel workbook", "files", "openpyxl")
         from raylite.files.tables.xlsx_batches import XlsxSource  # noqa: PLC0415 - as for Parquet
 
-        return XlsxSource(path, name, self._target_table, self._load_options, self.user_notes).read_batches(
-            advance
-        )
+        return XlsxSource(path, name, self._target, self._load_options, self.user_notes).read_batches(advance)
 
     def _yield_then_collect_user_notes(self, batches: Iterator[ColumnBatch]) -> Iterator[ColumnBatch]:
         yield from batches

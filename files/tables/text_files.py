@@ -52,7 +52,7 @@ class TextFile:
         self.display_name = display_name
         self._on_progress = advance
         self._encoding = "utf-8"
-        self._raw_file: BinaryIO | None = None
+        self._raw: BinaryIO | None = None
 
     def read_first_bytes(self, count: int) -> bytes:
         """Return the first bytes, decompressed."""
@@ -62,7 +62,7 @@ class TextFile:
     def is_compressed(self) -> bool:
         """Return whether the file is compressed with gzip."""
         with self._open_decompressed_stream() as file:
-            return file is not self._raw_file
+            return file is not self._raw
 
     def choose_encoding(self, given: str | None, notes: list[str]) -> None:
         """Choose the text encoding that `open` uses.
@@ -103,14 +103,14 @@ class TextFile:
 
     def report_progress(self) -> None:
         """Report how far the open file has been read."""
-        if self._raw_file is not None:
-            self._on_progress(self._raw_file.tell())
+        if self._raw is not None:
+            self._on_progress(self._raw.tell())
 
     @contextlib.contextmanager
     def _open_decompressed_stream(self) -> Generator[BinaryIO]:
         try:
             with self.path.open("rb") as raw:
-                self._raw_file = raw
+                self._raw = raw
                 yield decompress_if_gzip(raw)
         except GZIP_ERRORS as error:
             raise ParameterError(

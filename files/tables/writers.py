@@ -71,13 +71,13 @@ class JsonWriter:
     def __init__(self, file: BinaryIO, columns: Sequence[str], *, as_lines: bool) -> None:
         self._file = file
         self._column_names = columns
-        self._is_json_lines = as_lines
+        self._as_lines = as_lines
         self._has_written_rows = False
 
     def write(self, rows: Rows) -> None:
         """Write one JSON object for each row."""
         objects = [dict(zip(self._column_names, map(_to_json_value, row), strict=True)) for row in rows]
-        if self._is_json_lines:
+        if self._as_lines:
             self._file.write(msgspec.json.Encoder().encode_lines(objects))
         elif objects:
             self._file.write(b",\n" if self._has_written_rows else b"[\n")
@@ -86,7 +86,7 @@ class JsonWriter:
 
     def finish(self, check: Callable[[], None]) -> None:
         """Write the end of the JSON array, if the file is one."""
-        if not self._is_json_lines:
+        if not self._as_lines:
             self._file.write(b"\n]\n" if self._has_written_rows else b"[]\n")
 
 
@@ -109,19 +109,17 @@ class ParquetWriter:
 
     def __init__(self, file: BinaryIO, columns: dict[str, ColumnType], spool: BinaryIO) -> None:
         self._file = file
-        self._declared_types_by_column = columns
-        self._buffered_rows_temp_file = spool
-        self._value_kinds_by_column = dict.fromkeys(columns, ValueKinds.NONE)
+        self._declared_types = columns
+        self._spool = spool
+        self._kinds = dict.fromkeys(columns, ValueKinds.NONE)
 
     def write(self, rows: Rows) -> None:
         """Append rows to the spool file, and record the types of their values."""
         if not rows:
             return
         columns = list(zip(*rows, strict=True))
-        for name, values in zip(self._declared_types_by_column, columns, strict=True):
-            kinds = self._value_kinds_by_column[name] = (
-                self._value_kinds_by_column[name] | ColumnValues.from_values(values).value_kinds
-            )
+        for name, values in zip(self._declared_types, columns, strict=True):
+            kinds = self._kinds[name] = self._kinds[name] | ColumnValues.from_values(values).value_kinds
             if kinds and kinds.column_type is ColumnType.ANY:
                 found = [f"{one.name}".replace("LARGE_INTEGER", "INTEGER beyond 2^53") for one in kinds]
                 raise ParameterError(
@@ -130,7 +128,7 @@ class ParquetWriter:
                     "Export a view that uses CAST, or export as CSV or JSON.",
                 )
         encoded = msgspec.msgpack.encode(columns)
-        self._buffered_rows_temp_file.writelines((len(encoded).to_bytes(CHUNK_LENGTH_FIELD_BYTES), encoded))
+        self._spool.writelines((len(encoded).to_bytes(CHUNK_LENGTH_FIELD_BYTES), encoded))
 
     def finish(self, check: Callable[[], None]) -> None:
         """Choose each column's type, and write the spooled rows as Parquet."""
@@ -141,22 +139,19 @@ class ParquetWriter:
             ColumnType.INTEGER: pa.int64(), ColumnType.REAL: pa.float64(), ColumnType.BLOB: pa.binary(),
         }  # fmt: skip
         chosen = {
-            name: self._value_kinds_by_column[name].column_type or declared
-            for name, declared in self._declared_types_by_column.items()
+            name: self._kinds[name].column_type or declared for name, declared in self._declared_types.items()
         }
         schema = pa.schema([(name, types.get(kind, pa.string())) for name, kind in chosen.items()])
-        end = self._buffered_rows_temp_file.tell()
-        self._buffered_rows_temp_file.seek(0)
+        end = self._spool.tell()
+        self._spool.seek(0)
         with pyarrow.parquet.ParquetWriter(self._file, schema) as writer:
-            while self._buffered_rows_temp_file.tell() < end:
+            while self._spool.tell() < end:
                 group = []
-                group_end = min(end, self._buffered_rows_temp_file.tell() + _ROW_GROUP_BYTES)
-                while self._buffered_rows_temp_file.tell() < group_end:
+                group_end = min(end, self._spool.tell() + _ROW_GROUP_BYTES)
+                while self._spool.tell() < group_end:
                     check()
-                    length = int.from_bytes(self._buffered_rows_temp_file.read(CHUNK_LENGTH_FIELD_BYTES))
+                    length = int.from_bytes(self._spool.read(CHUNK_LENGTH_FIELD_BYTES))
                     group.append(
-                        pa.record_batch(
-                            msgspec.msgpack.decode(self._buffered_rows_temp_file.read(length)), schema=schema
-                        )
+                        pa.record_batch(msgspec.msgpack.decode(self._spool.read(length)), schema=schema)
                     )
                 writer.write_table(pa.Table.from_batches(group))

@@ -65,10 +65,10 @@ class XlsxSource:
     ) -> None:
         self._path = path
         self._file_name = name
-        self._target_table = target
+        self._target = target
         self._load_options = options
         self._warnings_for_user = notes
-        self._warned_column_problems: set[tuple[str, str]] = set()
+        self._warned: set[tuple[str, str]] = set()
 
     def read_batches(self, advance: Callable[[float], None]) -> Iterator[ColumnBatch]:
         """Yield the sheet's rows as batches.
@@ -133,7 +133,7 @@ class XlsxSource:
             raise ParameterError(
                 f"there is nothing to load, because sheet {quote_for_message(sheet.name)} has no header or rows"
             )
-        top = _detect_header_and_columns(texts, options, self._target_table).preamble_line_count + 1
+        top = _detect_header_and_columns(texts, options, self._target).preamble_line_count + 1
         if title := " ".join(text for number, row in texts.items() if number < top for text in row.values()):
             self._warnings_for_user.append(
                 f"The table starts in row {top}. The text above it was skipped: {quote_for_message(title)}."
@@ -141,19 +141,19 @@ class XlsxSource:
         # Without its title, the table may start further to the right.
         table = {number: row for number, row in texts.items() if number >= top}
         layout = _detect_header_and_columns(
-            table, msgspec.structs.replace(options, skip_lines=0), self._target_table
+            table, msgspec.structs.replace(options, skip_lines=0), self._target
         )
         numbers = _used_column_numbers(table)
         if options.header:
             header = [table[top].get(one, "") for one in numbers]
-            if options.skip_lines is None and not self._target_table.column(header[0].strip()):
+            if options.skip_lines is None and not self._target.column(header[0].strip()):
                 self._warnings_for_user += csv_header.check_header_is_not_data(layout, self._file_name)
-            names = csv_header.column_names_from_header(header, self._target_table, self._warnings_for_user)
+            names = csv_header.column_names_from_header(header, self._target, self._warnings_for_user)
         else:
-            known = sum(not one.is_generated for one in self._target_table.columns.values())
+            known = sum(not one.is_generated for one in self._target.columns.values())
             if known >= numbers.stop - 1:  # a sheet does not store the empty cells at the ends of its rows
                 numbers = range(1, known + 1) if known != len(numbers) else numbers
-            names = csv_header.names_for_headerless_file(len(numbers), self._target_table, self._file_name)
+            names = csv_header.names_for_headerless_file(len(numbers), self._target, self._file_name)
         check_column_names(names)
         return dict(zip(numbers, names, strict=True)), top + options.header
 
@@ -172,7 +172,7 @@ class XlsxSource:
         self, rows: Iterable[Sequence[Cell]], names: dict[int, str]
     ) -> Iterator[ColumnBatch]:
         wanted = {
-            number: self._target_table.target_type_for_column(name, self._load_options)
+            number: self._target.target_type_for_column(name, self._load_options)
             for number, name in names.items()
         }
         block = list[dict[int, Value]]()
@@ -217,10 +217,8 @@ class XlsxSource:
             self._warn_once_about_column(cell, name, "has NULL in place of errors", value)
             return None
         if isinstance(value, str):
-            if (name, "date") not in self._warned_column_problems and (
-                note := non_iso_date_warning(name, value)
-            ):
-                self._warned_column_problems.add((name, "date"))
+            if (name, "date") not in self._warned and (note := non_iso_date_warning(name, value)):
+                self._warned.add((name, "date"))
                 self._warnings_for_user.append(note)
             if wanted is None and _NUMERIC_TEXT_PATTERN.fullmatch(value):
                 self._warn_once_about_column(
@@ -296,8 +294,8 @@ class XlsxSource:
         return _format_iso_date_or_time(moment, form)
 
     def _warn_once_about_column(self, cell: Cell, name: str, text: str, example: Value = None) -> None:
-        if (name, text) not in self._warned_column_problems:
-            self._warned_column_problems.add((name, text))
+        if (name, text) not in self._warned:
+            self._warned.add((name, text))
             value = "" if example is None else f"{quote_for_message(str(example))} in "
             self._warnings_for_user.append(
                 f"Column {quote_for_message(name)} {text}, such as {value}cell {cell.a1_reference}."

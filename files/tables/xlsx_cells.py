@@ -131,13 +131,13 @@ class Workbook:
                     is_hidden = sheet.get("state", "visible") != "visible"
                     self.sheets.append(Sheet(sheet.get("name", ""), links[link_id].target, is_hidden))
         styles = package.find(main, "styles", ".styles+xml", f"{folder}/styles.xml")
-        self._number_format_by_style = {0: "General"} | (self._read_number_formats(styles) if styles else {})
+        self._number_formats = {0: "General"} | (self._read_number_formats(styles) if styles else {})
         strings = package.find(main, "sharedStrings", ".sharedStrings+xml", f"{folder}/sharedStrings.xml")
-        self._shared_string_table = self._read_shared_strings(strings) if strings else []
+        self._shared_strings = self._read_shared_strings(strings) if strings else []
 
     def rows(self, sheet: Sheet) -> Generator[list[Cell]]:
         """Yield the non-blank cells of each row of a sheet, skipping empty rows."""
-        parser: Any = WorkSheetParser(None, self._shared_string_table, data_only=True)  # type: ignore[arg-type]
+        parser: Any = WorkSheetParser(None, self._shared_strings, data_only=True)  # type: ignore[arg-type]
         last = 0
         sheet.hidden_row_count = 0
         with _translate_workbook_errors(self._file_name):
@@ -167,7 +167,7 @@ class Workbook:
         is_formula = element.find(f"{_SHEET_XML_NAMESPACE}f") is not None
         if isinstance(value, str) and stored_type != "s":
             value = _decode_excel_escapes(value)
-        number_format = self._number_format_by_style.get(style)
+        number_format = self._number_formats.get(style)
         cell = Cell(parsed["row"], parsed["column"], value, number_format, stored_type == "e", is_formula)
         has_empty_result = stored_type == "str" and element.find(f"{_SHEET_XML_NAMESPACE}v") is not None
         if value is None and is_formula and not has_empty_result:

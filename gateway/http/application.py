@@ -130,9 +130,9 @@ class RestApi:
     ) -> None:
         self._is_closed = False
         guard = EndpointGuard(authorizer)
-        self._import_export_directory = ImportExportDirectory(spool_dir)
-        self._export_routes = ExportRoutes(management, self._import_export_directory)
-        self._import_routes = ImportRoutes(management, self._import_export_directory)
+        self._directory = ImportExportDirectory(spool_dir)
+        self._export_routes = ExportRoutes(management, self._directory)
+        self._import_routes = ImportRoutes(management, self._directory)
         endpoints = EndpointRegistry(guard)
         DatabaseRoutes(management).register(endpoints)
         QueryRoutes(databases).register(endpoints)
@@ -149,4 +149,4 @@ class RestApi:
         self._is_closed = True
         self._export_routes.close()
         self._import_routes.close()
-        await self._import_export_directory.close()
+        await self._directory.close()

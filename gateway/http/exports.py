@@ -52,7 +52,7 @@ class TrackedSqlExport:
         self.database_catalogue_entry = entry
         self.path = path
         self.job = job
-        self._import_export_directory = spool
+        self._directory = spool
         self.is_downloaded = False
 
     @property
@@ -73,7 +73,7 @@ class TrackedSqlExport:
     def discard(self) -> None:
         """Cancel the export and remove its file."""
         self.job.task.cancel()
-        self.job.task.add_done_callback(lambda _: self._import_export_directory.remove(self.path))
+        self.job.task.add_done_callback(lambda _: self._directory.remove(self.path))
 
 
 class _Download(FileResponse):
@@ -104,7 +104,7 @@ class ExportRoutes:
 
     def __init__(self, management: DatabaseManager, spool: ImportExportDirectory) -> None:
         self._database_manager = management
-        self._import_export_directory = spool
+        self._directory = spool
         self._exports: ExpiringTransferStore[TrackedSqlExport] = ExpiringTransferStore(
             "export", "Start a new export."
         )
@@ -169,7 +169,7 @@ class ExportRoutes:
 
     async def _start_export(self, access: Access, entry: DatabaseEntry, options: DumpOptions) -> str:
         database = await self._database_manager.open(entry.database_id)
-        spool = self._import_export_directory
+        spool = self._directory
         path = await spool.allocate_file_path()
         ticket = access.ticket
 

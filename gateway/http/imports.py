@@ -85,7 +85,7 @@ class TrackedImportUpload:
         self.database_catalogue_entry = entry
         self.etag = etag
         self.path = path
-        self._import_export_directory = spool
+        self._directory = spool
         self.is_upload_in_progress = self.is_uploaded = False
         self.import_job: ImportExportJob[CompletedImport] | None = None
 
@@ -110,7 +110,7 @@ class TrackedImportUpload:
         An import, or an upload that fails, deletes the file itself.
         """
         if not self.is_busy:
-            self._import_export_directory.remove(self.path)
+            self._directory.remove(self.path)
 
 
 class ImportRoutes:
@@ -118,7 +118,7 @@ class ImportRoutes:
 
     def __init__(self, management: DatabaseManager, spool: ImportExportDirectory) -> None:
         self._database_manager = management
-        self._import_export_directory = spool
+        self._directory = spool
         self._uploads: ExpiringTransferStore[TrackedImportUpload] = ExpiringTransferStore(
             "import", _IMPORT_NOT_FOUND_ADVICE
         )
@@ -197,7 +197,7 @@ class ImportRoutes:
         return Response(headers={"etag": f'"{upload.etag}"'})
 
     async def _create_upload(self, request: Request, entry: DatabaseEntry, body: Init) -> dict[str, str]:
-        spool = self._import_export_directory
+        spool = self._directory
         base = external_base_url(request)
         path = await spool.allocate_file_path()
         key = self._uploads.add(
@@ -229,7 +229,7 @@ class ImportRoutes:
                     400,
                     "the file has not been uploaded. Nothing was applied. Upload it to `upload_url` first.",
                 )
-            upload.import_job = self._import_export_directory.start_job(
+            upload.import_job = self._directory.start_job(
                 lambda watch: _import_uploaded_file(database, upload, who, watch)
             )
         return await self._long_poll_import_status(upload, upload.import_job, key)

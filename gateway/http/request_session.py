@@ -40,7 +40,7 @@ class HttpRequestDatabaseSession:
 
     def __init__(self, target: TargetDatabase, constraint: str | None, *, may_write: bool = True) -> None:
         self._has_session_header = constraint is not None
-        self._session_query_executor = open_session(target, constraint, Dialect.D1, may_write=may_write)
+        self._session_executor = open_session(target, constraint, Dialect.D1, may_write=may_write)
 
     async def run(self, groups: Sequence[StatementGroup]) -> TimedQueryResponse:
         """Run the request's statements atomically, and return the response. If one fails, raise its error.
@@ -52,7 +52,7 @@ class HttpRequestDatabaseSession:
         mode = (
             Mode.RUN if len(statements) == 1 and not _may_have_or_fail_clause(statements[0]) else Mode.BATCH
         )
-        return await self._session_query_executor.run_query(mode, statements, None)
+        return await self._session_executor.run_query(mode, statements, None)
 
     @property
     def bookmark(self) -> str:
@@ -63,9 +63,7 @@ class HttpRequestDatabaseSession:
         """
         if not self._has_session_header:
             return ""
-        return (
-            FIRST_PRIMARY if self._session_query_executor.doubts else self._session_query_executor.state.text
-        )
+        return FIRST_PRIMARY if self._session_executor.doubts else self._session_executor.state.text
 
 
 def open_session(

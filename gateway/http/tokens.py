@@ -28,17 +28,15 @@ class TokenAuthorizer:
     """
 
     def __init__(
-        self,
-        fetch: Callable[[], Awaitable[Sequence[Token]]],
-        database_id: Callable[[str], Awaitable[str]],
+        self, fetch: Callable[[], Awaitable[Sequence[Token]]], database_id: Callable[[str], Awaitable[str]]
     ) -> None:
         self._fetch_tokens = fetch
         self._look_up_database_id = database_id
-        self._cached_tokens_by_id: dict[str, Token] = {}
-        self._has_fetched_tokens = False
-        self._last_token_fetch_started_at = float("-inf")
-        self._token_fetch_lock = asyncio.Lock()
-        self._refresh_waiters_by_token_id: Counter[str] = Counter()
+        self._tokens: dict[str, Token] = {}
+        self._has_fetched = False
+        self._fetch_started_at = float("-inf")
+        self._fetch_lock = asyncio.Lock()
+        self._refresh_waiters: Counter[str] = Counter()
 
     async def refresh_tokens_periodically(self) -> None:
         """Refresh the cached tokens periodically until cancelled."""
@@ -65,14 +63,14 @@ class TokenAuthorizer:
 
     async def _find_or_fetch_token(self, text: str) -> Token | None:
         parts = parse_token(text)
-        if parts is not None and parts[0] not in self._cached_tokens_by_id:
+        if parts is not None and parts[0] not in self._tokens:
             await self._refresh_token_cache(parts[0])
         return self.find_valid_token(text)
 
     def find_valid_token(self, text: str) -> Token | None:
         """Return the cached token that matches the bearer token `text`, or None if it is unknown, wrong or expired."""
         parts = parse_token(text)
-        token = self._cached_tokens_by_id.get(parts[0]) if parts else None
+        token = self._tokens.get(parts[0]) if parts else None
         return token if parts and token and token.accepts_secret(parts[1], time.time_ns() // 1000) else None
 
     async def _resolves_to_database_id(self, database: str, database_id: str) -> bool:
@@ -94,33 +92,27 @@ class TokenAuthorizer:
         waiting requests fill half of the gateway's request slots. Unknown clients therefore cannot take the
         slots of known ones.
         """
-        others = self._refresh_waiters_by_token_id.keys() - {token_id}
-        if (
-            self._refresh_waiters_by_token_id.total() >= limits.HTTP_REQUESTS // 2
-            or len(others) >= limits.HTTP_STRANGERS
-        ):
-            waiting = self._refresh_waiters_by_token_id.total()
+        others = self._refresh_waiters.keys() - {token_id}
+        if self._refresh_waiters.total() >= limits.HTTP_REQUESTS // 2 or len(others) >= limits.HTTP_STRANGERS:
+            waiting = self._refresh_waiters.total()
             raise Overloaded(
-                f"too many requests ({waiting}) are waiting for the gateway to validate their tokens",
-                waiting,
+                f"too many requests ({waiting}) are waiting for the gateway to validate their tokens", waiting
             )
         called_at = time.monotonic()
-        self._refresh_waiters_by_token_id[token_id] += 1
+        self._refresh_waiters[token_id] += 1
         try:
-            async with self._token_fetch_lock:
-                if self._last_token_fetch_started_at > called_at:
-                    if not self._has_fetched_tokens:
+            async with self._fetch_lock:
+                if self._fetch_started_at > called_at:
+                    if not self._has_fetched:
                         raise Unreachable("the registry", "the gateway could not load the list of API tokens")
                     return
-                await asyncio.sleep(
-                    self._last_token_fetch_started_at + _MIN_TOKEN_FETCH_INTERVAL_SECONDS - called_at
-                )
-                self._last_token_fetch_started_at = time.monotonic()
+                await asyncio.sleep(self._fetch_started_at + _MIN_TOKEN_FETCH_INTERVAL_SECONDS - called_at)
+                self._fetch_started_at = time.monotonic()
                 try:
-                    self._cached_tokens_by_id = {one.token_id: one for one in await self._fetch_tokens()}
-                    self._has_fetched_tokens = True
+                    self._tokens = {one.token_id: one for one in await self._fetch_tokens()}
+                    self._has_fetched = True
                 except Error:
-                    if not self._has_fetched_tokens:  # report the outage instead of calling the token invalid
+                    if not self._has_fetched:  # report the outage instead of calling the token invalid
                         raise
         finally:
-            self._refresh_waiters_by_token_id -= Counter((token_id,))
+            self._refresh_waiters -= Counter((token_id,))

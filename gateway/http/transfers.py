@@ -47,7 +47,7 @@ class ImportExportDirectory:
         self._is_folder_created = False
         self._folder_lock = asyncio.Lock()
         self._job_tasks: set[asyncio.Task[object]] = set()
-        self._file_removal_tasks: set[asyncio.Task[None]] = set()
+        self._removals: set[asyncio.Task[None]] = set()
 
     async def allocate_file_path(self) -> Path:
         """Return an unused path in this directory for a new import or export file.
@@ -69,8 +69,8 @@ class ImportExportDirectory:
     def remove(self, path: Path) -> None:
         """Remove a file in the background."""
         removing = asyncio.get_running_loop().create_task(asyncio.to_thread(_unlink_ignoring_errors, path))
-        self._file_removal_tasks.add(removing)
-        removing.add_done_callback(self._file_removal_tasks.discard)
+        self._removals.add(removing)
+        removing.add_done_callback(self._removals.discard)
 
     async def close(self) -> None:
         """Cancel all jobs, and remove the directory."""
@@ -78,7 +78,7 @@ class ImportExportDirectory:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-        await asyncio.gather(*self._file_removal_tasks, return_exceptions=True)
+        await asyncio.gather(*self._removals, return_exceptions=True)
         async with self._folder_lock:  # `allocate_file_path` may be creating the folder.
             if self._is_folder_created:
                 self._is_folder_created = False
@@ -210,8 +210,8 @@ class ExpiringTransferStore(Generic[ImportOrExportT]):
     """
 
     def __init__(self, kind: str, missing_advice: str) -> None:
-        self._import_or_export_label = kind
-        self._transfer_not_found_advice = missing_advice
+        self._label = kind
+        self._not_found_advice = missing_advice
         self._stored: dict[str, _StoredTransfer[ImportOrExportT]] = {}
 
     def add(self, access: Access, make: Callable[[Hold], ImportOrExportT]) -> str:
@@ -235,9 +235,9 @@ class ExpiringTransferStore(Generic[ImportOrExportT]):
         if key not in self._stored:
             raise RejectedRequest(
                 404,
-                f"unknown {self._import_or_export_label}: it has expired or was evicted, it was started "
+                f"unknown {self._label}: it has expired or was evicted, it was started "
                 "on another gateway, or this gateway has "
-                f"restarted. {self._transfer_not_found_advice}",
+                f"restarted. {self._not_found_advice}",
             )
         self.restart_expiry_timer(key)
         return self._stored[key].transfer

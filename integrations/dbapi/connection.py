@@ -97,7 +97,7 @@ class Cursor(NotJsonEncodable):
         "_closed",
         "_has_raw_text",
         "_next_row_index",
-        "_server_cursor_reader",
+        "_reader",
         "arraysize",
         "connection",
         "description",
@@ -114,7 +114,7 @@ class Cursor(NotJsonEncodable):
         self._closed = False
         self._buffered_rows: RowBatch = []
         self._next_row_index: int = 0
-        self._server_cursor_reader: ServerCursorReader | None = None
+        self._reader: ServerCursorReader | None = None
         self._reset_result()
         if rows is not None:
             self._set_result(sql, rows, wrote=rows.meta.changed_db or not rows.columns)
@@ -137,8 +137,8 @@ class Cursor(NotJsonEncodable):
             and connection.text_factory is str
         ):
             connection.check_open()  # the usual case needs no list and no conversion
-            if self._server_cursor_reader is not None:
-                self._server_cursor_reader.keep_cursor_alive()
+            if self._reader is not None:
+                self._reader.keep_cursor_alive()
             self._next_row_index = index + 1
             return self._buffered_rows[index]
         found = self.fetchmany(1)
@@ -173,7 +173,7 @@ class Cursor(NotJsonEncodable):
             ```
         """
         self._prepare_for_execute()
-        rows, wrote, self._server_cursor_reader = self.connection.run_one(sql, parameters)
+        rows, wrote, self._reader = self.connection.run_one(sql, parameters)
         self._set_result(sql, rows, wrote=wrote)
         return self
 
@@ -239,7 +239,7 @@ class Cursor(NotJsonEncodable):
         self.connection.check_open()
         if self._closed:
             raise errors.ProgrammingError("cannot fetch rows, because the cursor is closed")
-        if self._server_cursor_reader is not None:
+        if self._reader is not None:
             self._fill_row_buffer(count)
         found = self._buffered_rows[
             self._next_row_index : None if count is None else self._next_row_index + count
@@ -253,20 +253,20 @@ class Cursor(NotJsonEncodable):
 
     def _fill_row_buffer(self, count: int | None) -> None:
         """Fetch batches until `count` unread rows are in memory, or all rows for None."""
-        while self._server_cursor_reader is not None and (
+        while self._reader is not None and (
             count is None or len(self._buffered_rows) - self._next_row_index < count
         ):
             del self._buffered_rows[: self._next_row_index]
             self._next_row_index = 0
             try:
-                self._buffered_rows += self.connection.next_batch(self._server_cursor_reader)
+                self._buffered_rows += self.connection.next_batch(self._reader)
             except BaseException:  # after an interrupt, the batch may be lost, so later fetches must fail
-                self._server_cursor_reader.close()
+                self._reader.close()
                 raise
-            if self._server_cursor_reader.is_complete:
-                self._server_cursor_reader = None
-        if self._server_cursor_reader is not None:
-            self._server_cursor_reader.keep_cursor_alive()
+            if self._reader.is_complete:
+                self._reader = None
+        if self._reader is not None:
+            self._reader.keep_cursor_alive()
 
     def close(self) -> None:
         """Close the cursor and release its rows. `description`, `rowcount` and `lastrowid` keep their values."""
@@ -302,11 +302,11 @@ class Cursor(NotJsonEncodable):
         self._discard_rows()
 
     def _discard_rows(self) -> None:
-        if self._server_cursor_reader is not None:
-            self._server_cursor_reader.close()
+        if self._reader is not None:
+            self._reader.close()
         self._buffered_rows = []
         self._next_row_index = 0
-        self._server_cursor_reader = None
+        self._reader = None
 
     def _set_result(self, sql: str, rows: Rows, *, wrote: bool) -> None:
         self._buffered_rows = rows.rows
@@ -338,7 +338,7 @@ class Connection:
         is_current: Whether the connection was opened with `consistency="first-primary"`.
     """
 
-    # _open_savepoint_names: the open savepoints, if the first one started the transaction. Releasing that one commits.
+    # _savepoints: the open savepoints, if the first one started the transaction. Releasing that one commits.
     # _transaction_lock: guards `_transaction` and `_server_cursors`. It is never held while waiting for a statement,
     #     so a rollback can interrupt one.
     # _cursors: the server-side cursors that may be open.
@@ -363,19 +363,19 @@ class Connection:
         "_autocommit",
         "_closed",
         "_commit_lock",
-        "_handled_in_doubt_write_count",
+        "_handled_in_doubt",
         "_isolation_level",
         "_last_commit_error",
         "_latest_request_in_transaction",
-        "_open_savepoint_names",
         "_pragma_settings",
         "_row_factory",
+        "_savepoints",
         "_server_cursors",
         "_session",
         "_shared_bookmark",
         "_transaction",
         "_transaction_lock",
-        "_uncommitted_write_tracker",
+        "_uncommitted",
         "is_current",
         "text_factory",
         "timeout",
@@ -395,7 +395,7 @@ class Connection:
         self.text_factory: Callable[[bytes], Any] = str
         self._session = session
         self._shared_bookmark = seen or Seen()
-        self._handled_in_doubt_write_count = 0
+        self._handled_in_doubt = 0
         self._closed = False
         self._last_commit_error: BaseException | None = None
         self.is_current = False
@@ -405,8 +405,8 @@ class Connection:
         self._transaction: Transaction | None = None
         self._transaction_lock = threading.RLock()
         self._commit_lock = threading.RLock()
-        self._uncommitted_write_tracker = UncommittedWriteTracker()
-        self._open_savepoint_names: list[str] = []
+        self._uncommitted = UncommittedWriteTracker()
+        self._savepoints: list[str] = []
         self._row_factory: RowFactory | None = None
         self._isolation_level = normalize_isolation_level(isolation_level)
         self._autocommit = autocommit
@@ -601,7 +601,7 @@ class Connection:
 
         Uncommitted writes are rolled back, with an `UncommittedWritesWarning`.
         """
-        discards_writes = bool(self._uncommitted_write_tracker)
+        discards_writes = bool(self._uncommitted)
         if not self._closed:
             self._end_transaction(Transaction.rollback)
         self._closed = True
@@ -609,7 +609,7 @@ class Connection:
             for later in [*self._server_cursors]:
                 later.close()
         if discards_writes:
-            self._uncommitted_write_tracker.warn_discarded_writes()
+            self._uncommitted.warn_discarded_writes()
 
     def iterdump(self, **options: Any) -> Iterator[str]:
         """Return an iterator over SQL statements that recreate the database, exactly as in `sqlite3`.
@@ -844,8 +844,8 @@ class Connection:
     def _take_and_clear_transaction(self) -> Transaction | None:
         transaction = self._transaction
         self._transaction = None
-        self._open_savepoint_names.clear()
-        self._uncommitted_write_tracker.clear()
+        self._savepoints.clear()
+        self._uncommitted.clear()
         self._pragma_settings.on_transaction_end()
         return transaction
 
@@ -875,7 +875,7 @@ class Connection:
         This applies only to a connection that was opened with `consistency="first-primary"`.
         """
         if self.is_current:
-            self._handled_in_doubt_write_count = -1
+            self._handled_in_doubt = -1
 
     @contextmanager
     def _updating_shared_bookmark(self) -> Generator[None]:
@@ -913,16 +913,16 @@ class Connection:
             ) if first == "ROLLBACK" else self._commit_or_raise_earlier_failure()
         elif first in ("SAVEPOINT", "RELEASE", "ROLLBACK"):
             name = parse_savepoint_name(text.sql)
-            names = self._open_savepoint_names
+            names = self._savepoints
             if first == "RELEASE" and names[:1] == [name] and name not in names[1:]:
                 self._check_deferred_constraints()  # this RELEASE commits, and a failure must keep the savepoint
             self._run_statements([text], Mode.RUN, first)
-            if first == "SAVEPOINT" and (begins or self._open_savepoint_names):
-                self._open_savepoint_names.append(name)
-            elif first == "RELEASE" and name in self._open_savepoint_names:
-                while self._open_savepoint_names.pop() != name:
+            if first == "SAVEPOINT" and (begins or self._savepoints):
+                self._savepoints.append(name)
+            elif first == "RELEASE" and name in self._savepoints:
+                while self._savepoints.pop() != name:
                     pass
-                if not self._open_savepoint_names:
+                if not self._savepoints:
                     self._commit()
         else:
             return None
@@ -971,7 +971,7 @@ class Connection:
         with self._updating_shared_bookmark():
             if seen > self.bookmark:
                 self._session.see(seen)
-            if unsure != self._handled_in_doubt_write_count:
+            if unsure != self._handled_in_doubt:
                 self._session.see(FIRST_PRIMARY)
             if alone and (
                 not self._pragma_settings.changed_pragma_sql_by_name or word in ("SELECT", "VACUUM")
@@ -979,7 +979,7 @@ class Connection:
                 answer = self._session.answer(texts, mode=mode, timeout=self.timeout)
             else:
                 answer = self._run_in_transaction(texts, mode, word)
-        self._handled_in_doubt_write_count = unsure
+        self._handled_in_doubt = unsure
         self.total_changes += sum(one.meta.changes for one in answer.results)
         return answer
 
@@ -1008,7 +1008,7 @@ class Connection:
             elif any(one.meta.changed_db for one in answer.results):
                 with self._transaction_lock:
                     if self._transaction is transaction:  # another thread may have ended it
-                        self._uncommitted_write_tracker.record_write()
+                        self._uncommitted.record_write()
         except BaseException:
             if is_own:
                 transaction.rollback()

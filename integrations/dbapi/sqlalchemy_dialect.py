@@ -237,7 +237,7 @@ class _AsyncCursor(dbapi.Cursor):
 
     async def _async_soft_close(self) -> None:
         """Fetch all rows, because SQLAlchemy reads them outside its greenlet, where waiting would block the loop."""
-        if self._server_cursor_reader is not None:
+        if self._reader is not None:
             await util.greenlet_spawn(self._fill_row_buffer, None)
 
 
@@ -247,43 +247,41 @@ class _AsyncConnection(dbapi.Connection):
     Each connection has its own thread, so a connection with an open transaction never waits for a free thread.
     """
 
-    __slots__ = ("_single_thread_executor",)
+    __slots__ = ("_thread",)
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
-        self._single_thread_executor = ThreadPoolExecutor(1, "raylite.dbapi")
+        self._thread = ThreadPoolExecutor(1, "raylite.dbapi")
 
     def cursor(self, factory: Callable[[dbapi.Connection], dbapi.Cursor] = _AsyncCursor) -> dbapi.Cursor:
         """Create a cursor, by default one that suits SQLAlchemy's asyncio mode."""
         return super().cursor(factory)
 
     def _run_statements(self, texts: list[Statement], mode: Mode, word: str) -> Answer:
-        return _run_on_thread(self._single_thread_executor, super()._run_statements, texts, mode, word)
+        return _run_on_thread(self._thread, super()._run_statements, texts, mode, word)
 
     def _executemany_in_own_transaction(self, texts: Iterator[Statement], word: str) -> int:
-        return _run_on_thread(
-            self._single_thread_executor, super()._executemany_in_own_transaction, texts, word
-        )
+        return _run_on_thread(self._thread, super()._executemany_in_own_transaction, texts, word)
 
     def see_untrusted(self, bookmark: str) -> None:
         """Check a bookmark on the connection's thread."""
-        _run_on_thread(self._single_thread_executor, super().see_untrusted, bookmark)
+        _run_on_thread(self._thread, super().see_untrusted, bookmark)
 
     def next_batch(self, later: ServerCursorReader) -> RowBatch:
         """Fetch the next rows of a large result on the connection's thread."""
-        return _run_on_thread(self._single_thread_executor, super().next_batch, later)
+        return _run_on_thread(self._thread, super().next_batch, later)
 
     def _end_transaction(self, end: Callable[[Transaction], object], since: object = None) -> None:
         # A rollback does not block, and must not queue behind the statement that it interrupts.
         if end is Transaction.rollback:
             super()._end_transaction(end, since)
         else:
-            _run_on_thread(self._single_thread_executor, super()._end_transaction, end)
+            _run_on_thread(self._thread, super()._end_transaction, end)
 
     def close(self) -> None:
         """Close the connection and stop its thread."""
         super().close()
-        self._single_thread_executor.shutdown(wait=False)
+        self._thread.shutdown(wait=False)
 
 
 class AsyncRayliteDialect(RayliteDialect):

@@ -19,27 +19,27 @@ class UncommittedWriteTracker:
     """Tracks whether one connection has uncommitted writes. The connection's lock protects it."""
 
     def __init__(self) -> None:
-        self._connect_call_location = _caller_location()
-        self._discard_warning_finalizer: weakref.finalize[[str, int], UncommittedWriteTracker] | None = None
+        self._connected_from = _caller_location()
+        self._finalizer: weakref.finalize[[str, int], UncommittedWriteTracker] | None = None
 
     def __bool__(self) -> bool:
-        return self._discard_warning_finalizer is not None and self._discard_warning_finalizer.alive
+        return self._finalizer is not None and self._finalizer.alive
 
     def record_write(self) -> None:
         """Record an uncommitted write, so that garbage collection or interpreter exit emits a warning until `clear`."""
         if not self:
-            self._discard_warning_finalizer = weakref.finalize(
-                self, _warn_discarded_writes, self._connect_call_location, os.getpid()
+            self._finalizer = weakref.finalize(
+                self, _warn_discarded_writes, self._connected_from, os.getpid()
             )
 
     def clear(self) -> None:
         """Cancel the pending warning, because the transaction has ended."""
-        if self._discard_warning_finalizer is not None:
-            self._discard_warning_finalizer.detach()
+        if self._finalizer is not None:
+            self._finalizer.detach()
 
     def warn_discarded_writes(self) -> None:
         """Emit an `UncommittedWritesWarning` now."""
-        _warn_discarded_writes(self._connect_call_location, os.getpid())
+        _warn_discarded_writes(self._connected_from, os.getpid())
 
 
 def _caller_location() -> str:

@@ -24,7 +24,7 @@ class StagingTableDatasink(Datasink[str]):
 
     def __init__(self, database: str, staging: StagingTable) -> None:
         self._database_name = database
-        self._staging_table = staging
+        self._table = staging
         self.staged_rows_receipts: list[StagedRowsReceipt] = []
 
     def get_name(self) -> str:
@@ -36,9 +36,9 @@ class StagingTableDatasink(Datasink[str]):
 
         The receipt is JSON text, because Ray Data stores a write task's return value in a block's column.
         """
-        source = ArrowToSqliteConverter(self._staging_table.target_table, self._staging_table.load_options)
+        source = ArrowToSqliteConverter(self._table.target_table, self._table.load_options)
         batches = (batch for block in blocks for batch in _ray_block_to_column_batches(source, block))
-        receipt = self._staging_table.stage_batches(api.connect(self._database_name), batches)
+        receipt = self._table.stage_batches(api.connect(self._database_name), batches)
         receipt.user_notes.update(source.user_notes)
         return msgspec.json.encode(receipt).decode()
 

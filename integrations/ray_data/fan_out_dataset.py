@@ -33,12 +33,12 @@ class FanOutSource(Datasource):
 
     def __init__(self, fan_out: FanOutQuery, ranges: Sequence[DatabaseNameRange]) -> None:
         super().__init__()  # type: ignore[no-untyped-call] # Ray leaves it untyped
-        self._fan_out_query = fan_out
-        self._database_name_ranges = ranges
+        self._query = fan_out
+        self._ranges = ranges
 
     def get_name(self) -> str:
         """Return the name that Ray's progress bars and dashboard show."""
-        return f"raylite {self._fan_out_query.database_name_pattern}"
+        return f"raylite {self._query.database_name_pattern}"
 
     def estimate_inmemory_data_size(self) -> int | None:
         """Return None, because the size is unknown."""
@@ -47,10 +47,7 @@ class FanOutSource(Datasource):
     def get_read_tasks(self, parallelism: int, *_: Any, **__: Any) -> list[ReadTask]:
         """Return one Ray read task for each range of database names."""
         metadata = BlockMetadata(num_rows=None, size_bytes=None, input_files=None, exec_stats=None)
-        return [
-            ReadTask(partial(read_result_chunks, self._fan_out_query, names), metadata)
-            for names in self._database_name_ranges
-        ]
+        return [ReadTask(partial(read_result_chunks, self._query, names), metadata) for names in self._ranges]
 
 
 def execute(

@@ -37,21 +37,21 @@ class BusyDatabaseTracker:
     """
 
     def __init__(self) -> None:
-        self._busy_periods: dict[str, _BusyPeriod] = {}
+        self._periods: dict[str, _BusyPeriod] = {}
 
     def record_query_rates(self, busy: Iterable[tuple[str, float]], now: float) -> None:
         """Record the queries per second that a host actor reported for its primaries and replicas.
 
         A database's rate is the rate of its busiest primary or replica.
         """
-        self._busy_periods = {
+        self._periods = {
             name: one
-            for name, one in self._busy_periods.items()
+            for name, one in self._periods.items()
             if now - one.last_busy_at <= QUIET_SECONDS_TO_END_BUSY_PERIOD
         }
         for actor, rate in busy:
             if rate >= BUSY_THRESHOLD_QUERIES_PER_SECOND:
-                period = self._busy_periods.setdefault(database_of_actor(actor), _BusyPeriod(now, now, rate))
+                period = self._periods.setdefault(database_of_actor(actor), _BusyPeriod(now, now, rate))
                 period.last_busy_at = now
                 period.queries_per_second = 0.9 * period.queries_per_second + 0.1 * rate
 
@@ -62,7 +62,7 @@ class BusyDatabaseTracker:
         """
         found = [
             (name, one.queries_per_second)
-            for name, one in self._busy_periods.items()
+            for name, one in self._periods.items()
             if one.last_busy_at - one.started_at >= BUSY_SECONDS_BEFORE_PROMOTION
             and now - one.last_busy_at <= QUIET_SECONDS_TO_END_BUSY_PERIOD
         ]

@@ -69,8 +69,8 @@ class FastStatementCache:
     """
 
     def __init__(self, capacity: int = limits.SQL_CACHE_ENTRIES, *, exclude_counts: bool = False) -> None:
-        self._is_fast_by_sql: BoundedStringKeyCache[bool] = BoundedStringKeyCache(capacity)
-        self._treats_count_queries_as_slow = exclude_counts
+        self._verdicts: BoundedStringKeyCache[bool] = BoundedStringKeyCache(capacity)
+        self._counts_are_slow = exclude_counts
 
     def is_fast(self, statements: Sequence[Statement]) -> bool:
         """Return whether each statement took less than `FAST_READ_THRESHOLD_MS` when it last ran.
@@ -78,8 +78,8 @@ class FastStatementCache:
         A new statement is judged by one that differs only in its literals, and otherwise counts as slow.
         """
         for statement in statements:
-            fast = self._is_fast_by_sql.get(statement.sql)
-            if not (self._is_fast_by_sql.get(fingerprint(statement.sql)) if fast is None else fast):
+            fast = self._verdicts.get(statement.sql)
+            if not (self._verdicts.get(fingerprint(statement.sql)) if fast is None else fast):
                 return False
         return True
 
@@ -91,13 +91,11 @@ class FastStatementCache:
         for statement, rows in zip(statements, results, strict=False):
             sql = statement.sql
             fast = rows.meta.duration_ms < limits.FAST_READ_THRESHOLD_MS
-            if fast and self._is_fast_by_sql.get(sql):
+            if fast and self._verdicts.get(sql):
                 continue  # The common case. If the entry is evicted, the next run restores it.
             if len(sql) <= limits.MAX_CACHED_SQL_CHARACTERS:
                 self._cache_whether_sql_is_fast(
-                    sql,
-                    fast=fast
-                    and not (self._treats_count_queries_as_slow and _COUNT_CALL_PATTERN.search(sql)),
+                    sql, fast=fast and not (self._counts_are_slow and _COUNT_CALL_PATTERN.search(sql))
                 )
 
     def mark_slow(self, statements: Sequence[Statement]) -> None:
@@ -106,5 +104,5 @@ class FastStatementCache:
             self._cache_whether_sql_is_fast(statement.sql, fast=False)
 
     def _cache_whether_sql_is_fast(self, sql: str, *, fast: bool) -> None:
-        self._is_fast_by_sql.put(fingerprint(sql), fast)
-        self._is_fast_by_sql.put(sql, fast)
+        self._verdicts.put(fingerprint(sql), fast)
+        self._verdicts.put(sql, fast)

@@ -42,14 +42,14 @@ class CursorBatchFetcher:
 
     def __init__(self, router: Router, actor: str, cursor: str) -> None:
         self._database_name = router.name
-        self._serving_actor_name = actor
-        self._cursor_id = cursor
+        self._actor = actor
+        self._id = cursor
         self._transport, self._route_directory = router.transport_and_route_directory()
         self.was_read_since_lease_renewal = False
-        self._prefetched_batch: CursorBatch | None = None
+        self._prefetched: CursorBatch | None = None
         self._terminal_error: Error | None = None
-        self._batch_arrived_event = asyncio.Event()
-        self._batch_taken_event = asyncio.Event()
+        self._arrived = asyncio.Event()
+        self._taken = asyncio.Event()
         self._fetch_task: asyncio.Task[None] | None = None
         self._close_task: asyncio.Task[None] | None = None
 
@@ -68,20 +68,20 @@ class CursorBatchFetcher:
             LimitExceeded: The batch did not arrive within `seconds`.
             Error: The statement failed.
         """
-        if self._prefetched_batch is None and self._terminal_error is None:
+        if self._prefetched is None and self._terminal_error is None:
             try:
                 async with asyncio.timeout(seconds):
-                    await self._batch_arrived_event.wait()
+                    await self._arrived.wait()
             except TimeoutError:
                 advice = "Add an index or set a longer timeout. If the query is usually fast, run `raylite status`."
                 what = "the wait for the cursor's next rows"
                 raise LimitExceeded(what, seconds, seconds, "seconds or more", advice) from None
-        batch = self._prefetched_batch
-        self._prefetched_batch = None
+        batch = self._prefetched
+        self._prefetched = None
         if batch is None:
             raise self._terminal_error or CursorLost(self._database_name, "the cursor was closed")
-        self._batch_arrived_event.clear()
-        self._batch_taken_event.set()
+        self._arrived.clear()
+        self._taken.set()
         return batch
 
     def close(self) -> asyncio.Task[None]:
@@ -89,7 +89,7 @@ class CursorBatchFetcher:
 
         The task never fails. Calling this method again is safe.
         """
-        self._prefetched_batch = None
+        self._prefetched = None
         self._set_error_and_wake_reader(CursorLost(self._database_name, "the cursor was closed"))
         if self._fetch_task is not None:
             self._fetch_task.cancel()
@@ -97,7 +97,7 @@ class CursorBatchFetcher:
 
     def _set_error_and_wake_reader(self, error: Error) -> None:
         self._terminal_error = self._terminal_error or error
-        self._batch_arrived_event.set()
+        self._arrived.set()
 
     def _start_close_task(self) -> asyncio.Task[None]:
         if self._close_task is None:
@@ -108,20 +108,20 @@ class CursorBatchFetcher:
 
     async def _send_cursor_request(self, request: CursorRequest, seconds: float) -> object:
         self._route_directory.cached_route(self._database_name)  # raises if the client has shut down
-        return await self._transport.send_transfer_request(self._serving_actor_name, request, seconds)
+        return await self._transport.send_transfer_request(self._actor, request, seconds)
 
     async def _send_close_cursor_request(self) -> None:
         with contextlib.suppress(Error):  # the cursor then expires
             await self._send_cursor_request(
-                CloseCursorRequest(self._cursor_id), limits.CONNECTION_CLOSE_TIMEOUT_SECONDS
+                CloseCursorRequest(self._id), limits.CONNECTION_CLOSE_TIMEOUT_SECONDS
             )
 
     async def _run_fetch_loop(self) -> None:
         try:
             for number in count():
-                self._prefetched_batch = batch = await self._fetch_batch(number)
-                self._batch_taken_event.clear()
-                self._batch_arrived_event.set()
+                self._prefetched = batch = await self._fetch_batch(number)
+                self._taken.clear()
+                self._arrived.set()
                 if batch.is_last:
                     break
                 await self._renew_lease_until_batch_taken()
@@ -139,7 +139,7 @@ class CursorBatchFetcher:
         raise `CursorLost`.
         """
         loop = asyncio.get_running_loop()
-        request = FetchCursorBatchRequest(self._cursor_id, number)
+        request = FetchCursorBatchRequest(self._id, number)
         give_up_at = None
         while True:
             try:
@@ -164,7 +164,7 @@ class CursorBatchFetcher:
         while True:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(interval):
-                    await self._batch_taken_event.wait()
+                    await self._taken.wait()
                 return
             idle = 0.0 if self.was_read_since_lease_renewal else idle + interval
             self.was_read_since_lease_renewal = False
@@ -173,7 +173,7 @@ class CursorBatchFetcher:
                 raise CursorLost(self._database_name, reason)
             with contextlib.suppress(Error):  # the next fetch reports a lost cursor
                 await self._send_cursor_request(
-                    CursorKeepaliveRequest(self._cursor_id), limits.CONNECT_TIMEOUT_SECONDS
+                    CursorKeepaliveRequest(self._id), limits.CONNECT_TIMEOUT_SECONDS
                 )
 
 

@@ -30,4 +30,4 @@ class ForwardedWrite(WriteRequest):
 
     def __init__(self, query: Query, destination: DatabaseRoutingState) -> None:
         super().__init__(query, destination)
-        self._write_outcome_state = WriteAttemptState.NOT_APPLIED
+        self._outcome = WriteAttemptState.NOT_APPLIED

@@ -102,7 +102,7 @@ class ReadRequest(QueryRequest):
     """
 
     _is_cancelled = False
-    _request_resent_to_writer: QueryRequest | None = None
+    _resent_write: QueryRequest | None = None
 
     def __init__(
         self,
@@ -114,7 +114,7 @@ class ReadRequest(QueryRequest):
     ) -> None:
         number = query.number or next(query_id_counter)
         super().__init__(msgspec.structs.replace(query, number=number, expect_read=expect_read), destination)
-        self._resend_as_write_permit = permit
+        self._write_permit = permit
         self._attempts_in_flight: dict[QueryResponseFuture, str] = {}
 
     @property
@@ -123,13 +123,13 @@ class ReadRequest(QueryRequest):
 
         It has an idempotency key only if it turned out to write, and was resent as a write.
         """
-        return self._query if self._request_resent_to_writer is None else self._request_resent_to_writer.query
+        return self._query if self._resent_write is None else self._resent_write.query
 
     def cancel(self) -> None:
         """Ask the server to interrupt the query, and never resend it as a write. See `QueryRequest.cancel`."""
         self._is_cancelled = True
-        if self._request_resent_to_writer is not None:
-            self._request_resent_to_writer.cancel()
+        if self._resent_write is not None:
+            self._resent_write.cancel()
         elif (
             self._query.watch is None or not self._query.watch.last_seen_bookmark
         ):  # a waiting poll has nothing to interrupt
@@ -139,8 +139,8 @@ class ReadRequest(QueryRequest):
         """Cancel the query and stop all retries, even if the query has been resent as a write."""
         await (
             super().cancel_and_stop_retries()
-            if self._request_resent_to_writer is None
-            else self._request_resent_to_writer.cancel_and_stop_retries()
+            if self._resent_write is None
+            else self._resent_write.cancel_and_stop_retries()
         )
 
     def _choose_first_actor(self, route: DatabaseRoute) -> str:
@@ -194,17 +194,17 @@ class ReadRequest(QueryRequest):
         if query.at or query.only_reads:
             # The server rejects a write in such a query with or without the flag, so it is still a read.
             query = msgspec.structs.replace(query, primary=True)
-            self._request_resent_to_writer = ReadRequest(query, destination, expect_read=False)
-        elif self._resend_as_write_permit is None or self._resend_as_write_permit.try_claim():
-            self._request_resent_to_writer = WriteRequest(query, destination)
+            self._resent_write = ReadRequest(query, destination, expect_read=False)
+        elif self._write_permit is None or self._write_permit.try_claim():
+            self._resent_write = WriteRequest(query, destination)
         else:
             self._set_reply_exception(Cancelled("the query"))
             return
-        self._request_resent_to_writer.take_over_from_read_request(self)
+        self._resent_write.take_over_from_read_request(self)
 
     async def _retry_until_response(self) -> Answer | Failure:
         answer = None
-        if self._first_attempt_future is None:
+        if self._first_attempt is None:
             await self._refresh_route()
             actors = self._actors_to_try_in_order()
         else:
@@ -212,7 +212,7 @@ class ReadRequest(QueryRequest):
             actor, *actors = self._actors_to_try_in_order()
             if actor == self._route.primary:
                 self._schedule_unresponsive_primary_reports(self._started_at_loop_time)
-            self._attempts_in_flight[self._first_attempt_future] = actor
+            self._attempts_in_flight[self._first_attempt] = actor
             answer = await self._wait_for_any_attempt(0.0, has_next=bool(actors))
         for failures in count():
             answer = answer or await self._try_actors_in_order(actors)

@@ -87,14 +87,14 @@ class QueryRequest(abc.ABC):
     """
 
     _attempt_count = 0
-    _transient_error_retry_deadline = 0.0
-    _was_database_unreachable = False
+    _retry_deadline = 0.0
+    _was_unreachable = False
     _route: DatabaseRoute | None = None
-    _first_attempt_future: QueryResponseFuture | None = None
-    _slow_first_attempt_timer: asyncio.TimerHandle | None = None
+    _first_attempt: QueryResponseFuture | None = None
+    _slow_timer: asyncio.TimerHandle | None = None
     _retry_task: asyncio.Task[None] | None = None
-    _unresponsive_primary_timer: asyncio.TimerHandle | None = None
-    _unresponsive_primary_report_task: asyncio.Task[None] | None = None
+    _silence_timer: asyncio.TimerHandle | None = None
+    _silence_report: asyncio.Task[None] | None = None
     _last_error: Error | None = None
     _span: Span | None = None
     _loop: asyncio.AbstractEventLoop
@@ -164,9 +164,9 @@ class QueryRequest(abc.ABC):
             self.reply.add_done_callback(partial(tracing.end_client_span, self._span))
 
     def _watch_first_attempt(self, attempt: QueryResponseFuture) -> None:
-        self._first_attempt_future = attempt
+        self._first_attempt = attempt
         attempt.add_done_callback(self._on_first_attempt_done)
-        self._slow_first_attempt_timer = self._loop.call_at(
+        self._slow_timer = self._loop.call_at(
             self._started_at_loop_time + min(self._query.seconds, limits.READ_ATTEMPT_SECONDS),
             self._start_retry_task,
         )
@@ -200,15 +200,15 @@ class QueryRequest(abc.ABC):
     async def cancel_and_stop_retries(self) -> None:
         """Cancel the query and send no further attempt. A write that was sent may still take effect."""
         self.cancel()
-        if self._slow_first_attempt_timer is not None:
-            self._slow_first_attempt_timer.cancel()
+        if self._slow_timer is not None:
+            self._slow_timer.cancel()
         if self._retry_task is not None:
             self._retry_task.cancel()
             await asyncio.gather(self._retry_task, return_exceptions=True)
-        elif self._first_attempt_future is not None:
-            self._slow_first_attempt_timer = None
-            self._first_attempt_future.cancel()
-            await asyncio.gather(self._first_attempt_future, return_exceptions=True)
+        elif self._first_attempt is not None:
+            self._slow_timer = None
+            self._first_attempt.cancel()
+            await asyncio.gather(self._first_attempt, return_exceptions=True)
 
     # What reads and writes do differently
 
@@ -234,9 +234,9 @@ class QueryRequest(abc.ABC):
     # Completion
 
     def _on_first_attempt_done(self, first: QueryResponseFuture) -> None:
-        if self._retry_task is not None or self._slow_first_attempt_timer is None:
+        if self._retry_task is not None or self._slow_timer is None:
             return
-        self._slow_first_attempt_timer.cancel()
+        self._slow_timer.cancel()
         if first.cancelled() or first.exception() is not None or not isinstance(first.result(), Answer):
             self._start_retry_task()
         else:
@@ -279,18 +279,18 @@ class QueryRequest(abc.ABC):
         if isinstance(outcome, Error):
             self._set_reply_exception(outcome)
         else:
-            if self._was_database_unreachable:
+            if self._was_unreachable:
                 self._routing_state.route_directory.on_database_reachable_again(
                     self._routing_state.database_name
                 )
             self._handle_final_response(outcome)
 
     async def _cancel_background_work(self) -> None:
-        if self._unresponsive_primary_timer is not None:
-            self._unresponsive_primary_timer.cancel()
-        if self._unresponsive_primary_report_task is not None:
-            self._unresponsive_primary_report_task.cancel()
-            await asyncio.gather(self._unresponsive_primary_report_task, return_exceptions=True)
+        if self._silence_timer is not None:
+            self._silence_timer.cancel()
+        if self._silence_report is not None:
+            self._silence_report.cancel()
+            await asyncio.gather(self._silence_report, return_exceptions=True)
 
     # Retries
 
@@ -329,10 +329,8 @@ class QueryRequest(abc.ABC):
         """Return whether an error is temporary, so that the query can be retried on the actor that rejected it."""
         if isinstance(error, _ERRORS_RETRIED_BRIEFLY):
             # The time counts from the first such error, because a slow start may have used it up otherwise.
-            self._transient_error_retry_deadline = (
-                self._transient_error_retry_deadline or self._loop.time() + limits.CONFIRM_SECONDS
-            )
-            return self._loop.time() < self._transient_error_retry_deadline
+            self._retry_deadline = self._retry_deadline or self._loop.time() + limits.CONFIRM_SECONDS
+            return self._loop.time() < self._retry_deadline
         return isinstance(error, _ERRORS_RETRIED_UNTIL_DEADLINE)
 
     async def _back_off(self, failures: int) -> None:
@@ -343,7 +341,7 @@ class QueryRequest(abc.ABC):
         if isinstance(
             self._last_error, _ERRORS_REPORTED_AS_TIMEOUT
         ):  # the database may have hibernated or moved
-            self._was_database_unreachable = True
+            self._was_unreachable = True
             await self._routing_state.route_directory.wait_for_route_change(
                 self._routing_state.database_name, self._route, seconds
             )
@@ -375,17 +373,17 @@ class QueryRequest(abc.ABC):
 
         It fires every `PRIMARY_UNRESPONSIVE_SECONDS` after the loop time `since`, until this request ends.
         """
-        if self._unresponsive_primary_timer is None:
-            self._unresponsive_primary_timer = self._loop.call_at(
+        if self._silence_timer is None:
+            self._silence_timer = self._loop.call_at(
                 since + limits.PRIMARY_UNRESPONSIVE_SECONDS, self._report_unresponsive_primary
             )
 
     def _report_unresponsive_primary(self) -> None:
-        self._unresponsive_primary_timer = self._loop.call_later(
+        self._silence_timer = self._loop.call_later(
             limits.PRIMARY_UNRESPONSIVE_SECONDS, self._report_unresponsive_primary
         )
-        if self._unresponsive_primary_report_task is None or self._unresponsive_primary_report_task.done():
-            self._unresponsive_primary_report_task = self._loop.create_task(
+        if self._silence_report is None or self._silence_report.done():
+            self._silence_report = self._loop.create_task(
                 self._routing_state.route_directory.report_unresponsive_primary(
                     self._routing_state.database_name
                 )

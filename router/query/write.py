@@ -67,15 +67,15 @@ class RevocableWritePermit:
     """
 
     def __init__(self) -> None:
-        self._claim_or_revoke_lock = threading.Lock()
+        self._lock = threading.Lock()
 
     def try_claim(self) -> bool:
         """Claim the right to send the query as a write. Return False if the permit was already revoked."""
-        return self._claim_or_revoke_lock.acquire(blocking=False)
+        return self._lock.acquire(blocking=False)
 
     def revoke(self) -> bool:
         """Prevent the query from ever being sent as a write. Return False if it is too late for that."""
-        return self._claim_or_revoke_lock.acquire(blocking=False)
+        return self._lock.acquire(blocking=False)
 
 
 class WriteRequest(QueryRequest):
@@ -84,9 +84,9 @@ class WriteRequest(QueryRequest):
     A query that arrives here with a key is a retry of an earlier write whose outcome is unknown.
     """
 
-    _write_outcome_state = WriteAttemptState.NOT_APPLIED
+    _outcome = WriteAttemptState.NOT_APPLIED
     _in_doubt_reason = "the response to an earlier attempt at this write was lost"
-    _actor_of_pending_attempt = ""
+    _pending_actor = ""
     _knows_all_attempts = True
 
     def __init__(
@@ -96,7 +96,7 @@ class WriteRequest(QueryRequest):
         key = query.key
         since = query.since
         if key:
-            self._write_outcome_state = WriteAttemptState.IN_DOUBT
+            self._outcome = WriteAttemptState.IN_DOUBT
         elif query.mode is Mode.COMMIT or not (query.transaction or query.mode is Mode.SCRIPT):
             key = machine.current_machine.secure_random_bytes(IDEMPOTENCY_KEY_BYTES)
             since = max(destination.newest_seen_bookmark, query.bookmark)
@@ -117,23 +117,20 @@ class WriteRequest(QueryRequest):
         return route.primary
 
     async def _retry_until_response(self) -> Answer | Failure:
-        if self._first_attempt_future is not None:
+        if self._first_attempt is not None:
             assert self._route is not None, "the first attempt used this route"
             self._schedule_unresponsive_primary_reports(self._started_at_loop_time)
             if (
-                answer := await self._wait_for_attempt_response(
-                    self._route.primary, self._first_attempt_future
-                )
+                answer := await self._wait_for_attempt_response(self._route.primary, self._first_attempt)
             ) is not None:
                 return answer
             await self._back_off(0)
-        for failures in count(self._first_attempt_future is not None):
+        for failures in count(self._first_attempt is not None):
             await self._refresh_route()
             if self._route is not None and self._seconds_left():
                 primary = self._route.primary
                 sending = self._send_attempt(
-                    primary,
-                    repeated=self._query.repeated or self._write_outcome_state is WriteAttemptState.IN_DOUBT,
+                    primary, repeated=self._query.repeated or self._outcome is WriteAttemptState.IN_DOUBT
                 )
                 if (answer := await self._wait_for_attempt_response(primary, sending)) is not None:
                     return answer
@@ -144,7 +141,7 @@ class WriteRequest(QueryRequest):
         try:
             await super()._refresh_route()
         except Error as error:  # the database was deleted, or this process has disconnected
-            if self._write_outcome_state is WriteAttemptState.IN_DOUBT:
+            if self._outcome is WriteAttemptState.IN_DOUBT:
                 raise self._outcome_unknown_error(self._in_doubt_reason) from error
             raise
 
@@ -156,20 +153,20 @@ class WriteRequest(QueryRequest):
         Raise the error of an attempt that got no response and cannot be retried. Raise `OutcomeUnknown` if
         retries must stop while an attempt may have committed.
         """
-        self._write_outcome_state = self._write_outcome_state.next_state(WriteAttemptEvent.SENT)
-        self._actor_of_pending_attempt = actor
+        self._outcome = self._outcome.next_state(WriteAttemptEvent.SENT)
+        self._pending_actor = actor
         try:
             outcome: Answer | Failure | Error = await response
         except Error as raised:
             outcome = raised
-        self._actor_of_pending_attempt = ""
+        self._pending_actor = ""
         if isinstance(outcome, Answer):
-            self._write_outcome_state = self._write_outcome_state.next_state(WriteAttemptEvent.ANSWERED)
+            self._outcome = self._outcome.next_state(WriteAttemptEvent.ANSWERED)
             return outcome
 
         error = error_from_failure(outcome) if isinstance(outcome, Failure) else outcome
         if isinstance(error, OutcomeUnknown):
-            self._write_outcome_state = self._write_outcome_state.next_state(WriteAttemptEvent.LOST)
+            self._outcome = self._outcome.next_state(WriteAttemptEvent.LOST)
             self._in_doubt_reason = (
                 error.reason if error.database == self._routing_state.database_name else error.summary
             )
@@ -177,21 +174,21 @@ class WriteRequest(QueryRequest):
             if not retry and isinstance(error, NoReply):
                 raise self._outcome_unknown_error(error.summary) from error
         elif isinstance(error, NON_RETRYABLE_WRITE_ERRORS):
-            self._write_outcome_state = self._write_outcome_state.next_state(WriteAttemptEvent.ANSWERED)
+            self._outcome = self._outcome.next_state(WriteAttemptEvent.ANSWERED)
             retry = False
         else:
-            self._write_outcome_state = self._write_outcome_state.next_state(WriteAttemptEvent.REJECTED)
+            self._outcome = self._outcome.next_state(WriteAttemptEvent.REJECTED)
             retry = self._is_transient_error(error)
             if (
                 isinstance(error, KeyForgotten)
                 and self._knows_all_attempts
-                and self._write_outcome_state is WriteAttemptState.NOT_APPLIED
+                and self._outcome is WriteAttemptState.NOT_APPLIED
             ):
                 # No attempt has run, so the primary needs to search for the key only from this bookmark on.
                 retry = True
                 if isinstance(outcome, Failure):
                     self._query = msgspec.structs.replace(self._query, since=outcome.bookmark)
-            if not retry and self._write_outcome_state is WriteAttemptState.IN_DOUBT:
+            if not retry and self._outcome is WriteAttemptState.IN_DOUBT:
                 raise self._outcome_unknown_error(self._in_doubt_reason) from error
 
         if retry:
@@ -202,24 +199,24 @@ class WriteRequest(QueryRequest):
         raise error
 
     def _no_time_to_retry_error(self) -> Error:
-        if not self._write_outcome_state.is_outcome_unknown:
+        if not self._outcome.is_outcome_unknown:
             return super()._no_time_to_retry_error()
         error = self._outcome_unknown_error(f"{self._in_doubt_reason}. {DATABASE_UNAVAILABLE_ADVICE}")
         error.__cause__ = self._last_error
         return error
 
     def _deadline_exceeded_error(self) -> Error:
-        if not self._actor_of_pending_attempt:
+        if not self._pending_actor:
             return self._no_time_to_retry_error()
         return self._outcome_unknown_error(
-            f"{self._actor_of_pending_attempt} did not respond within "
+            f"{self._pending_actor} did not respond within "
             f"{self._query.seconds:g} s. {DATABASE_UNAVAILABLE_ADVICE}"
         )
 
     def _client_shutdown_error(self) -> Error:
         return (
             self._outcome_unknown_error(CLIENT_SHUTDOWN_MESSAGE)
-            if self._write_outcome_state.is_outcome_unknown
+            if self._outcome.is_outcome_unknown
             else self._unreachable_error(CLIENT_SHUTDOWN_MESSAGE)
         )
 

@@ -57,21 +57,21 @@ class ClientTransport:
     ) -> None:
         self.region = region
         self._actor_client = peers
-        self._uses_direct_connections = streams
+        self._is_direct = streams
         self._route_cache = RouteCache(routing, region, settings.regions)
-        self._routing_table_watcher = routing
-        self._replica_start_requester = ReplicaStartRequester(peers.call)
+        self._routing_table = routing
+        self._replica_starter = ReplicaStartRequester(peers.call)
         self._connection_pool = ConnectionPool(settings, region, peers, self._route_cache.round_trip_samples)
-        self._local_replica_readers = LocalReplicaReaders(settings, routing, region, peers.call)
+        self._local_replicas = LocalReplicaReaders(settings, routing, region, peers.call)
         self.local_replica_file = (
-            self._local_replica_readers.get
+            self._local_replicas.get
         )  # bound here, which saves a call in every in-process read
-        self._query_cancellation_tasks: set[asyncio.Task[None]] = set()
-        self._creating_process_pid = os.getpid()
+        self._cancellations: set[asyncio.Task[None]] = set()
+        self._pid = os.getpid()
 
     async def send_query(self, actor: str, query: Query, seconds: float) -> Answer | Failure:
         """Send a query and return the actor's response."""
-        if self._uses_direct_connections:
+        if self._is_direct:
             answer = await (await self._connection_pool.acquire(actor, seconds)).request(query, seconds)
         else:
             answer = await self._send_as_ray_call(actor, query, seconds)
@@ -89,8 +89,8 @@ class ClientTransport:
         """
         for actor in actors:
             task = asyncio.create_task(self._cancel_query_on_actor(actor, number))
-            self._query_cancellation_tasks.add(task)
-            task.add_done_callback(self._query_cancellation_tasks.discard)
+            self._cancellations.add(task)
+            task.add_done_callback(self._cancellations.discard)
 
     async def _cancel_query_on_actor(self, actor: str, number: int) -> None:
         with contextlib.suppress(Error):
@@ -102,7 +102,7 @@ class ClientTransport:
         self, actor: str, request: TransferRequest, seconds: float
     ) -> TransferReply | None:
         """Send one request of an export or import, and return the response. Raise any error that the actor reports."""
-        if self._uses_direct_connections:
+        if self._is_direct:
             reply = await (await self._connection_pool.acquire(actor, seconds)).call(request, seconds)
         else:
             reply = await self._send_as_ray_call(actor, request, seconds)
@@ -128,10 +128,8 @@ class ClientTransport:
         Raises:
             NotAllowed: This process was forked, or this transport is closed.
         """
-        if os.getpid() != self._creating_process_pid:
-            raise NotAllowed(
-                *(USED_AFTER_FORK_ERROR_ARGS if self._creating_process_pid else CLOSED_HANDLE_ERROR_ARGS)
-            )
+        if os.getpid() != self._pid:
+            raise NotAllowed(*(USED_AFTER_FORK_ERROR_ARGS if self._pid else CLOSED_HANDLE_ERROR_ARGS))
         return self._route_cache.ranked_routes_by_database.get(
             name
         ) or self._route_cache.rank_and_cache_route(name)
@@ -146,19 +144,19 @@ class ClientTransport:
 
     async def wait_for_route_change(self, name: str, failed: DatabaseRoute | None, seconds: float) -> None:
         """Wait at most `seconds` for a new route of a database that did not respond on the route `failed`."""
-        await self._routing_table_watcher.wait_for_route_change(name, seconds, had_route=failed is not None)
+        await self._routing_table.wait_for_route_change(name, seconds, had_route=failed is not None)
 
     def on_database_reachable_again(self, name: str) -> None:
         """Record that a database has responded to a query after earlier attempts failed."""
-        self._routing_table_watcher.on_database_reachable_again(name)
+        self._routing_table.on_database_reachable_again(name)
 
     def request_on_demand_replica(self, name: str, route: DatabaseRoute) -> None:
         """Ask the registry, in the background, to start a read replica in `route.on_demand_replica_region`."""
-        self._replica_start_requester.request_replica_start(name, route)
+        self._replica_starter.request_replica_start(name, route)
 
     async def report_unresponsive_primary(self, name: str) -> None:
         """Tell the registry that the database's primary is not responding. Never raises."""
-        await self._routing_table_watcher.report_unresponsive_primary(name)
+        await self._routing_table.report_unresponsive_primary(name)
 
     async def _send_as_ray_call(self, actor: str, payload: WireMessage, seconds: float) -> WireMessage | None:
         """Send a request as a Ray method call instead of over a direct connection.
@@ -179,8 +177,8 @@ class ClientTransport:
 
     async def close(self) -> None:
         """Refuse new queries, deliver pending cancellations, and close all connections."""
-        self._creating_process_pid = 0
-        await asyncio.gather(*self._query_cancellation_tasks)
-        await self._replica_start_requester.close()
+        self._pid = 0
+        await asyncio.gather(*self._cancellations)
+        await self._replica_starter.close()
         await self._connection_pool.close()
-        await self._local_replica_readers.close()
+        await self._local_replicas.close()

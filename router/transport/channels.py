@@ -27,9 +27,9 @@ class HostedActorConnection(Connection):
     It tracks its open transactions, exports and imports, because closing the connection would end them.
     """
 
-    _last_query_time_by_transaction: dict[bytes, float] | None = None
+    _last_query_at: dict[bytes, float] | None = None
     """When each open transaction sent its latest query."""
-    _last_non_query_request_at: float | None = None
+    _last_request_at: float | None = None
     _has_sent_request = False
 
     def send_with_callback(
@@ -41,17 +41,15 @@ class HostedActorConnection(Connection):
         """
         self._has_sent_request = True
         if not isinstance(message, Query):
-            self._last_non_query_request_at = boottime()
+            self._last_request_at = boottime()
         elif message.transaction:
-            self._last_query_time_by_transaction = self._last_query_time_by_transaction or {}
+            self._last_query_at = self._last_query_at or {}
             if message.mode in (Mode.COMMIT, Mode.ROLLBACK):
-                self._last_query_time_by_transaction.pop(message.transaction, None)
+                self._last_query_at.pop(message.transaction, None)
             else:
-                self._last_query_time_by_transaction[message.transaction] = boottime()
-                if (
-                    len(self._last_query_time_by_transaction) > limits.MAX_REQUESTS_PER_CONNECTION
-                ):  # abandoned ones
-                    del self._last_query_time_by_transaction[next(iter(self._last_query_time_by_transaction))]
+                self._last_query_at[message.transaction] = boottime()
+                if len(self._last_query_at) > limits.MAX_REQUESTS_PER_CONNECTION:  # abandoned ones
+                    del self._last_query_at[next(iter(self._last_query_at))]
         super().send_with_callback(message, on_reply)
 
     def is_in_use(self, opened_at: float, transaction_seconds: float) -> bool:
@@ -61,13 +59,11 @@ class HostedActorConnection(Connection):
             self.pending_request_count > 0
             or (not self._has_sent_request and now < opened_at + limits.CONNECT_TIMEOUT_SECONDS)
             or (
-                self._last_non_query_request_at is not None
-                and now < self._last_non_query_request_at + limits.TRANSFER_IDLE_SECONDS
+                self._last_request_at is not None
+                and now < self._last_request_at + limits.TRANSFER_IDLE_SECONDS
             )
             # A transaction that got no COMMIT or ROLLBACK has ended at its time limit.
-            or any(
-                now < at + transaction_seconds for at in (self._last_query_time_by_transaction or {}).values()
-            )
+            or any(now < at + transaction_seconds for at in (self._last_query_at or {}).values())
         )
 
 

@@ -40,20 +40,20 @@ class ConnectionPool:
         self, settings: Settings, region: str, peers: PeerActorClient, round_trips: RoundTripSamples
     ) -> None:
         self._actor_client = peers
-        self._round_trip_samples = round_trips
+        self._round_trips = round_trips
         self._client_identity = Identity(
             f"{CLIENT_NAME_PREFIX}{os.getpid()}", region, settings.connection_auth_key
         )
-        self._simulated_region_delay = simulated_region_delay(settings)
+        self._region_delay = simulated_region_delay(settings)
         self._tls_contexts = tls_from_environment(os.environ)
         self._dial_tasks: dict[str, asyncio.Task[Connection]] = {}
-        self._unshared_connections_by_actor: dict[str, Connection] = {}
+        self._unshared: dict[str, Connection] = {}
         self._ping_tasks: set[asyncio.Task[None]] = set()
-        self._blocking_socket_pools_by_actor: dict[str, BlockingConnectionPool] = {}
-        self._client_as_local_actor = LocalActorConnectionContext(
+        self._blocking_pools: dict[str, BlockingConnectionPool] = {}
+        self._local_actor = LocalActorConnectionContext(
             self._client_identity, reject_all_requests, report_crash_to_event_loop
         )
-        self._multiplexed_channel_cache = MultiplexedChannelCache(settings.config.transaction_seconds)
+        self._channels = MultiplexedChannelCache(settings.config.transaction_seconds)
 
     @cached_property
     def _host_actor_socket_pool(self) -> MultiplexedSocketPool:
@@ -62,13 +62,13 @@ class ConnectionPool:
             self._actor_client.endpoint,
             WriteBatcher(asyncio.get_running_loop()),
             tls=self._tls_contexts,
-            distance=self._simulated_region_delay,
-            round_trips=self._round_trip_samples,
+            distance=self._region_delay,
+            round_trips=self._round_trips,
         )
 
     def get_if_open(self, actor: str) -> Connection | None:
         """Return the connection to the actor if one is open."""
-        return self._unshared_connections_by_actor.get(actor) or self._multiplexed_channel_cache.get(actor)
+        return self._unshared.get(actor) or self._channels.get(actor)
 
     async def acquire(self, actor: str, seconds: float) -> Connection:
         """Return the connection to the actor, and dial if necessary. Raise `Unreachable` after `seconds`."""
@@ -77,7 +77,7 @@ class ConnectionPool:
         try:
             return await asyncio.wait_for(self.get_or_dial(actor), seconds)
         except (Unreachable, TimeoutError) as error:
-            self._round_trip_samples.discard_round_trips(actor)
+            self._round_trips.discard_round_trips(actor)
             # The summary would show the node's address to HTTP clients.
             outcome = f"failed ({error.reason})" if isinstance(error, Unreachable) else "timed out"
             raise Unreachable(actor, f"the attempt to connect to this actor {outcome}") from None
@@ -118,10 +118,8 @@ class ConnectionPool:
     ) -> Connection:
         # After a refusal the caller refreshes its route, and with it the host. Asking the registry here instead
         # would cost one call for each guest of a host that has restarted.
-        connection = await shared_socket.open_channel(
-            actor, self._client_as_local_actor, HostedActorConnection
-        )
-        self._multiplexed_channel_cache.add(actor, connection)
+        connection = await shared_socket.open_channel(actor, self._local_actor, HostedActorConnection)
+        self._channels.add(actor, connection)
         return connection
 
     async def _connect_over_unshared_socket(self, actor: str, endpoint: Endpoint) -> Connection:
@@ -130,8 +128,8 @@ class ConnectionPool:
             endpoint,
             reject_all_requests,
             tls=self._tls_contexts,
-            distance=self._simulated_region_delay,
-            connections=self._client_as_local_actor.connections,
+            distance=self._region_delay,
+            connections=self._local_actor.connections,
         )
         try:
             first_ms = 1000 * await connection.ping(limits.CONNECT_TIMEOUT_SECONDS)
@@ -140,34 +138,30 @@ class ConnectionPool:
             raise Unreachable(
                 actor, "the actor accepted the connection but did not respond to a ping"
             ) from error
-        self._unshared_connections_by_actor[actor] = connection
-        self._blocking_socket_pools_by_actor[actor] = BlockingConnectionPool(
+        self._unshared[actor] = connection
+        self._blocking_pools[actor] = BlockingConnectionPool(
             partial(
-                BlockingConnection,
-                self._client_identity,
-                endpoint,
-                self._tls_contexts,
-                self._simulated_region_delay,
+                BlockingConnection, self._client_identity, endpoint, self._tls_contexts, self._region_delay
             )
         )
         connection.on_closed(lambda _: self._on_connection_closed(actor, connection))
-        self._round_trip_samples.discard_round_trips(actor)
-        self._round_trip_samples.record_round_trip(actor, first_ms)
+        self._round_trips.discard_round_trips(actor)
+        self._round_trips.record_round_trip(actor, first_ms)
         task = asyncio.create_task(
-            ping_until_closed(connection, partial(self._round_trip_samples.record_round_trip, actor))
+            ping_until_closed(connection, partial(self._round_trips.record_round_trip, actor))
         )
         self._ping_tasks.add(task)
         task.add_done_callback(self._ping_tasks.discard)
         return connection
 
     def _on_connection_closed(self, actor: str, connection: Connection) -> None:
-        if self._unshared_connections_by_actor.get(actor) is connection:
-            del self._unshared_connections_by_actor[actor]
-            self._blocking_socket_pools_by_actor.pop(actor).close()
+        if self._unshared.get(actor) is connection:
+            del self._unshared[actor]
+            self._blocking_pools.pop(actor).close()
 
     def borrow_blocking_socket(self, actor: str) -> BorrowedConnection | None:
         """Lend a blocking connection, if the event loop has a socket of its own to this actor."""
-        pool = self._blocking_socket_pools_by_actor.get(actor)
+        pool = self._blocking_pools.get(actor)
         return pool.borrow() if pool else None
 
     async def close(self) -> None:
@@ -180,6 +174,6 @@ class ConnectionPool:
             dial.cancel()
         await asyncio.gather(*dials, return_exceptions=True)
         await self._host_actor_socket_pool.stop()
-        await self._client_as_local_actor.connections.stop()
-        for pool in self._blocking_socket_pools_by_actor.values():
+        await self._local_actor.connections.stop()
+        for pool in self._blocking_pools.values():
             pool.close()

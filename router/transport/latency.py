@@ -49,7 +49,7 @@ class RoundTripSamples:
     """The latest round-trip times to each actor. `on_change` is called after every change."""
 
     def __init__(self, on_change: Callable[[], None]) -> None:
-        self._on_samples_changed = on_change
+        self._on_change = on_change
         self._samples_ms: dict[str, tuple[float, ...]] = {}
 
     def record_round_trip(self, actor: str, round_trip_ms: float) -> None:
@@ -59,12 +59,12 @@ class RoundTripSamples:
         self._samples_ms[actor] = samples[-limits.ROUND_TRIP_SAMPLES_PER_PEER :]
         if len(self._samples_ms) > MAX_ACTORS_WITH_ROUND_TRIP_SAMPLES:
             del self._samples_ms[next(iter(self._samples_ms))]
-        self._on_samples_changed()
+        self._on_change()
 
     def discard_round_trips(self, actor: str) -> None:
         """Discard the round-trip times that were recorded for an actor."""
         if self._samples_ms.pop(actor, None) is not None:
-            self._on_samples_changed()
+            self._on_change()
 
     def shortest_ms_by_actor(self) -> dict[str, float]:
         """Return each actor's shortest recent round trip. Any thread may call this."""

@@ -53,13 +53,13 @@ class LocalReplicaReaders:
         self, settings: Settings, routing: RoutingTableWatcher, region: str, call: ActorMethodCaller
     ) -> None:
         self._settings = settings
-        self._routing_table_watcher = routing
+        self._routing_table = routing
         self._client_region = region
-        self._replica_lookups_by_database_id: BoundedStringKeyCache[_CachedReplicaLookup] = (
-            BoundedStringKeyCache(_MAX_CACHED_REPLICA_LOOKUPS)
+        self._lookups: BoundedStringKeyCache[_CachedReplicaLookup] = BoundedStringKeyCache(
+            _MAX_CACHED_REPLICA_LOOKUPS
         )
-        self._idle_timer_reset_interval_seconds = settings.hibernate_seconds / 4 or math.inf
-        self._read_count_reporter = InProcessReadReporter(call)
+        self._keep_alive_seconds = settings.hibernate_seconds / 4 or math.inf
+        self._reporter = InProcessReadReporter(call)
 
     def get(self, route: DatabaseRoute) -> ReplicaFileReader | None:
         """Return a reader for the file of the route's nearest replica, or None if it cannot be read locally.
@@ -73,38 +73,33 @@ class LocalReplicaReaders:
             return None
         replica_actor_name = route.actors_nearest_first[0]
         now = boottime()
-        cached = self._replica_lookups_by_database_id.get(route.database_id)
-        if (
-            cached is not None
-            and now - cached.last_read_sent_to_actor_at > self._idle_timer_reset_interval_seconds
-        ):
+        cached = self._lookups.get(route.database_id)
+        if cached is not None and now - cached.last_read_sent_to_actor_at > self._keep_alive_seconds:
             cached.last_read_sent_to_actor_at = now
             return None
         if cached is not None and cached.replica_actor_name == replica_actor_name:
             if cached.reader is not None and cached.reader.is_alive:
-                if cached.reader not in self._read_count_reporter.tracked_replica_readers:
-                    self._read_count_reporter.track_replica_reader(
-                        cached.reader, replica_actor_name, route.database_id
-                    )
+                if cached.reader not in self._reporter.tracked_replica_readers:
+                    self._reporter.track_replica_reader(cached.reader, replica_actor_name, route.database_id)
                 return cached.reader
             if now < cached.not_found_cached_until:
                 return None
         reader = self._open_replica_if_local(route.database_id, replica_actor_name)
         called_at = cached.last_read_sent_to_actor_at if cached else now
-        self._replica_lookups_by_database_id.put(
+        self._lookups.put(
             route.database_id,
             _CachedReplicaLookup(
                 replica_actor_name, reader, now + limits.IN_PROCESS_READ_HEARTBEAT_TIMEOUT_SECONDS, called_at
             ),
         )
         if reader is not None:
-            self._read_count_reporter.track_replica_reader(reader, replica_actor_name, route.database_id)
+            self._reporter.track_replica_reader(reader, replica_actor_name, route.database_id)
         return reader
 
     def _open_replica_if_local(self, database_id: str, replica_actor_name: str) -> ReplicaFileReader | None:
         """Open the replica if it is in this region and its directory is on this node."""
         settings = self._settings
-        entry = self._routing_table_watcher.cached_route(database_id)
+        entry = self._routing_table.cached_route(database_id)
         if entry is None or ActorPlacement(replica_actor_name, self._client_region) not in entry.replicas:
             return None
         directory = primary_or_replica_directory(database_id, f"replica-{self._client_region}")
@@ -115,8 +110,8 @@ class LocalReplicaReaders:
 
     async def close(self) -> None:
         """Send the final counts of in-process reads to the replicas, and close all replica files."""
-        await self._read_count_reporter.close()
+        await self._reporter.close()
         with contextlib.suppress(KeyError):
             while True:
-                if (reader := self._replica_lookups_by_database_id.popitem()[1].reader) is not None:
+                if (reader := self._lookups.popitem()[1].reader) is not None:
                     reader.close()

@@ -25,10 +25,10 @@ class RegistryLookupBudget:
     """
 
     def __init__(self) -> None:
-        self._token_bucket_full_at_by_process: BoundedStringKeyCache[float] = BoundedStringKeyCache(
+        self._bucket_full_at: BoundedStringKeyCache[float] = BoundedStringKeyCache(
             _MAX_TRACKED_PRIMARY_PROCESSES
         )
-        self._reported_unresponsive_at_by_process: BoundedStringKeyCache[float] = BoundedStringKeyCache(
+        self._reported_at: BoundedStringKeyCache[float] = BoundedStringKeyCache(
             _MAX_TRACKED_PRIMARY_PROCESSES
         )
 
@@ -38,19 +38,16 @@ class RegistryLookupBudget:
         Return False if it is empty.
         """
         process = primary.host_actor or primary.actor
-        full_at = (
-            max(now, self._token_bucket_full_at_by_process.get(process, now))
-            + 1 / REGISTRY_LOOKUPS_PER_SECOND
-        )
+        full_at = max(now, self._bucket_full_at.get(process, now)) + 1 / REGISTRY_LOOKUPS_PER_SECOND
         if full_at - now > MAX_REGISTRY_LOOKUP_BURST / REGISTRY_LOOKUPS_PER_SECOND:
             return False
-        self._token_bucket_full_at_by_process.put(process, full_at)
+        self._bucket_full_at.put(process, full_at)
         return True
 
     def refund_rate_limit_token(self, primary: ActorPlacement) -> None:
         """Put a lookup's token back into the bucket, because the database responded after that lookup."""
-        if (process := primary.host_actor or primary.actor) in self._token_bucket_full_at_by_process:
-            self._token_bucket_full_at_by_process[process] -= 1 / REGISTRY_LOOKUPS_PER_SECOND
+        if (process := primary.host_actor or primary.actor) in self._bucket_full_at:
+            self._bucket_full_at[process] -= 1 / REGISTRY_LOOKUPS_PER_SECOND
 
     def admit_unresponsive_primary_report(self, primary: ActorPlacement, now: float) -> bool:
         """Return whether the primary may be reported as unresponsive now, and if so, record the time.
@@ -59,10 +56,9 @@ class RegistryLookupBudget:
         """
         process = primary.host_actor or primary.actor
         if (
-            now
-            - self._reported_unresponsive_at_by_process.get(process, -UNRESPONSIVE_REPORT_INTERVAL_SECONDS)
+            now - self._reported_at.get(process, -UNRESPONSIVE_REPORT_INTERVAL_SECONDS)
             < UNRESPONSIVE_REPORT_INTERVAL_SECONDS
         ):
             return False
-        self._reported_unresponsive_at_by_process.put(process, now)
+        self._reported_at.put(process, now)
         return True

@@ -23,10 +23,10 @@ class InProcessReadReporter:
     """
 
     def __init__(self, call: ActorMethodCaller) -> None:
-        self._call_actor_method = call
+        self._call = call
         self._loop = asyncio.get_running_loop()
         self.tracked_replica_readers: dict[ReplicaFileReader, tuple[str, str]] = {}
-        self._report_tasks_by_reader: dict[ReplicaFileReader, asyncio.Task[None]] = {}
+        self._tasks: dict[ReplicaFileReader, asyncio.Task[None]] = {}
         self._closing_event = asyncio.Event()
 
     def track_replica_reader(self, reader: ReplicaFileReader, actor: str, database_id: str) -> None:
@@ -41,12 +41,10 @@ class InProcessReadReporter:
     def _start_report_task(self, reader: ReplicaFileReader) -> None:
         if (
             reader in self.tracked_replica_readers
-            and reader not in self._report_tasks_by_reader
+            and reader not in self._tasks
             and not self._closing_event.is_set()
         ):
-            self._report_tasks_by_reader[reader] = self._loop.create_task(
-                self._report_read_counts_until_idle(reader)
-            )
+            self._tasks[reader] = self._loop.create_task(self._report_read_counts_until_idle(reader))
 
     async def _report_read_counts_until_idle(self, reader: ReplicaFileReader) -> None:
         try:
@@ -57,7 +55,7 @@ class InProcessReadReporter:
                 if not await self._send_read_counts(reader):
                     return
         finally:
-            del self._report_tasks_by_reader[reader], self.tracked_replica_readers[reader]
+            del self._tasks[reader], self.tracked_replica_readers[reader]
 
     async def _send_read_counts(self, reader: ReplicaFileReader) -> bool:
         """Send a file's read counts to its replica. Return whether there were any reads."""
@@ -65,7 +63,7 @@ class InProcessReadReporter:
         counts = reader.unreported_read_counter.take_unreported_read_counts()
         if counts.queries:
             with contextlib.suppress(Error):
-                await self._call_actor_method(
+                await self._call(
                     actor,
                     "record_client_side_reads",
                     database_id,
@@ -78,4 +76,4 @@ class InProcessReadReporter:
         """Send the remaining read counts, so that the replicas' statistics include short-lived programs too."""
         self._closing_event.set()
         last = [self._send_read_counts(reader) for reader in [*self.tracked_replica_readers]]
-        await asyncio.gather(*last, *self._report_tasks_by_reader.values(), return_exceptions=True)
+        await asyncio.gather(*last, *self._tasks.values(), return_exceptions=True)

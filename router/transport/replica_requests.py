@@ -54,12 +54,12 @@ class ReplicaStartRequester:
     """
 
     def __init__(self, call: ActorMethodCaller) -> None:
-        self._call_actor_method = call
+        self._call = call
         self._loop = asyncio.get_running_loop()
-        self._next_request_at_by_replica: BoundedStringKeyCache[float] = BoundedStringKeyCache(
+        self._next_request_at: BoundedStringKeyCache[float] = BoundedStringKeyCache(
             MAX_CACHED_ROUTES_PER_CLIENT
         )
-        self._request_tasks_by_replica: dict[str, asyncio.Task[None]] = {}
+        self._tasks: dict[str, asyncio.Task[None]] = {}
         self._is_closed = False
 
     def request_replica_start(self, name: str, route: DatabaseRoute) -> None:
@@ -69,33 +69,29 @@ class ReplicaStartRequester:
         """
         key = f"{route.database_id}:{route.on_demand_replica_region}"
         if (
-            boottime() >= self._next_request_at_by_replica.get(key, 0.0)
-            and len(self._request_tasks_by_replica) < MAX_REPLICA_STARTS_IN_FLIGHT
+            boottime() >= self._next_request_at.get(key, 0.0)
+            and len(self._tasks) < MAX_REPLICA_STARTS_IN_FLIGHT
         ):
-            self._next_request_at_by_replica.put(key, boottime() + REPLICA_START_RETRY_SECONDS)
+            self._next_request_at.put(key, boottime() + REPLICA_START_RETRY_SECONDS)
             with contextlib.suppress(RuntimeError):  # the event loop has closed
                 self._loop.call_soon_threadsafe(
                     self._start_request_task, key, name, route.on_demand_replica_region
                 )
 
     def _start_request_task(self, key: str, name: str, region: str) -> None:
-        if len(self._request_tasks_by_replica) >= MAX_REPLICA_STARTS_IN_FLIGHT:
-            self._next_request_at_by_replica.pop(key, None)
-        elif key not in self._request_tasks_by_replica and not self._is_closed:
-            self._request_tasks_by_replica[key] = self._loop.create_task(
-                self._ask_registry_to_start_replica(name, region)
-            )
-            self._request_tasks_by_replica[key].add_done_callback(
-                lambda _: self._request_tasks_by_replica.pop(key)
-            )
+        if len(self._tasks) >= MAX_REPLICA_STARTS_IN_FLIGHT:
+            self._next_request_at.pop(key, None)
+        elif key not in self._tasks and not self._is_closed:
+            self._tasks[key] = self._loop.create_task(self._ask_registry_to_start_replica(name, region))
+            self._tasks[key].add_done_callback(lambda _: self._tasks.pop(key))
 
     async def _ask_registry_to_start_replica(self, name: str, region: str) -> None:
         with contextlib.suppress(Error):
-            await self._call_actor_method(REGISTRY_ACTOR_NAME, "start_replica_in_region", name, region)
+            await self._call(REGISTRY_ACTOR_NAME, "start_replica_in_region", name, region)
 
     async def close(self) -> None:
         """Cancel the requests in flight."""
         self._is_closed = True
-        for task in self._request_tasks_by_replica.values():
+        for task in self._tasks.values():
             task.cancel()
-        await asyncio.gather(*self._request_tasks_by_replica.values(), return_exceptions=True)
+        await asyncio.gather(*self._tasks.values(), return_exceptions=True)

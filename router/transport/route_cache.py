@@ -28,12 +28,12 @@ class RouteCache:
     """
 
     def __init__(self, routing: RoutingTableWatcher, region: str, regions: Regions) -> None:
-        self._routing_table_watcher = routing
+        self._routing_table = routing
         self._client_region = region
-        self._inter_region_latencies = regions
+        self._latencies = regions
         self.ranked_routes_by_database: dict[str, DatabaseRoute] = {}
         self._invalidation_count = 0
-        self._cached_round_trips_ms: list[Mapping[str, float]] = []
+        self._round_trips_ms: list[Mapping[str, float]] = []
         self.round_trip_samples = RoundTripSamples(self._on_round_trip_change)
         routing.route_change_listeners.append(self._invalidate)
 
@@ -44,7 +44,7 @@ class RouteCache:
         call this.
         """
         changes = self._invalidation_count
-        record = self._routing_table_watcher.route_records_by_name.get(name)
+        record = self._routing_table.route_records_by_name.get(name)
         if record is None or record.routing_actor_contradicts_registry or (entry := record.route) is None:
             return None
         record.is_recently_used = True
@@ -61,7 +61,7 @@ class RouteCache:
 
         Raise the same errors as `RoutingTableWatcher.get_route`.
         """
-        entry = await self._routing_table_watcher.get_route(name)
+        entry = await self._routing_table.get_route(name)
         return (
             self.ranked_routes_by_database.get(name)
             or self.rank_and_cache_route(name)
@@ -69,8 +69,8 @@ class RouteCache:
         )
 
     def _build_ranked_route(self, entry: RouteEntry, health: Mapping[str, ActorHealth]) -> DatabaseRoute:
-        routing = self._routing_table_watcher
-        shortest_ms_by_actor = self._cached_round_trips_ms
+        routing = self._routing_table
+        shortest_ms_by_actor = self._round_trips_ms
         if not shortest_ms_by_actor:
             shortest_ms_by_actor.append(self.round_trip_samples.shortest_ms_by_actor())
         copies = build_routing_candidates(entry, health, shortest_ms_by_actor[0], routing.unresponsive_hosts)
@@ -84,13 +84,11 @@ class RouteCache:
                 for one in replicas_and_primary(entry)
                 if one.actor == route.actors_nearest_first[0]
             ),
-            on_demand_replica_region=on_demand_replica_region(
-                entry, self._client_region, self._inter_region_latencies
-            ),
+            on_demand_replica_region=on_demand_replica_region(entry, self._client_region, self._latencies),
         )
 
     def _on_round_trip_change(self) -> None:
-        self._cached_round_trips_ms = []
+        self._round_trips_ms = []
         self._invalidate(None)
 
     def _invalidate(self, name: str | None) -> None:

@@ -31,70 +31,70 @@ class RouteSubscription:
     def __init__(
         self, call: ActorMethodCaller, names: Collection[str], apply: Callable[[RouteChanges], None]
     ) -> None:
-        self._call_actor_method = call
-        self._subscribed_database_names = names
-        self._on_route_changes = apply
-        self._subscription_id = ""
-        self._routing_table_version = 0
-        self._update_sequence_number = 0
-        self._unsent_subscription_changes: dict[str, None] = {}
-        self._database_names_changed_event = asyncio.Event()
+        self._call = call
+        self._names = names
+        self._on_changes = apply
+        self._id = ""
+        self._version = 0
+        self._sequence = 0
+        self._unsent: dict[str, None] = {}
+        self._names_changed = asyncio.Event()
         self.is_connected = False
 
     def on_database_added_or_removed(self, name: str) -> None:
         """Queue an update for the routing actor, after a database joined or left the set of subscribed names."""
-        if self._subscription_id:  # otherwise all names are sent once there is one
-            self._unsent_subscription_changes[name] = None
-            self._database_names_changed_event.set()
-            if len(self._unsent_subscription_changes) > 2 * len(
-                self._subscribed_database_names
+        if self._id:  # otherwise all names are sent once there is one
+            self._unsent[name] = None
+            self._names_changed.set()
+            if len(self._unsent) > 2 * len(
+                self._names
             ):  # the routing actor is down: start again when it is back
-                self._subscription_id = ""
-                self._unsent_subscription_changes = {}
+                self._id = ""
+                self._unsent = {}
 
     async def poll_route_changes_forever(self) -> None:
         """Long-poll the routing actor for route changes, and apply them. Run until cancelled."""
         while True:
             routing = make_actor_proxy(
                 RoutingActorMethods,
-                self._call_actor_method,
+                self._call,
                 ROUTING_ACTOR_NAME,
                 limits.ROUTE_LONG_POLL_SECONDS + limits.ACTOR_CALL_TIMEOUT_SECONDS,
             )
             try:
-                changes = await routing.watch(self._subscription_id, self._routing_table_version)
+                changes = await routing.watch(self._id, self._version)
             except Error:
                 self.is_connected = False
                 await asyncio.sleep(limits.RETRY_DELAY_SECONDS)
                 continue
-            if changes.subscription_id != self._subscription_id:
-                self._subscription_id, self._unsent_subscription_changes = (
+            if changes.subscription_id != self._id:
+                self._id, self._unsent = (
                     changes.subscription_id,
-                    dict.fromkeys(self._subscribed_database_names),
+                    dict.fromkeys(self._names),
                 )
-                self._database_names_changed_event.set()
-            self._routing_table_version = changes.response_sequence_number
+                self._names_changed.set()
+            self._version = changes.response_sequence_number
             self.is_connected = True
-            self._on_route_changes(changes)
+            self._on_changes(changes)
             await asyncio.sleep(PAUSE_BETWEEN_POLLS_SECONDS)
 
     async def send_subscription_updates(self) -> None:
         """Tell the routing actor which databases were added to the subscription or removed. Run until cancelled."""
         while True:
-            await self._database_names_changed_event.wait()
+            await self._names_changed.wait()
             await asyncio.sleep(SUBSCRIPTION_BATCH_DELAY_SECONDS)
-            self._database_names_changed_event.clear()
-            batch = self._unsent_subscription_changes
-            self._unsent_subscription_changes = {}
+            self._names_changed.clear()
+            batch = self._unsent
+            self._unsent = {}
             if not batch:
                 continue
-            add = [name for name in batch if name in self._subscribed_database_names]
-            remove = [name for name in batch if name not in self._subscribed_database_names]
-            self._update_sequence_number += 1
+            add = [name for name in batch if name in self._names]
+            remove = [name for name in batch if name not in self._names]
+            self._sequence += 1
             try:
                 await make_actor_proxy(
-                    RoutingActorMethods, self._call_actor_method, ROUTING_ACTOR_NAME
-                ).update_route_subscription(self._subscription_id, self._update_sequence_number, add, remove)
+                    RoutingActorMethods, self._call, ROUTING_ACTOR_NAME
+                ).update_route_subscription(self._id, self._sequence, add, remove)
             except Error:
                 for name in batch:
                     self.on_database_added_or_removed(name)

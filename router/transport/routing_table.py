@@ -99,23 +99,23 @@ class RoutingTableWatcher:
         self.routing_policy: RoutingPolicy = Nearest(settings.regions)
         self.unresponsive_hosts: frozenset[str] = frozenset()
         self.route_change_listeners: list[Callable[[str | None], None]] = []
-        self._pickled_routing_policy = b""
-        self._records_by_database_id: dict[str, CachedRouteState] = {}
-        self._recently_used_databases: deque[str] = deque()
-        self._route_eviction_candidates: deque[str] = deque()
-        self._route_conflict_check_due_by_name: OrderedDict[str, float] = OrderedDict()
-        self._route_conflict_event = asyncio.Event()
-        self._registry_lookup_budget = RegistryLookupBudget()
-        self._registry_lookup_semaphore = asyncio.Semaphore(MAX_REGISTRY_LOOKUPS_IN_FLIGHT)
-        self._dead_replica_files_closed_at = -math.inf
-        self._route_change_subscription = RouteSubscription(
+        self._pickled_policy = b""
+        self._records_by_id: dict[str, CachedRouteState] = {}
+        self._recently_used: deque[str] = deque()
+        self._evictable: deque[str] = deque()
+        self._conflict_checks: OrderedDict[str, float] = OrderedDict()
+        self._conflict_found = asyncio.Event()
+        self._lookup_budget = RegistryLookupBudget()
+        self._lookup_slots = asyncio.Semaphore(MAX_REGISTRY_LOOKUPS_IN_FLIGHT)
+        self._files_closed_at = -math.inf
+        self._subscription = RouteSubscription(
             peers.call, self.route_records_by_name.keys(), self._apply_route_changes
         )
         self._background_tasks: dict[asyncio.Task[Any], None] = {
             self._loop.create_task(work): None
             for work in (
-                self._route_change_subscription.poll_route_changes_forever(),
-                self._route_change_subscription.send_subscription_updates(),
+                self._subscription.poll_route_changes_forever(),
+                self._subscription.send_subscription_updates(),
                 self._resolve_route_conflicts(),
             )
         }
@@ -123,14 +123,14 @@ class RoutingTableWatcher:
     @property
     def is_receiving_route_changes(self) -> bool:
         """Whether the last poll of the routing actor succeeded."""
-        return self._route_change_subscription.is_connected
+        return self._subscription.is_connected
 
     def cached_route(self, name: str) -> RouteEntry | None:
         """Return the cached route for a database id or name.
 
         Return None if there is none, or if the registry and the routing actor disagree about it.
         """
-        record = self._records_by_database_id.get(name) or self.route_records_by_name.get(name)
+        record = self._records_by_id.get(name) or self.route_records_by_name.get(name)
         return None if record is None or record.routing_actor_contradicts_registry else record.route
 
     def cache_route_from_registry(self, entry: DatabaseEntry) -> None:
@@ -174,14 +174,14 @@ class RoutingTableWatcher:
         """Record that a database has responded again, so that its next failure causes a registry lookup at once."""
         record = self.route_records_by_name.get(name)
         if record is not None and record.failed_primary is not None:
-            self._registry_lookup_budget.refund_rate_limit_token(record.failed_primary)
+            self._lookup_budget.refund_rate_limit_token(record.failed_primary)
             record.failed_primary = None
             record.next_registry_recheck_at = -math.inf
 
     async def report_unresponsive_primary(self, name: str) -> None:
         """Report an unresponsive primary to the registry, unless its process has just been reported. Never raise."""
         record = self._get_or_create_route_record(name)
-        if record.route is None or self._registry_lookup_budget.admit_unresponsive_primary_report(
+        if record.route is None or self._lookup_budget.admit_unresponsive_primary_report(
             record.route.primary, self._loop.time()
         ):
             await asyncio.wait(
@@ -202,8 +202,8 @@ class RoutingTableWatcher:
         if record is None:
             self._evict_route_if_cache_full()
             record = self.route_records_by_name[name] = CachedRouteState()
-            self._recently_used_databases.append(name)
-            self._route_change_subscription.on_database_added_or_removed(name)
+            self._recently_used.append(name)
+            self._subscription.on_database_added_or_removed(name)
         record.is_recently_used = True
         return record
 
@@ -214,33 +214,30 @@ class RoutingTableWatcher:
         cache's size. A candidate that is used before it reaches the front returns to the first queue.
         """
         while True:
-            while len(self._recently_used_databases) >= MAX_CACHED_ROUTES_PER_CLIENT // 2:
-                self._route_eviction_candidates.append(name := self._recently_used_databases.popleft())
+            while len(self._recently_used) >= MAX_CACHED_ROUTES_PER_CLIENT // 2:
+                self._evictable.append(name := self._recently_used.popleft())
                 self.route_records_by_name[name].is_recently_used = False
                 self._notify_route_change_listeners(
                     name
                 )  # the next query ranks the route again, and so marks it as used
             if len(self.route_records_by_name) < MAX_CACHED_ROUTES_PER_CLIENT:
                 return
-            record = self.route_records_by_name[name := self._route_eviction_candidates.popleft()]
+            record = self.route_records_by_name[name := self._evictable.popleft()]
             if record.is_recently_used:
-                self._recently_used_databases.append(name)
+                self._recently_used.append(name)
                 continue
             self._set_route(name, record, None)
             del self.route_records_by_name[name]
-            self._route_conflict_check_due_by_name.pop(name, None)
-            self._route_change_subscription.on_database_added_or_removed(name)
+            self._conflict_checks.pop(name, None)
+            self._subscription.on_database_added_or_removed(name)
 
     def _set_route(self, name: str, record: CachedRouteState, route: RouteEntry | None) -> None:
         if route != record.route:
-            if (
-                record.route is not None
-                and self._records_by_database_id.get(record.route.database_id) is record
-            ):
-                del self._records_by_database_id[record.route.database_id]
+            if record.route is not None and self._records_by_id.get(record.route.database_id) is record:
+                del self._records_by_id[record.route.database_id]
             record.route = route
             if route is not None:
-                self._records_by_database_id[route.database_id] = record
+                self._records_by_id[route.database_id] = record
                 self._remember_host_actors_of_route(route)
             _wake_route_change_waiters(record)
         self._notify_route_change_listeners(name)
@@ -287,7 +284,7 @@ class RoutingTableWatcher:
         now = self._loop.time()
         if route is None or record.registry_lookup_task is not None or now < record.next_registry_recheck_at:
             return None
-        if not self._registry_lookup_budget.try_take_token(route.primary, now):
+        if not self._lookup_budget.try_take_token(route.primary, now):
             return None
         record.failed_primary = route.primary
         record.next_registry_recheck_at = now + MIN_ROUTE_RECHECK_INTERVAL_SECONDS
@@ -316,7 +313,7 @@ class RoutingTableWatcher:
         try:
             async with (
                 asyncio.timeout(2 * limits.ACTOR_CALL_TIMEOUT_SECONDS),
-                self._registry_lookup_semaphore,
+                self._lookup_slots,
             ):
                 entry = await self._actor_client.registry_proxy().wake(name)
         except TimeoutError:
@@ -364,9 +361,9 @@ class RoutingTableWatcher:
     def _apply_route_changes(self, changes: RouteChanges) -> None:
         if (
             changes.pickled_routing_policy is not None
-            and changes.pickled_routing_policy != self._pickled_routing_policy
+            and changes.pickled_routing_policy != self._pickled_policy
         ):
-            self._pickled_routing_policy = changes.pickled_routing_policy
+            self._pickled_policy = changes.pickled_routing_policy
             self.routing_policy = _load_routing_policy(changes.pickled_routing_policy) or Nearest(
                 self._settings.regions
             )
@@ -390,17 +387,15 @@ class RoutingTableWatcher:
                 self._notify_route_change_listeners(name)
             else:
                 record.is_confirmed_by_routing_actor = True
-                self._route_conflict_check_due_by_name.pop(name, None)
+                self._conflict_checks.pop(name, None)
                 self._set_route(name, record, route)
-        if now - self._dead_replica_files_closed_at >= limits.IN_PROCESS_READ_HEARTBEAT_TIMEOUT_SECONDS:
-            self._dead_replica_files_closed_at = now
+        if now - self._files_closed_at >= limits.IN_PROCESS_READ_HEARTBEAT_TIMEOUT_SECONDS:
+            self._files_closed_at = now
             backends.close_files_of_stopped_replicas()
 
     def _schedule_route_conflict_check(self, name: str) -> None:
-        self._route_conflict_check_due_by_name.setdefault(
-            name, self._loop.time() + ROUTE_CONFLICT_CHECK_DELAY_SECONDS
-        )
-        self._route_conflict_event.set()
+        self._conflict_checks.setdefault(name, self._loop.time() + ROUTE_CONFLICT_CHECK_DELAY_SECONDS)
+        self._conflict_found.set()
 
     async def _resolve_route_conflicts(self) -> None:
         """Ask the registry again for each route on which it and the routing actor disagree.
@@ -408,14 +403,14 @@ class RoutingTableWatcher:
         Routes are checked one at a time, and no hibernating database is woken.
         """
         while True:
-            if not self._route_conflict_check_due_by_name:
-                self._route_conflict_event.clear()
-                await self._route_conflict_event.wait()
+            if not self._conflict_checks:
+                self._conflict_found.clear()
+                await self._conflict_found.wait()
                 continue
-            name, due = next(iter(self._route_conflict_check_due_by_name.items()))
+            name, due = next(iter(self._conflict_checks.items()))
             await asyncio.sleep(due - self._loop.time())
-            if self._route_conflict_check_due_by_name.get(name) == due:
-                del self._route_conflict_check_due_by_name[name]
+            if self._conflict_checks.get(name) == due:
+                del self._conflict_checks[name]
                 await self._resolve_route_conflict(name, self.route_records_by_name[name])
 
     async def _resolve_route_conflict(self, name: str, record: CachedRouteState) -> None:
@@ -436,7 +431,7 @@ class RoutingTableWatcher:
             record.routing_actor_update_count,
         ):  # otherwise the newer event has decided
             self._apply_registry_route(name, record, route)
-            self._route_conflict_check_due_by_name.pop(name, None)
+            self._conflict_checks.pop(name, None)
 
 
 def _may_be_stale_route(published: RouteEntry | None, record: CachedRouteState, now: float) -> bool:

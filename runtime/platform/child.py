@@ -162,7 +162,7 @@ class ChildProcess:
         runs_user_code: bool,
         environment: Mapping[str, str] | None = None,
     ) -> None:
-        self._is_process_group_leader = runs_user_code
+        self._is_group_leader = runs_user_code
         self._is_killed = False
         options, directory = ([], "") if runs_user_code else (["-S"], _PACKAGE_DIRECTORY)
         command = [
@@ -227,7 +227,7 @@ class ChildProcess:
         """End and reap the child. Return its `Popen.returncode`. Safe to repeat."""
         if not self._is_killed:
             self._is_killed = True
-            if self._is_process_group_leader:
+            if self._is_group_leader:
                 # macOS reports a group of zombies as `PermissionError`.
                 with suppress(ProcessLookupError, PermissionError):
                     os.killpg(self.pid, signal.SIGKILL)

@@ -120,7 +120,7 @@ class ConcurrencyLimitedExecutor(Executor):
         self._max_running_calls = limit
         self._lock = threading.Lock()
         self._queued_calls: deque[tuple[Future[Any], Callable[[], Any]]] = deque()
-        self._running_call_count = 0
+        self._running = 0
 
     def submit(
         self,
@@ -133,9 +133,9 @@ class ConcurrencyLimitedExecutor(Executor):
         future: Future[ResultT] = Future()
         work = partial(fn, *args, **kwargs)
         with self._lock:
-            if self._running_call_count < self._max_running_calls:
+            if self._running < self._max_running_calls:
                 self._shared_pool.submit(self._run_call_and_submit_next, future, work)
-                self._running_call_count += 1
+                self._running += 1
             else:
                 self._queued_calls.append((future, work))
         return future
@@ -150,7 +150,7 @@ class ConcurrencyLimitedExecutor(Executor):
                         partial(self._run_call_and_submit_next, *self._queued_calls.popleft())
                     )
                 else:
-                    self._running_call_count -= 1
+                    self._running -= 1
 
 
 def _run_and_set_future(future: Future[ResultT], work: Callable[[], ResultT]) -> None:

@@ -52,12 +52,12 @@ class PeerActorClient:
         self, call_process: ActorMethodCaller, is_lookup_slow: Callable[[str], bool] = lambda _: False
     ) -> None:
         self.call_top_level_actor = call_process
-        self._should_ask_routing_actor = is_lookup_slow
+        self._should_look_up = is_lookup_slow
         self._host_by_actor: BoundedStringKeyCache[str] = BoundedStringKeyCache(_MAX_CACHED_ACTOR_LOCATIONS)
         self._actors_to_look_up: dict[str, None] = {}
         self._lookup_batch_task: asyncio.Task[None] | None = None
         self._lookup_lock = asyncio.Lock()
-        self._last_host_lookup_at = -_HOST_LOOKUP_BATCH_SECONDS
+        self._last_lookup_at = -_HOST_LOOKUP_BATCH_SECONDS
 
     async def call(
         self,
@@ -120,7 +120,7 @@ class PeerActorClient:
 
     async def _run_host_lookup_batch(self) -> None:
         async with self._lookup_lock:
-            await asyncio.sleep(self._last_host_lookup_at + _HOST_LOOKUP_BATCH_SECONDS - boottime())
+            await asyncio.sleep(self._last_lookup_at + _HOST_LOOKUP_BATCH_SECONDS - boottime())
             actors = tuple(self._actors_to_look_up)
             self._actors_to_look_up = {}
             self._lookup_batch_task = None
@@ -130,7 +130,7 @@ class PeerActorClient:
                 ).locate_hosts_of_actors(actors)
                 for actor, host in zip(actors, hosts, strict=True):
                     self.cache_host_of_actor(actor, host)
-            self._last_host_lookup_at = boottime()
+            self._last_lookup_at = boottime()
 
     # Endpoints
 
@@ -143,9 +143,7 @@ class PeerActorClient:
         return await run_hedged_actor_lookup(partial(self._look_up_endpoint, actor), actor)
 
     async def _look_up_endpoint(self, actor: str) -> Endpoint:
-        if self._should_ask_routing_actor(
-            actor
-        ):  # the routing actor has called every primary, replica and host
+        if self._should_look_up(actor):  # the routing actor has called every primary, replica and host
             return await make_actor_proxy(
                 RoutingActorMethods, self.call, ROUTING_ACTOR_NAME, limits.CONNECT_TIMEOUT_SECONDS
             ).look_up_actor_endpoint(actor)

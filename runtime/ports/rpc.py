@@ -45,12 +45,12 @@ def make_actor_proxy(
 
 class _ActorProxy:
     def __init__(self, call: ActorMethodCaller, actor: str, seconds: float) -> None:
-        self._call_actor_method = call
-        self._actor_name = actor
+        self._call = call
+        self._name = actor
         self._timeout_seconds = seconds
 
     def __getattr__(self, method: str) -> Callable[..., Awaitable[Any]]:
-        return partial(self._call_actor_method, self._actor_name, method, seconds=self._timeout_seconds)
+        return partial(self._call, self._name, method, seconds=self._timeout_seconds)
 
 
 def route_calls_through_host(call: ActorMethodCaller, host: str) -> ActorMethodCaller:

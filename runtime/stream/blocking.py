@@ -48,8 +48,8 @@ class BlockingConnection:
         """Connect within `seconds`. Raise `Unauthorized` for a wrong key, and `Unreachable` for other failures."""
         self._actor_name = endpoint.actor
         self._creator_pid = os.getpid()
-        self._last_request_number = 0
-        self._simulated_delay_seconds = distance(identity.region, endpoint.region) if distance else 0.0
+        self._last_number = 0
+        self._delay_seconds = distance(identity.region, endpoint.region) if distance else 0.0
         self._frame_parser = FrameParser(limits.MAX_HANDSHAKE_FRAME_BYTES)
         self._deadline = boottime() + seconds
         try:
@@ -91,15 +91,15 @@ class BlockingConnection:
                 "the connection cannot be used, because it was opened before this process forked",
             )
         request = bytearray()
-        size = append_message_frame(request, REQUEST_FRAME_KIND, self._last_request_number + 1, query)
+        size = append_message_frame(request, REQUEST_FRAME_KIND, self._last_number + 1, query)
         if size + FRAME_HEADER_STRUCT.size > limits.MAX_FRAME_BYTES:
             raise LimitExceeded(
                 "the encoded request", size, limits.MAX_FRAME_BYTES - FRAME_HEADER_STRUCT.size, "bytes"
             )
         self.is_idle = False
-        self._last_request_number += 1
-        if self._simulated_delay_seconds:
-            machine.current_machine.sleep(self._simulated_delay_seconds)
+        self._last_number += 1
+        if self._delay_seconds:
+            machine.current_machine.sleep(self._delay_seconds)
         try:
             self._socket.settimeout(seconds)
             self._socket.sendall(request)
@@ -118,10 +118,10 @@ class BlockingConnection:
         self._deadline = boottime() + seconds
         try:
             frame = self._read_frame()
-            if frame.kind == GOAWAY and frame.request_number < self._last_request_number:
+            if frame.kind == GOAWAY and frame.request_number < self._last_number:
                 raise Unreachable(self._actor_name, "the actor stopped before it received the query")
             response = decode_wire_message(frame.payload)
-            is_reply = frame.kind == REPLY_FRAME_KIND and frame.request_number == self._last_request_number
+            is_reply = frame.kind == REPLY_FRAME_KIND and frame.request_number == self._last_number
             if not is_reply or not isinstance(response, (Answer, Failure)):
                 raise ProtocolViolation(
                     f"expected the response to the query, received a frame of kind {frame.kind}"

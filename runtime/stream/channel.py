@@ -64,15 +64,15 @@ class MultiplexedChannel(asyncio.Transport):
     """
 
     __slots__ = (
-        "_bytes_received_while_paused",
-        "_credit_owed_to_peer_bytes",
+        "_backlog_offset",
         "_is_closed",
         "_is_closing",
         "_is_reading",
         "_is_writing_paused",
         "_multiplexer",
+        "_owed_credit_bytes",
+        "_paused_bytes",
         "_send_backlog",
-        "_send_backlog_head_offset",
         "_send_credit_bytes",
         "buffered_bytes",
         "channel_number",
@@ -89,10 +89,10 @@ class MultiplexedChannel(asyncio.Transport):
         self._send_backlog: deque[memoryview] | None = (
             None  # an empty deque is larger than the rest of a channel
         )
-        self._send_backlog_head_offset = 0
+        self._backlog_offset = 0
         self._send_credit_bytes = FLOW_CONTROL_WINDOW_BYTES
-        self._credit_owed_to_peer_bytes = 0
-        self._bytes_received_while_paused = 0
+        self._owed_credit_bytes = 0
+        self._paused_bytes = 0
         self._is_reading = True
         self._is_writing_paused = self._is_closing = self._is_closed = False
 
@@ -123,7 +123,7 @@ class MultiplexedChannel(asyncio.Transport):
 
     def get_write_buffer_size(self) -> int:
         """Return the number of bytes that have been written but not yet passed to the shared socket."""
-        return self.buffered_bytes - self._bytes_received_while_paused - self._send_backlog_head_offset
+        return self.buffered_bytes - self._paused_bytes - self._backlog_offset
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
         """Ignore the requested limits, because a channel always pauses writes above `SOCKET_WRITE_BUFFER_BYTES`."""
@@ -139,8 +139,8 @@ class MultiplexedChannel(asyncio.Transport):
         """Resume granting flow control credit to the peer."""
         if not self._is_closed:
             self._is_reading = True
-            self._add_buffered_bytes(-self._bytes_received_while_paused)
-            self._bytes_received_while_paused = 0
+            self._add_buffered_bytes(-self._paused_bytes)
+            self._paused_bytes = 0
             self._grant_credit_to_peer()
 
     def is_closing(self) -> bool:
@@ -161,15 +161,15 @@ class MultiplexedChannel(asyncio.Transport):
 
     def receive(self, data: memoryview) -> None:
         """Pass received bytes to the connection. Raise `ProtocolViolation` if they exceed the flow control window."""
-        self._credit_owed_to_peer_bytes += len(data)
-        if self._credit_owed_to_peer_bytes > FLOW_CONTROL_WINDOW_BYTES:
+        self._owed_credit_bytes += len(data)
+        if self._owed_credit_bytes > FLOW_CONTROL_WINDOW_BYTES:
             raise ProtocolViolation("the peer sent more than the channel's window")
         if self._is_closing:
             return
         if self._is_reading:
             self._grant_credit_to_peer()
         else:
-            self._bytes_received_while_paused += len(data)
+            self._paused_bytes += len(data)
             self._add_buffered_bytes(len(data))
         self.connection.data_received(bytes(data))
 
@@ -190,15 +190,15 @@ class MultiplexedChannel(asyncio.Transport):
             return 0
         first = self._send_backlog[0]
         data = first[
-            self._send_backlog_head_offset : self._send_backlog_head_offset
+            self._backlog_offset : self._backlog_offset
             + min(MAX_DATA_FRAME_PAYLOAD_BYTES, self._send_credit_bytes)
         ]
         self._send_credit_bytes -= len(data)
-        self._send_backlog_head_offset += len(data)
+        self._backlog_offset += len(data)
         self._multiplexer.send_frame(DATA_FRAME_KIND, self.channel_number, data)
-        if self._send_backlog_head_offset == len(first):
+        if self._backlog_offset == len(first):
             self._send_backlog.popleft()
-            self._send_backlog_head_offset = 0
+            self._backlog_offset = 0
             self._add_buffered_bytes(-len(first))
         if self._send_backlog:
             self._multiplexer.schedule_channel_send(self)
@@ -225,8 +225,8 @@ class MultiplexedChannel(asyncio.Transport):
             self._is_closed = self._is_closing = True
             self._add_buffered_bytes(-self.buffered_bytes)
             self._send_backlog = None
-            self._send_backlog_head_offset = 0
-            self._bytes_received_while_paused = 0
+            self._backlog_offset = 0
+            self._paused_bytes = 0
             self._multiplexer.remove_channel(self, reason)
 
     def _add_buffered_bytes(self, size: int) -> None:
@@ -234,10 +234,8 @@ class MultiplexedChannel(asyncio.Transport):
         self._multiplexer.add_buffered_bytes(size)
 
     def _grant_credit_to_peer(self) -> None:
-        if self._credit_owed_to_peer_bytes >= _MIN_CREDIT_GRANT_BYTES:
+        if self._owed_credit_bytes >= _MIN_CREDIT_GRANT_BYTES:
             self._multiplexer.send_frame(
-                CREDIT_FRAME_KIND,
-                self.channel_number,
-                encode_flow_control_credit(self._credit_owed_to_peer_bytes),
+                CREDIT_FRAME_KIND, self.channel_number, encode_flow_control_credit(self._owed_credit_bytes)
             )
-            self._credit_owed_to_peer_bytes = 0
+            self._owed_credit_bytes = 0

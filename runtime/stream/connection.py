@@ -82,7 +82,7 @@ class WriteBatcher:
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.is_multiplexed_flush_paused = False
-        self._multiplexed_sockets_to_flush: deque[Flushable] = deque()
+        self._sockets_to_flush: deque[Flushable] = deque()
         self._loop = loop
         self._buffers_to_flush: list[SendBuffer] = []
 
@@ -94,9 +94,9 @@ class WriteBatcher:
 
     def add_multiplexed_socket(self, shared_socket: Flushable) -> None:
         """Schedule a flush of a multiplexed socket, which follows the flushes of all send buffers."""
-        if not self._multiplexed_sockets_to_flush:
+        if not self._sockets_to_flush:
             self._loop.call_soon(self.flush)
-        self._multiplexed_sockets_to_flush.append(shared_socket)
+        self._sockets_to_flush.append(shared_socket)
 
     def flush(self) -> None:
         """Write all queued frames. If one connection raises, the others are flushed in the next turn of the loop."""
@@ -109,12 +109,12 @@ class WriteBatcher:
             finally:
                 for outgoing in queued:
                     self.add_send_buffer(outgoing)
-        if self._multiplexed_sockets_to_flush and not self.is_multiplexed_flush_paused:
+        if self._sockets_to_flush and not self.is_multiplexed_flush_paused:
             try:
-                while self._multiplexed_sockets_to_flush:
-                    self._multiplexed_sockets_to_flush.popleft().flush()
+                while self._sockets_to_flush:
+                    self._sockets_to_flush.popleft().flush()
             finally:
-                if self._multiplexed_sockets_to_flush:
+                if self._sockets_to_flush:
                     self._loop.call_soon(self.flush)
 
 
@@ -141,12 +141,12 @@ class SendBuffer:
         self._loop = loop
         self._transport = transport
         self._write_batcher = write_batcher
-        self._simulated_delay_seconds = delay
+        self._delay_seconds = delay
         self._buffer = bytearray()
-        self._last_queued_request_number = 0
-        self._writes_in_simulated_delay: deque[tuple[float, int, bytearray]] = deque()
+        self._last_queued = 0
+        self._delayed_writes: deque[tuple[float, int, bytearray]] = deque()
         self.bytes_in_simulated_delay = 0
-        self._simulated_delay_timer: asyncio.TimerHandle | None = None
+        self._delay_timer: asyncio.TimerHandle | None = None
         transport.set_write_buffer_limits(high=limits.SOCKET_WRITE_BUFFER_BYTES)
 
     @property
@@ -177,7 +177,7 @@ class SendBuffer:
                     "the encoded request", size, limits.MAX_FRAME_BYTES - FRAME_HEADER_STRUCT.size, "bytes"
                 )
         if is_request:
-            self._last_queued_request_number = number
+            self._last_queued = number
         if len(self._buffer) > limits.SOCKET_WRITE_BUFFER_BYTES:
             self.flush()
 
@@ -193,14 +193,12 @@ class SendBuffer:
             return
         data = self._buffer
         self._buffer = bytearray()
-        if self._simulated_delay_seconds:
-            self._writes_in_simulated_delay.append(
-                (self._loop.time() + self._simulated_delay_seconds, self._last_queued_request_number, data)
-            )
+        if self._delay_seconds:
+            self._delayed_writes.append((self._loop.time() + self._delay_seconds, self._last_queued, data))
             self.bytes_in_simulated_delay += len(data)
             self._start_simulated_delay_timer()
         else:
-            self.last_sent_request_number = self._last_queued_request_number
+            self.last_sent_request_number = self._last_queued
             try:
                 self._transport.write(self._compressed(data) if self._compressor else data)
             except RuntimeError:  # uvloop raises this on a closed transport, and `connection_lost` follows
@@ -208,21 +206,19 @@ class SendBuffer:
 
     def flush_skipping_simulated_delay(self) -> None:
         """Hand all queued and delayed frames to the transport at once."""
-        self._buffer = bytearray().join(
-            [*(data for _, _, data in self._writes_in_simulated_delay), self._buffer]
-        )
-        self._writes_in_simulated_delay.clear()
-        self._simulated_delay_seconds = 0.0
+        self._buffer = bytearray().join([*(data for _, _, data in self._delayed_writes), self._buffer])
+        self._delayed_writes.clear()
+        self._delay_seconds = 0.0
         self.bytes_in_simulated_delay = 0
         self.flush()
 
     def discard_frames(self) -> None:
         """Discard all queued and delayed frames."""
         self._buffer.clear()
-        self._writes_in_simulated_delay.clear()
+        self._delayed_writes.clear()
         self.bytes_in_simulated_delay = 0
-        if self._simulated_delay_timer is not None:
-            self._simulated_delay_timer.cancel()
+        if self._delay_timer is not None:
+            self._delay_timer.cancel()
 
     def _compressed(self, frames: bytearray) -> bytearray:
         if self._compressor is None or not self._compressor.should_compress(len(frames)):
@@ -233,19 +229,19 @@ class SendBuffer:
         return compressed
 
     def _start_simulated_delay_timer(self) -> None:
-        if self._simulated_delay_timer is None:
-            self._simulated_delay_timer = self._loop.call_at(
-                self._writes_in_simulated_delay[0][0], self._send_writes_after_simulated_delay
+        if self._delay_timer is None:
+            self._delay_timer = self._loop.call_at(
+                self._delayed_writes[0][0], self._send_writes_after_simulated_delay
             )
 
     def _send_writes_after_simulated_delay(self) -> None:
-        self._simulated_delay_timer = None
+        self._delay_timer = None
         now = self._loop.time() + _TIMER_RESOLUTION_SECONDS
-        while self._writes_in_simulated_delay and self._writes_in_simulated_delay[0][0] <= now:
-            _, self.last_sent_request_number, data = self._writes_in_simulated_delay.popleft()
+        while self._delayed_writes and self._delayed_writes[0][0] <= now:
+            _, self.last_sent_request_number, data = self._delayed_writes.popleft()
             self.bytes_in_simulated_delay -= len(data)
             self._transport.write(self._compressed(data))
-        if self._writes_in_simulated_delay:
+        if self._delayed_writes:
             self._start_simulated_delay_timer()
 
 
@@ -300,17 +296,17 @@ class Connection(asyncio.Protocol):
         self._on_unexpected_error = on_crash
         self._write_batcher = write_batcher
         self._send_buffer = SendBuffer(loop, transport, write_batcher, delay, compressor)
-        self._last_outgoing_request_number = self._last_handled_request_number = 0
-        self._reply_waiters_by_request_number: dict[int, _ReplyCallbackOrFuture] = {}
+        self._last_sent = self._last_handled = 0
+        self._waiters: dict[int, _ReplyCallbackOrFuture] = {}
         self._pong_futures: dict[int, asyncio.Future[None]] = {}
-        self._replies_awaiting_buffer_space: deque[tuple[int, WireMessage | None, int]] = deque()
+        self._blocked_replies: deque[tuple[int, WireMessage | None, int]] = deque()
         self._handler_tasks: dict[asyncio.Future[WireMessage | None], None] = {}
         self._is_reading = True
-        self._rejects_incoming_requests = False
+        self._rejects_requests = False
         self._close_reason: str | None = None
         self._closed_future: asyncio.Future[str] = loop.create_future()
-        self._transport_closed_event = asyncio.Event()
-        self._close_timeout_timer: asyncio.TimerHandle | None = None
+        self._closed = asyncio.Event()
+        self._close_timer: asyncio.TimerHandle | None = None
 
     def __repr__(self) -> str:
         return f"<connection to {self.peer.actor_name}{'' if self.is_open else f', {self._close_reason}'}>"
@@ -326,13 +322,13 @@ class Connection(asyncio.Protocol):
         if refusal is None:
             try:
                 self._send_buffer.queue_frame(
-                    REQUEST_FRAME_KIND, self._last_outgoing_request_number + 1, message, is_request=True
+                    REQUEST_FRAME_KIND, self._last_sent + 1, message, is_request=True
                 )
             except Error as error:
                 refusal = error
             else:
-                self._last_outgoing_request_number += 1
-                self._reply_waiters_by_request_number[self._last_outgoing_request_number] = on_reply
+                self._last_sent += 1
+                self._waiters[self._last_sent] = on_reply
                 return
         self._loop.call_soon(self._deliver_error, on_reply, refusal)
 
@@ -368,10 +364,10 @@ class Connection(asyncio.Protocol):
         if (refusal := self._error_preventing_send()) is not None:
             raise refusal
         waiting: asyncio.Future[None] = self._loop.create_future()
-        self._last_outgoing_request_number += 1
-        self._pong_futures[self._last_outgoing_request_number] = waiting
+        self._last_sent += 1
+        self._pong_futures[self._last_sent] = waiting
         begin = boottime()  # uvloop's own clock counts in milliseconds
-        self._send_buffer.queue_frame(PING, self._last_outgoing_request_number, is_request=True)
+        self._send_buffer.queue_frame(PING, self._last_sent, is_request=True)
         self._send_buffer.flush()
         await self._wait_with_timeout(waiting, seconds)
         return boottime() - begin
@@ -379,7 +375,7 @@ class Connection(asyncio.Protocol):
     @property
     def pending_request_count(self) -> int:
         """The number of this side's requests that have no reply yet, including those whose caller gave up."""
-        return len(self._reply_waiters_by_request_number) + len(self._pong_futures)
+        return len(self._waiters) + len(self._pong_futures)
 
     # Closing
 
@@ -417,11 +413,11 @@ class Connection(asyncio.Protocol):
         def reject(connection: Connection, payload: WireMessage) -> None:
             raise Unreachable(actor, reason)
 
-        if not self._rejects_incoming_requests:
-            while self._replies_awaiting_buffer_space:
-                self._send_reply(*self._replies_awaiting_buffer_space.popleft())
+        if not self._rejects_requests:
+            while self._blocked_replies:
+                self._send_reply(*self._blocked_replies.popleft())
         self._request_handler = reject
-        self._rejects_incoming_requests = True
+        self._rejects_requests = True
 
     def abort_with_requests_undelivered(self, reason: str) -> None:
         """End a connection whose peer has received nothing. Pending requests fail with `Unreachable`."""
@@ -434,7 +430,7 @@ class Connection(asyncio.Protocol):
             self._send_buffer.flush()
             self._mark_closed_and_fail_requests(reason)
             self._transport.close()
-            self._close_timeout_timer = self._loop.call_later(
+            self._close_timer = self._loop.call_later(
                 limits.CONNECTION_CLOSE_TIMEOUT_SECONDS, self._transport.abort
             )
 
@@ -455,14 +451,14 @@ class Connection(asyncio.Protocol):
         As in HTTP/2, a final GOAWAY frame tells the peer which of its requests never ran.
         """
         if self._close_reason is None:
-            self._send_buffer.queue_frame(GOAWAY, self._last_handled_request_number)
+            self._send_buffer.queue_frame(GOAWAY, self._last_handled)
             self._send_buffer.flush_skipping_simulated_delay()
             self._mark_closed_and_fail_requests("the connection was closed for a shutdown")
             if not self.waits_for_peer_close:
                 self._transport.close()
             elif not self._is_reading:
                 self._transport.resume_reading()
-            self._close_timeout_timer = self._loop.call_later(
+            self._close_timer = self._loop.call_later(
                 limits.CONNECTION_CLOSE_TIMEOUT_SECONDS, self._transport.abort
             )
         for task in self._handler_tasks_except_current():
@@ -471,7 +467,7 @@ class Connection(asyncio.Protocol):
     async def wait_stopped(self) -> None:
         """Wait until the transport has closed and the handlers that `begin_shutdown` cancelled have ended."""
         await asyncio.gather(*self._handler_tasks_except_current(), return_exceptions=True)
-        await self._transport_closed_event.wait()
+        await self._closed.wait()
 
     # Called by the transport
 
@@ -488,8 +484,8 @@ class Connection(asyncio.Protocol):
     def resume_writing(self) -> None:
         """Send the replies that were held back, because the transport's buffer has drained."""
         self._send_buffer.is_writing_paused = False
-        while self._replies_awaiting_buffer_space and not self._send_buffer.is_writing_paused:
-            self._send_or_queue_reply(*self._replies_awaiting_buffer_space.popleft())
+        while self._blocked_replies and not self._send_buffer.is_writing_paused:
+            self._send_or_queue_reply(*self._blocked_replies.popleft())
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Fail pending requests, because the transport has closed."""
@@ -497,9 +493,9 @@ class Connection(asyncio.Protocol):
             self._mark_closed_and_fail_requests(
                 f"connection lost: {describe_exception(exc)}" if exc else "the peer closed the connection"
             )
-        if self._close_timeout_timer is not None:
-            self._close_timeout_timer.cancel()
-        self._transport_closed_event.set()
+        if self._close_timer is not None:
+            self._close_timer.cancel()
+        self._closed.set()
 
     # Internals
 
@@ -513,13 +509,11 @@ class Connection(asyncio.Protocol):
             ):
                 kind, number, payload = frame
                 if kind == REPLY_FRAME_KIND:
-                    self._deliver_reply(
-                        self._reply_waiters_by_request_number.pop(number, None), decode_wire_message(payload)
-                    )
+                    self._deliver_reply(self._waiters.pop(number, None), decode_wire_message(payload))
                 elif kind == REQUEST_FRAME_KIND:
                     self._handle_request(number, decode_wire_message(payload))
                 elif kind == EMPTY_REPLY_FRAME_KIND:
-                    self._deliver_reply(self._reply_waiters_by_request_number.pop(number, None), None)
+                    self._deliver_reply(self._waiters.pop(number, None), None)
                 elif kind == PONG:
                     self._deliver_reply(self._pong_futures.pop(number, None), None)
                 elif kind == PING:
@@ -554,10 +548,7 @@ class Connection(asyncio.Protocol):
         """
         if self._close_reason is not None:
             return Unreachable(self.peer.actor_name, self._close_reason)
-        if (
-            len(self._reply_waiters_by_request_number) + len(self._pong_futures)
-            >= limits.MAX_REQUESTS_PER_CONNECTION
-        ):
+        if len(self._waiters) + len(self._pong_futures) >= limits.MAX_REQUESTS_PER_CONNECTION:
             return Overloaded(
                 f"the connection to {self.peer.actor_name} has reached its limit of "
                 f"{limits.MAX_REQUESTS_PER_CONNECTION:,} requests in flight",
@@ -606,8 +597,8 @@ class Connection(asyncio.Protocol):
 
     def _handle_request(self, number: int, message: WireMessage) -> None:
         self.unanswered_incoming_count += 1
-        if not self._rejects_incoming_requests:
-            self._last_handled_request_number = number
+        if not self._rejects_requests:
+            self._last_handled = number
         try:
             reply = self._request_handler(self, message)
         except Error as error:
@@ -646,12 +637,12 @@ class Connection(asyncio.Protocol):
         if self._close_reason is not None:
             return
         if self._send_buffer.is_writing_paused:
-            self._replies_awaiting_buffer_space.append((number, reply, kind))
+            self._blocked_replies.append((number, reply, kind))
         else:
             self._send_reply(number, reply, kind)
 
     def _send_reply(self, number: int, reply: WireMessage | None, kind: int) -> None:
-        if self._rejects_incoming_requests and kind == REPLY_FRAME_KIND and not isinstance(reply, Failure):
+        if self._rejects_requests and kind == REPLY_FRAME_KIND and not isinstance(reply, Failure):
             reply = error_to_failure(stopped_before_reply_error())
         if reply is None and kind == REPLY_FRAME_KIND:
             kind = EMPTY_REPLY_FRAME_KIND
@@ -685,12 +676,12 @@ class Connection(asyncio.Protocol):
         last_sent = self._send_buffer.last_sent_request_number
         self._frame_parser = FrameParser(0)
         self._send_buffer.discard_frames()
-        self._replies_awaiting_buffer_space.clear()
+        self._blocked_replies.clear()
         lost: dict[int, _ReplyCallbackOrFuture | asyncio.Future[None]] = {
-            **self._reply_waiters_by_request_number,
+            **self._waiters,
             **self._pong_futures,
         }
-        self._reply_waiters_by_request_number.clear()
+        self._waiters.clear()
         self._pong_futures.clear()
         for number, waiting in lost.items():
             kind = NoReply if number <= last_sent else Unreachable

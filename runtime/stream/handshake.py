@@ -241,7 +241,7 @@ class ServerHandshake:
         self.expected_actor_name = ""
         self.is_multiplexed = False
         self._identity = identity
-        self._find_identity_by_actor_name = find or {identity.actor_name: identity}.get
+        self._find_identity = find or {identity.actor_name: identity}.get
         self._hello_payload = b""
         self._welcome_payload = b""
         self._peer = Peer("", "", "")
@@ -265,7 +265,7 @@ class ServerHandshake:
         greeting = _decode_greeting(hello)
         self.expected_actor_name = greeting.expected_actor_name
         self.is_multiplexed = greeting.is_multiplexed
-        identity = self._find_identity_by_actor_name(self.expected_actor_name)
+        identity = self._find_identity(self.expected_actor_name)
         if identity is None and self.expected_actor_name == self._identity.actor_name:
             raise _build_handshake_refused_error(ACTOR_STOPPED_REASON)
         if identity is None:

@@ -69,16 +69,16 @@ class MultiplexedSocket(asyncio.Protocol):
         frames.max_frame_bytes = wire.MAX_CHANNEL_FRAME_BYTES
         self._send_buffer = SendBuffer(loop, transport, write_batcher, delay, compressor)
         self._channels: dict[int, MultiplexedChannel] = {}
-        self._channel_open_futures: dict[int, asyncio.Future[str]] = {}
-        self._channels_with_unsent_data: OrderedDict[int, MultiplexedChannel] = OrderedDict()
+        self._opening: dict[int, asyncio.Future[str]] = {}
+        self._unsent_channels: OrderedDict[int, MultiplexedChannel] = OrderedDict()
         self._last_channel_number = self._buffered_bytes = 0
         self._is_flush_scheduled = False
         self._close_reason: str | None = None
-        self._transport_closed_future: asyncio.Future[None] = loop.create_future()
-        self._ping_or_close_timer: asyncio.TimerHandle | None = None
-        self._pending_ping_sent_at: float | None = None
-        self._peer_silence_seconds: float | None = None
-        self._on_ping_round_trip_ms: Callable[[float], None] | None = None
+        self._closed: asyncio.Future[None] = loop.create_future()
+        self._timer: asyncio.TimerHandle | None = None
+        self._ping_sent_at: float | None = None
+        self._silence_seconds: float | None = None
+        self._on_round_trip: Callable[[float], None] | None = None
 
     def __repr__(self) -> str:
         state = self._close_reason or f"{len(self._channels)} channels"
@@ -114,7 +114,7 @@ class MultiplexedSocket(asyncio.Protocol):
         )
         if actor == self.peer.actor_name:
             return connection
-        response = self._channel_open_futures[number] = self._loop.create_future()
+        response = self._opening[number] = self._loop.create_future()
         refusal = f"could not connect: no response within {limits.CONNECT_TIMEOUT_SECONDS:g} s"
         timer = self._loop.call_later(
             limits.CONNECT_TIMEOUT_SECONDS, self._resolve_channel_open_future, number, refusal
@@ -131,13 +131,13 @@ class MultiplexedSocket(asyncio.Protocol):
 
     def start_pinging(self, on_round_trip: Callable[[float], None] | None = None) -> None:
         """Ping the peer from now on, and abort if it goes silent. `on_round_trip` gets each round trip in ms."""
-        self._on_ping_round_trip_ms = on_round_trip
+        self._on_round_trip = on_round_trip
         if self._close_reason is None:
             self._ping(_FIRST_PING_INTERVAL_SECONDS / 2)
 
     def on_closed(self, callback: Callable[[], object]) -> None:
         """Call `callback` soon after the socket has closed."""
-        self._transport_closed_future.add_done_callback(lambda _: callback())
+        self._closed.add_done_callback(lambda _: callback())
 
     def close(self) -> None:
         """Close all channels and then the socket. Queued bytes may still be sent."""
@@ -148,7 +148,7 @@ class MultiplexedSocket(asyncio.Protocol):
             self.flush()
             self._mark_closed_and_end_channels(reason)
             self._transport.close()
-            self._ping_or_close_timer = self._loop.call_later(
+            self._timer = self._loop.call_later(
                 limits.CONNECTION_CLOSE_TIMEOUT_SECONDS, self._transport.abort
             )
 
@@ -159,7 +159,7 @@ class MultiplexedSocket(asyncio.Protocol):
 
     async def wait_closed(self) -> None:
         """Return when the socket has closed."""
-        await asyncio.shield(self._transport_closed_future)
+        await asyncio.shield(self._closed)
 
     # Called by channels and the write batcher
 
@@ -176,7 +176,7 @@ class MultiplexedSocket(asyncio.Protocol):
 
     def schedule_channel_send(self, channel: MultiplexedChannel) -> None:
         """Queue a channel that has unsent data, so that a later flush sends its next frame."""
-        self._channels_with_unsent_data[channel.channel_number] = channel
+        self._unsent_channels[channel.channel_number] = channel
         self._flush_soon()
 
     def add_buffered_bytes(self, size: int) -> None:
@@ -194,7 +194,7 @@ class MultiplexedSocket(asyncio.Protocol):
     def remove_channel(self, channel: MultiplexedChannel, reason: str) -> None:
         """Remove a closed channel, and schedule `connection_lost` on the channel's connection."""
         del self._channels[channel.channel_number]
-        self._channels_with_unsent_data.pop(channel.channel_number, None)
+        self._unsent_channels.pop(channel.channel_number, None)
         self._resolve_channel_open_future(
             channel.channel_number, reason or "the connection was closed before it was accepted"
         )
@@ -205,19 +205,19 @@ class MultiplexedSocket(asyncio.Protocol):
         self._is_flush_scheduled = True
         budget = _MAX_BYTES_PER_FLUSH
         try:
-            while self._channels_with_unsent_data and budget > 0 and not self._send_buffer.is_writing_paused:
-                budget -= self._channels_with_unsent_data.popitem(last=False)[1].send_data_frame()
+            while self._unsent_channels and budget > 0 and not self._send_buffer.is_writing_paused:
+                budget -= self._unsent_channels.popitem(last=False)[1].send_data_frame()
         finally:
             self._is_flush_scheduled = False
         self._send_buffer.flush()
-        if self._channels_with_unsent_data and not self._send_buffer.is_writing_paused:
+        if self._unsent_channels and not self._send_buffer.is_writing_paused:
             self._loop.call_soon(self._flush_soon)
 
     # Called by the transport
 
     def data_received(self, data: bytes) -> None:
         """Add received bytes to the frame parser, and handle every complete frame."""
-        self._peer_silence_seconds = None
+        self._silence_seconds = None
         self._frame_parser.feed(data)
         self.handle_received_frames()
 
@@ -235,10 +235,10 @@ class MultiplexedSocket(asyncio.Protocol):
         self._mark_closed_and_end_channels(
             describe_exception(exc) if exc else "the peer closed the connection"
         )
-        if self._ping_or_close_timer is not None:
-            self._ping_or_close_timer.cancel()
-        if not self._transport_closed_future.done():
-            self._transport_closed_future.set_result(None)
+        if self._timer is not None:
+            self._timer.cancel()
+        if not self._closed.done():
+            self._closed.set_result(None)
 
     def handle_received_frames(self) -> None:
         """Handle the frames that have arrived. The responses of all channels leave in one write."""
@@ -275,11 +275,11 @@ class MultiplexedSocket(asyncio.Protocol):
             self._accept_channel(number, payload, self._find_actor)
         elif kind == PING:
             self.send_frame(PONG, number)
-        elif kind == PONG and self._pending_ping_sent_at is not None:
-            began = self._pending_ping_sent_at
-            self._pending_ping_sent_at = None
-            if self._on_ping_round_trip_ms is not None:
-                self._on_ping_round_trip_ms(1000 * (boottime() - began))
+        elif kind == PONG and self._ping_sent_at is not None:
+            began = self._ping_sent_at
+            self._ping_sent_at = None
+            if self._on_round_trip is not None:
+                self._on_round_trip(1000 * (boottime() - began))
         else:
             raise ProtocolViolation(f"unexpected frame of kind {kind} for channel {number}")
 
@@ -340,7 +340,7 @@ class MultiplexedSocket(asyncio.Protocol):
         return connection
 
     def _resolve_channel_open_future(self, number: int, refusal: str) -> None:
-        response = self._channel_open_futures.pop(number, None)
+        response = self._opening.pop(number, None)
         if response is not None and not response.done():
             response.set_result(refusal)
 
@@ -351,17 +351,17 @@ class MultiplexedSocket(asyncio.Protocol):
 
     def _ping(self, paused_seconds: float) -> None:
         # Add up the planned pauses instead of reading the clock, because this process may itself have stalled.
-        silent = 0.0 if self._peer_silence_seconds is None else self._peer_silence_seconds + paused_seconds
+        silent = 0.0 if self._silence_seconds is None else self._silence_seconds + paused_seconds
         if silent >= limits.PRIMARY_UNRESPONSIVE_SECONDS:
             self.abort(
                 f"{self.peer.actor_name} did not respond to a ping within {limits.PRIMARY_UNRESPONSIVE_SECONDS:g} s"
             )
             return
-        self._peer_silence_seconds = silent
+        self._silence_seconds = silent
         pause = min(2 * paused_seconds, limits.PEER_UNRESPONSIVE_SECONDS)
-        self._ping_or_close_timer = self._loop.call_later(pause, self._ping, pause)
-        if self._pending_ping_sent_at is None:
-            self._pending_ping_sent_at = boottime()
+        self._timer = self._loop.call_later(pause, self._ping, pause)
+        if self._ping_sent_at is None:
+            self._ping_sent_at = boottime()
             self.send_frame(PING, 0)
 
     def _mark_closed_and_end_channels(self, reason: str) -> None:
@@ -369,8 +369,8 @@ class MultiplexedSocket(asyncio.Protocol):
             self._close_reason = reason
             self._frame_parser = FrameParser(0)
             self._send_buffer.discard_frames()
-            if self._ping_or_close_timer is not None:
-                self._ping_or_close_timer.cancel()
+            if self._timer is not None:
+                self._timer.cancel()
             for channel in [*self._channels.values()]:
                 channel.close_without_notifying_peer(reason)
 

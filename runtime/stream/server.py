@@ -100,7 +100,7 @@ class _ConnectionFactory:
             local_actor.request_handler,
             local_actor.on_crash,
             write_batcher=self.write_batcher,
-            delay=self._simulated_delay_seconds(peer),
+            delay=self._delay_seconds(peer),
             compressor=self._compressor_for(peer),
         )
         frames.max_frame_bytes = limits.MAX_FRAME_BYTES
@@ -123,7 +123,7 @@ class _ConnectionFactory:
             frames,
             peer,
             write_batcher=self.write_batcher,
-            delay=self._simulated_delay_seconds(peer),
+            delay=self._delay_seconds(peer),
             compressor=self._compressor_for(peer),
             find=find,
         )
@@ -138,7 +138,7 @@ class _ConnectionFactory:
         )
         return FrameCompressor() if self.identity.compresses and is_distant_actor else None
 
-    def _simulated_delay_seconds(self, peer: Peer) -> float:
+    def _delay_seconds(self, peer: Peer) -> float:
         return (
             0.0
             if self.simulated_region_delay is None
@@ -159,13 +159,13 @@ class Server:
         find_guest: FindLocalActorByName,
     ) -> None:
         self._endpoint = Endpoint("", 0, local_actor.identity.actor_name, local_actor.identity.region)
-        self._no_free_port_error: Unreachable | None = None
-        self._wait_for_free_port_task: asyncio.Task[None] | None = None
+        self._port_error: Unreachable | None = None
+        self._port_task: asyncio.Task[None] | None = None
         self.failed_handshake_count = 0
         self._local_actor = local_actor
         self._connection_factory = factory
         self._find_hosted_actor = find_guest
-        self._sockets_in_handshake: dict[_ServerHandshakeProtocol, None] = {}
+        self._handshaking: dict[_ServerHandshakeProtocol, None] = {}
         self._multiplexed_sockets: dict[MultiplexedSocket, None] = {}
         self._tcp_listener: asyncio.Server | None = None
         self._unix_listener: asyncio.Server | None = None
@@ -201,7 +201,7 @@ class Server:
         if ports is None:
             await server._listen(host, tls, host, port)
         elif not await server._try_listen_in_port_range(host, tls, ports):
-            server._wait_for_free_port_task = loop.create_task(server._wait_for_port(host, tls, ports))
+            server._port_task = loop.create_task(server._wait_for_port(host, tls, ports))
         return server
 
     async def _listen(self, host: str, tls: TlsContexts | None, *address: Any, **options: Any) -> None:
@@ -217,13 +217,13 @@ class Server:
         if unix_socket is not None:
             self._unix_listener = await loop.create_unix_server(accepted, sock=unix_socket)
         self._endpoint = Endpoint(host, bound, identity.actor_name, identity.region)
-        self._no_free_port_error = None
+        self._port_error = None
 
     async def _try_listen_in_port_range(self, host: str, tls: TlsContexts | None, ports: range) -> bool:
         try:
             listener = listen(host, ports)
         except Unreachable as error:
-            self._no_free_port_error = error
+            self._port_error = error
             return False
         await self._listen(host, tls, sock=listener)
         return True
@@ -242,14 +242,14 @@ class Server:
     @property
     def endpoint(self) -> Endpoint:
         """Where the server listens. Raises `Unreachable` while it waits for a free port."""
-        if self._no_free_port_error is not None:
-            raise copy(self._no_free_port_error)
+        if self._port_error is not None:
+            raise copy(self._port_error)
         return self._endpoint
 
     @property
     def listen_error_messages(self) -> tuple[str, ...]:
         """A status message that says why the server has no port to listen on. Empty while it listens."""
-        error = self._no_free_port_error
+        error = self._port_error
         return () if error is None else (f"{error.summary}. {error.advice}",)
 
     @property
@@ -265,17 +265,17 @@ class Server:
     @property
     def pending_handshake_count(self) -> int:
         """The number of sockets whose handshake is still in progress."""
-        return len(self._sockets_in_handshake)
+        return len(self._handshaking)
 
     async def stop(self) -> None:
         """Stop listening, close every connection, cancel the running handlers, and wait for them."""
-        if self._wait_for_free_port_task is not None:
-            self._wait_for_free_port_task.cancel()
-            await asyncio.wait([self._wait_for_free_port_task])
+        if self._port_task is not None:
+            self._port_task.cancel()
+            await asyncio.wait([self._port_task])
         listeners = [one for one in (self._tcp_listener, self._unix_listener) if one is not None]
         for one in listeners:
             one.close()
-        for accepted in list(self._sockets_in_handshake):
+        for accepted in list(self._handshaking):
             accepted.close()
         self._local_actor.connections.reject_incoming_requests(self._local_actor.identity.actor_name)
         shared_sockets = [*self._multiplexed_sockets]
@@ -289,13 +289,13 @@ class Server:
 
     def on_handshake_started(self, accepted: _ServerHandshakeProtocol) -> None:
         """Track a socket's handshake. If too many are in progress, drop the oldest."""
-        self._sockets_in_handshake[accepted] = None
-        if len(self._sockets_in_handshake) > limits.MAX_PENDING_HANDSHAKES:
-            next(iter(self._sockets_in_handshake)).close()
+        self._handshaking[accepted] = None
+        if len(self._handshaking) > limits.MAX_PENDING_HANDSHAKES:
+            next(iter(self._handshaking)).close()
 
     def on_handshake_failed(self, accepted: _ServerHandshakeProtocol) -> None:
         """Count a failed handshake and stop tracking its socket, which closed before it was authenticated."""
-        self._sockets_in_handshake.pop(accepted, None)
+        self._handshaking.pop(accepted, None)
         self.failed_handshake_count += 1
 
     def on_handshake_completed(
@@ -311,7 +311,7 @@ class Server:
         if local_actor is None:  # the actor stopped during the handshake
             transport.abort()
             return
-        self._sockets_in_handshake.pop(accepted, None)
+        self._handshaking.pop(accepted, None)
         if handshake.is_multiplexed:
             shared_socket = self._connection_factory.create_multiplexed_socket(
                 self.find_actor, transport, frames, peer
@@ -358,13 +358,11 @@ class _ServerHandshakeProtocol(asyncio.Protocol):
         self._frame_parser = FrameParser(limits.MAX_HANDSHAKE_FRAME_BYTES)
         self._handshake = ServerHandshake(identity, server.handshake_identity_of_actor)
         self._transport: asyncio.Transport | None = None
-        self._handshake_timeout_timer: asyncio.TimerHandle | None = None
+        self._timer: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)  # uvloop's transports are not subclasses
-        self._handshake_timeout_timer = asyncio.get_running_loop().call_later(
-            limits.HANDSHAKE_TIMEOUT_SECONDS, self.close
-        )
+        self._timer = asyncio.get_running_loop().call_later(limits.HANDSHAKE_TIMEOUT_SECONDS, self.close)
         self._server.on_handshake_started(self)
 
     def data_received(self, data: bytes) -> None:
@@ -403,8 +401,8 @@ class _ServerHandshakeProtocol(asyncio.Protocol):
             self._transport.write(result)
 
     def _cancel_timer(self) -> None:
-        if self._handshake_timeout_timer is not None:
-            self._handshake_timeout_timer.cancel()
+        if self._timer is not None:
+            self._timer.cancel()
 
 
 async def connect(
@@ -494,10 +492,8 @@ class _ClientHandshakeProtocol(asyncio.Protocol, Generic[_ProtocolT]):
     ) -> None:  # fmt: skip
         self._handshake = handshake
         self._endpoint = endpoint
-        self._create_post_handshake_protocol: Callable[[asyncio.Transport, FrameParser, Peer], _ProtocolT] = (
-            opened
-        )
-        self._authenticated_connection_future: asyncio.Future[_ProtocolT] = ready
+        self._create_protocol: Callable[[asyncio.Transport, FrameParser, Peer], _ProtocolT] = opened
+        self._authenticated: asyncio.Future[_ProtocolT] = ready
         self._frame_parser = FrameParser(limits.MAX_HANDSHAKE_FRAME_BYTES)
         self._transport: asyncio.Transport | None = None
 
@@ -531,17 +527,17 @@ class _ClientHandshakeProtocol(asyncio.Protocol, Generic[_ProtocolT]):
 
     def _handle_frame(self, frame: Frame) -> None:
         transport = self._transport
-        if transport is None or self._authenticated_connection_future.done():
+        if transport is None or self._authenticated.done():
             return
         peer, proof = self._handshake.receive(frame)
         transport.write(proof)
-        connection = self._create_post_handshake_protocol(transport, self._frame_parser, peer)
-        self._authenticated_connection_future.set_result(connection)
+        connection = self._create_protocol(transport, self._frame_parser, peer)
+        self._authenticated.set_result(connection)
         connection.handle_received_frames()
 
     def _fail_handshake(self, error: Error) -> None:
-        if not self._authenticated_connection_future.done():
-            self._authenticated_connection_future.set_exception(error)
+        if not self._authenticated.done():
+            self._authenticated.set_exception(error)
 
 
 def set_dead_peer_timeout(connected: socket.socket) -> None:

@@ -48,13 +48,13 @@ class MultiplexedSocketPool:
         tls: TlsContexts | None = None, distance: RegionDelayFunction | None = None,
         round_trips: RoundTripTimeRecorder | None = None,
     ) -> None:  # fmt: skip
-        self._look_up_process_endpoint = locate
+        self._look_up_endpoint = locate
         self._round_trip_recorder = round_trips
-        self._connect_to_endpoint = partial(
+        self._connect = partial(
             connect_multiplexed_socket, identity, tls=tls, distance=distance, write_batcher=write_batcher
         )
-        self._sockets_by_endpoint: dict[Endpoint, MultiplexedSocket] = {}
-        self._sockets_by_process_name: dict[str, MultiplexedSocket] = {}
+        self._by_endpoint: dict[Endpoint, MultiplexedSocket] = {}
+        self._by_process: dict[str, MultiplexedSocket] = {}
         self._dial_tasks: dict[str | Endpoint, asyncio.Task[MultiplexedSocket | Error]] = {}
         self._is_stopped = False
 
@@ -63,7 +63,7 @@ class MultiplexedSocketPool:
 
         Raises `Unauthorized` if the peer has another key, and `Unreachable` if connecting fails.
         """
-        shared_socket = self._sockets_by_process_name.get(name)
+        shared_socket = self._by_process.get(name)
         return (
             shared_socket
             if shared_socket is not None and shared_socket.is_open
@@ -76,7 +76,7 @@ class MultiplexedSocketPool:
         Raises `Unauthorized` if the peer has another key, and `Unreachable` if connecting fails.
         """
         process = endpoint.listening_process_endpoint()
-        shared_socket = self._sockets_by_endpoint.get(process)
+        shared_socket = self._by_endpoint.get(process)
         return (
             shared_socket
             if shared_socket is not None and shared_socket.is_open
@@ -87,7 +87,7 @@ class MultiplexedSocketPool:
         """Close all sockets of the pool, and refuse to open new ones."""
         self._is_stopped = True
         dials = [*self._dial_tasks.values()]
-        shared_sockets = [*self._sockets_by_endpoint.values()]
+        shared_sockets = [*self._by_endpoint.values()]
         for dial in dials:
             dial.cancel()
         for shared_socket in shared_sockets:
@@ -113,11 +113,11 @@ class MultiplexedSocketPool:
     async def _dial(self, process: str | Endpoint) -> MultiplexedSocket | Error:
         try:
             if isinstance(process, str):
-                return await self.socket_to_endpoint(await self._look_up_process_endpoint(process))
-            shared_socket = await self._connect_to_endpoint(process)
+                return await self.socket_to_endpoint(await self._look_up_endpoint(process))
+            shared_socket = await self._connect(process)
         except Error as error:
             return error
-        self._sockets_by_endpoint[process] = self._sockets_by_process_name[process.actor] = shared_socket
+        self._by_endpoint[process] = self._by_process[process.actor] = shared_socket
         shared_socket.on_closed(partial(self._on_socket_closed, process, shared_socket))
         shared_socket.start_pinging(
             partial(self._round_trip_recorder.record_round_trip, process.actor)
@@ -135,9 +135,9 @@ class MultiplexedSocketPool:
             del self._dial_tasks[process]
 
     def _on_socket_closed(self, process: Endpoint, shared_socket: MultiplexedSocket) -> None:
-        if self._sockets_by_endpoint.get(process) is shared_socket:
-            del self._sockets_by_endpoint[process]
-        if self._sockets_by_process_name.get(process.actor) is shared_socket:
-            del self._sockets_by_process_name[process.actor]
+        if self._by_endpoint.get(process) is shared_socket:
+            del self._by_endpoint[process]
+        if self._by_process.get(process.actor) is shared_socket:
+            del self._by_process[process.actor]
             if self._round_trip_recorder is not None:
                 self._round_trip_recorder.discard_round_trips(process.actor)

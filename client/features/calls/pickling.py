@@ -53,7 +53,7 @@ def pickle_result_or_exception(value: object) -> bytes:
 class _RequestPickler(cloudpickle.Pickler):
     def __init__(self, file: io.BytesIO, with_own_code: bool) -> None:
         super().__init__(file)
-        self._pickles_user_code_by_value = with_own_code
+        self._by_value = with_own_code
 
     def reducer_override(self, value: Any) -> Any:
         if isinstance(value, Router):
@@ -65,7 +65,7 @@ class _RequestPickler(cloudpickle.Pickler):
         if not isinstance(value, FunctionType | type | ModuleType | TypeVar | _LRU_CACHE_WRAPPER_TYPE):
             return NotImplemented
         module = value if isinstance(value, ModuleType) else defining_module(value)
-        if module is None or not (self._pickles_user_code_by_value and is_user_module(module)):
+        if module is None or not (self._by_value and is_user_module(module)):
             reduced = super().reducer_override(value)
         elif isinstance(value, _LRU_CACHE_WRAPPER_TYPE):
             parameters = value.cache_parameters()

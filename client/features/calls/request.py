@@ -66,26 +66,24 @@ class RemoteFunctionCall:
                 f"`call` needs a function, not {type_name(function)}", "To run SQL, use `execute` or `batch`."
             )
         inner = function.func if isinstance(function, partial) else function
-        self._function_name = str(getattr(inner, "__qualname__", type(inner).__qualname__))[
+        self._name = str(getattr(inner, "__qualname__", type(inner).__qualname__))[
             :_MAX_FUNCTION_NAME_CHARACTERS
         ]
         try:
-            self._pickled_function = self._pickle_function_cached(
-                function, id(getattr(inner, "__code__", None))
-            )
+            self._pickled = self._pickle_function_cached(function, id(getattr(inner, "__code__", None)))
             self._pickled_arguments = self._pickle_arguments(arguments, with_own_code=True)
         except (
             _UnpicklableError
         ):  # such as a global lock, which is no obstacle if the node can import the module
             try:
-                self._pickled_function = self._pickle_function(function, with_own_code=False)
+                self._pickled = self._pickle_function(function, with_own_code=False)
                 self._pickled_arguments = self._pickle_arguments(arguments, with_own_code=False)
             except _UnpicklableError as error:
                 advice = "Pass plain data, and create objects such as files, locks and clients inside the function."
                 raise ParameterError(str(error), advice) from error.__cause__
-        size = len(self._pickled_function.pickle_bytes) + len(self._pickled_arguments)
+        size = len(self._pickled.pickle_bytes) + len(self._pickled_arguments)
         if size > limits.CALL_BYTES:
-            what = f"the pickled size of the function {self._function_name} with its arguments"
+            what = f"the pickled size of the function {self._name} with its arguments"
             raise LimitExceeded(what, size, limits.CALL_BYTES, "bytes", "Pass less data, or `load` it first.")
 
     async def send(
@@ -99,8 +97,8 @@ class RemoteFunctionCall:
             "only databases and sessions have `call`"
         )
         left = resolve_timeout_seconds(seconds, executor.seconds, executor.config)
-        statements = (Statement(placeholder_sql_for_function_call(self._function_name)),)
-        code = self._pickled_function
+        statements = (Statement(placeholder_sql_for_function_call(self._name)),)
+        code = self._pickled
         build = partial(
             Call,
             pickled_function=code.pickle_bytes,
@@ -137,9 +135,9 @@ class RemoteFunctionCall:
             reraise_if_from_signal_handler(error)
             reason = f"returned a result that this process cannot unpickle: {type(error).__name__}: {error}"
             if answer.wrote:
-                cause = f"the function {self._function_name} {reason}"
+                cause = f"the function {self._name} {reason}"
                 raise PartlyApplied(type(error).__name__, cause, "Its writes were committed.") from error
-            raise FunctionError(self._function_name, reason) from error
+            raise FunctionError(self._name, reason) from error
 
     def _pickle_function_cached(self, function: Callable[..., object], key: int) -> _PickledFunction:
         captures = collect_captured_objects(function)
@@ -159,11 +157,11 @@ class RemoteFunctionCall:
     def _pickle_function(self, function: Callable[..., object], *, with_own_code: bool) -> _PickledFunction:
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise ParameterError(
-                f"the function {self._function_name} is a generator, which would "
+                f"the function {self._name} is a generator, which would "
                 "run only after its transaction has ended",
                 "Return a list instead.",
             )
-        pickled = _pickle_or_raise(f"the function {self._function_name}", function, with_own_code)
+        pickled = _pickle_or_raise(f"the function {self._name}", function, with_own_code)
         return _PickledFunction(
             pickled, hashlib.blake2b(pickled, digest_size=_FUNCTION_DIGEST_BYTES).digest()
         )
@@ -171,9 +169,7 @@ class RemoteFunctionCall:
     def _pickle_arguments(self, arguments: tuple[object, ...], *, with_own_code: bool) -> bytes:
         if TYPES_NOT_NEEDING_CLOUDPICKLE.issuperset(map(type, arguments)):
             return pickle.dumps(arguments)
-        return _pickle_or_raise(
-            f"the arguments of the function {self._function_name}", arguments, with_own_code
-        )
+        return _pickle_or_raise(f"the arguments of the function {self._name}", arguments, with_own_code)
 
 
 class _UnpicklableError(Exception):

@@ -25,8 +25,8 @@ class TableFilter:
     """
 
     def __init__(self, tables: Iterable[str]) -> None:
-        self._selected_table_names = {casefold_table_name(name) for name in tables}
-        self._last_change_not_yet_returned: Change | None = None
+        self._names = {casefold_table_name(name) for name in tables}
+        self._held_change: Change | None = None
         self.cursor = ""
 
     def filter_changes(self, changes: Iterable[Change]) -> list[Change]:
@@ -38,21 +38,21 @@ class TableFilter:
         passed: list[Change] = []
         for change in changes:
             if self._is_from_selected_table(change):
-                if self._last_change_not_yet_returned is not None:
-                    passed.append(self._last_change_not_yet_returned)
-                    self.cursor = self._last_change_not_yet_returned.cursor
-                self._last_change_not_yet_returned = change
-            if change.ends_transaction and self._last_change_not_yet_returned is not None:
-                passed.append(replace(self._last_change_not_yet_returned, ends_transaction=True))
-                self._last_change_not_yet_returned = None
-            if self._last_change_not_yet_returned is None:
+                if self._held_change is not None:
+                    passed.append(self._held_change)
+                    self.cursor = self._held_change.cursor
+                self._held_change = change
+            if change.ends_transaction and self._held_change is not None:
+                passed.append(replace(self._held_change, ends_transaction=True))
+                self._held_change = None
+            if self._held_change is None:
                 self.cursor = change.cursor
         return passed
 
     def _is_from_selected_table(self, change: Change) -> bool:
-        if not self._selected_table_names or casefold_table_name(change.table) in self._selected_table_names:
+        if not self._names or casefold_table_name(change.table) in self._names:
             return True
         former = (
             change.old["name"] if change.op == "schema" and change.old else None
         )  # it differs in a rename
-        return isinstance(former, str) and casefold_table_name(former) in self._selected_table_names
+        return isinstance(former, str) and casefold_table_name(former) in self._names

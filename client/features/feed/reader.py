@@ -121,16 +121,16 @@ class FeedReader:
         self, executor: QueryExecutor, after: str | None, *, follow: bool, seconds: float | None
     ) -> None:
         self._query_executor = executor
-        self._waits_for_new_changes = follow
+        self._follows = follow
         self._timeout_seconds = seconds
-        self._database_history_id = empty_log_bookmark(executor.database_id).history
-        self._feed_cursor = None if after is None else FeedCursor.parse(after)
-        if self._feed_cursor is not None and self._feed_cursor.database_id_hash != self._database_history_id:
+        self._history_id = empty_log_bookmark(executor.database_id).history
+        self._cursor = None if after is None else FeedCursor.parse(after)
+        if self._cursor is not None and self._cursor.database_id_hash != self._history_id:
             raise ChangeCursorError(str(after), f"belongs to another database than {executor.router.name!r}")
-        self._partial_encoded_changes: list[bytes] = []
-        self._last_feed_position_to_read = math.inf
+        self._partial_changes: list[bytes] = []
+        self._end_position = math.inf
         self._is_at_end = False
-        self._latest_commit_bookmark = self.served_by = ""
+        self._commit_bookmark = self.served_by = ""
 
     async def read(self, wait_seconds: float) -> list[Change]:
         """Return the next changes of the feed.
@@ -139,12 +139,10 @@ class FeedReader:
         change. Return an empty list if there is none.
         """
         until = boottime() + wait_seconds
-        while not self._is_at_end or (
-            self._waits_for_new_changes and await self._wait_for_next_commit(until)
-        ):
+        while not self._is_at_end or (self._follows and await self._wait_for_next_commit(until)):
             if changes := await self.read_page():
                 return changes
-            if self._is_at_end and self._latest_commit_bookmark and boottime() >= until:
+            if self._is_at_end and self._commit_bookmark and boottime() >= until:
                 break
         return []
 
@@ -153,7 +151,7 @@ class FeedReader:
 
         The list can be empty even if more pages follow.
         """
-        cursor = self._feed_cursor
+        cursor = self._cursor
         start = (
             (cursor.position, cursor.changes_consumed_in_record == ALL_CHANGES_CONSUMED)
             if cursor
@@ -171,10 +169,10 @@ class FeedReader:
             self._query_executor.require_bookmark(
                 FIRST_PRIMARY
             )  # the replica may not have reached the cursor yet
-        if not self._waits_for_new_changes:
-            self._last_feed_position_to_read = min(self._last_feed_position_to_read, newest)
-        changes = self._decode_page([row for row in rows if row.position <= self._last_feed_position_to_read])
-        self._is_at_end = rows[-1].position >= min(newest, self._last_feed_position_to_read)
+        if not self._follows:
+            self._end_position = min(self._end_position, newest)
+        changes = self._decode_page([row for row in rows if row.position <= self._end_position])
+        self._is_at_end = rows[-1].position >= min(newest, self._end_position)
         self.served_by = answer.served_by
         return changes
 
@@ -182,10 +180,10 @@ class FeedReader:
         answer = await query_change_feed_tables(self._query_executor, statements, self._timeout_seconds)
         if answer is not None:
             return answer
-        if self._feed_cursor is None:
+        if self._cursor is None:
             raise feed_not_enabled_error(self._query_executor)
         advice = "Enable the change feed again, take a new snapshot, and continue from its cursor."
-        raise ChangeCursorError(str(self._feed_cursor), _CURSOR_NOT_IN_HISTORY_REASON, advice)
+        raise ChangeCursorError(str(self._cursor), _CURSOR_NOT_IN_HISTORY_REASON, advice)
 
     async def _wait_for_next_commit(self, until: float) -> bool:
         """Wait for a commit that may have added changes to the feed since the last read.
@@ -195,14 +193,14 @@ class FeedReader:
         executor = self._query_executor
         session = executor if isinstance(executor, SessionExecutor) else None
         bookmark = await wait_for_commit(
-            executor.router, executor.database_id, self._latest_commit_bookmark, max(0.0, until - boottime()),
+            executor.router, executor.database_id, self._commit_bookmark, max(0.0, until - boottime()),
             primary=session is None or session.state.always_primary, retry_seconds=self._timeout_seconds,
         )  # fmt: skip
-        if bookmark <= self._latest_commit_bookmark:
+        if bookmark <= self._commit_bookmark:
             return False
         if session is not None:
             session.require_bookmark(bookmark)
-        self._latest_commit_bookmark = bookmark
+        self._commit_bookmark = bookmark
         self._is_at_end = False
         return True
 
@@ -212,22 +210,18 @@ class FeedReader:
         The page starts at the row that the cursor points to.
         """
         changes: list[Change] = []
-        parts = [*self._partial_encoded_changes]
+        parts = [*self._partial_changes]
         for row in rows:
             if row.encoded_changes:
                 parts.append(row.encoded_changes)
             if parts and not row.continues_in_next_row:
-                skipped = (
-                    self._feed_cursor.changes_consumed_in_record
-                    if self._feed_cursor and row is rows[0]
-                    else 0
-                )
+                skipped = self._cursor.changes_consumed_in_record if self._cursor and row is rows[0] else 0
                 changes += self._decode_changes(b"".join(parts), row)[skipped:]
                 parts = []
-        self._feed_cursor = FeedCursor(
-            self._database_history_id, rows[-1].position, ALL_CHANGES_CONSUMED, rows[-1].transaction_id
+        self._cursor = FeedCursor(
+            self._history_id, rows[-1].position, ALL_CHANGES_CONSUMED, rows[-1].transaction_id
         )
-        self._partial_encoded_changes = parts
+        self._partial_changes = parts
         return changes
 
     def _decode_changes(self, record: bytes, row: _FeedRow) -> list[Change]:
@@ -240,10 +234,7 @@ class FeedReader:
         for count, (table, op, old, new, sql) in enumerate(found, 1):
             is_last = count == len(found)
             cursor = FeedCursor(
-                self._database_history_id,
-                row.position,
-                ALL_CHANGES_CONSUMED if is_last else count,
-                row.transaction_id,
+                self._history_id, row.position, ALL_CHANGES_CONSUMED if is_last else count, row.transaction_id
             )
             ends = is_last and bool(row.ends_transaction)
             changes.append(Change(table, op, old, new, str(cursor), ends, row.time_us, sql))

@@ -81,7 +81,7 @@ class AsyncSnapshot(AsyncioIterator):
         self._row_stream = stream
         self._buffered_rows = deque(first)
         self._table_definitions = tables
-        self._current_table_index = -1
+        self._table_index = -1
         self.cursor = cursor
         self.tables: dict[str, ValuesByColumnName] = {one.name: msgspec.structs.asdict(one) for one in tables}
 
@@ -104,14 +104,14 @@ class AsyncSnapshot(AsyncioIterator):
         if not self._has_buffered_row():
             return None
         self._row_stream.note_use()
-        table = self._table_definitions[self._current_table_index]
+        table = self._table_definitions[self._table_index]
         return table.name, dict(zip(table.columns, self._buffered_rows.popleft(), strict=True))
 
     def _has_buffered_row(self) -> bool:
         """Return whether a data row is buffered. First consume the empty rows that mark the start of each table."""
         while self._buffered_rows and not self._buffered_rows[0]:
             self._buffered_rows.popleft()
-            self._current_table_index += 1
+            self._table_index += 1
         return bool(self._buffered_rows)
 
     async def close(self) -> None:

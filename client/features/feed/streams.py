@@ -34,17 +34,15 @@ class _ChangeIteratorBase:
         self._feed_reader = FeedReader(executor, after, follow=follow, seconds=seconds)
         self._database_name = executor.router.name
         self._idle_timeout_seconds = math.inf if idle_timeout is None else idle_timeout
-        self._buffered_changes: deque[Change] = deque()
-        self._next_change_waiter = NextItemWaiter(
+        self._buffer: deque[Change] = deque()
+        self._waiter = NextItemWaiter(
             "another thread or task is already waiting for this iterator's next change",
             "Call `changes()` once for each consumer.",
         )
         self.cursor = after
 
     def __repr__(self) -> str:
-        return (
-            f"<{'closed ' if self._next_change_waiter.is_closed else ''}change feed of {self._database_name}>"
-        )
+        return f"<{'closed ' if self._waiter.is_closed else ''}change feed of {self._database_name}>"
 
     def __reduce__(self) -> NoReturn:
         raise NotAllowed(
@@ -59,17 +57,17 @@ class _ChangeIteratorBase:
 
     async def _fill_buffer_if_empty(self, seconds: float) -> None:
         """If no change is buffered, read more from the feed. Wait at most `seconds`, or until `close` is called."""
-        if not self._buffered_changes:
-            await self._next_change_waiter.wait(partial(self._read_into_buffer, seconds))
+        if not self._buffer:
+            await self._waiter.wait(partial(self._read_into_buffer, seconds))
 
     async def _read_into_buffer(self, seconds: float) -> None:
-        self._buffered_changes += await self._feed_reader.read(seconds)
+        self._buffer += await self._feed_reader.read(seconds)
 
     def _take_buffered_change(self) -> Change | None:
-        if self._next_change_waiter.is_closed or not self._buffered_changes:
+        if self._waiter.is_closed or not self._buffer:
             return None
-        self.cursor = self._buffered_changes[0].cursor
-        return self._buffered_changes.popleft()
+        self.cursor = self._buffer[0].cursor
+        return self._buffer.popleft()
 
 
 class Changes(_ChangeIteratorBase, BlockingIterator):
@@ -83,7 +81,7 @@ class Changes(_ChangeIteratorBase, BlockingIterator):
     """
 
     def __next__(self) -> Change:
-        if not (self._buffered_changes or self._next_change_waiter.is_closed):
+        if not (self._buffer or self._waiter.is_closed):
             run_read_only_coroutine(self._fill_buffer_if_empty(self._idle_timeout_seconds))
         if (change := self._take_buffered_change()) is None:
             raise StopIteration
@@ -91,7 +89,7 @@ class Changes(_ChangeIteratorBase, BlockingIterator):
 
     def close(self) -> None:
         """End the iteration, even if another thread is waiting for the next change. Safe to repeat."""
-        self._next_change_waiter.close()
+        self._waiter.close()
 
 
 class AsyncChanges(_ChangeIteratorBase, AsyncioIterator):
@@ -109,7 +107,7 @@ class AsyncChanges(_ChangeIteratorBase, AsyncioIterator):
 
     async def start(self) -> None:
         """Internal: read the first page without waiting for a change, so that a bad cursor raises now."""
-        self._buffered_changes += await self._feed_reader.read_page()
+        self._buffer += await self._feed_reader.read_page()
 
     async def read(self, seconds: float) -> list[Change]:
         """Internal: return the next changes. The list is empty at the end, or if there is none within `seconds`."""
@@ -118,4 +116,4 @@ class AsyncChanges(_ChangeIteratorBase, AsyncioIterator):
 
     async def close(self) -> None:
         """End the iteration. See `Changes.close`."""
-        self._next_change_waiter.close()
+        self._waiter.close()

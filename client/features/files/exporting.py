@@ -60,33 +60,26 @@ class Exporter:
         self._router = router
         self._database_id = database_id
         self._min_bookmark = bookmark
-        self._cancellation_token = stop
+        self._stop = stop
         self._on_progress = progress
 
     async def run(self, path: Path, kind: TransferFormat, selection: DumpSelection) -> Exported:
         """Export to a file or a stream. Nothing is written there until the whole export is on this machine."""
-        with ExportDestination(path, self._cancellation_token) as destination:
+        with ExportDestination(path, self._stop) as destination:
             ready = image = destination.new_temporary_path()
             actor, bookmark = await run_transfer_with_restarts(
-                self._router,
-                self._database_id,
-                self._cancellation_token,
-                partial(self._download_from_nearest_actor, image),
+                self._router, self._database_id, self._stop, partial(self._download_from_nearest_actor, image)
             )
             if kind is TransferFormat.SQL:
                 ready = destination.new_temporary_path()
-                await run_on_thread(
-                    partial(self._write_sql_dump, image, ready, selection), self._cancellation_token
-                )
+                await run_on_thread(partial(self._write_sql_dump, image, ready, selection), self._stop)
             else:
-                await run_on_thread(partial(self._make_sqlite_file_portable, image), self._cancellation_token)
+                await run_on_thread(partial(self._make_sqlite_file_portable, image), self._stop)
             if has_gzip_suffix(path):
                 plain = ready
                 ready = destination.new_temporary_path()
-                await run_on_thread(
-                    partial(self._compress_file_with_gzip, plain, ready), self._cancellation_token
-                )
-            size = await run_on_thread(partial(destination.move_into_place, ready), self._cancellation_token)
+                await run_on_thread(partial(self._compress_file_with_gzip, plain, ready), self._stop)
+            size = await run_on_thread(partial(destination.move_into_place, ready), self._stop)
         return Exported(str(path), size, bookmark, actor)
 
     async def _download_from_nearest_actor(self, image: Path) -> tuple[str, str]:
@@ -100,23 +93,20 @@ class Exporter:
         for actor in await self._router.get_actors_nearest_first():
             try:
                 return actor, await self._download_and_verify_snapshot(
-                    TransferRequestSender(self._router, actor, self._cancellation_token), image
+                    TransferRequestSender(self._router, actor, self._stop), image
                 )
             except Unavailable as error:
                 last = error
         raise last
 
     async def _download_and_verify_snapshot(self, peer: TransferRequestSender, image: Path) -> str:
-        request = StartExportRequest(
-            self._database_id, self._min_bookmark, self._cancellation_token.seconds_left
-        )
+        request = StartExportRequest(self._database_id, self._min_bookmark, self._stop.seconds_left)
         opened = await peer.send_read_only_request(request, TransferOpenedReply)
         async with close_transfer_on_exit(peer, opened.transfer_id):
             digest = await self._wait_for_server_snapshot_file(peer, opened)
             await self._download_snapshot_parts(peer, opened, image)
         await run_on_thread(
-            partial(self._verify_download_digest, peer.target_actor_name, image, digest),
-            self._cancellation_token,
+            partial(self._verify_download_digest, peer.target_actor_name, image, digest), self._stop
         )
         return opened.bookmark
 
@@ -158,7 +148,7 @@ class Exporter:
 
     def _verify_download_digest(self, actor: str, image: Path, digest: str) -> None:
         with translate_temp_file_os_errors(image):
-            found = compute_file_digest(image, self._cancellation_token.raise_if_cancelled_or_expired)
+            found = compute_file_digest(image, self._stop.raise_if_cancelled_or_expired)
         if found != digest:
             raise Unreachable(actor, "the exported data failed its checksum after the download")
 
@@ -167,21 +157,19 @@ class Exporter:
 
         done = reported = 0
         with translate_temp_file_os_errors(text), text.open("xb", buffering=_FILE_BUFFER_BYTES) as file:
-            statements = dump_database(
-                image, selection, lambda: self._cancellation_token.is_cancelled_or_expired
-            )
+            statements = dump_database(image, selection, lambda: self._stop.is_cancelled_or_expired)
             for statement in chain([EXPORT_START_MARK], statements, [EXPORT_END_MARK]):
                 done += file.write(statement.encode() + b"\n")
                 if done - reported >= _BYTES_PER_PROGRESS_REPORT:
                     reported = done
-                    self._cancellation_token.raise_if_cancelled_or_expired()
+                    self._stop.raise_if_cancelled_or_expired()
                     self._on_progress(Step("writing SQL", done, 0))
 
     def _make_sqlite_file_portable(self, image: Path) -> None:
         from raylite.files.dumps import sqlite_files  # noqa: PLC0415 - it imports SQLite
 
         sqlite_files.drop_change_feed(image)
-        sqlite_files.replace_vector_indexes_with_definitions(image, self._cancellation_token)
+        sqlite_files.replace_vector_indexes_with_definitions(image, self._stop)
 
     def _compress_file_with_gzip(self, source: Path, target: Path) -> None:
         with (
@@ -192,7 +180,7 @@ class Exporter:
         ):
             size = source.stat().st_size
             while block := plain.read(_FILE_BUFFER_BYTES):
-                self._cancellation_token.raise_if_cancelled_or_expired()
+                self._stop.raise_if_cancelled_or_expired()
                 packed.write(block)
                 self._on_progress(Step("compressing", plain.tell(), size))
 

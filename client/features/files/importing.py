@@ -55,7 +55,7 @@ class Importer:
     ) -> None:
         self._router = router
         self._database_id = database_id
-        self._cancellation_token = stop
+        self._stop = stop
         self._on_progress = progress
 
     async def run(self, path: Path, name: str | None = None) -> ImportedFile:
@@ -83,7 +83,7 @@ class Importer:
         self, path: Path, name: str, *, keeps_results: bool
     ) -> tuple[int, ImportCommittedReply]:
         """Prepare, upload and apply a file. Return its decompressed size, and the primary's response."""
-        stop = self._cancellation_token
+        stop = self._stop
         with temporary_folder() as folder:
             path = await run_on_thread(
                 partial(copy_to_file_if_stream, path, folder, stop, self._on_progress), stop
@@ -110,14 +110,12 @@ class Importer:
 
         Error messages call the file `name`. With `keeps_results`, the response has the statements' results.
         """
-        size, digest = await run_on_thread(
-            partial(self._file_size_and_digest, path), self._cancellation_token
-        )
+        size, digest = await run_on_thread(partial(self._file_size_and_digest, path), self._stop)
         name = name.encode(errors="replace").decode()
 
         async def attempt() -> ImportCommittedReply:
             peer = TransferRequestSender(
-                self._router, await self._router.get_primary_actor_name(), self._cancellation_token
+                self._router, await self._router.get_primary_actor_name(), self._stop
             )
             opened = await peer.send_read_only_request(
                 StartImportUploadRequest(self._database_id, kind, size), TransferOpenedReply
@@ -125,13 +123,11 @@ class Importer:
             async with close_transfer_on_exit(peer, opened.transfer_id):
                 await self._upload_file_parts(peer, opened, path)
                 request = RunImportRequest(
-                    opened.transfer_id, digest, self._cancellation_token.seconds_left, name, keeps_results
+                    opened.transfer_id, digest, self._stop.seconds_left, name, keeps_results
                 )
                 return await self._apply_uploaded_file(peer, request, size)
 
-        return await run_transfer_with_restarts(
-            self._router, self._database_id, self._cancellation_token, attempt
-        )
+        return await run_transfer_with_restarts(self._router, self._database_id, self._stop, attempt)
 
     async def _upload_file_parts(
         self, peer: TransferRequestSender, opened: TransferOpenedReply, path: Path
@@ -210,9 +206,7 @@ class Importer:
     def _file_size_and_digest(self, path: Path) -> tuple[int, str]:
         """Return the file's size and digest."""
         with translate_temp_file_os_errors(path):
-            return path.stat().st_size, compute_file_digest(
-                path, self._cancellation_token.raise_if_cancelled_or_expired
-            )
+            return path.stat().st_size, compute_file_digest(path, self._stop.raise_if_cancelled_or_expired)
 
 
 def _read_upload_part(path: Path, offset: int) -> bytes:

@@ -141,13 +141,13 @@ class _LiveQueryBase:
         )
         self._sql = statement.sql
         self._idle_timeout_seconds = _validate_idle_timeout(idle_seconds)
-        self._next_result_waiter = NextItemWaiter(
+        self._waiter = NextItemWaiter(
             "another thread or task is already waiting for this live query",
             "Call `watch()` once for each consumer.",
         )
 
     def __repr__(self) -> str:
-        return f"<{'closed ' if self._next_result_waiter.is_closed else ''}live query {self._sql[:60]!r}>"
+        return f"<{'closed ' if self._waiter.is_closed else ''}live query {self._sql[:60]!r}>"
 
     def __reduce__(self) -> NoReturn:
         raise NotAllowed(
@@ -156,7 +156,7 @@ class _LiveQueryBase:
 
     async def _wait_for_next_result(self) -> TimedQueryResponse | None:
         """Return the next result, or None if the iterator was closed or the idle timeout has passed."""
-        return await self._next_result_waiter.wait(
+        return await self._waiter.wait(
             partial(self._poller.wait_for_changed_result, self._idle_timeout_seconds)
         )
 
@@ -186,7 +186,7 @@ class LiveQuery(_LiveQueryBase, BlockingIterator):
 
     def close(self) -> None:
         """End the iteration, even if another thread is waiting for the next result. Safe to repeat."""
-        self._next_result_waiter.close()
+        self._waiter.close()
 
 
 class AsyncLiveQuery(_LiveQueryBase, AsyncioIterator):
@@ -199,7 +199,7 @@ class AsyncLiveQuery(_LiveQueryBase, AsyncioIterator):
 
     async def close(self) -> None:
         """End the iteration, even if another task is waiting for the next result. Safe to repeat."""
-        self._next_result_waiter.close()
+        self._waiter.close()
 
 
 def _session_for_live_query(executor: QueryExecutor) -> SessionExecutor:

@@ -131,15 +131,13 @@ class _ColumnIndexManager:
     def __init__(self, executor: PrimaryExecutor, table: str, column: str, timeout: float | None) -> None:
         config = executor.config
         self._timeout_seconds = resolve_timeout_seconds(timeout, config.max_query_seconds, config)
-        self._cancellation_token = CancellationToken(self._timeout_seconds)
-        self._primary_query_executor = executor
+        self._stop = CancellationToken(self._timeout_seconds)
+        self._primary = executor
         self._session = new_session_on_same_database(executor, initial_session_state(FIRST_PRIMARY))
         self._table = table
         self._column = column
-        self._quoted_column_name = f"t.{quote_identifier(column)}"
-        self._from_where_not_null_sql = (
-            f"FROM {quote_identifier(table)} AS t WHERE {self._quoted_column_name} IS NOT NULL"
-        )
+        self._quoted_column = f"t.{quote_identifier(column)}"
+        self._from_sql = f"FROM {quote_identifier(table)} AS t WHERE {self._quoted_column} IS NOT NULL"
 
     async def check_column_is_indexable(self) -> None:
         """Raise `ParameterError` unless the column exists and can have a vector index."""
@@ -157,8 +155,8 @@ class _ColumnIndexManager:
     async def first_vector_dimensions(self) -> int:
         """Return the number of dimensions of the column's first vector."""
         first = (
-            f"SELECT length({self._quoted_column_name}) {self._from_where_not_null_sql} AND "
-            f"typeof({self._quoted_column_name}) = 'blob' LIMIT 1"
+            f"SELECT length({self._quoted_column}) {self._from_sql} AND "
+            f"typeof({self._quoted_column}) = 'blob' LIMIT 1"
         )
         for (size,) in await self._run_select(first):
             return max(1, int(size) // VECTOR_ELEMENT_BYTES)
@@ -169,14 +167,14 @@ class _ColumnIndexManager:
 
     async def count_vectors(self) -> int:
         """Return the number of rows that have a vector."""
-        return int((await self._run_select(f"SELECT count(*) {self._from_where_not_null_sql}"))[0][0])
+        return int((await self._run_select(f"SELECT count(*) {self._from_sql}"))[0][0])
 
     async def validate_stored_vectors(self, dimensions: int) -> None:
         """Raise `ParameterError` if a non-NULL value of the column is not a valid vector of `dimensions`."""
-        described = f"t._rowid_, typeof({self._quoted_column_name}), length({self._quoted_column_name})"
+        described = f"t._rowid_, typeof({self._quoted_column}), length({self._quoted_column})"
         invalid = (
-            f"SELECT {described} {self._from_where_not_null_sql} AND NOT "
-            f"{valid_vector_condition_sql(self._quoted_column_name, dimensions)} LIMIT 1"
+            f"SELECT {described} {self._from_sql} AND NOT "
+            f"{valid_vector_condition_sql(self._quoted_column, dimensions)} LIMIT 1"
         )
         for rowid, kind, size in await self._run_select(invalid):
             problem = describe_invalid_vector(kind, size, dimensions)
@@ -193,14 +191,12 @@ class _ColumnIndexManager:
 
         vector_bytes = VECTOR_ELEMENT_BYTES * request.dimensions
         size = min(limits.VECTOR_TRAINING_SAMPLE_ROWS, limits.VECTOR_TRAINING_SAMPLE_BYTES // vector_bytes)
-        chosen = await self._run_select(
-            f"SELECT t._rowid_ {self._from_where_not_null_sql} ORDER BY random() LIMIT ?", size
-        )
+        chosen = await self._run_select(f"SELECT t._rowid_ {self._from_sql} ORDER BY random() LIMIT ?", size)
         rowids = [rowid for (rowid,) in chosen]
         step = _TRAINING_SAMPLE_BATCH_BYTES // vector_bytes
         fetch = (
-            f"SELECT {self._quoted_column_name} FROM json_each(?) AS j CROSS JOIN {quote_identifier(self._table)} AS t "
-            f"ON t._rowid_ = j.value WHERE {valid_vector_condition_sql(self._quoted_column_name, request.dimensions)}"
+            f"SELECT {self._quoted_column} FROM json_each(?) AS j CROSS JOIN {quote_identifier(self._table)} AS t "
+            f"ON t._rowid_ = j.value WHERE {valid_vector_condition_sql(self._quoted_column, request.dimensions)}"
         )
         packed = bytearray()
         for start in range(0, len(rowids), step):
@@ -210,7 +206,7 @@ class _ColumnIndexManager:
         if len(sample) < min(size, rows) // 2:  # most rows were deleted meanwhile
             return request
         return await run_on_thread(
-            partial(train_vec1_model, request, sample, rows, self._check_deadline), self._cancellation_token
+            partial(train_vec1_model, request, sample, rows, self._check_deadline), self._stop
         )
 
     async def build_or_drop_index(self, request: VectorIndexRequest) -> VectorIndex | None:
@@ -219,7 +215,7 @@ class _ColumnIndexManager:
         Return the resulting index, or None if the column no longer has one.
         """
         insert = bind_statement(INSERT_INDEX_REQUEST_SQL, msgspec.structs.astuple(request))
-        await self._primary_query_executor.run_query(
+        await self._primary.run_query(
             Mode.BATCH,
             (build_validated_statement(Mode.RUN, INDEX_DDL_REQUESTS_SCHEMA_SQL), insert),
             self._seconds_left(),
@@ -228,7 +224,7 @@ class _ColumnIndexManager:
             index = await self.wait_until_index_built()
         except Unavailable as error:
             reason = f"the primary has accepted the change of the vector index, but not finished it: {error.summary}"
-            raise OutcomeUnknown(self._primary_query_executor.router.name, reason) from error
+            raise OutcomeUnknown(self._primary.router.name, reason) from error
         if index is not None and index.stalled:
             raise PartlyApplied(
                 StatementError.__name__,
@@ -251,7 +247,7 @@ class _ColumnIndexManager:
     async def find_index(self) -> VectorIndex | None:
         """Return the column's vector index, or None if it has none."""
         key = casefold_table_name(self._table), casefold_table_name(self._column)
-        found = await list_indexes(self._primary_query_executor, self._seconds_left())
+        found = await list_indexes(self._primary, self._seconds_left())
         return next(
             (
                 one
@@ -266,12 +262,10 @@ class _ColumnIndexManager:
 
     def _seconds_left(self) -> float:
         self._check_deadline()
-        return min(
-            max(self._cancellation_token.seconds_left, _MIN_QUERY_TIMEOUT_SECONDS), self._timeout_seconds
-        )
+        return min(max(self._stop.seconds_left, _MIN_QUERY_TIMEOUT_SECONDS), self._timeout_seconds)
 
     def _check_deadline(self) -> None:
-        if self._cancellation_token.is_cancelled_or_expired:
+        if self._stop.is_cancelled_or_expired:
             raise Interrupted(
                 f"the work on the vector index of {self._table}.{self._column}", "Use a longer timeout."
             )

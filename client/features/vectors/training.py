@@ -174,7 +174,7 @@ class _RecallEvaluator:
         self._connection = connection
         self._neighbours_per_query = k
         self._raise_if_stopped = check
-        self._queries_and_true_neighbours = [
+        self._ground_truth = [
             (query.tobytes(), rowids) for query, rowids in zip(queries, nearest, strict=True)
         ]
 
@@ -187,11 +187,11 @@ class _RecallEvaluator:
         self._raise_if_stopped()
         settings = f"{{k:{oversampling * self._neighbours_per_query},nprobe:{probes}}}"
         found = 0
-        for query, nearest in self._queries_and_true_neighbours:
+        for query, nearest in self._ground_truth:
             candidates = self._connection.execute(
                 "SELECT json_group_array(rowid) FROM sample(?, ?)", (query, settings)
             )
             found += min(
                 self._neighbours_per_query, len(nearest.intersection(msgspec.json.decode(candidates.get)))
             )
-        return found / (self._neighbours_per_query * len(self._queries_and_true_neighbours))
+        return found / (self._neighbours_per_query * len(self._ground_truth))

@@ -177,7 +177,7 @@ def test_rows_arrive_while_the_statement_runs_and_close_stops_it(
 
 def test_slow_batch_times_out(connection: dbapi.Connection) -> None:
     cursor = connection.execute(STALLING)
-    cursor._server_cursor_reader._batch_timeout_seconds = 0.05  # type: ignore[union-attr]
+    cursor._reader._batch_timeout_seconds = 0.05  # type: ignore[union-attr]
     with pytest.raises(dbapi.DataError, match="next rows"):
         cursor.fetchall()
 
@@ -357,7 +357,7 @@ def test_async_sqlalchemy_never_waits_on_its_loop(database: Database) -> None:
         engine = create_async_engine("raylite+aio:///shop", connect_args={"name": database})
         async with engine.connect() as connection:
             result = await connection.execute(text(ALL))
-            assert result.cursor._server_cursor_reader is None  # type: ignore[attr-defined]
+            assert result.cursor._reader is None  # type: ignore[attr-defined]
             assert result.all() == EXPECTED
         async with AsyncSession(engine) as session:
             streamed = await session.stream(text(STALLING))

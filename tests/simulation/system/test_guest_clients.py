@@ -40,8 +40,6 @@ def test_ray_calls_reach_a_guest_and_apply_each_write_once():
             await insert(transaction, 3)
             lose_next_response(driver)
         assert await rows(database) == [0, 1, 2, 3]
-        assert not len(
-            driver._runtime.transport_for_region("enam")._connection_pool._multiplexed_channel_cache
-        )
+        assert not len(driver._runtime.transport_for_region("enam")._connection_pool._channels)
 
     used(use, config=SHARED)

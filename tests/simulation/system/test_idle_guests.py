@@ -303,7 +303,7 @@ def test_replicas_do_not_miss_an_idle_primary_and_a_fenced_one_serves_nothing() 
         PeerActorClient.endpoint, PeerActorClient.report_primary_missing = locate, report_primary_missing
         await world.call(OTHER, "status")
         host = system.actors[OTHER].service  # it may have bound the method before the patch
-        host._socket_pool._look_up_process_endpoint = host.environment.actor_client.endpoint
+        host._socket_pool._look_up_endpoint = host.environment.actor_client.endpoint
         guest, own = (ReplicaConfig(database_id, "shop", one, f"replica-{one}") for one in ("enam", "weur"))
         await world.call(OTHER, "apply_guest_assignments", HostActorAssignments(50, (guest,)))
         await world.call(OTHER, "call_guest", "replica:shop:enam", "wait_until_started")

@@ -33,7 +33,7 @@ def until_waiting(live):
     """Return once another thread waits for the live query's next result."""
 
     async def waiting():
-        while live._next_result_waiter._fetch_task is None:
+        while live._waiter._fetch_task is None:
             await asyncio.sleep(0.001)
 
     background.run(waiting(), 60)

@@ -290,7 +290,7 @@ def test_client_closes_old_channels_unless_they_are_needed(monkeypatch: pytest.M
             assert (transaction.is_open, waiting.is_open, committed.is_open) == (True, True, False)
             assert not any(one.is_open for one in others[:16])
             (shared,) = (await world.first_host._socket_server_task).multiplexed_sockets
-            await until(lambda: shared.channel_count == len(world.client._multiplexed_channel_cache) == 4)
+            await until(lambda: shared.channel_count == len(world.client._channels) == 4)
             assert not world.client._dial_tasks
 
     run_on("uvloop", body)
@@ -316,7 +316,7 @@ def test_client_follows_a_database_out_of_a_host_and_back() -> None:
             world.cache_host_of_actor("primary:a", "")  # as the refreshed route does
             await leave(dedicated)
             await leave(Echo("primary:a", world, world.first_host))  # no route names the host
-            assert not world.client._blocking_socket_pools_by_actor
+            assert not world.client._blocking_pools
 
     run_on("uvloop", body)
 

@@ -79,7 +79,7 @@ def test_reply_that_was_held_back_for_a_slow_reader_is_delivered(run):
             other = await accepted(server)
             connection._transport.pause_reading()
             first, second = connection.start_request(append(1)), connection.start_request(append(2))
-            await until(lambda: other._replies_awaiting_buffer_space)
+            await until(lambda: other._blocked_replies)
             other.reject_incoming_requests("actor", "stopped")
             other.begin_shutdown()
             connection._transport.resume_reading()

@@ -29,7 +29,7 @@ def price(tx, extra=0):
 
 
 def sent(function):
-    return RemoteFunctionCall(function, ())._pickled_function.pickle_bytes
+    return RemoteFunctionCall(function, ())._pickled.pickle_bytes
 
 
 def test_unchanged_function_is_pickled_once(monkeypatch):
