@@ -88,9 +88,8 @@ def _format_change_as_text(change: Change) -> str:
             change.sql or str((change.new or change.old or {}).get("sql", ""))
         )
     else:
-        old, new = cast(
-            "tuple[Row, Row]", (change.old or {}, change.new or {})
-        )  # only a schema change has lists
+        # Only a schema change has lists.
+        old, new = cast("tuple[Row, Row]", (change.old or {}, change.new or {}))
         details = ", ".join(
             f"{escape_control_characters(name)}={format_value_or_vector(old[name])} "
             f"-> {format_value_or_vector(value)}"

@@ -109,9 +109,8 @@ def local(
             return Running(process.in_process_backend, is_new=False)
         undo.callback(shutdown)
         if data_dir is None:
-            process.temporary_data_dir = Path(
-                mkdtemp(prefix="raylite-")
-            )  # no finalizer, which a fork would run
+            # No finalizer, which a fork would run.
+            process.temporary_data_dir = Path(mkdtemp(prefix="raylite-"))
         path = process.temporary_data_dir or data_directory(data_dir)
         process.pid_that_joined_system = os.getpid()
         process.backend = process.in_process_backend = backends.create_local_backend(path, background.run)

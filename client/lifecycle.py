@@ -121,9 +121,8 @@ def _reconnect_after_ray_shutdown() -> None:
     try:
         _join_or_start_system(process.init_options, ray_address)
     except BaseException:
-        process.was_ended_by_ray_shutdown = (
-            True  # otherwise a retry would start a system in the default directory
-        )
+        # Otherwise a retry would start a system in the default directory.
+        process.was_ended_by_ray_shutdown = True
         raise
 
 
@@ -161,10 +160,8 @@ def _connect_to_ray(address: str | None, path: Path, options: InitOptions) -> Ra
 
     `options` are saved, so that the process can reconnect after `ray.shutdown()`.
     """
-    if process.pid_that_connected_to_ray not in (
-        0,
-        os.getpid(),
-    ):  # Ray's threads outlive `ray.shutdown()`, but not a fork
+    if process.pid_that_connected_to_ray not in (0, os.getpid()):
+        # Ray's threads outlive `ray.shutdown()`, but not a fork.
         raise NotAllowed(*USED_AFTER_FORK_ERROR_ARGS)
     ray = process.backend = backends.load_ray_backend()
     ray.connect(address, path, options.cold_storage_location, dashboard=options.dashboard)

@@ -125,9 +125,8 @@ def iterate_async_generator_blocking(results: AsyncGenerator[_ResultT]) -> Gener
         return []
 
     async def close() -> None:
-        with contextlib.suppress(
-            RuntimeError
-        ):  # an interrupt has cancelled a step, which is still cleaning up
+        # An interrupt has cancelled a step, which is still cleaning up.
+        with contextlib.suppress(RuntimeError):
             await results.aclose()
 
     try:

@@ -58,9 +58,8 @@ def serve_locally(
         await server.serve(bound, on_ready)
 
     check_options(options)
-    signal.signal(
-        signal.SIGTERM, signal.default_int_handler
-    )  # uvicorn raises the signal again when it has stopped
+    # uvicorn raises the signal again when it has stopped.
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
         with open_listening_socket(options) as bound, api.local(data_dir), suppress(KeyboardInterrupt):
             for name in databases:

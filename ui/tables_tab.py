@@ -207,9 +207,8 @@ class TablesTab:
                 return
             if len(found) <= ROWS_PER_PAGE:
                 self._total_row_count = offset + len(found)
-            elif self._total_row_count is not None and self._total_row_count < offset + len(
-                found
-            ):  # the table has grown
+            elif self._total_row_count is not None and self._total_row_count < offset + len(found):
+                # The table has grown.
                 self._total_row_count = None
         split = len(table.key_columns)
         has_more = len(found) > ROWS_PER_PAGE

@@ -192,9 +192,8 @@ def restore(
     directory = DataDirectory(path)
     own = cold_location.choose_cold_storage_address(directory, cold)
     held = directory.read_contents()
-    if (
-        held.system_record is None and not held.journals
-    ):  # otherwise `recover` resumes, or reports why it cannot
+    # If the directory holds data, `recover` resumes, or reports why it cannot.
+    if held.system_record is None and not held.journals:
         source = _open_backup_store(place)
         owner = marker.read_store_owner(source)
         marker.check_jurisdiction(source, owner, "")

@@ -351,9 +351,8 @@ def _start_cluster(
                 step(f"connecting to the Ray cluster at {existing}")
                 return ClusterFile(existing, "", ())
             step("starting a Ray head node")
-            DataDirectory(
-                path
-            ).wait_until_journals_unlocked()  # a cluster that holds them keeps its cluster.json
+            # A cluster that holds them keeps its cluster.json.
+            DataDirectory(path).wait_until_journals_unlocked()
             found = start_ray_head_node(path, dashboard)
             undo.callback(_stop_head_and_remove_cluster_file, path, found)
             system.write_cluster_file(path, msgspec.structs.replace(found, starting=True))
@@ -568,9 +567,8 @@ def wait_for_processes_to_exit(pids: list[int], seconds: float) -> bool:
     while time.monotonic() < deadline:
         if not any(processes.find_process(pid) for pid in pids):
             return True
-        time.sleep(
-            PROCESS_POLL_INTERVAL_SECONDS
-        )  # poll, because `waitpid` works only for children of this process
+        # Poll, because `waitpid` works only for children of this process.
+        time.sleep(PROCESS_POLL_INTERVAL_SECONDS)
     return False
 
 

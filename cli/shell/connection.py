@@ -164,9 +164,8 @@ class ShellConnection:
         self._interrupted_outcome = InterruptOutcome.CANCELLED
         try:
             with suppress(Error):
-                self.fetch_rows(
-                    "SELECT 1"
-                )  # a session's next query waits for the outcome of the previous one
+                # A session's next query waits for the outcome of the previous one.
+                self.fetch_rows("SELECT 1")
         except KeyboardInterrupt:
             return outcome
         return self._outcome_of_interrupted_write() if outcome is InterruptOutcome.UNKNOWN else outcome

@@ -69,9 +69,8 @@ def split_script(lines: Iterable[str]) -> Iterator[StatementOrDotCommand]:
                 "characters",
                 "Split the statement, or check it for an unclosed quote or comment.",
             )
-        if (
-            is_empty_sql(pending) and find_statement_end_offset(f"{pending}\n;") is not None
-        ):  # no comment is open
+        if is_empty_sql(pending) and find_statement_end_offset(f"{pending}\n;") is not None:
+            # No comment is open.
             pending = ""
     pending, first = yield from _split_off_complete_statements(pending, first)
     if pending:

@@ -133,9 +133,8 @@ class TransactionExecutor:
             if self._sent_query_count or self.has_ended or self._abort_error:
                 await self.run_query(Mode.COMMIT, (Statement("COMMIT"),), seconds)
         finally:
-            if (
-                not self._is_commit_sent
-            ):  # the transaction was already lost, or the commit timed out before it was sent
+            if not self._is_commit_sent:
+                # The transaction was already lost, or the commit timed out before it was sent.
                 self._send_rollback()
             self.has_ended = True
             self._release_connection()
@@ -247,9 +246,8 @@ class TransactionExecutor:
         except Invalid:
             self._abort_error = None
             self._has_applied_writes = False
-            if (
-                reply is None and self._sent_query_count == 1
-            ):  # nothing was sent, so the next query begins the transaction
+            if reply is None and self._sent_query_count == 1:
+                # Nothing was sent, so the next query begins the transaction.
                 self._sent_query_count = 0
             raise
         except Error as error:

@@ -70,9 +70,8 @@ def actor_query_rates(
         if one.role in ("primary", "replica", "host") and one.actor != REGISTRY_ACTOR_NAME:
             old = earlier.get((one.actor, one.pid), one.work)
             new = one.work
-            if (
-                new.queries < old.queries or new.refused < old.refused
-            ):  # a hosted primary or replica restarted in the same process
+            if new.queries < old.queries or new.refused < old.refused:
+                # A hosted primary or replica restarted in the same process.
                 old = new
             did = (
                 new.queries - old.queries, new.seconds - old.seconds, new.rows_read - old.rows_read,

@@ -148,9 +148,8 @@ class Statement(BlockingHandle):
             assert result.meta.changes == 2
             ```
         """
-        text = build_executemany_statement(
-            self.sql, rows
-        )  # on this thread, because a generator may itself run queries
+        # On this thread, because a generator may itself run queries.
+        text = build_executemany_statement(self.sql, rows)
         if not text.rows:
             return empty_result()
         asked = self._run_blocking(partial(self._run_query_async, Mode.MANY, (text,)), timeout)
@@ -270,9 +269,8 @@ class Statement(BlockingHandle):
 
     def _execute(self, timeout: float | None) -> TimedQueryResponse:
         """Run the statement on this thread if it is a fast read, and on the background loop otherwise."""
-        seconds = (
-            self._seconds if timeout is None else self._resolve_timeout(timeout)
-        )  # saves two calls per read
+        # Saves two calls per read.
+        seconds = self._seconds if timeout is None else self._resolve_timeout(timeout)
         began = boottime()
         return self._inner.read(seconds) or self._run_blocking(
             self._inner.ask, max(MIN_TIMEOUT_SECONDS, seconds - (boottime() - began))

@@ -108,9 +108,8 @@ class Transaction(BlockingQueryMethods):
         Raises:
             TransactionLost: The transaction is speculative, and what it read may have been lost.
         """
-        if (
-            background.is_caller_on_loop_thread
-        ):  # called by a finalizer, which can interrupt any code on the loop
+        if background.is_caller_on_loop_thread:
+            # Called by a finalizer, which can interrupt any code on the loop.
             background.loop.call_soon(self._async_transaction.leave)
             return
         executor = self._async_transaction.executor
@@ -119,9 +118,8 @@ class Transaction(BlockingQueryMethods):
             background.run(
                 self._async_transaction.rollback(), seconds + limits.SYNC_CALL_WAIT_PAST_TIMEOUT_SECONDS
             )
-        except (
-            OutcomeUnknown
-        ) as error:  # the loop is blocked or has ended; without COMMIT, nothing is applied
+        except OutcomeUnknown as error:
+            # The loop is blocked or has ended; without COMMIT, nothing is applied.
             call_soon_in_background(self._async_transaction.leave)
             reraise_if_from_signal_handler(error)
             if seconds:

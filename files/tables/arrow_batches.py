@@ -41,9 +41,8 @@ from raylite.protocol.errors import ParameterError
 if TYPE_CHECKING:
     import pandas as pd
 
-arrow_compute: Any = (
-    pyarrow.compute
-)  # its functions are generated, and their stubs accept few of the types that they do
+# Its functions are generated, and their stubs accept few of the types that they do.
+arrow_compute: Any = pyarrow.compute
 
 _MAX_EXACT_INTEGER_DIGITS: Final = 18
 _TIME_UNITS_PER_SECOND: Final = {"s": 1.0, "ms": 1e3, "us": 1e6, "ns": 1e9}
@@ -363,9 +362,8 @@ def _times_to_text(name: str, column: Any) -> Any:
 
 def normalize_time_text(name: str, times: Any) -> Any:
     """Strip trailing zeros from times that Arrow formatted as text. Raise `ParameterError` if one is out of range."""
-    if arrow_compute.any(
-        arrow_compute.starts_with(times, "<")
-    ).as_py():  # Arrow writes a message in place of the date
+    if arrow_compute.any(arrow_compute.starts_with(times, "<")).as_py():
+        # Arrow writes a message in place of the date.
         raise _unconvertible_column_error(name, "a date or time is out of range")
     return arrow_compute.replace_substring_regex(times, _TRAILING_ZEROS_PATTERN, r"\1")
 

@@ -166,9 +166,8 @@ def _profile_columns_and_spool_cells(
         def profile_and_spool(block: list[Any]) -> None:
             for column, cells in zip(columns, block, strict=True):
                 column.observe_cells(_nullify_empty_text(cells) if reader.is_every_field_quoted else cells)
-            with translate_temp_file_os_errors(
-                path
-            ):  # an OSError of the reader is about the user's file instead
+            # An OSError of the reader is about the user's file instead.
+            with translate_temp_file_os_errors(path):
                 writer.write_batch(pa.RecordBatch.from_arrays(block, schema=schema))
 
         pending: Future[None] | None = None

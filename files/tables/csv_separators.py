@@ -66,9 +66,8 @@ def _unambiguous_decimal_separator(column: ColumnProfile, delimiter: str) -> str
         return "." if column.has_cell_with_period or column.cells_with_comma_count else ""
     if not column.possible_number_formats <= DECIMAL_COMMA_FORMATS:
         return ""
-    if (
-        column.cells_with_comma_count
-    ):  # in a comma-separated file, a few cells such as "2,2" are more often lists
+    # In a comma-separated file, a few cells such as "2,2" are more often lists.
+    if column.cells_with_comma_count:
         is_proof = (
             delimiter != ","
             or column.has_cell_with_period

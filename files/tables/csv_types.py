@@ -96,9 +96,8 @@ class ColumnProfile:
         if self.must_be_numeric:
             self.possible_number_formats.remove(NumberFormat.HEX_BLOB)
         elif wanted is not None:
-            self.possible_number_formats = (
-                set()
-            )  # the cells are passed on as text, for `RowEncoder` to convert
+            # The cells are passed on as text, for `RowEncoder` to convert.
+            self.possible_number_formats = set()
         self.non_null_cell_count = self.cells_with_comma_count = self._row_count = self._missing_count = (
             self._number_like_count
         ) = 0

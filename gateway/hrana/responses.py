@@ -120,9 +120,8 @@ class Pipeline:
                     continue
                 try:
                     encoded = await self._encode_results([one.rows for one in outcome.values()])
-                except (
-                    Error
-                ) as error:  # the step has succeeded, so the conditions of later ones would mislead
+                except Error as error:
+                    # The step has succeeded, so the conditions of later ones would mislead.
                     raise after_earlier_steps(error, index) from None
                 for finished, result in zip(outcome, encoded, strict=True):
                     results[finished] = result

@@ -166,9 +166,8 @@ class HranaRoutes:
                     await send({"type": "http.response.body", "body": lines, "more_body": True})
 
         async with self._streams.use(entry):
-            with suppress(
-                RejectedRequest
-            ):  # a driver disconnects to skip rows, and then continues the stream
+            # A driver disconnects to skip rows, and then continues the stream.
+            with suppress(RejectedRequest):
                 await cancel_on_disconnect(access.request, send_entries())
         await send({"type": "http.response.body"})
 

@@ -92,9 +92,8 @@ class _Download(FileResponse):
             await self._access.check_again()
             await send(message)
 
-        with suppress(
-            Error
-        ):  # the server then closes the connection, so the client sees that the file is incomplete
+        # The server then closes the connection, so the client sees that the file is incomplete.
+        with suppress(Error):
             await super().__call__(scope, receive, send_if_permitted)
             self._export.is_downloaded = True
 

@@ -65,9 +65,8 @@ def browser_refusal(headers: Headers, origins: Collection[str], *, local: bool) 
             "the gateway runs without tokens, so the Host header must be localhost or a loopback address. "
             "Nothing was run."
         )
-    has_token = (
-        headers.get("authorization", "").lower().startswith("bearer ")
-    )  # a browser never adds one itself
+    # A browser never adds one itself.
+    has_token = headers.get("authorization", "").lower().startswith("bearer ")
     if origin in origins or (ANY_ORIGIN in origins and has_token):
         return ""
     # Browsers send Sec-Fetch-Site only over HTTPS and to loopback.

@@ -203,9 +203,8 @@ def replace_lone_surrogate_escapes(body: bytes) -> bytes | bytearray:
     # With escaped backslashes spelled as numbers, each remaining backslash starts an escape.
     body = body.replace(rb"\\", rb"\u005c")
     replaced = bytearray(body)
-    for start in range(
-        0, len(body), _SCAN_BLOCK_BYTES
-    ):  # one search of a large body would hold the GIL for seconds
+    # One search of a large body would hold the GIL for seconds.
+    for start in range(0, len(body), _SCAN_BLOCK_BYTES):
         stop = start + _SCAN_BLOCK_BYTES
         for found in _LONE_SURROGATE_ESCAPE.finditer(body, start, stop + _SURROGATE_PAIR_BYTES):
             if found.start() < stop:

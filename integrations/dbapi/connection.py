@@ -296,9 +296,8 @@ class Cursor(NotJsonEncodable):
     def _reset_result(self) -> None:
         self.description: tuple[ColumnDescription, ...] | None = None
         self.rowcount = -1
-        self._has_raw_text = (
-            self.connection.text_factory is not str
-        )  # the connection then asks for `raw_text`
+        # The connection then asks for `raw_text`.
+        self._has_raw_text = self.connection.text_factory is not str
         self._discard_rows()
 
     def _discard_rows(self) -> None:

@@ -139,9 +139,8 @@ def partly_committed_script_error(error: Error) -> Error:
     """Return the error for a script that failed after some of its statements were committed."""
     cause = error.__cause__.summary if isinstance(error.__cause__, own.Error) else error.message
     partly = own.PartlyApplied(type(error).__name__, cause, "The script's earlier commits remain in effect.")
-    text = (
-        error.message if isinstance(error, IntegrityError) else str(partly)
-    )  # programs parse these messages
+    # Programs parse these messages.
+    text = error.message if isinstance(error, IntegrityError) else str(partly)
     return type(error)(text, error.sqlite_errorcode, may_have_applied=True)
 
 

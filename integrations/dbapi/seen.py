@@ -28,9 +28,8 @@ class Seen:
     """
 
     def __init__(self) -> None:
-        self._lock = (
-            threading.RLock()
-        )  # reentrant, because a signal handler may use another connection meanwhile
+        # Reentrant, because a signal handler may use another connection meanwhile.
+        self._lock = threading.RLock()
         self.bookmark = ""
         self.unsure = 0
 

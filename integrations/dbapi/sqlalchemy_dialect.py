@@ -93,9 +93,8 @@ class RayliteDialect(SQLiteDialect):
         scheme = _SCHEMES_BY_DRIVER.get(url.drivername.partition("+")[2])
         has_stray_host = not scheme and (url.port or (url.database and url.host))
         if set(url.query) - set(_URL_OPTION_PARSERS) or url.username or url.password or has_stray_host:
-            shown = URL.create(
-                url.drivername, None, None, url.host, url.port, url.database
-            )  # without any token
+            # Without any token.
+            shown = URL.create(url.drivername, None, None, url.host, url.port, url.database)
             raise exc.ArgumentError(
                 f"{str(shown)!r} with these options is not a valid raylite URL. Use raylite:///NAME or "
                 "raylite+http://HOST:PORT/db/NAME, without a user or password. Give a token in RAYLITE_TOKEN or "

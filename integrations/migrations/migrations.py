@@ -279,9 +279,8 @@ async def apply_staged_migration(
     batch is retried as an import, which has a longer timeout and reports the line of an error. The unique
     index of the migrations table lets only one attempt take effect. See `apply_migration` for the result and errors.
     """
-    if (
-        migration.has_no_statements
-    ):  # not checked by `stage_migration_files`, because a blank file that is already applied does no harm
+    # Not checked by `stage_migration_files`, because a blank file that is already applied does no harm.
+    if migration.has_no_statements:
         raise ParameterError(
             f"the migration {migration.name!r} has no SQL statements",
             "Save its SQL, or delete the file. To record a migration that does nothing, write `SELECT 1;` in it.",

@@ -102,9 +102,8 @@ class StagingTable:
         """
         chosen = {one.attempt_id: one for one in receipts}.values()
         encoder = RowEncoder(self.target_table, self.load_options)
-        for receipt in [
-            one for one in chosen if one.row_count
-        ] or chosen:  # the types of an empty block are arbitrary
+        # The types of an empty block are arbitrary.
+        for receipt in [one for one in chosen if one.row_count] or chosen:
             encoder.register_source_columns(receipt.value_kinds_by_column)
         columns = encoder.column_types()
         staged = StagingTableRowChunks(self.name, {one.attempt_id: one.chunk_count for one in chosen})

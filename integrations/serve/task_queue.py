@@ -83,9 +83,8 @@ class TaskQueue(TaskProcessorAdapter):
         self._config = config
         self._handlers_by_task_name = dict[str, Callable[..., Any]]()
         self._worker_threads: list[threading.Thread] = []
-        self._stop_event = (
-            threading.Event()
-        )  # each set of workers has its own event, so stopped workers stay stopped
+        # Each set of workers has its own event, so stopped workers stay stopped.
+        self._stop_event = threading.Event()
 
     def initialize(self, consumer_concurrency: int = 1) -> None:
         """Connect to the database, and create the database and its task table if necessary.

@@ -130,9 +130,8 @@ class ReadRequest(QueryRequest):
         self._is_cancelled = True
         if self._resent_write is not None:
             self._resent_write.cancel()
-        elif (
-            self._query.watch is None or not self._query.watch.last_seen_bookmark
-        ):  # a waiting poll has nothing to interrupt
+        elif self._query.watch is None or not self._query.watch.last_seen_bookmark:
+            # A waiting poll has nothing to interrupt.
             super().cancel()
 
     async def cancel_and_stop_retries(self) -> None:
@@ -276,9 +275,8 @@ class ReadRequest(QueryRequest):
 
     def _should_retry(self, error: Error, *, has_next: bool) -> bool:
         """Return whether to retry the read after an error. `has_next` is true if another actor remains to be tried."""
-        if isinstance(
-            error, OutcomeUnknown
-        ):  # only a response was lost, here or between a replica and the primary
+        if isinstance(error, OutcomeUnknown):
+            # Only a response was lost, here or between a replica and the primary.
             return True
         if has_next and isinstance(error, Corrupt | Unavailable) and not isinstance(error, NoQuorum):
             return True

@@ -302,10 +302,8 @@ class QueryRequest(abc.ABC):
         database_name = self._routing_state.database_name
         try:
             route = await self._routing_state.route_directory.get_route(database_name)
-        except (
-            Unavailable,
-            OutcomeUnknown,
-        ) as error:  # the unknown outcome is that of a wake-up, not of this query
+        except (Unavailable, OutcomeUnknown) as error:
+            # The unknown outcome is that of a wake-up, not of this query.
             self._last_error = error
             return
         if route.database_id == self._query.database:
@@ -338,9 +336,8 @@ class QueryRequest(abc.ABC):
         seconds = RETRY_BACKOFF.delay_seconds(failures, machine.current_machine.random())
         if self._seconds_left() <= seconds:
             raise self._no_time_to_retry_error()
-        if isinstance(
-            self._last_error, _ERRORS_REPORTED_AS_TIMEOUT
-        ):  # the database may have hibernated or moved
+        if isinstance(self._last_error, _ERRORS_REPORTED_AS_TIMEOUT):
+            # The database may have hibernated or moved.
             self._was_unreachable = True
             await self._routing_state.route_directory.wait_for_route_change(
                 self._routing_state.database_name, self._route, seconds

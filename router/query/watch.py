@@ -40,9 +40,8 @@ async def send_long_poll(router: Router, query: Query) -> tuple[Answer, int]:
             if isinstance(reply.answer, Answer):
                 return reply.answer, attempts
             raise error_from_failure(reply.answer)
-        except (
-            _TRANSIENT_ERRORS
-        ):  # a read gives up early on overload or a lost quorum, but a watcher has time
+        except _TRANSIENT_ERRORS:
+            # A read gives up early on overload or a lost quorum, but a watcher has time.
             pause = RETRY_BACKOFF.delay_seconds(failures, machine.current_machine.random())
             if (left := deadline - boottime() - pause) < limits.RETRY_DELAY_SECONDS:
                 raise

@@ -63,9 +63,8 @@ class ClientTransport:
         self._replica_starter = ReplicaStartRequester(peers.call)
         self._connection_pool = ConnectionPool(settings, region, peers, self._route_cache.round_trip_samples)
         self._local_replicas = LocalReplicaReaders(settings, routing, region, peers.call)
-        self.local_replica_file = (
-            self._local_replicas.get
-        )  # bound here, which saves a call in every in-process read
+        # Bound here, which saves a call in every in-process read.
+        self.local_replica_file = self._local_replicas.get
         self._cancellations: set[asyncio.Task[None]] = set()
         self._pid = os.getpid()
 

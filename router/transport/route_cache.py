@@ -50,9 +50,8 @@ class RouteCache:
         record.is_recently_used = True
         ranked = self.ranked_routes_by_database
         route = ranked[name] = self._build_ranked_route(entry, record.health_by_actor)
-        if (
-            changes != self._invalidation_count
-        ):  # the event loop may have invalidated the route before it was stored
+        if changes != self._invalidation_count:
+            # The event loop may have invalidated the route before it was stored.
             ranked.pop(name, None)
         return route
 

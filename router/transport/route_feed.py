@@ -46,9 +46,8 @@ class RouteSubscription:
         if self._id:  # otherwise all names are sent once there is one
             self._unsent[name] = None
             self._names_changed.set()
-            if len(self._unsent) > 2 * len(
-                self._names
-            ):  # the routing actor is down: start again when it is back
+            if len(self._unsent) > 2 * len(self._names):
+                # The routing actor is down: start again when it is back.
                 self._id = ""
                 self._unsent = {}
 

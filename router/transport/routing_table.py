@@ -163,9 +163,8 @@ class RoutingTableWatcher:
         record = self._get_or_create_route_record(name)
         now = self._loop.time()
         if record.route is None and had_route and now >= record.may_skip_backoff_again_at:
-            record.may_skip_backoff_again_at = (
-                now + MIN_ROUTE_RECHECK_INTERVAL_SECONDS
-            )  # the route has just been withdrawn, so `get_route` wakes it
+            # The route has just been withdrawn, so `get_route` wakes it.
+            record.may_skip_backoff_again_at = now + MIN_ROUTE_RECHECK_INTERVAL_SECONDS
             return
         self._recheck_route_with_registry(name, record)
         await asyncio.wait([self._next_route_change_future(record)], timeout=seconds)
@@ -184,9 +183,8 @@ class RoutingTableWatcher:
         if record.route is None or self._lookup_budget.admit_unresponsive_primary_report(
             record.route.primary, self._loop.time()
         ):
-            await asyncio.wait(
-                [self._start_or_join_registry_lookup(name, record)]
-            )  # the database may be hibernating
+            # The database may be hibernating.
+            await asyncio.wait([self._start_or_join_registry_lookup(name, record)])
             await self._actor_client.report_primary_missing(name)
 
     async def close(self) -> None:
@@ -217,9 +215,8 @@ class RoutingTableWatcher:
             while len(self._recently_used) >= MAX_CACHED_ROUTES_PER_CLIENT // 2:
                 self._evictable.append(name := self._recently_used.popleft())
                 self.route_records_by_name[name].is_recently_used = False
-                self._notify_route_change_listeners(
-                    name
-                )  # the next query ranks the route again, and so marks it as used
+                # The next query ranks the route again, and so marks it as used.
+                self._notify_route_change_listeners(name)
             if len(self.route_records_by_name) < MAX_CACHED_ROUTES_PER_CLIENT:
                 return
             record = self.route_records_by_name[name := self._evictable.popleft()]
@@ -350,9 +347,8 @@ class RoutingTableWatcher:
             record.routing_actor_update_count > 0 and record.last_route_from_routing_actor == route
         )
         record.routing_actor_contradicts_registry = False
-        if (
-            record.routing_actor_update_count and not record.is_confirmed_by_routing_actor
-        ):  # the response may be the older of the two
+        if record.routing_actor_update_count and not record.is_confirmed_by_routing_actor:
+            # The response may be the older of the two.
             self._schedule_route_conflict_check(name)
         self._set_route(name, record, route)
 
@@ -426,10 +422,8 @@ class RoutingTableWatcher:
                 self._schedule_route_conflict_check(name)
             await asyncio.sleep(MIN_ROUTE_RECHECK_INTERVAL_SECONDS)
             return
-        if before == (
-            record.registry_responded_at,
-            record.routing_actor_update_count,
-        ):  # otherwise the newer event has decided
+        # If either has changed meanwhile, the newer event has decided.
+        if before == (record.registry_responded_at, record.routing_actor_update_count):
             self._apply_registry_route(name, record, route)
             self._conflict_checks.pop(name, None)
 

@@ -86,9 +86,8 @@ class MultiplexedChannel(asyncio.Transport):
         self.channel_number = number
         self.buffered_bytes = 0
         self._multiplexer = shared_socket
-        self._send_backlog: deque[memoryview] | None = (
-            None  # an empty deque is larger than the rest of a channel
-        )
+        # An empty deque is larger than the rest of a channel.
+        self._send_backlog: deque[memoryview] | None = None
         self._backlog_offset = 0
         self._send_credit_bytes = FLOW_CONTROL_WINDOW_BYTES
         self._owed_credit_bytes = 0

@@ -72,9 +72,8 @@ class _RequestPickler(cloudpickle.Pickler):
             return _rebuild_lru_cache, (value.__wrapped__, parameters["maxsize"], parameters["typed"])
         else:
             reduced = self._reduce_by_value(value, module)
-        if (
-            isinstance(value, type) and isinstance(reduced, tuple) and len(reduced) > 2
-        ):  # a class with its content
+        if isinstance(value, type) and isinstance(reduced, tuple) and len(reduced) > 2:
+            # A class with its content.
             token = _uuid_by_pickled_class.setdefault(value, uuid.uuid4().hex)
             _pickled_class_by_uuid[token] = value
             return _rebuild_unpickled_class, (token, *reduced[:2]), *reduced[2:]

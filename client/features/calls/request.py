@@ -72,9 +72,8 @@ class RemoteFunctionCall:
         try:
             self._pickled = self._pickle_function_cached(function, id(getattr(inner, "__code__", None)))
             self._pickled_arguments = self._pickle_arguments(arguments, with_own_code=True)
-        except (
-            _UnpicklableError
-        ):  # such as a global lock, which is no obstacle if the node can import the module
+        except _UnpicklableError:
+            # Such as a global lock, which is no obstacle if the node can import the module.
             try:
                 self._pickled = self._pickle_function(function, with_own_code=False)
                 self._pickled_arguments = self._pickle_arguments(arguments, with_own_code=False)

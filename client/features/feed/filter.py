@@ -52,7 +52,6 @@ class TableFilter:
     def _is_from_selected_table(self, change: Change) -> bool:
         if not self._names or casefold_table_name(change.table) in self._names:
             return True
-        former = (
-            change.old["name"] if change.op == "schema" and change.old else None
-        )  # it differs in a rename
+        # The former name differs in a rename.
+        former = change.old["name"] if change.op == "schema" and change.old else None
         return isinstance(former, str) and casefold_table_name(former) in self._names

@@ -166,9 +166,8 @@ class FeedReader:
                 break
             if answer.primary or not isinstance(self._query_executor, SessionExecutor):
                 raise ChangeCursorError(str(cursor), reason)
-            self._query_executor.require_bookmark(
-                FIRST_PRIMARY
-            )  # the replica may not have reached the cursor yet
+            # The replica may not have reached the cursor yet.
+            self._query_executor.require_bookmark(FIRST_PRIMARY)
         if not self._follows:
             self._end_position = min(self._end_position, newest)
         changes = self._decode_page([row for row in rows if row.position <= self._end_position])

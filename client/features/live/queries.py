@@ -79,9 +79,8 @@ class LiveQueryPoller:
         self._timeout_seconds = seconds
         self._last_seen_bookmark = ""
         self._query = session.build_read_query(statement, seconds)
-        if not _LAST_ROWID_OR_CHANGES_PATTERN.search(
-            statement.sql
-        ):  # different counters would keep sessions from sharing runs
+        # Different counters would keep sessions from sharing runs.
+        if not _LAST_ROWID_OR_CHANGES_PATTERN.search(statement.sql):
             self._query = replace(self._query, recalls=None)
 
     async def wait_for_changed_result(self, idle_seconds: float) -> TimedQueryResponse | None:
@@ -116,9 +115,8 @@ class LiveQueryPoller:
             if boottime() >= until:
                 if not after or max(answer.bookmark, query.bookmark) <= answer.next_poll_bookmark:
                     return None
-                self._last_seen_bookmark = (
-                    ""  # no run has seen the latest commit yet, so one last run decides
-                )
+                # No run has seen the latest commit yet, so one last run decides.
+                self._last_seen_bookmark = ""
 
     def mark_result_consumed(self, asked: TimedQueryResponse) -> str:
         """Mark a result as delivered to the consumer, and return the result's bookmark. Any thread may call this."""

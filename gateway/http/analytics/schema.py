@@ -93,9 +93,8 @@ def _resolve_groups(
     if type(limit) is not int or not 0 <= limit <= limits.GRAPHQL_GROUPS:
         raise ParameterError(f"limit must be an integer from 0 to {limits.GRAPHQL_GROUPS:,}")
     selected = [
-        dataset.groups[group.name.value].get(
-            leaf.name.value, dataset.count
-        )  # the default is for `__typename`
+        # The default is for `__typename`.
+        dataset.groups[group.name.value].get(leaf.name.value, dataset.count)
         for node in info.field_nodes
         for group in _subfields(node.selection_set, info.fragments, set())
         for leaf in _subfields(group.selection_set, info.fragments, set())

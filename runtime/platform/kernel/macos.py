@@ -53,9 +53,8 @@ def raise_open_file_limit() -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = _OPEN_MAX if hard == resource.RLIM_INFINITY else min(_OPEN_MAX, hard)
     if soft != resource.RLIM_INFINITY and soft < wanted:
-        with suppress(
-            ValueError, OSError
-        ):  # `kern.maxfilesperproc` is lower, and hosts then hold fewer guests
+        # `kern.maxfilesperproc` is lower, and hosts then hold fewer guests.
+        with suppress(ValueError, OSError):
             resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 
 
