@@ -46,7 +46,6 @@ class LogReader:
             self._file = self._path.open("rb")
 
     def close(self) -> None:
-        """Close the file."""
         self._file.close()
 
     def _is_rotated(self) -> bool:

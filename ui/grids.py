@@ -184,7 +184,6 @@ class SqliteRowsGrid(Grid):
         self.set_rows(self._encode_rows_for_browser(rows))
 
     def scroll_to_top(self) -> None:
-        """Scroll the grid to its first row."""
         if self._rows:
             self.ag_grid_element.run_grid_method("ensureIndexVisible", 0)
 

@@ -97,10 +97,6 @@ class PrimaryExecutor:
     def try_read_on_calling_thread(
         self, mode: Mode, statements: tuple[Statement, ...], seconds: float
     ) -> TimedQueryResponse | None:
-        """Try to run a fast read on the primary from the calling thread.
-
-        See `QueryExecutor.try_read_on_calling_thread`.
-        """
         if self.at or not seconds:
             return None
         query = Query(self.database_id, mode, statements, "", seconds, primary=True, expect_read=True)

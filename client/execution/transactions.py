@@ -195,7 +195,6 @@ class TransactionExecutor:
         reply.add_done_callback(lambda reply: reply.cancelled() or reply.exception())
 
     def _build_next_query(self, mode: Mode, statements: tuple[Statement, ...], seconds: float) -> Query:
-        """Build the transaction's next query."""
         seen = self._session.state.text
         step = self._sent_query_count
         self._sent_query_count += 1

@@ -118,7 +118,6 @@ class CsvCellReader:
         lines.skip_lines(layout.preamble_line_count)
 
     def read_header(self) -> list[str]:
-        """Read the names of the columns."""
         for cells, text, _ in self._parse_lines([self._lines.next_line()]):
             quoted = self._find_quoted_cells(cells, text)
             names = cells[: self._layout.column_count]

@@ -46,7 +46,6 @@ class CsvWriter:
         self.write([columns])
 
     def write(self, rows: Rows) -> None:
-        """Write one line for each row."""
         lines = map(self._dialect.format_row, rows)
         delimiter = self._dialect.delimiter
         # Readers skip a row in which every field is empty.
@@ -75,7 +74,6 @@ class JsonWriter:
         self._has_written_rows = False
 
     def write(self, rows: Rows) -> None:
-        """Write one JSON object for each row."""
         objects = [dict(zip(self._column_names, map(_to_json_value, row), strict=True)) for row in rows]
         if self._as_lines:
             self._file.write(msgspec.json.Encoder().encode_lines(objects))

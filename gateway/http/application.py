@@ -55,7 +55,6 @@ class D1Application(FastAPI):
         self.router.routes.extend(routes)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Handle one ASGI request."""
         for route in self.routes_bypassing_middleware if scope["type"] == "http" else ():
             match, child_scope = route.matches(scope)
             if match is Match.FULL:

@@ -82,7 +82,6 @@ class D1BindingRoutes:
         return [Route(path, self, methods=["POST"]) for path in paths]
 
     async def __call__(self, scope: Connection, receive: Receive, send: Send) -> None:
-        """Handle one ASGI request."""
         response = await self._handle_request(Request(scope, receive, send))
         await response(scope, receive, send)
 

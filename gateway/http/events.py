@@ -92,7 +92,6 @@ class EventStreamRoutes:
         self._is_stopping = is_stopping
 
     def register(self, endpoints: EndpointRegistry) -> None:
-        """Register the `watch` and `changes` endpoints."""
         for method, name, endpoint in (
             ("GET", "watch", self.watch),
             ("POST", "watch", self.watch_with_body),

@@ -109,7 +109,6 @@ class ExportRoutes:
         )
 
     def register(self, endpoints: EndpointRegistry) -> None:
-        """Register the export endpoints."""
         endpoints.add(
             "POST",
             f"{DATABASE_URL_PATH}/export",

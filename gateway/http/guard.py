@@ -66,7 +66,6 @@ class BufferedRequest(Request):
         self._buffered_body = body
 
     async def body(self) -> bytes:
-        """Return the buffered request body."""
         return self._buffered_body
 
     async def json(self) -> Any:

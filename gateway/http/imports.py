@@ -124,7 +124,6 @@ class ImportRoutes:
         )
 
     def register(self, endpoints: EndpointRegistry) -> None:
-        """Register the import endpoints."""
         answers = Answered[ImportState | UploadPlace]
         endpoints.add("POST", f"{DATABASE_URL_PATH}/import", self.import_database, Rules.IMPORT, answers)
         endpoints.add(

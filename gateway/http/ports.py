@@ -182,7 +182,6 @@ class AllowAllAuthorizer:
     """
 
     async def check(self, token: str, scope: Scope, database: str) -> Leave:
-        """Grant access to every request."""
         return Leave(database)
 
     async def who(self, token: str) -> str:

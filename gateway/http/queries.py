@@ -59,7 +59,6 @@ class QueryRoutes:
         self._leftover_pragmas = LeftoverPragmas()
 
     def register(self, endpoints: EndpointRegistry) -> None:
-        """Register the `query` and `raw` endpoints."""
         endpoints.add(
             "POST", f"{DATABASE_URL_PATH}/query", self.query, Rules.QUERY, Answered[list[QueryResult]]
         )

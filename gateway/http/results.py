@@ -80,7 +80,6 @@ class JsonResponse(Response):
         self.init_headers({**(headers or {}), "content-length": str(sum(map(len, self._parts)))})
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Send the response."""
         try:
             await send(
                 {"type": "http.response.start", "status": self.status_code, "headers": self.raw_headers}

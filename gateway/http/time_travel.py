@@ -31,7 +31,6 @@ class TimeTravelRoutes:
         self._database_manager = management
 
     def register(self, endpoints: EndpointRegistry) -> None:
-        """Register the Time Travel endpoints."""
         endpoints.add_operation(ops.GetBookmark, self.get_bookmark, Answered[Moment])
         endpoints.add_operation(ops.Restore, self.restore, Answered[Restored])
 

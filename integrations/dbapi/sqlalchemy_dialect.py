@@ -80,7 +80,6 @@ class RayliteDialect(SQLiteDialect):
 
     @classmethod
     def import_dbapi(cls) -> DBAPIModule:
-        """Return the DB-API module."""
         return cast("DBAPIModule", dbapi)
 
     @classmethod
@@ -127,7 +126,6 @@ class RayliteDialect(SQLiteDialect):
         return ["SERIALIZABLE", "AUTOCOMMIT"]
 
     def get_isolation_level(self, dbapi_connection: DBAPIConnection) -> Any:
-        """Return the connection's isolation level."""
         return (
             "AUTOCOMMIT"
             if cast("dbapi.Connection", dbapi_connection).isolation_level is None
@@ -135,7 +133,6 @@ class RayliteDialect(SQLiteDialect):
         )
 
     def set_isolation_level(self, dbapi_connection: DBAPIConnection, level: IsolationLevel) -> None:
-        """Set the connection's isolation level."""
         cast("dbapi.Connection", dbapi_connection).isolation_level = None if level == "AUTOCOMMIT" else ""
 
     def detect_autocommit_setting(self, dbapi_conn: DBAPIConnection) -> bool:

@@ -65,7 +65,6 @@ class FanOutSummary(msgspec.Struct):
         self.encoded_errors_by_database[database] = encode(error)
 
     def merge(self, other: FanOutSummary) -> None:
-        """Add another summary to this one."""
         self.rows += other.rows
         self.encoded_errors_by_database |= other.encoded_errors_by_database
         for name, found in other.columns.items():

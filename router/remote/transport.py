@@ -70,7 +70,6 @@ class GatewayTransport:
         self._cancellations: set[asyncio.Task[None]] = set()
 
     async def send_query(self, actor: str, query: Query, seconds: float) -> Answer | Failure:
-        """Send one attempt at a query. See `Transport.send_query`."""
         if type(query) not in (Query, SpeculativeQuery):
             raise NotAllowed(
                 "`call` on a database that was opened by URL",
@@ -133,7 +132,6 @@ class GatewayTransport:
     async def send_transfer_request(
         self, actor: str, request: TransferRequest, seconds: float
     ) -> TransferReply | None:
-        """Send one request of a cursor, import or export. See `Transport.send_transfer_request`."""
         message = x.Transfer.from_message(request, actor, seconds)
         seconds += limits.CLIENT_WAIT_PAST_TIMEOUT_SECONDS
         response = await _call(self._gateway, self._name, message, x.Transfer, seconds)
@@ -165,7 +163,6 @@ class GatewayTransport:
         return self._route
 
     async def wait_for_route_change(self, name: str, failed: DatabaseRoute | None, seconds: float) -> None:
-        """Wait before a retry."""
         await asyncio.sleep(seconds)
 
     def send_if_connected(self, actor: str, query: Query) -> asyncio.Future[Answer | Failure]:

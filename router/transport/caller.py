@@ -69,7 +69,6 @@ class ClientTransport:
         self._pid = os.getpid()
 
     async def send_query(self, actor: str, query: Query, seconds: float) -> Answer | Failure:
-        """Send a query and return the actor's response."""
         if self._is_direct:
             answer = await (await self._connection_pool.acquire(actor, seconds)).request(query, seconds)
         else:

@@ -165,7 +165,6 @@ class ConnectionPool:
         return pool.borrow() if pool else None
 
     async def close(self) -> None:
-        """Close all connections."""
         for task in (*self._ping_tasks,):
             task.cancel()
         dials = list(self._dial_tasks.values())

@@ -195,7 +195,6 @@ class ChildProcess:
 
     @property
     def pid(self) -> int:
-        """The child's process id."""
         return self._process.pid
 
     def send(self, data: bytes | bytearray | memoryview) -> int:
@@ -216,7 +215,6 @@ class ChildProcess:
         raise EOFError
 
     def is_alive(self) -> bool:
-        """Return whether the child is still running."""
         return self._process.poll() is None
 
     def resident_bytes(self) -> int:

@@ -74,7 +74,6 @@ class Machine:
         return lock
 
     def new_condition(self) -> threading.Condition:
-        """Return a new condition variable."""
         return threading.Condition()
 
     def new_thread_safe_queue(self) -> queue.SimpleQueue[Any]:
@@ -90,7 +89,6 @@ class Machine:
         fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
 
     def unlock_file(self, descriptor: int) -> None:
-        """Release a file's lock."""
         fcntl.flock(descriptor, fcntl.LOCK_UN)
 
     def fsync_file_data(self, descriptor: int) -> None:

@@ -107,7 +107,6 @@ class FrameParser:
         self._parse_offset = 0
 
     def feed(self, data: bytes) -> None:
-        """Add received bytes to the buffer."""
         if self._parse_offset == len(self._received_bytes):
             self._received_bytes = data
             self._parse_offset = 0

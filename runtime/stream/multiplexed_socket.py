@@ -91,7 +91,6 @@ class MultiplexedSocket(asyncio.Protocol):
 
     @property
     def channel_count(self) -> int:
-        """The number of open channels."""
         return len(self._channels)
 
     async def open_channel(
@@ -158,7 +157,6 @@ class MultiplexedSocket(asyncio.Protocol):
         self._transport.abort()
 
     async def wait_closed(self) -> None:
-        """Return when the socket has closed."""
         await asyncio.shield(self._closed)
 
     # Called by channels and the write batcher

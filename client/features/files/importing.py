@@ -204,7 +204,6 @@ class Importer:
             await asyncio.gather(asked, return_exceptions=True)
 
     def _file_size_and_digest(self, path: Path) -> tuple[int, str]:
-        """Return the file's size and digest."""
         with translate_temp_file_os_errors(path):
             return path.stat().st_size, compute_file_digest(path, self._stop.raise_if_cancelled_or_expired)
 

@@ -39,7 +39,6 @@ class GraphqlRoutes:
         self._authorizer = authorizer
 
     def register(self, endpoints: EndpointRegistry) -> None:
-        """Register the endpoint."""
         endpoints.add(
             "POST",
             "/graphql",
