@@ -128,7 +128,8 @@ class SystemMonitor:
         with suppress(Error, TimeoutError):  # `poll_once` reports that the registry does not respond
             async with asyncio.timeout(limits.ACTOR_CALL_TIMEOUT_SECONDS):
                 entries = (await self._admin.send(listing)).databases
-        entries, has_more = entries[:DATABASES_PER_PAGE], len(entries) > DATABASES_PER_PAGE
+        has_more = len(entries) > DATABASES_PER_PAGE
+        entries = entries[:DATABASES_PER_PAGE]
         sampled = [
             one
             for one in (self.query_load_history[-1].query_rates_per_actor if self.query_load_history else ())

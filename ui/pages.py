@@ -107,7 +107,8 @@ class WebPages:
             ui.space()
             previous, following = (ui.button(title).props("flat no-caps") for title in ("Previous", "Next"))
         grid = Grid(DATABASE_LIST_GRID_COLUMNS, "No databases found", **{":getRowId": "p => p.data.database"})
-        starts, next_after = [""], ""  # the name after which each page up to the shown one starts
+        starts = [""]  # the name after which each page up to the shown one starts
+        next_after = ""
 
         async def show() -> None:
             nonlocal next_after

@@ -95,10 +95,8 @@ class SqlTab:
 
     def _set_results(self, results: list[Result], bookmark: str) -> None:
         """Show the last statement result that has columns, and list the other such results in a drop-down menu."""
-        self._results, self._summary_label.text = (
-            results,
-            _summarize_results(results, bookmark) if results else "",
-        )
+        self._summary_label.text = _summarize_results(results, bookmark) if results else ""
+        self._results = results
         options = {
             index: f"Statement {index + 1}: {count_with_noun(len(one.rows), 'row')}"
             for index, one in enumerate(results)

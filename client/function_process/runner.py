@@ -186,7 +186,8 @@ class FunctionRunner:
 
     def _call_function(self, invoke: RunFunctionRequest, executor: FunctionQueryExecutor) -> bytes:
         try:
-            loaded, arguments = self._load_function(invoke), pickle.loads(invoke.pickled_arguments)
+            loaded = self._load_function(invoke)
+            arguments = pickle.loads(invoke.pickled_arguments)
         except MemoryError:
             raise
         except Exception as error:

@@ -79,7 +79,8 @@ async def run_steps(
             yield index, error
             continue
         for finished, executed in results.items():
-            succeeded[finished], next_index = True, finished + 1
+            succeeded[finished] = True
+            next_index = finished + 1
             if steps[finished].stmt.want_rows is False:
                 executed.rows.rows.clear()
         yield index, results

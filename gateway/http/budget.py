@@ -296,7 +296,8 @@ class Ticket:
 
     def pass_to(self, client: Client) -> None:
         """Count the request for another client, before it has used memory. Raise the error of `move_to`."""
-        self.client, self.memory = client, Hold(client.budget.memory, client.name)
+        self.memory = Hold(client.budget.memory, client.name)
+        self.client = client
         self.move_to(client.budget.requests)
 
     def close(self) -> None:

@@ -116,7 +116,8 @@ class EventStream(Response):
                     await send(
                         {"type": "http.response.body", "body": chunk or _HEARTBEAT_COMMENT, "more_body": True}
                     )
-                    chunk, sent_at = b"", clock()
+                    chunk = b""
+                    sent_at = clock()
                 producing = producing or asyncio.create_task(client.metered(self._next_event()))
                 await asyncio.wait(
                     (producing, disconnect),

@@ -155,7 +155,8 @@ class EndpointGuard:
             request, rule, normalize_database_name_or_id(named)
         )
         if named:
-            request.state.database, request.path_params["database"] = named, access.database
+            request.state.database = named
+            request.path_params["database"] = access.database
         if not max_body_bytes:
             return await handler(request)
         body = await read_body(request, max_body_bytes)

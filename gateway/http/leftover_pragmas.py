@@ -47,7 +47,8 @@ class LeftoverPragmas:
         """Record the last value of a PRAGMA. It lasts as long as an idle stream would."""
         if not owner.may_write:
             return
-        now, key = boottime(), (hash(owner), name)  # a token can be large
+        now = boottime()
+        key = (hash(owner), name)  # a token can be large
         left = self._by_database.pop(owner.database_id, {})
         left.pop(key, None)
         if is_switched:

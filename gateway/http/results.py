@@ -250,6 +250,7 @@ def _split(rows: RowBatch) -> Iterator[RowRange]:
                 row_bytes = sum(map(length_hint, rows[at]))
                 if size and size + row_bytes > _PART_BYTES:
                     yield RowRange(start, at, size)
-                    start, size = at, 0  # noqa: PLW2901
+                    start = at  # noqa: PLW2901
+                    size = 0
                 size += row_bytes
         yield RowRange(start, stop, size)

@@ -50,7 +50,10 @@ def split_executemany_rows(
         is_full = size >= limits.MANY_CHUNK_BYTES or len(chunk) >= limits.MANY_ROWS
         if is_full or (is_slow and is_waited_for() and boottime() >= due):
             yield _build_executemany_chunk(sql, chunk, done)
-            chunk, done, size, due = [], done + len(chunk), 0, boottime() + limits.EXECUTEMANY_FLUSH_SECONDS
+            done += len(chunk)
+            chunk = []
+            size = 0
+            due = boottime() + limits.EXECUTEMANY_FLUSH_SECONDS
     if chunk:
         yield _build_executemany_chunk(sql, chunk, done)
 

@@ -159,7 +159,8 @@ class QueryRequest(abc.ABC):
 
     def _create_reply_future(self, elapsed_seconds: float = 0.0) -> None:
         loop = self._loop = asyncio.get_running_loop()
-        self._started_at_loop_time, self.reply = loop.time() - elapsed_seconds, loop.create_future()
+        self._started_at_loop_time = loop.time() - elapsed_seconds
+        self.reply = loop.create_future()
         if self._span is not None:
             self.reply.add_done_callback(partial(tracing.end_client_span, self._span))
 

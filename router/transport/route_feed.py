@@ -67,10 +67,8 @@ class RouteSubscription:
                 await asyncio.sleep(limits.RETRY_DELAY_SECONDS)
                 continue
             if changes.subscription_id != self._id:
-                self._id, self._unsent = (
-                    changes.subscription_id,
-                    dict.fromkeys(self._names),
-                )
+                self._id = changes.subscription_id
+                self._unsent = dict.fromkeys(self._names)
                 self._names_changed.set()
             self._version = changes.response_sequence_number
             self.is_connected = True

@@ -270,11 +270,9 @@ class ServerHandshake:
             raise _build_handshake_refused_error(ACTOR_STOPPED_REASON)
         if identity is None:
             raise _build_handshake_refused_error(f"the address now belongs to {self._identity.actor_name}")
-        self._hello_payload, self._welcome_payload, self._peer = (
-            hello,
-            _encode_greeting(identity),
-            greeting.to_peer(),
-        )
+        self._hello_payload = hello
+        self._welcome_payload = _encode_greeting(identity)
+        self._peer = greeting.to_peer()
         return _encode_handshake_frame(
             HANDSHAKE_WELCOME, self._compute_mac_for_sender_role(b"listener") + self._welcome_payload
         )
