@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
 from raylite.protocol import limits
 from raylite.protocol.errors import NotPrimary, Unavailable, Unreachable
 from raylite.protocol.system import REGISTRY_ACTOR_NAME, REGISTRY_DATABASE_NAME, primary_actor_name
-from raylite.runtime.platform.machine import boottime
+from raylite.runtime.platform.retry import retry
 from raylite.runtime.ports.actors import PrimaryMethods, RegistryMethods
 from raylite.runtime.ports.rpc import ActorMethodCaller, make_actor_proxy
 
@@ -34,15 +32,8 @@ async def resolve_log_conflicts(call: ActorMethodCaller, name: str, *, take_cold
         overview = await registry.overview()
         followers = tuple(one for one in overview.actors if one.startswith("follower:"))
 
-    async def retried(request: Callable[[], Awaitable[list[str]]]) -> list[str]:
-        deadline = boottime() + limits.ACTOR_START_TIMEOUT_SECONDS
-        while True:
-            try:
-                return await request()
-            except (NotPrimary, Unreachable):  # the primary may be restarting
-                if boottime() >= deadline:
-                    raise
-                await asyncio.sleep(limits.RETRY_DELAY_SECONDS)
-
-    done = await retried(lambda: primary.resolve_follower_conflicts(followers))
-    return [*done, *await retried(lambda: primary.resolve_cold_storage_conflict(take_cold_storage))]
+    # The primary may be restarting.
+    seconds = limits.ACTOR_START_TIMEOUT_SECONDS
+    patience: dict[type[Exception], float] = {NotPrimary: seconds, Unreachable: seconds}
+    done = await retry(lambda: primary.resolve_follower_conflicts(followers), patience)
+    return [*done, *await retry(lambda: primary.resolve_cold_storage_conflict(take_cold_storage), patience)]
