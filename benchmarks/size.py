@@ -60,7 +60,7 @@ def until(condition: Callable[[], object]) -> None:
     raise TimeoutError
 
 
-def measure(folder: Path, megabytes: int, steps: list[str]) -> dict[str, dict[str, float]]:  # noqa: PLR0915
+def measure(folder: Path, megabytes: int, steps: list[str]) -> dict[str, dict[str, float]]:
     """Return the seconds, peak disk and peak memory of the fill and of each step."""
     peaks, found = Peaks(folder), dict[str, dict[str, float]]()
 

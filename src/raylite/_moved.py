@@ -103,7 +103,11 @@ class _MovedModules:
     def get_code(self, fullname: str) -> CodeType:
         """Return the program for `python -m`."""
         current = f"raylite.{MOVED_MODULES[fullname.removeprefix('raylite.')]}"
-        return compile(f"import runpy; runpy.run_module({current!r}, run_name='__main__')", fullname, "exec")
+        return compile(
+            f"import runpy; runpy.run_module({current!r}, run_name='__main__', alter_sys=True)",
+            fullname,
+            "exec",
+        )
 
 
 def _attribute(module: ModuleType, name: str) -> object:

@@ -13,6 +13,7 @@ from importlib import import_module
 import pytest
 from tests.releases.stored import FIXTURES, unpack
 from tests.releases.write_pickles import SELECT, fields_of
+from tests.services.http_server import local_gateway
 
 import raylite
 from raylite._moved import MOVED_MODULES
@@ -111,3 +112,17 @@ def test_path_in_the_manual_of_a_release_can_be_imported(path):
 def test_former_module_of_the_command_line_runs():
     command = [sys.executable, "-m", "raylite.router.cli.main", "--version"]
     assert raylite.__version__ in subprocess.check_output(command, text=True, timeout=60)
+
+
+def test_handles_with_a_url_load_and_work(monkeypatch):
+    """Release 0.3.0 has pickled a database, and a statement of its session. Here they get a running gateway."""
+    pickled = (FIXTURES.parent / "url-handles-0.3.0.pickle").read_bytes()
+    with local_gateway() as (url, tokens):
+        database_id = raylite.connect("shop", create=True).info().database_id
+        monkeypatch.setenv("RAYLITE_TOKEN", tokens["read"])
+        database, statement = pickle.loads(pickled.replace(b"0" * 32, database_id.encode()))
+        assert database.url == "http://127.0.0.1:8787/db/shop"
+        router = database.inner.executor.router
+        router.gateway.url = url
+        for copy, select in ((database, statement), pickle.loads(pickle.dumps((database, statement)))):
+            assert (copy.info().database_id, select.raw()) == (database_id, [[7]])
