@@ -9,14 +9,12 @@ import click
 from raylite.cli.commands.common import (
     client_region_option,
     data_dir_option,
-    database_argument,
-    open_cli_session,
 )
-from raylite.cli.commands.help import Command
+from raylite.cli.commands.target import DatabaseCommand, open_target, target_argument
 
 
 @click.command(
-    cls=Command,
+    cls=DatabaseCommand,
     examples=[
         "# Record the changes of a table, and follow them",
         "raylite tail shop --table orders --enable",
@@ -24,7 +22,7 @@ from raylite.cli.commands.help import Command
         "raylite tail shop --no-follow | jq -r .op",
     ],
 )
-@database_argument
+@target_argument
 @click.option(
     "--table",
     "tables",
@@ -74,7 +72,7 @@ def tail(
     from raylite.cli.connecting import connect_to_target
     from raylite.cli.tail import print_change_feed
 
-    with open_cli_session(data_dir):
+    with open_target(name, data_dir):
         database = connect_to_target(name, create=False, region=region)
         if enable:
             database.enable_changes(*tables)

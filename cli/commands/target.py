@@ -100,11 +100,14 @@ class DatabaseCommand(Command):
         url = ctx.params.pop("url")
         data_dir = ctx.params["data_dir"]
         is_pattern = argument == "pattern"
-        if url is not None or name is None:
-            name = resolve_target(name or None, url, data_dir, default="*" if is_pattern else "")
-        elif (name or is_pattern) and not is_url(name) and _follows_variable(data_dir):
-            name = resolve_target(name or None, None, None, default="*" if is_pattern else "")
-        ctx.params[argument] = name
+        names_databases = (name or is_pattern) and not is_url(
+            name
+        )  # `status` alone concerns the whole system
+        if url is not None or name is None or (names_databases and _follows_variable(data_dir)):
+            if is_pattern and not name:
+                ctx.params[argument] = str(_chosen_url(url, data_dir))
+            else:
+                ctx.params[argument] = resolve_target(name or None, url, data_dir)
         return super().invoke(ctx)
 
 
