@@ -30,15 +30,15 @@ class GatewayDatabaseManager:
     """
 
     def __init__(self, runtime: Runtime, region: str) -> None:
-        self._client_runtime = runtime
-        self._client_region = region
+        self._runtime = runtime
+        self._region = region
         self._transport = runtime.transport_for_region(region)
         self._actors = runtime.actor_client
-        self._routers_by_database_id: OrderedDict[str, Router] = OrderedDict()
+        self._routers: OrderedDict[str, Router] = OrderedDict()
         self.admin = RegistryAdmin(self._get_runtime, region)
 
     async def _get_runtime(self) -> Runtime:
-        return self._client_runtime
+        return self._runtime
 
     # Databases
 
@@ -47,9 +47,9 @@ class GatewayDatabaseManager:
 
         The registry is asked only if the database's route is not cached.
         """
-        known = self._client_runtime.routing_table_watcher.cached_route(
+        known = self._runtime.routing_table_watcher.cached_route(name) or await self._look_up_and_cache_route(
             name
-        ) or await self._look_up_and_cache_route(name)
+        )
         return TargetDatabase(self._get_router(known.name, known.database_id), known.database_id)
 
     async def look_up_database_id(self, name: str) -> str:
@@ -58,14 +58,14 @@ class GatewayDatabaseManager:
         Raises `DatabaseNotFound` if there is none, or `Unreachable` if the registry does not respond.
         """
         return (
-            self._client_runtime.routing_table_watcher.cached_route(name)
+            self._runtime.routing_table_watcher.cached_route(name)
             or await self._look_up_and_cache_route(name)
         ).database_id
 
     async def _look_up_and_cache_route(self, name: str) -> DatabaseEntry:
         """Look up a database and keep its route, so that the query that follows needs no second lookup."""
         entry = await self.lookup(name)
-        self._client_runtime.routing_table_watcher.cache_route_from_registry(entry)
+        self._runtime.routing_table_watcher.cache_route_from_registry(entry)
         return entry
 
     def _get_router(self, name: str, database_id: str) -> Router:
@@ -74,42 +74,37 @@ class GatewayDatabaseManager:
         The most recently used routers are cached, because a router remembers which statements are fast reads,
         and the newest bookmark that it has seen.
         """
-        router = self._routers_by_database_id.pop(database_id, None)
+        router = self._routers.pop(database_id, None)
         if router is None or router.name != name:
             router = Router(
                 name,
-                self._client_region,
+                self._region,
                 self._transport,
                 self._transport,
-                self._client_runtime.settings.config,
+                self._runtime.settings.config,
             )
-        self._routers_by_database_id[database_id] = router
-        if len(self._routers_by_database_id) > limits.MAX_GATEWAY_CACHED_ROUTERS:
-            self._routers_by_database_id.popitem(last=False)
+        self._routers[database_id] = router
+        if len(self._routers) > limits.MAX_GATEWAY_CACHED_ROUTERS:
+            self._routers.popitem(last=False)
         return router
 
     # Management
 
     def describe(self, entry: DatabaseEntry) -> DatabaseInfo:
-        """Return what the catalogue alone says about a database."""
-        return describe_entry(entry, self._client_runtime.settings)
+        return describe_entry(entry, self._runtime.settings)
 
     def check_may_spool(self, entry: DatabaseEntry) -> None:
-        """Raise `NotAllowed` if this gateway's disk may not hold the database's data."""
         if entry.allowed_regions:
-            is_simulated = self._client_runtime.settings.simulated_region_names
-            region = self._client_region if is_simulated else node_region(REGION_OF_UNLABELLED_NODES)
+            is_simulated = self._runtime.settings.simulated_region_names
+            region = self._region if is_simulated else node_region(REGION_OF_UNLABELLED_NODES)
             advice = "Imports and exports use the gateway's disk, so use a gateway there."
             check_regions_allowed(entry.name, (region,), entry.allowed_regions, advice)
 
     async def lookup(self, name: str) -> DatabaseEntry:
-        """Return a database's catalogue entry. See `DatabaseManager.lookup`."""
         return await self._actors.registry_proxy().lookup(name)
 
     async def open(self, name: str) -> AsyncDatabase:
-        """Return a handle for a database. See `DatabaseManager.open`."""
-        return open_database_handle(self._client_runtime, await self.lookup(name), self._client_region)
+        return open_database_handle(self._runtime, await self.lookup(name), self._region)
 
     async def read_usage(self, queries: Sequence[UsageQuery]) -> list[UsageRows]:
-        """Return the rows of each query of the databases' usage."""
         return await self._actors.registry_proxy(limits.ACTOR_START_TIMEOUT_SECONDS).read_usage(queries)

@@ -23,9 +23,9 @@ from raylite.cli.commands.http import start_http_gateways
 from raylite.cli.files import INPUT_FILE_PARAM_TYPE
 from raylite.cli.lifecycle.settings import parse_setting_overrides
 from raylite.cli.printing import output
-from raylite.client.monitoring.wording import count_with_noun
 from raylite.protocol import limits
 from raylite.protocol.config import PLACEMENT_MODE_NAMES, Config
+from raylite.protocol.wording import count_with_noun
 
 
 @click.command(

@@ -100,9 +100,8 @@ class DatabaseCommand(Command):
         url = ctx.params.pop("url")
         data_dir = ctx.params["data_dir"]
         is_pattern = argument == "pattern"
-        names_databases = (name or is_pattern) and not is_url(
-            name
-        )  # `status` alone concerns the whole system
+        # `status` without NAME concerns the whole system.
+        names_databases = (name or is_pattern) and not is_url(name)
         if url is not None or name is None or (names_databases and _follows_variable(data_dir)):
             if is_pattern and not name:
                 ctx.params[argument] = str(_chosen_url(url, data_dir))

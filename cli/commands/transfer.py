@@ -28,9 +28,9 @@ from raylite.cli.commands.target import (
 )
 from raylite.cli.files import INPUT_FILE_PARAM_TYPE, OUTPUT_FILE_PARAM_TYPE
 from raylite.cli.printing import output
-from raylite.client.monitoring.wording import count_with_noun
 from raylite.files.tables.formats import EXPORT_FORMATS, Format, table_name_for_file
 from raylite.protocol.features.transfer import TransferFormat
+from raylite.protocol.wording import count_with_noun
 
 _TABLE_FILE_FORMATS: Final = [one.value for one in Format]
 _EXPORT_FORMATS: Final = [one.value for one in EXPORT_FORMATS]

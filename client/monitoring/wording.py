@@ -10,7 +10,7 @@ from rich.filesize import decimal
 from raylite.protocol.database_limits import DatabaseLimits
 from raylite.protocol.head import HeadStatus
 from raylite.protocol.restarts import Restart, RestartCause
-from raylite.protocol.wording import count_with_noun as count_with_noun  # noqa: PLC0414
+from raylite.protocol.wording import count_with_noun
 
 ACTOR_TABLE_COLUMN_HELP: Final = {
     "log position": "The epoch and sequence number of the newest log entry that the actor knows to be committed.",

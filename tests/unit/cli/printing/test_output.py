@@ -10,7 +10,6 @@ from io import StringIO
 import pytest
 from rich.console import Console
 
-from raylite.cli import session
 from raylite.cli.printing.output import (
     print_error,
     print_key_value_pairs,
@@ -28,7 +27,7 @@ from raylite.cli.status.reports import (
     render_actor_table,
 )
 from raylite.client.monitoring.insights import QueryInsight
-from raylite.client.monitoring.system import SystemStatus
+from raylite.client.monitoring.system import SystemStatus, unstarted_replicas
 from raylite.client.monitoring.wording import ACTOR_TABLE_COLUMN_HELP
 from raylite.protocol.bookmark import Bookmark
 from raylite.protocol.errors import StatementError
@@ -149,7 +148,7 @@ def test_reports_are_not_wrapped_or_shortened_in_a_pipe(capsys: pytest.CaptureFi
 
 def test_replica_without_a_process_is_reported_as_starting(capsys: pytest.CaptureFixture[str]) -> None:
     missing = ("follower:1", "replica:shop:weur", "replica:shop:apac")
-    starting = session._replicas_not_yet_started(missing, {"replica:shop:apac"})
+    starting = unstarted_replicas(missing, {"replica:shop:apac"})
     with reserve_stdout_for_results():
         print_system_status(SystemStatus((), missing, 0, starting=starting), as_json=False)
     assert capsys.readouterr().out.splitlines()[:3] == [
