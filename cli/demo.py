@@ -139,13 +139,7 @@ def run(
 
 
 async def _run_workload_and_report(
-    console: Console,
-    file: Path | None,
-    regions: tuple[str, ...],
-    seconds: float,
-    *,
-    wan: bool,
-    as_json: bool,
+    console: Console, file: Path | None, regions: tuple[str, ...], seconds: float, *, wan: bool, as_json: bool
 ) -> int:
     with show_progress_spinner("raylite demo") as step:
         step("creating the database")

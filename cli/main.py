@@ -10,14 +10,7 @@ import click
 
 from raylite.actors.cluster import uv_run
 from raylite.cli.commands.cold import cold
-from raylite.cli.commands.databases import (
-    create,
-    delete,
-    info,
-    list_databases_command,
-    placement,
-    undelete,
-)
+from raylite.cli.commands.databases import create, delete, info, list_databases_command, placement, undelete
 from raylite.cli.commands.execute import execute
 from raylite.cli.commands.help import Group
 from raylite.cli.commands.http import serve, token

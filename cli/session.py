@@ -6,10 +6,7 @@ from collections.abc import Collection, Generator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from raylite.cli.printing.progress import (
-    reserve_stdout_for_results,
-    show_progress_spinner,
-)
+from raylite.cli.printing.progress import reserve_stdout_for_results, show_progress_spinner
 from raylite.client import api
 from raylite.client.monitoring.system import (
     SystemStatus,

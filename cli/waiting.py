@@ -7,9 +7,7 @@ import contextlib
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
-from raylite.cli.printing.progress import (
-    show_progress_spinner,
-)
+from raylite.cli.printing.progress import show_progress_spinner
 from raylite.client import api
 from raylite.client.database import AsyncDatabase
 from raylite.protocol import limits

@@ -9,13 +9,7 @@ from raylite.client.catalogue import (
 )
 from raylite.client.connecting import connect, connect_async, open_database_from_entry
 from raylite.client.in_process import Running, local
-from raylite.client.lifecycle import (
-    init,
-    join_running_system,
-    settings,
-    shutdown,
-    uses_in_process_system,
-)
+from raylite.client.lifecycle import init, join_running_system, settings, shutdown, uses_in_process_system
 
 __all__ = [
     "Running",

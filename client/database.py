@@ -28,18 +28,8 @@ from raylite.client.features.files import loading
 from raylite.client.features.files.exporting import Exporter
 from raylite.client.features.files.importing import Importer
 from raylite.client.features.vectors import indexes as vector_indexes
-from raylite.client.moments import (
-    Moment,
-    format_period,
-    parse_bookmark_or_none,
-    parse_past_time_us,
-)
-from raylite.client.sessions import (
-    AsyncDatabaseOrSession,
-    AsyncSession,
-    AsyncTransaction,
-    run_transaction,
-)
+from raylite.client.moments import Moment, format_period, parse_bookmark_or_none, parse_past_time_us
+from raylite.client.sessions import AsyncDatabaseOrSession, AsyncSession, AsyncTransaction, run_transaction
 from raylite.client.statements import AsyncPast, AsyncStatement, run_batch
 from raylite.files.dumps.formats import DumpSelection, choose_database_export_format
 from raylite.files.tables.formats import choose_export_format
@@ -81,13 +71,7 @@ class AsyncDatabase(AsyncDatabaseOrSession):
 
     _executor: PrimaryExecutor
 
-    def __init__(
-        self,
-        router: Router,
-        database_id: str,
-        admin: Admin,
-        seconds: float | None = None,
-    ) -> None:
+    def __init__(self, router: Router, database_id: str, admin: Admin, seconds: float | None = None) -> None:
         seconds = router.config.query_seconds if seconds is None else seconds
         self.name = router.name
         self.seconds = seconds

@@ -21,9 +21,7 @@ from raylite.client.features.feed.snapshot import AsyncSnapshot, take_snapshot
 from raylite.client.features.feed.streams import AsyncChanges
 from raylite.client.statements import AsyncQueryMethods, AsyncStatement, run_batch
 from raylite.protocol import limits
-from raylite.protocol.errors import (
-    TransactionLost,
-)
+from raylite.protocol.errors import TransactionLost
 from raylite.protocol.query import Answer, Mode, Statement
 from raylite.runtime.platform import machine
 from raylite.runtime.platform.machine import boottime

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-from raylite.client.catalogue import (
-    check_is_string,
-    choose_admin,
-)
+from raylite.client.catalogue import check_is_string, choose_admin
 from raylite.client.moments import Moment, format_period
 from raylite.protocol import operations as ops
 from raylite.protocol.features.usage import Usage

@@ -11,10 +11,7 @@ from raylite.client.handles import open_database_handle
 from raylite.client.regions import node_region
 from raylite.client.runtime import Runtime
 from raylite.gateway.http.ports import TargetDatabase
-from raylite.policies.placement.location import (
-    check_regions_allowed,
-    describe_entry,
-)
+from raylite.policies.placement.location import check_regions_allowed, describe_entry
 from raylite.protocol import limits
 from raylite.protocol.catalogue import DatabaseEntry, DatabaseInfo
 from raylite.protocol.features.usage import UsageQuery, UsageRows
@@ -77,11 +74,7 @@ class GatewayDatabaseManager:
         router = self._routers.pop(database_id, None)
         if router is None or router.name != name:
             router = Router(
-                name,
-                self._region,
-                self._transport,
-                self._transport,
-                self._runtime.settings.config,
+                name, self._region, self._transport, self._transport, self._runtime.settings.config
             )
         self._routers[database_id] = router
         if len(self._routers) > limits.MAX_GATEWAY_CACHED_ROUTERS:

@@ -16,12 +16,7 @@ from raylite.actors.cluster.gateways import GatewayOptions
 from raylite.client import api
 from raylite.client.regions import check_region_is_known
 from raylite.client.runtime import client_region
-from raylite.gateway.server import (
-    LISTEN_FAILURE_ADVICE,
-    HttpServer,
-    check_options,
-    open_listening_socket,
-)
+from raylite.gateway.server import LISTEN_FAILURE_ADVICE, HttpServer, check_options, open_listening_socket
 from raylite.protocol.errors import Unreachable
 from raylite.protocol.tokens import Scope
 

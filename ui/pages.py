@@ -20,11 +20,7 @@ from raylite.ui.charts import Chart
 from raylite.ui.database_page import DatabasePage
 from raylite.ui.dialogs import ask_for_database_and_create
 from raylite.ui.downloads import PendingDownloads
-from raylite.ui.grids import (
-    Grid,
-    make_number_column_definition,
-    make_text_column_definition,
-)
+from raylite.ui.grids import Grid, make_number_column_definition, make_text_column_definition
 from raylite.ui.location import Location
 from raylite.ui.monitor import SystemMonitor
 from raylite.ui.parts import (

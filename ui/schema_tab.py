@@ -20,19 +20,8 @@ from raylite.ui.constraints import read_foreign_keys, read_unique_keys
 from raylite.ui.downloads import PendingDownloads, add_download_button
 from raylite.ui.grids import Grid, make_text_column_definition
 from raylite.ui.location import Location, Navigator
-from raylite.ui.parts import (
-    add_heading,
-    add_toolbar,
-    add_toolbar_button,
-    show_error_messages,
-)
-from raylite.ui.table_sql import (
-    BoundSql,
-    Column,
-    DatabaseOrPastState,
-    describe_table,
-    fetch_rows,
-)
+from raylite.ui.parts import add_heading, add_toolbar, add_toolbar_button, show_error_messages
+from raylite.ui.table_sql import BoundSql, Column, DatabaseOrPastState, describe_table, fetch_rows
 
 _CREATE_STATEMENTS_SQL: Final = f"""SELECT sql FROM sqlite_schema WHERE tbl_name = ? COLLATE NOCASE AND sql IS NOT NULL
 AND {EXCLUDE_VECTOR_OBJECTS_SQL} ORDER BY type = 'trigger', type = 'index', name"""

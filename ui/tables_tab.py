@@ -235,11 +235,7 @@ class TablesTab:
 
         The count can be slow, so it runs without the lock that serializes the user's actions.
         """
-        table, source, filters = asked = (
-            self._selected_table,
-            self._source,
-            self._filter_bar.active_filters,
-        )
+        table, source, filters = asked = (self._selected_table, self._source, self._filter_bar.active_filters)
         if table is None or self._total_row_count is not None:
             return
         with suppress(Error):

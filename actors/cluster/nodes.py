@@ -16,13 +16,7 @@ import ray as _ray
 from ray.exceptions import RayError, RayTaskError
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from raylite.actors.cluster import (
-    compatibility,
-    drain_requests,
-    processes,
-    ray_node,
-    ray_private,
-)
+from raylite.actors.cluster import compatibility, drain_requests, processes, ray_node, ray_private
 from raylite.actors.startup.data_directory import DataDirectory, DirectoryContents
 from raylite.policies.placement.node_report import NodeReport, build_node_report
 from raylite.protocol import limits

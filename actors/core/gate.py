@@ -264,10 +264,7 @@ class QueryGate:
     def stop_and_fail_responses(self) -> list[SendQueryResponse]:
         """Fail all held responses: writes with `OutcomeUnknown`, reads with `NotPrimary`."""
         self._is_stopped = True
-        waiting = [
-            *self._commit_waiters.close(self._not_primary_error()),
-            *self.responses_awaiting_lease,
-        ]
+        waiting = [*self._commit_waiters.close(self._not_primary_error()), *self.responses_awaiting_lease]
         self.responses_awaiting_lease = []
         return [self._error_response(one) for one in waiting]
 

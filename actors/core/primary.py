@@ -27,9 +27,7 @@ from raylite.actors.core.progress import follower_peer_id
 from raylite.actors.core.sending import DEFAULT_FLOW_LIMITS, ReplicationFlowLimits
 from raylite.protocol.bookmark import Bookmark
 from raylite.protocol.config import DEFAULT_CONFIG
-from raylite.protocol.errors import (
-    NotPrimary,
-)
+from raylite.protocol.errors import NotPrimary
 from raylite.protocol.quorum import Member, Members
 from raylite.protocol.replication import messages as m
 from raylite.protocol.replication.chunk import Chunk

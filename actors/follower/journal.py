@@ -280,10 +280,7 @@ class Journal:
         if self._last_scan is None or self._last_scan[0] is not part:
             self._last_scan = None
             try:
-                self._last_scan = (
-                    part,
-                    self._rebuild_index_for_log_range(database_id, part),
-                )
+                self._last_scan = (part, self._rebuild_index_for_log_range(database_id, part))
             except FileNotFoundError as error:
                 raise Corrupt(
                     "a follower's journal",

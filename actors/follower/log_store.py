@@ -39,12 +39,7 @@ from raylite.actors.service.service import SpawnTaskCallback
 from raylite.protocol import limits
 from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
 from raylite.protocol.config import DEFAULT_CONFIG
-from raylite.protocol.errors import (
-    Corrupt,
-    Error,
-    StorageFailed,
-    StorageFull,
-)
+from raylite.protocol.errors import Corrupt, Error, StorageFailed, StorageFull
 from raylite.protocol.query import error_to_failure
 from raylite.protocol.replication import messages as m
 from raylite.runtime.platform import threads
@@ -402,11 +397,7 @@ class LogStore:
 
     def _remove_log_from_tracking_sets(self, database: str) -> None:
         self._pins.set_oldest_needed_segment(database, None)
-        for subset in (
-            self._indexed_logs,
-            self._heartbeat_logs,
-            self._corrupt_logs,
-        ):
+        for subset in (self._indexed_logs, self._heartbeat_logs, self._corrupt_logs):
             subset.pop(database, None)
 
     def _crash_follower(self, error: Error) -> None:

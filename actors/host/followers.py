@@ -89,10 +89,7 @@ class _FollowerHeartbeat:
             on_down=lambda: None,
             handler=reject_all_requests,
         )
-        self._tasks = (
-            host.spawn(self._send_heartbeats()),
-            host.spawn(self._run_log_repair_loop()),
-        )
+        self._tasks = (host.spawn(self._send_heartbeats()), host.spawn(self._run_log_repair_loop()))
 
     @property
     def is_silent(self) -> bool:

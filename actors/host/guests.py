@@ -261,11 +261,7 @@ class HostedActorSupervisor:
             self._restart_requests[guest] = self._request_all_assignments()
 
     def _stop_guest(self, guest: HostedActor) -> None:
-        for queue in (
-            self._priority_queue,
-            self._background_queue,
-            self._restart_requests,
-        ):
+        for queue in (self._priority_queue, self._background_queue, self._restart_requests):
             queue.pop(guest, None)
         if guest.state >= HostedActorState.STOPPING:
             return

@@ -61,12 +61,7 @@ from raylite.protocol.bookmark import Bookmark
 from raylite.protocol.catalogue import Fork
 from raylite.protocol.cursor import CursorRequest
 from raylite.protocol.database_limits import VersionedLimits, check_not_protected, read_only_error
-from raylite.protocol.errors import (
-    Error,
-    NoQuorum,
-    NotPrimary,
-    Unreachable,
-)
+from raylite.protocol.errors import Error, NoQuorum, NotPrimary, Unreachable
 from raylite.protocol.features.calls import Call
 from raylite.protocol.features.transfer import TransferRequest
 from raylite.protocol.features.usage import ReportId, UsageReport
@@ -75,12 +70,7 @@ from raylite.protocol.query import Answer, Failure, LongPollOptions, Query, Spec
 from raylite.protocol.quorum import Members
 from raylite.protocol.replication import messages as m
 from raylite.protocol.status import ActorStatus, DatabaseFileCheck, Restored, TimeSpan, Verified
-from raylite.protocol.system import (
-    REGISTRY_DATABASE_NAME,
-    PrimaryConfig,
-    Settings,
-    primary_actor_name,
-)
+from raylite.protocol.system import REGISTRY_DATABASE_NAME, PrimaryConfig, Settings, primary_actor_name
 from raylite.runtime.platform import operations
 from raylite.runtime.platform.machine import boottime, token_hex, wall_seconds, wall_us
 from raylite.runtime.platform.shutdown import RunOnceShutdown
@@ -630,11 +620,7 @@ class Primary(ActorService):
             self._cursors,
             report_corruption,
             reader_extensions=READ_CONNECTION_EXTENSIONS,
-            job_factories={
-                Query: QueryJob,
-                SpeculativeQuery: QueryJob,
-                Call: self._calls.create_job,
-            },
+            job_factories={Query: QueryJob, SpeculativeQuery: QueryJob, Call: self._calls.create_job},
             after_write=indexing.start_if_needed,
         )
         self._enforce_limits()

@@ -14,10 +14,7 @@ from raylite.actors.writer.file import JobResult, PrimaryDatabaseFile
 from raylite.actors.writer.jobs import InternalWriteJob
 from raylite.protocol import limits
 from raylite.protocol.database_limits import database_full_error
-from raylite.protocol.errors import (
-    Error,
-    Interrupted,
-)
+from raylite.protocol.errors import Error, Interrupted
 from raylite.protocol.query import Rows, StatementMeta
 
 

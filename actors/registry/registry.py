@@ -80,12 +80,7 @@ from raylite.protocol.status import (
     QueryInFlight,
     SystemOverview,
 )
-from raylite.protocol.system import (
-    REGISTRY_DATABASE_NAME,
-    FollowerLocation,
-    PrimaryConfig,
-    Settings,
-)
+from raylite.protocol.system import REGISTRY_DATABASE_NAME, FollowerLocation, PrimaryConfig, Settings
 from raylite.protocol.tokens import Token
 from raylite.runtime.platform.machine import boottime, token_hex, wall_us
 from raylite.runtime.ports.cluster import ActorEnvironment, Cluster

@@ -135,10 +135,7 @@ class Replica(ActorService):
             self.query_responder,
             self._on_cursor_found_corruption,
         )
-        self.idle_timer.is_busy_callbacks += (
-            self._exports.has_open_exports,
-            self._cursors.has_open_cursors,
-        )
+        self.idle_timer.is_busy_callbacks += (self._exports.has_open_exports, self._cursors.has_open_cursors)
         if not self.is_fenced:
             self._subscription = LogSubscription(
                 self, config.database, log, self._database, self._visible_position

@@ -12,10 +12,7 @@ import msgspec
 from raylite.protocol.bookmark import Bookmark
 from raylite.protocol.errors import Error, Invalid, PartlyApplied
 from raylite.protocol.query import Answer, Failure, Query, Rows, Statement, error_to_failure
-from raylite.protocol.read_counts import (
-    FIRST_LATENCY_BUCKET_LOG2_SECONDS,
-    InProcessReadCounts,
-)
+from raylite.protocol.read_counts import FIRST_LATENCY_BUCKET_LOG2_SECONDS, InProcessReadCounts
 from raylite.protocol.status import StatementTotals, Work
 from raylite.runtime.platform import tracing
 from raylite.runtime.platform.machine import boottime

@@ -8,9 +8,7 @@ from typing import Final
 
 from raylite.actors.sqlite import d1_rules
 from raylite.actors.sqlite.apsw_types import Connection
-from raylite.actors.sqlite.authorizer import (
-    Authorizer,
-)
+from raylite.actors.sqlite.authorizer import Authorizer
 from raylite.actors.sqlite.internal_sql import InternalSqlRunner
 from raylite.protocol.query import Dialect
 

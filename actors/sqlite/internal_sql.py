@@ -8,10 +8,7 @@ from typing import Final
 import apsw
 
 from raylite.actors.sqlite.apsw_types import Connection, Row
-from raylite.actors.sqlite.authorizer import (
-    RESET_PRAGMA_STATEMENTS,
-    Authorizer,
-)
+from raylite.actors.sqlite.authorizer import RESET_PRAGMA_STATEMENTS, Authorizer
 from raylite.protocol.query import Value
 from raylite.runtime.platform import machine
 

@@ -31,13 +31,7 @@ from raylite.actors.writer.wal_reader import WalReader
 from raylite.protocol import limits
 from raylite.protocol.bookmark import Bookmark
 from raylite.protocol.config import DEFAULT_CONFIG, Config
-from raylite.protocol.errors import (
-    BookmarkError,
-    Error,
-    KeyForgotten,
-    StatementError,
-    Unreachable,
-)
+from raylite.protocol.errors import BookmarkError, Error, KeyForgotten, StatementError, Unreachable
 from raylite.protocol.query import Query
 from raylite.protocol.quorum import Members
 from raylite.protocol.status import DatabaseFileCheck

@@ -10,12 +10,7 @@ import msgspec
 from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.sqlite.result_limits import estimate_row_bytes
 from raylite.protocol import errors
-from raylite.protocol.errors import (
-    Corrupt,
-    OutcomeNotKept,
-    TransactionLost,
-    Unavailable,
-)
+from raylite.protocol.errors import Corrupt, OutcomeNotKept, TransactionLost, Unavailable
 from raylite.protocol.limits import OUTCOME_BYTES
 from raylite.protocol.query import Rows, check_value_types
 

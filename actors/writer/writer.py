@@ -242,12 +242,7 @@ class Writer:
         self._apply_state_transition(WriterEvent.CLOSE)
         if self._group_timer is not None:
             self._group_timer.cancel()
-        for queue in (
-            self._priority_queue,
-            self._checkpoint_waiters,
-            self._resource_waiters,
-            self._queue,
-        ):
+        for queue in (self._priority_queue, self._checkpoint_waiters, self._resource_waiters, self._queue):
             for job in queue.drain():
                 self._primary.fail_request(job, self._build_writer_closed_error())
         if self._running_group is not None:

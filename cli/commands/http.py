@@ -10,12 +10,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from raylite.cli.commands.common import (
-    UNKNOWN_REGION_HELP,
-    data_dir_option,
-    json_option,
-    open_cli_session,
-)
+from raylite.cli.commands.common import UNKNOWN_REGION_HELP, data_dir_option, json_option, open_cli_session
 from raylite.cli.commands.help import Command, Group, argument
 from raylite.cli.printing import output
 from raylite.cli.printing.progress import show_progress_spinner

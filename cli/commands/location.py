@@ -7,11 +7,7 @@ from pathlib import Path
 import click
 import msgspec
 
-from raylite.cli.commands.common import (
-    data_dir_option,
-    database_argument,
-    json_option,
-)
+from raylite.cli.commands.common import data_dir_option, database_argument, json_option
 from raylite.cli.commands.help import argument
 from raylite.cli.commands.target import DatabaseCommand, open_target, target_argument
 from raylite.cli.printing import output

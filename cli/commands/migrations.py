@@ -7,16 +7,9 @@ from pathlib import Path
 
 import click
 
-from raylite.cli.commands.common import (
-    data_dir_option,
-    json_option,
-)
+from raylite.cli.commands.common import data_dir_option, json_option
 from raylite.cli.commands.help import Group, argument
-from raylite.cli.commands.target import (
-    open_target,
-    resolve_target,
-    url_option,
-)
+from raylite.cli.commands.target import open_target, resolve_target, url_option
 from raylite.cli.printing import output
 from raylite.protocol import limits
 

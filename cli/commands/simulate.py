@@ -9,9 +9,7 @@ from typing import Final
 
 import click
 
-from raylite.cli.commands.common import (
-    json_option,
-)
+from raylite.cli.commands.common import json_option
 from raylite.cli.commands.help import Command
 from raylite.cli.printing import output
 from raylite.cli.printing.progress import show_progress_spinner

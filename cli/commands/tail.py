@@ -6,10 +6,7 @@ from pathlib import Path
 
 import click
 
-from raylite.cli.commands.common import (
-    client_region_option,
-    data_dir_option,
-)
+from raylite.cli.commands.common import client_region_option, data_dir_option
 from raylite.cli.commands.target import DatabaseCommand, open_target, target_argument
 
 

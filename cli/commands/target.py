@@ -15,12 +15,7 @@ from raylite.cli.commands.effects import has_local_system
 from raylite.cli.commands.help import Command, argument
 from raylite.cli.printing.progress import reserve_stdout_for_results
 from raylite.protocol.errors.name_rules import violated_name_rule
-from raylite.router.remote.address import (
-    TOKEN_VARIABLE,
-    URL_VARIABLE,
-    DatabaseUrl,
-    is_url,
-)
+from raylite.router.remote.address import TOKEN_VARIABLE, URL_VARIABLE, DatabaseUrl, is_url
 
 target_argument = argument("name", "The name of the database. Omit it if --url has the name.", required=False)
 _URL_HELP: Final = (

@@ -96,9 +96,7 @@ def _resolve_target_and_file(
     "Not available when exporting to a SQLite file.  [default: all tables]",
 )
 @click.option(
-    "--no-schema",
-    is_flag=True,
-    help="Export the rows without the CREATE statements. Only for a SQL export.",
+    "--no-schema", is_flag=True, help="Export the rows without the CREATE statements. Only for a SQL export."
 )
 @click.option(
     "--no-data",

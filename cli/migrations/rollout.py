@@ -12,11 +12,7 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from raylite.client import api
-from raylite.client.matching import (
-    iterate_databases_matching_glob,
-    map_databases_concurrently,
-    with_retries,
-)
+from raylite.client.matching import iterate_databases_matching_glob, map_databases_concurrently, with_retries
 from raylite.integrations.migrations import migrations
 from raylite.integrations.migrations.migrations import Migration
 from raylite.protocol.catalogue import DatabaseEntry
@@ -56,9 +52,7 @@ def roll_out_migrations(
     Without `apply`, only find the pending migrations.
     """
     return map_databases_concurrently(
-        _matching_databases(pattern),
-        partial(_migrate_database, staged=staged, apply=apply),
-        parallel,
+        _matching_databases(pattern), partial(_migrate_database, staged=staged, apply=apply), parallel
     )
 
 

@@ -17,12 +17,7 @@ from rich.text import Text
 from raylite.actors.cluster.nodes import ActorLocation, actor_locations
 from raylite.cli.lifecycle.cluster import RecoveredDatabase, RecoveredSystem
 from raylite.cli.printing.escaping import escape_control_characters
-from raylite.cli.printing.output import (
-    format_value_for_display,
-    label_for_json_key,
-    print_json,
-    print_table,
-)
+from raylite.cli.printing.output import format_value_for_display, label_for_json_key, print_json, print_table
 from raylite.cli.printing.progress import console
 from raylite.cli.status.node_lines import format_node_report
 from raylite.client import api
@@ -102,10 +97,7 @@ def print_database_info(found: DatabaseInfo, starting: Collection[str], *, as_js
     size = "".join([f", {decimal(one.database_bytes)}" for one in found.actors if one.database_bytes])
     console.print(f"{found.name} ({found.database_id}), primary in {found.region}{size}")
     if found.fork is not None:
-        console.print(
-            f"Forked from {found.fork.parent} at bookmark {found.fork.bookmark}",
-            soft_wrap=True,
-        )
+        console.print(f"Forked from {found.fork.parent} at bookmark {found.fork.bookmark}", soft_wrap=True)
     if found.placement != "auto":
         console.print(f"Placement: {found.placement}")
     console.print(f"Durability: {found.durability}, survives {found.survives.summary}")
@@ -257,7 +249,7 @@ def print_system_recovery_report(found: RecoveredSystem, *, as_json: bool) -> No
     for unnamed in found.unnamed:
         console.print(
             f"Database {unnamed} was not recovered, because the recovered catalogue of databases does not list it. "
-            "Its data remains in cold storage.",
+            "Its data remains in cold storage."
         )
 
 

@@ -10,24 +10,14 @@ from typing import Any, TypeVar
 from raylite.client.runtime import Runtime
 from raylite.protocol import limits
 from raylite.protocol.catalogue import Fork
-from raylite.protocol.errors import (
-    Error,
-    NoQuorum,
-    NotPrimary,
-    OutcomeUnknown,
-    Unreachable,
-)
+from raylite.protocol.errors import Error, NoQuorum, NotPrimary, OutcomeUnknown, Unreachable
 from raylite.protocol.query import IDEMPOTENCY_KEY_BYTES
 from raylite.protocol.status import ActorStatus, Restored, TimeSpan, Verified, with_zero_lag_if_caught_up
 from raylite.runtime.platform import machine
 from raylite.runtime.platform.machine import boottime
 from raylite.runtime.platform.retry import retry
 from raylite.runtime.ports.actors import CommonActorMethods, PrimaryMethods
-from raylite.runtime.ports.rpc import (
-    ActorMethodCaller,
-    is_actor_not_running_error,
-    make_actor_proxy,
-)
+from raylite.runtime.ports.rpc import ActorMethodCaller, is_actor_not_running_error, make_actor_proxy
 
 ResultT = TypeVar("ResultT")
 

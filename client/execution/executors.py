@@ -5,10 +5,7 @@ from __future__ import annotations
 from typing import Any, Protocol
 
 from raylite.client.execution.parameters import build_validated_statement, resolve_timeout_seconds
-from raylite.client.execution.results import (
-    TimedQueryResponse,
-    response_or_raise,
-)
+from raylite.client.execution.results import TimedQueryResponse, response_or_raise
 from raylite.protocol.config import Config
 from raylite.protocol.query import Mode, Query, RayliteGeneratedSql, Statement, Value
 from raylite.router.query.router import Router

@@ -7,10 +7,7 @@ import threading
 from collections import deque
 
 from raylite.protocol import limits
-from raylite.protocol.errors import (
-    Overloaded,
-    Unreachable,
-)
+from raylite.protocol.errors import Overloaded, Unreachable
 from raylite.router.query import calling_thread
 from raylite.runtime.platform.machine import boottime
 

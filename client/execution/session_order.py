@@ -10,10 +10,7 @@ from typing import Final
 
 from raylite.client.execution.executors import PrimaryExecutor
 from raylite.client.execution.parameters import resolve_timeout_seconds
-from raylite.client.execution.results import (
-    TimedQueryResponse,
-    response_or_raise,
-)
+from raylite.client.execution.results import TimedQueryResponse, response_or_raise
 from raylite.client.execution.session_lock import SessionLock
 from raylite.policies.session import FIRST_PRIMARY, SessionState
 from raylite.protocol.errors import (

@@ -137,10 +137,7 @@ async def _databases_of_follower(follower: str) -> list[str]:
     entries = await list_databases(process.peers.call, seconds=limits.ACTOR_START_TIMEOUT_SECONDS)
     affected = [one for one in entries if not one.is_hibernating or _is_follower_of_database(one, follower)]
     # The others are still being created.
-    return [
-        REGISTRY_DATABASE_NAME,
-        *(one.name for one in affected if one.members),
-    ]
+    return [REGISTRY_DATABASE_NAME, *(one.name for one in affected if one.members)]
 
 
 def _is_follower_of_database(entry: DatabaseEntry, follower: str) -> bool:

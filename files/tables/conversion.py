@@ -18,11 +18,7 @@ import msgspec
 
 from raylite.files.tables import notation
 from raylite.files.tables.notes import non_iso_date_warning
-from raylite.files.tables.options import (
-    TargetColumnType,
-    column_type_option_hint,
-    quote_for_message,
-)
+from raylite.files.tables.options import TargetColumnType, column_type_option_hint, quote_for_message
 from raylite.protocol.errors import ParameterError
 from raylite.protocol.query import Value
 

@@ -18,12 +18,7 @@ from raylite.files.tables.csv_separators import choose_number_formats
 from raylite.files.tables.csv_types import ColumnProfile
 from raylite.files.tables.formats import Format
 from raylite.files.tables.options import TableLoadOptions, TargetColumnType, quote_for_message
-from raylite.files.tables.target import (
-    TargetTable,
-    check_column_count,
-    check_column_names,
-    format_name_list,
-)
+from raylite.files.tables.target import TargetTable, check_column_count, check_column_names, format_name_list
 from raylite.files.tables.text_files import TextFile
 from raylite.files.transfers import Step
 from raylite.protocol.errors import ParameterError

@@ -27,11 +27,7 @@ from raylite.files.tables.notation import (
     parse_hex_blob,
 )
 from raylite.files.tables.notes import boolean_text_warning, non_iso_date_warning
-from raylite.files.tables.options import (
-    TargetColumnType,
-    column_type_option_hint,
-    quote_for_message,
-)
+from raylite.files.tables.options import TargetColumnType, column_type_option_hint, quote_for_message
 
 _LEADING_ZERO_PATTERN: Final = r"^-?0\d"
 _NUMBER_LIKE_PATTERN: Final = r"^(?:[$€£¥] ?)?[-+(]?\p{Nd}[\p{Nd}.,．]*(?:[)-]| ?[%$€£¥]| \pL{1,3})?$"

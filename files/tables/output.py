@@ -11,13 +11,7 @@ from typing import BinaryIO, Self
 from raylite.files.local_files import ExportDestination, open_gzip_writer
 from raylite.files.tables.formats import Format
 from raylite.files.tables.target import TargetTable
-from raylite.files.tables.writers import (
-    CsvWriter,
-    JsonWriter,
-    ParquetWriter,
-    Rows,
-    TableWriter,
-)
+from raylite.files.tables.writers import CsvWriter, JsonWriter, ParquetWriter, Rows, TableWriter
 from raylite.protocol.features.table_load import ColumnType
 from raylite.runtime.platform.stop import CancellationToken
 from raylite.runtime.platform.transfer_files import translate_temp_file_os_errors

@@ -10,11 +10,7 @@ from typing import Any, Final, NamedTuple
 import pyarrow as pa
 import pyarrow.parquet
 
-from raylite.files.tables.arrow_batches import (
-    ArrowToSqliteConverter,
-    arrow_compute,
-    normalize_time_text,
-)
+from raylite.files.tables.arrow_batches import ArrowToSqliteConverter, arrow_compute, normalize_time_text
 from raylite.files.tables.arrow_sizes import (
     decoded_size_bytes,
     largest_value_bytes,

@@ -10,12 +10,7 @@ from typing import Any, Final
 
 import pyarrow as pa
 
-from raylite.files.signatures import (
-    SIGNATURE_BYTES,
-    Content,
-    decode_head,
-    identify_format,
-)
+from raylite.files.signatures import SIGNATURE_BYTES, Content, decode_head, identify_format
 from raylite.files.tables.arrow_batches import ArrowToSqliteConverter
 from raylite.files.tables.batches import ColumnBatch
 from raylite.files.tables.csv_batches import CsvBatchReader

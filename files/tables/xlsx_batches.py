@@ -16,21 +16,11 @@ from openpyxl.utils import get_column_letter
 from openpyxl.utils.datetime import WINDOWS_EPOCH, from_excel
 
 from raylite.files.tables import csv_header, csv_layout
-from raylite.files.tables.batches import (
-    INT64_RANGE,
-    MAX_INTEGER_EXACT_AS_REAL,
-    ColumnBatch,
-    ColumnValues,
-)
+from raylite.files.tables.batches import INT64_RANGE, MAX_INTEGER_EXACT_AS_REAL, ColumnBatch, ColumnValues
 from raylite.files.tables.csv_layout import CsvLayout
 from raylite.files.tables.notes import non_iso_date_warning
 from raylite.files.tables.options import TableLoadOptions, TargetColumnType, quote_for_message
-from raylite.files.tables.target import (
-    TargetTable,
-    check_column_count,
-    check_column_names,
-    format_name_list,
-)
+from raylite.files.tables.target import TargetTable, check_column_count, check_column_names, format_name_list
 from raylite.files.tables.xlsx_cells import Cell, Sheet, Workbook, open_workbook
 from raylite.files.tables.xlsx_number_formats import NumberFormatKind, section_for_number
 from raylite.protocol import limits

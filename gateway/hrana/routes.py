@@ -13,13 +13,7 @@ from starlette.types import Receive, Scope, Send
 
 from raylite.gateway.hrana.batons import OpenStream, StreamExpired, StreamTable
 from raylite.gateway.hrana.forwarding import Forwarder
-from raylite.gateway.hrana.responses import (
-    Json,
-    Pipeline,
-    encode_error,
-    encode_lines,
-    stream_cursor,
-)
+from raylite.gateway.hrana.responses import Json, Pipeline, encode_error, encode_lines, stream_cursor
 from raylite.gateway.hrana.stream import Stream
 from raylite.gateway.http.access import Access, Rules
 from raylite.gateway.http.leftover_pragmas import LeftoverPragmas, Owner, SchemaPragmas

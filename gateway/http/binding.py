@@ -24,11 +24,7 @@ from starlette.types import Scope as Connection
 from raylite.gateway.http.access import Access, Rules
 from raylite.gateway.http.error_text import InvalidQueryRequest, query_error_text
 from raylite.gateway.http.ports import Authorizer, DatabaseFinder, TargetDatabase
-from raylite.gateway.http.reading import (
-    RejectedRequest,
-    cancel_on_disconnect,
-    read_body,
-)
+from raylite.gateway.http.reading import RejectedRequest, cancel_on_disconnect, read_body
 from raylite.gateway.http.request_session import (
     HttpRequestDatabaseSession,
     d1_error_response_body,

@@ -19,12 +19,7 @@ from raylite.gateway.http.envelope import (
     error_status_code_and_message,
     replace_unicode_surrogates,
 )
-from raylite.gateway.http.reading import (
-    RejectedRequest,
-    cancel_on_disconnect,
-    rejecting,
-    wait_for_disconnect,
-)
+from raylite.gateway.http.reading import RejectedRequest, cancel_on_disconnect, rejecting, wait_for_disconnect
 from raylite.gateway.http.results import encode_json
 from raylite.protocol import limits
 

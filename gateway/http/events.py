@@ -35,15 +35,8 @@ from raylite.gateway.http.guard import access_of
 from raylite.gateway.http.models import AccountIdParameter, DatabaseNameOrIdParameter, Sql
 from raylite.gateway.http.ports import DatabaseFinder
 from raylite.gateway.http.queries import BOOKMARK_HEADER
-from raylite.gateway.http.reading import (
-    RejectedRequest,
-    normalize_database_name_or_id,
-)
-from raylite.gateway.http.request_session import (
-    encode_d1_results,
-    open_session,
-    to_json_value,
-)
+from raylite.gateway.http.reading import RejectedRequest, normalize_database_name_or_id
+from raylite.gateway.http.request_session import encode_d1_results, open_session, to_json_value
 from raylite.gateway.http.requests import SqlWithParams, StatementGroup, split_into_statement_groups
 from raylite.protocol import limits
 from raylite.protocol.features.watch import QUERY_RESULTS_DIGEST_BYTES

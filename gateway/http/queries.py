@@ -25,11 +25,7 @@ from raylite.gateway.http.models import (
     Sql,
 )
 from raylite.gateway.http.ports import DatabaseFinder
-from raylite.gateway.http.reading import (
-    bearer_token,
-    cancel_on_disconnect,
-    normalize_database_name_or_id,
-)
+from raylite.gateway.http.reading import bearer_token, cancel_on_disconnect, normalize_database_name_or_id
 from raylite.gateway.http.request_session import (
     ROWS_AND_COLUMNS_FORMAT,
     HttpRequestDatabaseSession,

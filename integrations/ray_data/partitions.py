@@ -218,11 +218,7 @@ def partition_where_clauses(
     if not cuts:
         return [("", ())]
     between = [(f"WHERE {it} >= ? AND {it} < ?", pair) for pair in pairwise(cuts)]
-    return [
-        (f"WHERE {it} < ? OR {it} IS NULL", (cuts[0],)),
-        *between,
-        (f"WHERE {it} >= ?", (cuts[-1],)),
-    ]
+    return [(f"WHERE {it} < ? OR {it} IS NULL", (cuts[0],)), *between, (f"WHERE {it} >= ?", (cuts[-1],))]
 
 
 def _partition_boundaries(column: TypedResultColumn, count: int) -> list[IntOrFloat]:

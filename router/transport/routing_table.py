@@ -308,10 +308,7 @@ class RoutingTableWatcher:
 
     async def _wake_database_and_fetch_route(self, name: str, record: CachedRouteState) -> RouteEntry:
         try:
-            async with (
-                asyncio.timeout(2 * limits.ACTOR_CALL_TIMEOUT_SECONDS),
-                self._lookup_slots,
-            ):
+            async with asyncio.timeout(2 * limits.ACTOR_CALL_TIMEOUT_SECONDS), self._lookup_slots:
                 entry = await self._actor_client.registry_proxy().wake(name)
         except TimeoutError:
             raise Unreachable(

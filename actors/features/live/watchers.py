@@ -215,11 +215,7 @@ class LongPollServer:
     def _check_poll_limits(self) -> None:
         for count, limit, where in (
             (self._waiting_poll_count, limits.WATCHERS, self._actor.name),
-            (
-                self._cpu_budget.waiting_poll_count,
-                limits.HOST_WATCHERS,
-                f"the host of {self._actor.name}",
-            ),
+            (self._cpu_budget.waiting_poll_count, limits.HOST_WATCHERS, f"the host of {self._actor.name}"),
         ):
             if count >= limit:
                 what = f"{where} has reached its limit of {limit:,} waiting live queries and change feeds"

@@ -13,13 +13,7 @@ from raylite.protocol import limits
 from raylite.protocol.catalogue import DatabaseEntry, DatabaseState, Fork
 from raylite.protocol.config import DEFAULT_CONFIG
 from raylite.protocol.database_limits import NO_LIMITS, VersionedLimits
-from raylite.protocol.errors import (
-    ConstraintError,
-    Corrupt,
-    DatabaseExists,
-    DatabaseNotFound,
-    NotAllowed,
-)
+from raylite.protocol.errors import ConstraintError, Corrupt, DatabaseExists, DatabaseNotFound, NotAllowed
 from raylite.protocol.query import (
     RESEND_AS_WRITE_RESPONSE,
     Answer,

@@ -93,10 +93,7 @@ class HostPool:
     async def adopt_existing_hosts(self) -> None:
         """Start to supervise each host actor that is running, or has primaries or replicas assigned to it."""
         for name in sorted(
-            {
-                *await self._dependencies.cluster.host_names(),
-                *self._awake.non_empty_host_names,
-            }
+            {*await self._dependencies.cluster.host_names(), *self._awake.non_empty_host_names}
         ):
             _ = self[name]
 

@@ -22,11 +22,7 @@ from raylite.files.dumps.input_files import prepare_import_file
 from raylite.files.local_files import copy_to_file_if_stream, temporary_folder
 from raylite.files.transfers import ImportedFile, ProgressCallback, Step, run_on_thread
 from raylite.protocol import limits
-from raylite.protocol.errors import (
-    NoReply,
-    OutcomeUnknown,
-    Unreachable,
-)
+from raylite.protocol.errors import NoReply, OutcomeUnknown, Unreachable
 from raylite.protocol.features.transfer import (
     UNNAMED_IMPORT_FILE_DISPLAY_NAME,
     ImportCommittedReply,
