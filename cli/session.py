@@ -41,7 +41,6 @@ class CliSession:
                 api.shutdown()
 
     def system_status(self) -> SystemStatus:
-        """Return the status of the system and of all its actors."""
         return background.run(fetch_system_status())
 
     def status_with_busiest_databases(self, pattern: str = "", names: Collection[str] = ()) -> SystemStatus:

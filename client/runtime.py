@@ -20,7 +20,6 @@ class DetachableRouter(Protocol):
 
     def detach(self) -> None:
         """Stop using the connections of an event loop that is ending."""
-        ...
 
 
 class Runtime:

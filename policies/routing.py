@@ -42,7 +42,6 @@ class RoutingPolicy(Protocol):
 
         If a candidate does not respond, the client tries the next.
         """
-        ...
 
 
 class Nearest:

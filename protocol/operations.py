@@ -115,7 +115,6 @@ class CreateDatabase(Operation[DatabaseInfo], frozen=True):
 
     @property
     def subject(self) -> str:
-        """The new database's name."""
         return self.name
 
 
@@ -162,7 +161,6 @@ class UndeleteDatabase(Operation[DatabaseInfo], frozen=True):
 
     @property
     def subject(self) -> str:
-        """The name that the database gets."""
         return self.new_name or self.database
 
 
@@ -275,7 +273,6 @@ class Fork(Operation[Forked], frozen=True):
 
     @property
     def subject(self) -> str:
-        """The fork's name."""
         return self.name
 
 

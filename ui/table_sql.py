@@ -68,7 +68,6 @@ class Column:
 
     @property
     def has_text_affinity(self) -> bool:
-        """Whether the column has TEXT affinity."""
         declared = self.type.upper()
         return "INT" not in declared and any(word in declared for word in ("CHAR", "CLOB", "TEXT"))
 

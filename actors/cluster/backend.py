@@ -173,7 +173,6 @@ class RayConnection:
         return await run_head_request(drain_requests.list_node_identifiers)
 
     async def node_regions(self) -> list[str]:
-        """Return the regions of the live nodes."""
         return sorted({node.region for node in await run_head_request(nodes.live_nodes)})
 
     async def node_report(self) -> NodeReport:

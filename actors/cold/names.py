@@ -174,7 +174,6 @@ class SnapshotName(msgspec.Struct, frozen=True):
 
     @property
     def end_position_sort_key(self) -> LogPositionSortKey:
-        """The sort key of the snapshot's log position."""
         return self.bookmark.epoch, self.bookmark.sequence, True
 
     @classmethod

@@ -46,11 +46,9 @@ class PageSource(Protocol):
     @property
     def snapshot_state(self) -> SnapshotState:
         """The metadata of the database that these pages belong to, such as its id, log position and size."""
-        ...
 
     def read_pages(self, first: int, count: int) -> bytes:
         """Return `count` consecutive pages, starting at page `first`. Pages are numbered from 1."""
-        ...
 
 
 class EmptyDatabasePageSource(msgspec.Struct, frozen=True):

@@ -35,37 +35,30 @@ class Store(Protocol):
     @property
     def path_or_url(self) -> str:
         """The store's path or URL, for messages."""
-        ...
 
     def put(self, name: str, data: bytes) -> None:
         """Create an object atomically. If the name is taken, the existing object stays, whatever it holds.
 
         In both cases the object of that name is durable on return. No reader ever sees a partial object.
         """
-        ...
 
     def ensure_object_durable(self, name: str) -> None:
         """Make sure that an object found by `list` is durable, because its writer may have died during `put`."""
-        ...
 
     def read(self, name: str, first: int = 0, size: int | None = None) -> bytes | None:
         """Return `size` bytes from offset `first`, or fewer at the object's end. Return None if it is missing.
 
         Without `size`, read to the end.
         """
-        ...
 
     def list(self, prefix: str, after: str = "") -> list[ObjectInfo]:
         """List the objects under the folder `prefix` whose names sort after `after`, in order of name."""
-        ...
 
     def delete(self, name: str) -> None:
         """Delete an object, if it exists."""
-        ...
 
     def now(self) -> float:
         """Return the time on the store's clock, which also sets `ObjectInfo.modified_at`."""
-        ...
 
 
 def copy_object(source: Store, target: Store, name: str) -> None:

@@ -40,22 +40,18 @@ class CommittedLogSource(Protocol):
 
         Only committed log chunks are returned. Raises `Corrupt` if `after` is not in this log.
         """
-        ...
 
     def estimate_bytes_after(self, after: Bookmark) -> int:
         """Estimate the size of the committed log that follows `after`. Return 0 if it is unknown."""
-        ...
 
     def newest_position(self) -> Bookmark:
         """Return the position of the newest committed entry."""
-        ...
 
     async def contains_position(self, position: Bookmark) -> bool:
         """Return whether the entry at `position` is in this log rather than in one that has diverged from it.
 
         The check is only as exact as the metadata that is still kept for that entry.
         """
-        ...
 
 
 class UploadEnvironment(Protocol):
@@ -63,19 +59,15 @@ class UploadEnvironment(Protocol):
 
     def now(self) -> float:
         """Return the time in seconds on a monotonic clock."""
-        ...
 
     def random_fraction(self) -> float:
         """Return a random number from 0 to 1."""
-        ...
 
     def new_upload_id(self) -> str:
         """Return 16 random hexadecimal digits that identify the upload of a snapshot."""
-        ...
 
     async def run_in_thread(self, job: Callable[[], ResultT]) -> ResultT:
         """Run a blocking job off the event loop, and return its result or raise its error."""
-        ...
 
 
 class ArchiveWatcher(Protocol):
@@ -83,11 +75,9 @@ class ArchiveWatcher(Protocol):
 
     def on_archive_state_read(self, archive_state: ArchiveState | None) -> None:
         """Receive the result of a full inspection of the archive."""
-        ...
 
     def on_segment_added(self) -> None:
         """Record that a log segment was uploaded without a full inspection of the archive."""
-        ...
 
 
 class Uploader:

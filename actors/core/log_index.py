@@ -51,7 +51,6 @@ class LogIndex:
 
     @classmethod
     def create_starting_after(cls, base: LogBase, chunks: Iterable[Chunk] = ()) -> LogIndex:
-        """Return the index of a log that starts after `base`."""
         return cls(
             base.position, base.members, chunks, epochs=base.epoch_table, base_us=base.entry_unix_time_us
         )
@@ -79,7 +78,6 @@ class LogIndex:
         self._membership_history.insert(0, (-1, members))
 
     def position_after_chunks(self, count: int) -> Bookmark:
-        """Return the position after the first `count` chunks."""
         return self.chunks[count - 1].position if count else self.base_position
 
     def count_chunks_through(self, position: Bookmark) -> int | None:

@@ -78,7 +78,6 @@ class ReplicaLog:
 
     @property
     def last_chunk_position(self) -> Bookmark:
-        """The position of the last chunk written."""
         return (
             self.chunks_hidden_from_readers[-1].position
             if self.chunks_hidden_from_readers

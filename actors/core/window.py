@@ -45,7 +45,6 @@ class RecentLogChunkWindow:
         return [self._chunks[ordinal - self.first_chunk_ordinal] for ordinal in range(first, end)]
 
     def position_before_chunk(self, ordinal: int) -> Bookmark:
-        """Return the log position just before the chunk with this ordinal."""
         return (
             self._chunks[ordinal - 1 - self.first_chunk_ordinal].position
             if ordinal > self.first_chunk_ordinal

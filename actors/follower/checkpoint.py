@@ -89,7 +89,6 @@ class PersistentLogState(Protocol):
     @property
     def promised_epoch(self) -> int:
         """The highest epoch that the follower has promised."""
-        ...
 
 
 def make_checkpoint_entry(state: PersistentLogState, first: int) -> DatabaseCheckpointEntry:

@@ -255,7 +255,6 @@ class ValidRecord(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def start_offset(self) -> int:
-        """The offset of the record in its segment."""
         return self.header.start_offset
 
 

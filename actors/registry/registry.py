@@ -245,7 +245,6 @@ class Registry:
         return repr(self.catalogue_primary)
 
     def fence(self) -> None:
-        """Stop serving at once, without waiting for anything. See `ActorService.fence`."""
         self.catalogue_primary.fence()
 
     async def stop(self) -> None:
@@ -988,19 +987,15 @@ class Registry:
     # The calls that tools make on every primary, which go to the catalogue's
 
     async def wait_until_started(self) -> None:
-        """Return once the catalogue's primary is up. See `Primary.wait_until_started`."""
         await self.catalogue_primary.wait_until_started()
 
     async def endpoint(self) -> Endpoint:
-        """Return the network address of the catalogue's primary. See `Primary.endpoint`."""
         return await self.catalogue_primary.endpoint()
 
     async def ask(self, encoded: bytes) -> bytes:
-        """Handle an encoded request to the catalogue's primary. See `Primary.ask`."""
         return await self.catalogue_primary.ask(encoded)
 
     async def leave(self) -> None:
-        """Terminate the registry actor without a restart. See `Primary.leave`."""
         await self.catalogue_primary.leave()
 
     async def status(self) -> ActorStatus:
@@ -1008,23 +1003,18 @@ class Registry:
         return await self.catalogue_primary.status()
 
     async def metrics(self) -> list[MetricSample]:
-        """Return the metrics of the catalogue's primary. See `Primary.metrics`."""
         return await self.catalogue_primary.metrics()
 
     async def list_running_queries(self) -> list[QueryInFlight]:
-        """Return the catalogue's queries in flight. See `Primary.list_running_queries`."""
         return await self.catalogue_primary.list_running_queries()
 
     async def cancel_query(self, number: int) -> None:
-        """Cancel one of the catalogue's queries. See `Primary.cancel_query`."""
         await self.catalogue_primary.cancel_query(number)
 
     async def check(self) -> DatabaseFileCheck:
-        """Check the integrity of the catalogue's database file. See `Primary.check`."""
         return await self.catalogue_primary.check()
 
     async def flush_to_cold_storage(self) -> None:
-        """Upload the catalogue's committed entries to cold storage. See `Primary.flush_to_cold_storage`."""
         await self.catalogue_primary.flush_to_cold_storage()
 
     async def quiesce(self, database_id: str, idle_seconds: float, compacts: bool) -> Members | None:

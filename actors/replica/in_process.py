@@ -246,7 +246,6 @@ class InProcessReplica:
         self.close_idle_connections()
 
     def close_idle_connections(self, kept: int = 0) -> None:
-        """Close all but `kept` of the idle connections."""
         while len(self._idle_connections) > kept and os.getpid() == self._creator_pid:
             try:
                 marks, engine = self._idle_connections.pop()

@@ -26,8 +26,8 @@ class Routing:
     def __init__(self, environment: RoutingActorEnvironment) -> None:
         self._actor_environment = environment
         self._routes: dict[str, RouteEntry] = {}
-        self._routing_table_version = 0
-        self._pickled_routing_policy = b""
+        self._table_version = 0
+        self._pickled_policy = b""
         self._subscriptions = ClientRouteSubscriptions()
         self._health_monitor = HealthMonitor(
             environment.actor_client,
@@ -48,14 +48,14 @@ class Routing:
 
         Ignore it if it is not newer than the current table, or is a delta from any other version than that.
         """
-        if table.version <= self._routing_table_version or table.base_version not in (
+        if table.version <= self._table_version or table.base_version not in (
             0,
-            self._routing_table_version,
+            self._table_version,
         ):
             return
-        if not self._routing_table_version:
+        if not self._table_version:
             self._subscriptions.notify_all_subscribers(routes=True)
-        self._routing_table_version = table.version
+        self._table_version = table.version
         gone = (
             table.removed_databases
             if table.base_version
@@ -72,13 +72,13 @@ class Routing:
 
     async def routing_table_version(self) -> int:
         """Return the version of the last routing table received from the registry, or 0 if none has arrived."""
-        return self._routing_table_version
+        return self._table_version
 
     async def set_policy(self, policy: bytes) -> None:
         """Store a pickled routing policy and send it to every client. b"" selects the default."""
         await asyncio.shield(self._policy_load_task)
         await self._actor_environment.store_routing_policy(policy)
-        self._pickled_routing_policy = policy
+        self._pickled_policy = policy
         self._subscriptions.notify_all_subscribers(policy=True)
 
     async def replace_registry(self, node: str) -> None:
@@ -117,14 +117,14 @@ class Routing:
         await subscriber.wait_for_change(version)
         names = subscriber.take_changed_databases(version)
         # Before the first table, a missing route says nothing about the database.
-        routes = {name: self._routes.get(name) for name in names} if self._routing_table_version else {}
+        routes = {name: self._routes.get(name) for name in names} if self._table_version else {}
         actors = (copy.actor for route in routes.values() if route for copy in replicas_and_primary(route))
         health = {
             actor: self._health_monitor.health_by_actor[actor]
             for actor in actors
             if actor in self._health_monitor.health_by_actor
         }
-        policy = self._pickled_routing_policy if subscriber.needs_routing_policy else None
+        policy = self._pickled_policy if subscriber.needs_routing_policy else None
         subscriber.needs_routing_policy = False
         return RouteChanges(
             subscriber.id,
@@ -142,7 +142,7 @@ class Routing:
         await asyncio.gather(self._health_monitor_task, self._policy_load_task, return_exceptions=True)
 
     async def _load_routing_policy(self) -> None:
-        self._pickled_routing_policy = await self._actor_environment.load_routing_policy()
+        self._pickled_policy = await self._actor_environment.load_routing_policy()
 
     def _crash_on_error(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled() and (error := task.exception()) is not None:

@@ -267,7 +267,6 @@ class Cursor:
             self._call_on_event_loop(self._make_batch_fetchable, len(data))
 
     def raise_if_closed(self) -> None:
-        """Raise `CursorLost` if the cursor is closed."""
         if self.is_closed:
             raise CursorLost(self._cursors.database_name, _CURSOR_LOST_REASON)
 

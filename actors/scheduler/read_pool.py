@@ -47,22 +47,18 @@ class DatabaseStateProvider(Protocol):
 
         This may block the calling thread, at most until `deadline`, while a commit is being added to the log.
         """
-        ...
 
     def writer_change_counters(self) -> WriterChangeCounters:
         """Return the values of `last_insert_rowid()`, `changes()` and `total_changes()`."""
-        ...
 
     def is_committing(self) -> bool:
         """Return whether a commit is in progress, so that a read would have to wait to learn its log position."""
-        ...
 
     def needs_wal_restart(self) -> bool:
         """Return whether the WAL is due for a restart, so that no new slow read should start.
 
         SQLite restarts a WAL only while no read is running.
         """
-        ...
 
 
 class ReadOutcomeHandler(Protocol):

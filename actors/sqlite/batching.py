@@ -29,7 +29,6 @@ class ResultBatchSink(Protocol):
 
         If so, rows may have been sent, and the statement must not be run again.
         """
-        ...
 
     def check_free_space(self, size_bytes: int) -> None:
         """Raise unless a batch of this size can be stored. The error is `StorageFull` if the disk is too full."""

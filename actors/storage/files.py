@@ -49,66 +49,51 @@ class FileSystem(Protocol):
 
     def open(self, path: Path, *, create: bool = False) -> int:
         """Open a file for reading and writing, and return its descriptor. With `create`, create it if missing."""
-        ...
 
     def close(self, descriptor: int) -> None:
         """Close a descriptor, which also releases its lock."""
-        ...
 
     def size(self, descriptor: int) -> int:
         """Return the file's size in bytes."""
-        ...
 
     def pread(self, descriptor: int, size: int, offset: int) -> bytes:
         """Read `size` bytes at `offset`. The result is shorter only at the end of the file."""
-        ...
 
     def pwrite(self, descriptor: int, data: bytes, offset: int) -> None:
         """Write all of `data` at `offset`. After an error, any part of it may have been written."""
-        ...
 
     def allocate(self, descriptor: int, size: int) -> None:
         """Extend the file with zeros to at least `size` bytes, and reserve its disk blocks."""
-        ...
 
     def truncate(self, descriptor: int, size: int) -> None:
         """Set the file's size to `size` bytes."""
-        ...
 
     def fdatasync(self, descriptor: int) -> None:
         """Make the file's contents and size durable. Never retry after an error: what is durable is then unknown."""
-        ...
 
     def sync_directory(self, path: Path) -> None:
         """Make the creation, renaming and removal of files in this directory durable."""
-        ...
 
     def make_directory(self, path: Path) -> None:
         """Durably create a directory and its parents, unless they exist."""
-        ...
 
     def list_directory(self, path: Path) -> list[str]:
         """Return the sorted names in a directory."""
-        ...
 
     def rename(self, old: Path, new: Path) -> None:
         """Atomically rename `old` to `new`, replacing any file of that name."""
-        ...
 
     def link(self, old: Path, new: Path) -> None:
         """Give the file `old` a second name, which must not exist yet."""
-        ...
 
     def unlink(self, path: Path) -> None:
         """Remove a file's name from its directory."""
-        ...
 
     def lock(self, path: Path, seconds: float) -> int:
         """Lock a file, creating it if needed. Return a descriptor that holds the lock until it is closed.
 
         The lock also ends with the process. Raises `BlockingIOError` after waiting for `seconds`.
         """
-        ...
 
 
 class RealFileSystem:

@@ -55,7 +55,6 @@ class ImportExportTempFile:
         path.touch(exist_ok=False)
 
     def write(self, data: bytes, offset: int) -> None:
-        """Write all of `data` at `offset`."""
         with translate_temp_file_os_errors(self.path), self.path.open("r+b", buffering=0) as file:
             write_all(file.fileno(), data, offset, str(self.path))
 

@@ -189,11 +189,9 @@ class InternalWriteJobRunner(Protocol):
 
     async def run(self, database_id: str, job: InternalWriteJob) -> tuple[JobResult, Bookmark]:
         """Queue a write job. Return its result and bookmark, once every log entry that the job saw is committed."""
-        ...
 
     def track_query_once_primary_is_open(self, database_id: str) -> AbstractAsyncContextManager[None]:
         """Return a context manager that waits until the primary is open, and counts its block as a running query.
 
         A primary that lets its running queries finish before it stops therefore also waits for the block.
         """
-        ...

@@ -79,7 +79,6 @@ class WriterToPrimaryCallbacks(Protocol):
 
     def is_awaiting_quorum(self) -> bool:
         """Return whether log entries are waiting for a quorum."""
-        ...
 
     def write_rejection_error(self) -> Error | None:
         """Return the error that rejects writes now, for example because the followers' disks are full, or None."""

@@ -68,11 +68,9 @@ class ShellState(Protocol):
 
     def paging(self) -> AbstractContextManager[None]:
         """Return a context in which long output goes to the pager."""
-        ...
 
     def run_script(self, lines: Iterable[str], source: str) -> None:
         """Run the statements and commands of a file."""
-        ...
 
 
 class ArgumentCompletionKind(enum.Enum):

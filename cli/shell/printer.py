@@ -39,7 +39,6 @@ class ShellResultPrinter:
 
     @property
     def is_terminal(self) -> bool:
-        """Whether the results go to a terminal."""
         return self._output_file.isatty()
 
     @contextmanager

@@ -18,17 +18,14 @@ class QueryExecutor(Protocol):
     @property
     def router(self) -> Router:
         """The `Router` that sends this database's queries to its primary or replicas."""
-        ...
 
     @property
     def database_id(self) -> str:
         """The database's id."""
-        ...
 
     @property
     def config(self) -> Config:
         """The system's timeouts and limits."""
-        ...
 
     def try_read_on_calling_thread(
         self, mode: Mode, statements: tuple[Statement, ...], seconds: float
@@ -38,7 +35,6 @@ class QueryExecutor(Protocol):
         Return the response, or None if the caller must use `run_query` instead. `seconds` is the timeout,
         or 0 if the thread must not wait for a server.
         """
-        ...
 
     async def run_query(
         self,
@@ -52,7 +48,6 @@ class QueryExecutor(Protocol):
         `seconds` is the timeout, or None for the default. A thread that stops waiting for the query can
         revoke `permit`, so that a write that has not been sent yet is never sent.
         """
-        ...
 
 
 async def run_internal_select(

@@ -57,11 +57,11 @@ class FunctionTransaction(Transaction):
 
     def commit(self, *, timeout: float | None = None) -> None:
         """Mark the transaction to commit when the function ends, even if the function raises an exception later."""
-        run_without_event_loop(self._async_transaction.commit(timeout=timeout))
+        run_without_event_loop(self._inner.commit(timeout=timeout))
 
     def rollback(self) -> None:
         """Mark the transaction to roll back when the function ends, even if the function returns normally."""
-        self._async_transaction.leave()
+        self._inner.leave()
 
 
 class _UnpickledFunction(NamedTuple):

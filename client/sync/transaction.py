@@ -38,16 +38,16 @@ class Transaction(BlockingQueryMethods):
 
     def __init__(self, inner: AsyncTransaction, seconds: float) -> None:
         super().__init__(inner.executor, seconds)
-        self._async_transaction = inner
+        self._inner = inner
 
     def __repr__(self) -> str:
-        return repr(self._async_transaction)
+        return repr(self._inner)
 
     def __del__(self) -> None:
         """Roll back an abandoned transaction at once, because other writes wait for it."""
         # An interrupt can leave the object half constructed.
-        if hasattr(self, "_async_transaction") and not self._async_transaction.is_over:
-            call_soon_in_background(self._async_transaction.leave)
+        if hasattr(self, "_inner") and not self._inner.is_over:
+            call_soon_in_background(self._inner.leave)
 
     def __enter__(self) -> Self:
         return self
@@ -55,21 +55,21 @@ class Transaction(BlockingQueryMethods):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        if self._async_transaction.is_over:
-            self._async_transaction.executor.raise_if_failed_after_commit(error)
+        if self._inner.is_over:
+            self._inner.executor.raise_if_failed_after_commit(error)
         elif kind is None:
             self.commit()
-        elif issubclass(kind, Exception) or not self._async_transaction.executor.rollback_seconds:
+        elif issubclass(kind, Exception) or not self._inner.executor.rollback_seconds:
             self.rollback()
         else:  # Ctrl-C must neither wait for the quorum nor become a retryable error
-            call_soon_in_background(self._async_transaction.leave)
+            call_soon_in_background(self._inner.leave)
 
     def prepare(self, sql: str) -> Statement:
         """Create a statement that runs in this transaction. `SAVEPOINT`, `RELEASE` and `ROLLBACK TO` are allowed.
 
         See `Database.prepare` for the arguments and errors.
         """
-        return Statement(self._async_transaction.prepare(sql), self._seconds)
+        return Statement(self._inner.prepare(sql), self._seconds)
 
     def batch(self, statements: Iterable[Statement | str], *, timeout: float | None = None) -> list[Result]:
         """Run several statements atomically in this transaction, and return one result for each statement.
@@ -97,7 +97,7 @@ class Transaction(BlockingQueryMethods):
         """
         seconds = self._resolve_timeout(timeout)
         background.run(
-            self._async_transaction.commit(timeout=seconds),
+            self._inner.commit(timeout=seconds),
             seconds + limits.SYNC_CALL_WAIT_PAST_TIMEOUT_SECONDS,
             eager=True,
         )
@@ -110,17 +110,15 @@ class Transaction(BlockingQueryMethods):
         """
         if background.is_caller_on_loop_thread:
             # Called by a finalizer, which can interrupt any code on the loop.
-            background.loop.call_soon(self._async_transaction.leave)
+            background.loop.call_soon(self._inner.leave)
             return
-        executor = self._async_transaction.executor
+        executor = self._inner.executor
         seconds = executor.rollback_seconds
         try:
-            background.run(
-                self._async_transaction.rollback(), seconds + limits.SYNC_CALL_WAIT_PAST_TIMEOUT_SECONDS
-            )
+            background.run(self._inner.rollback(), seconds + limits.SYNC_CALL_WAIT_PAST_TIMEOUT_SECONDS)
         except OutcomeUnknown as error:
             # The loop is blocked or has ended; without COMMIT, nothing is applied.
-            call_soon_in_background(self._async_transaction.leave)
+            call_soon_in_background(self._inner.leave)
             reraise_if_from_signal_handler(error)
             if seconds:
                 raise TransactionLost(executor.database_name, error.reason) from None

@@ -29,11 +29,9 @@ class TableWriter(Protocol):
 
     def write(self, rows: Rows) -> None:
         """Write the next rows."""
-        ...
 
     def finish(self, check: Callable[[], None]) -> None:
         """Complete the file after the last row. `check` is polled during long work, and may raise to stop it."""
-        ...
 
 
 class CsvWriter:

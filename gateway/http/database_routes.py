@@ -69,7 +69,6 @@ class DatabaseRoutes:
         self._manager = management
 
     def register(self, endpoints: EndpointRegistry) -> None:
-        """Register the endpoints that manage databases."""
         shown = Answered[Database]
         endpoints.add_operation(ops.ListDatabases, self.list_databases, DatabaseList)
         endpoints.add_operation(ops.CreateDatabase, self.create_database, shown)

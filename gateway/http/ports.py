@@ -45,7 +45,6 @@ class DatabaseFinder(Protocol):
             InvalidName: The name is malformed.
             Unavailable: The registry cannot serve the lookup now.
         """
-        ...
 
 
 class Leave(msgspec.Struct, frozen=True):
@@ -85,7 +84,6 @@ class Authorizer(Protocol):
         Raises:
             Unavailable: Access cannot be checked now. The client receives an error, and the request does not run.
         """
-        ...
 
     async def who(self, token: str) -> str:
         """Return the name of the client, for the audit log and the gateway's budget.
@@ -98,7 +96,6 @@ class Authorizer(Protocol):
         Returns:
             The owner's name, or "" if the token is unknown.
         """
-        ...
 
 
 @lru_cache(64)

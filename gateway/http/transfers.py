@@ -171,21 +171,17 @@ class TrackedImportOrExport(Protocol):
     @property
     def is_busy(self) -> bool:
         """Whether the transfer is in use, and so must neither expire nor be evicted."""
-        ...
 
     @property
     def is_spare(self) -> bool:
         """Whether the transfer has done its job, so that it can be evicted even if its client is within its share."""
-        ...
 
     @property
     def idle_ttl_seconds(self) -> float:
         """How long the transfer is kept after its last use."""
-        ...
 
     def discard(self) -> None:
         """Release the import's or export's resources, such as its file, when the gateway stops tracking it."""
-        ...
 
 
 ImportOrExportT = TypeVar("ImportOrExportT", bound=TrackedImportOrExport)

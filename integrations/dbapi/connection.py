@@ -838,7 +838,7 @@ class Connection:
     def _check_deferred_constraints(self) -> None:
         if (transaction := self._transaction) is not None:
             with errors.translate_to_dbapi_errors():
-                transaction._async_transaction.executor.check_deferred_constraints()  # pyright: ignore[reportPrivateUsage]
+                transaction._inner.executor.check_deferred_constraints()  # pyright: ignore[reportPrivateUsage]
 
     def _take_and_clear_transaction(self) -> Transaction | None:
         transaction = self._transaction

@@ -109,7 +109,6 @@ class RunQuery(msgspec.Struct, tag="raylite_query", omit_defaults=True):
 
     @classmethod
     def from_query(cls, query: Query, query_id: str) -> RunQuery:
-        """Encode a query."""
         stmts = [
             QueryStmt(
                 one.sql, _encode_arguments(one.params), [*map(_encode_arguments, one.rows)], one.batch_bytes,
@@ -173,7 +172,6 @@ class QueryResult(msgspec.Struct):
         )  # fmt: skip
 
     def to_rows(self) -> Rows:
-        """Decode the result."""
         meta = StatementMeta(
             self.query_duration_ms, self.total_changes, int(self.last_insert_rowid), self.changed_db,
             self.size_after, self.rows_read, self.rows_written, self.affected_row_count,
@@ -207,7 +205,6 @@ class QueryResponse(msgspec.Struct, tag="raylite_query", omit_defaults=True):
         )  # fmt: skip
 
     def to_answer(self) -> Answer:
-        """Decode the answer."""
         return Answer(
             [one.to_rows() for one in self.results], self.bookmark, self.served_by, self.region, self.primary,
             self.wrote, self.cursor, self.next_poll_bookmark, self.has_deferred_violation,

@@ -80,7 +80,6 @@ class Transport(Protocol):
 
         Return a future for the response, or None if no connection is open.
         """
-        ...
 
     async def send_query(self, actor: str, query: Query, seconds: float) -> Answer | Failure:
         """Send a query and return the response. An error that the actor reports is returned as a `Failure`.
@@ -89,18 +88,15 @@ class Transport(Protocol):
             NoReply: The actor may have received the query.
             Error: Any other error means that the actor did not receive the query.
         """
-        ...
 
     def borrow_blocking_socket(self, actor: str) -> BlockingSocket | None:
         """Lend a blocking socket to the actor. Return None if the event loop must send the query instead.
 
         Any thread that does not run an event loop may call this method.
         """
-        ...
 
     def cancel_query(self, actors: Sequence[str], number: int) -> None:
         """Ask these primary and replica actors to cancel the query whose id is `number`. Do not wait for them."""
-        ...
 
     async def send_transfer_request(
         self, actor: str, request: TransferRequest, seconds: float
@@ -109,7 +105,6 @@ class Transport(Protocol):
 
         Raise the actor's error, or an error of `send_query`.
         """
-        ...
 
 
 class InProcessReadResult(Protocol):
@@ -118,7 +113,6 @@ class InProcessReadResult(Protocol):
     @property
     def results(self) -> list[Rows]:
         """One result for each statement."""
-        ...
 
 
 class LocalReplicaFile(Protocol):
@@ -130,7 +124,6 @@ class LocalReplicaFile(Protocol):
         Return None if the query must go to an actor instead, for example because the file may be older
         than the bookmark `seen`.
         """
-        ...
 
 
 class RouteDirectory(Protocol):
@@ -138,34 +131,27 @@ class RouteDirectory(Protocol):
 
     def cached_route(self, name: str) -> DatabaseRoute | None:
         """Return the cached route, if any. The same object is returned until the route changes."""
-        ...
 
     async def get_route(self, name: str) -> DatabaseRoute:
         """Return the cached route, or look it up. Raise `DatabaseNotFound` or `Unreachable` if there is none."""
-        ...
 
     def local_replica_file(self, route: DatabaseRoute) -> LocalReplicaFile | None:
         """Return the nearest replica's file if this process can read it directly. Any thread may call this method."""
-        ...
 
     async def wait_for_route_change(self, name: str, failed: DatabaseRoute | None, seconds: float) -> None:
         """Wait before retrying a database that did not respond on the route `failed`.
 
         Return after `seconds`, or as soon as the database has been woken or has a new route. Never raise.
         """
-        ...
 
     def on_database_reachable_again(self, name: str) -> None:
         """Record that a database has responded to a query after earlier attempts failed."""
-        ...
 
     def request_on_demand_replica(self, name: str, route: DatabaseRoute) -> None:
         """Ask the registry to start a read replica of the database in `route.on_demand_replica_region`.
 
         This does not wait for the replica. Any thread may call this method.
         """
-        ...
 
     async def report_unresponsive_primary(self, name: str) -> None:
         """Tell the registry that the database's primary is not responding. Never raise."""
-        ...

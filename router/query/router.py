@@ -132,7 +132,6 @@ class Router:
         return (await self._route_directory.get_route(self.name)).actors_nearest_first
 
     async def get_primary_actor_name(self) -> str:
-        """Return the actor name of the database's primary."""
         return (await self._route_directory.get_route(self.name)).primary
 
     async def send_transfer_request(

@@ -29,20 +29,16 @@ class PingableConnection(Protocol):
     @property
     def is_open(self) -> bool:
         """Whether neither side has closed the connection."""
-        ...
 
     @property
     def pending_request_count(self) -> int:
         """The number of requests that await a reply."""
-        ...
 
     async def ping(self, seconds: float) -> float:
         """Return the round-trip time in seconds. Raise `NoReply` or `Unreachable`."""
-        ...
 
     def abort(self, reason: str) -> None:
         """Close the connection immediately."""
-        ...
 
 
 class RoundTripSamples:

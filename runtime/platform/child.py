@@ -71,11 +71,9 @@ class Pipe(Protocol):
 
     def send(self, data: bytes | bytearray | memoryview) -> int:
         """Send some of the data, and return the number of bytes sent."""
-        ...
 
     def receive(self, size: int) -> bytes:
         """Return up to `size` bytes from the other process, or no bytes if none arrive in time."""
-        ...
 
 
 @dataclass(frozen=True, slots=True)

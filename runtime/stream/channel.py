@@ -36,23 +36,18 @@ class Multiplexer(Protocol):
     @property
     def is_send_buffer_full(self) -> bool:
         """Whether the socket's send buffer is full, so that channels must buffer their data."""
-        ...
 
     def send_frame(self, kind: int, number: int, payload: bytes | bytearray | memoryview = b"") -> None:
         """Queue a frame of type `kind` for channel `number`. It is sent when the socket is next flushed."""
-        ...
 
     def schedule_channel_send(self, channel: MultiplexedChannel) -> None:
         """Queue a channel that has unsent data, so that a later flush sends its next frame."""
-        ...
 
     def add_buffered_bytes(self, size: int) -> None:
         """Add `size`, which may be negative, to the total of bytes buffered by all channels."""
-        ...
 
     def remove_channel(self, channel: MultiplexedChannel, reason: str) -> None:
         """Remove a closed channel, and schedule `connection_lost` on the channel's connection."""
-        ...
 
 
 class MultiplexedChannel(asyncio.Transport):

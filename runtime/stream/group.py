@@ -31,7 +31,6 @@ class ConnectionGroup:
             connection.reject_incoming_requests(self._actor_name, ACTOR_STOPPED_REASON)
 
     def reject_incoming_requests(self, actor: str) -> None:
-        """Make all present and future connections reject requests. See `Connection.reject_incoming_requests`."""
         self.rejects_incoming_requests = True
         self._actor_name = actor
         for connection in self._connections:

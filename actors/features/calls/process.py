@@ -19,15 +19,12 @@ class ChildProcessHandle(Pipe, Protocol):
 
     def is_alive(self) -> bool:
         """Return whether the process is still running."""
-        ...
 
     def resident_bytes(self) -> int:
         """Return the process's resident memory in bytes."""
-        ...
 
     def kill(self) -> int | None:
         """End the process and the processes that it started. Return its `Popen.returncode`. Safe to repeat."""
-        ...
 
 
 def _start_process(config: Config) -> ChildProcessHandle:

@@ -37,11 +37,9 @@ class ImportOrExport(Protocol):
     @property
     def has_work_preventing_expiry(self) -> bool:
         """Whether work is running that must keep the transfer from expiring, even without requests."""
-        ...
 
     async def cancel_and_wait(self) -> None:
         """Cancel the running work, and wait until it has stopped."""
-        ...
 
 
 ImportOrExportT = TypeVar("ImportOrExportT", bound=ImportOrExport)

@@ -85,7 +85,6 @@ class Catalogue:
         self._run_query = run_query
 
     async def migrate(self) -> None:
-        """Create or migrate the catalogue's tables. See `schema.migrate`."""
         await schema.migrate(self.run_statements)
 
     async def check_lease(self) -> None:
@@ -199,7 +198,6 @@ class Catalogue:
         return _decode_database_entry(rows[0]) if rows else None
 
     async def filter_existing_database_ids(self, database_ids: Sequence[str]) -> set[str]:
-        """Return the subset of `database_ids` that exist in the catalogue."""
         ids = msgspec.json.encode(database_ids).decode()
         rows = await self.run_statement(
             "SELECT id FROM databases WHERE id IN (SELECT value FROM json_each(?))", ids

@@ -133,24 +133,24 @@ class Snapshot(BlockingIterator):
     """
 
     def __init__(self, inner: AsyncSnapshot, seconds: float) -> None:
-        self._async_snapshot = inner
+        self._inner = inner
         self._timeout_seconds = seconds + limits.SYNC_CALL_WAIT_PAST_TIMEOUT_SECONDS
         self.cursor: str = inner.cursor
         self.tables: dict[str, ValuesByColumnName] = inner.tables
 
     def __repr__(self) -> str:
-        return repr(self._async_snapshot)
+        return repr(self._inner)
 
     def __next__(self) -> tuple[str, Row]:
-        if (row := self._async_snapshot.take()) is None:
-            run_read_only_coroutine(self._async_snapshot.fill(), self._timeout_seconds)
-            if (row := self._async_snapshot.take()) is None:
+        if (row := self._inner.take()) is None:
+            run_read_only_coroutine(self._inner.fill(), self._timeout_seconds)
+            if (row := self._inner.take()) is None:
                 raise StopIteration
         return row
 
     def close(self) -> None:
         """Discard the unread rows, and free them on the server."""
-        run_read_only_coroutine(self._async_snapshot.close(), self._timeout_seconds)
+        run_read_only_coroutine(self._inner.close(), self._timeout_seconds)
 
 
 async def take_snapshot(

@@ -153,7 +153,6 @@ class _ColumnIndexManager:
                 )
 
     async def first_vector_dimensions(self) -> int:
-        """Return the number of dimensions of the column's first vector."""
         first = (
             f"SELECT length({self._quoted_column}) {self._from_sql} AND "
             f"typeof({self._quoted_column}) = 'blob' LIMIT 1"
