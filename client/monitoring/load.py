@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from itertools import chain
+from typing import TYPE_CHECKING
 
 import msgspec
 
-from raylite.client.monitoring.system import SystemStatus
 from raylite.protocol.status import ActorStatus, with_zero_lag_if_caught_up
 from raylite.protocol.system import REGISTRY_ACTOR_NAME, database_of_actor
+
+if TYPE_CHECKING:  # the module imports Ray, and `raylite top --help` must not
+    from raylite.client.monitoring.system import SystemStatus
 
 
 class ActorQueryRates(msgspec.Struct, frozen=True):
