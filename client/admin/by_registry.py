@@ -44,12 +44,15 @@ _USAGES_PER_REQUEST: Final = 50
 
 async def ask_registry(runtime: Runtime, ask: Callable[[RegistryMethods], Awaitable[ResultT]]) -> ResultT:
     """Make a call that is safe to repeat. Retry for a limited time while the registry is away or has no quorum."""
-    seconds = limits.ACTOR_START_TIMEOUT_SECONDS
-    until = boottime() + seconds
+    until = boottime() + limits.ACTOR_START_TIMEOUT_SECONDS
     return await retry(
-        lambda: ask(runtime.actor_client.registry_proxy(max(0.1, until - boottime()))),
-        {NoQuorum: min(runtime.settings.config.query_seconds, seconds), Unreachable: seconds},
+        lambda: ask(runtime.actor_client.registry_proxy(max(0.1, until - boottime()))), _patience(runtime)
     )
+
+
+def _patience(runtime: Runtime) -> dict[type[Exception], float]:
+    seconds = limits.ACTOR_START_TIMEOUT_SECONDS
+    return {NoQuorum: min(runtime.settings.config.query_seconds, seconds), Unreachable: seconds}
 
 
 class RegistryAdmin:
@@ -171,7 +174,7 @@ async def _list_databases(runtime: Runtime, operation: ops.ListDatabases) -> Dat
         awake=operation.awake,
         seconds=operation.seconds,
     )
-    page = await ask_registry(runtime, lambda _: fetch())
+    page = await retry(fetch, _patience(runtime))
     return DatabasePage(
         tuple(describe_entry(one, runtime.settings) for one in page.entries), page.total_matches
     )

@@ -5,7 +5,6 @@ from datetime import UTC, datetime
 import pytest
 
 import raylite
-from raylite.client.database import AdminOperations
 from raylite.client.process import process
 from raylite.router.background import background
 
@@ -32,11 +31,12 @@ CALLS = {
     "relocate": lambda db, _: db.set_durability("region"),
     "set_limits": lambda db, _: db.set_limits(read_only=True),
     "usage": lambda db, _: db.usage(),
+    "set_read_replication": lambda db, _: db.set_read_replication(False),
     "span": lambda db, _: db.span(),
 }
 
 
-@pytest.mark.parametrize("method", [name for name in vars(AdminOperations) if not name.startswith("_")])
+@pytest.mark.parametrize("method", CALLS)
 def test_administrative_call_compares_the_id(old, method):
     db, _, bookmark = old
     with pytest.raises(raylite.DatabaseNotFound, match="shop"):

@@ -3,6 +3,7 @@
 import asyncio
 import json
 from collections import Counter
+from unittest.mock import Mock
 
 import pytest
 from tests.services.local_cli import cli
@@ -12,7 +13,9 @@ from raylite.actors.cluster import final_upload, gateways, nodes, ray_calls, sys
 from raylite.actors.cluster.final_upload import UploadOutcome
 from raylite.actors.host.uploads import MAX_CONCURRENT_PRIMARY_UPLOADS
 from raylite.cli.lifecycle import backup
+from raylite.client import catalogue
 from raylite.protocol.catalogue import DatabaseEntry, PageOfDatabaseEntries
+from raylite.protocol.config import DEFAULT_CONFIG
 from raylite.protocol.errors import Unreachable
 from raylite.protocol.hosting import ActorNotHostedReply
 from raylite.protocol.patterns import glob_for_names_containing, name_matches_glob
@@ -98,6 +101,9 @@ def cluster(monkeypatch):
     monkeypatch.setattr(gateways, "list_gateway_names", lambda: asyncio.sleep(0, []))
     monkeypatch.setattr(nodes, "actor_locations", dict)
     monkeypatch.setattr(system, "running_system_settings", lambda: None)
+    runtime = Mock(actor_client=made, settings=Mock(config=DEFAULT_CONFIG, cold_stores=()))
+    monkeypatch.setattr(catalogue, "init", lambda: None)
+    monkeypatch.setattr(catalogue, "joined_runtime", lambda: asyncio.sleep(0, runtime))
     return made
 
 
