@@ -2,9 +2,10 @@
 
 import asyncio
 import json
+import random
 import socket
 import threading
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from http.client import HTTPConnection
 from urllib.parse import urlsplit
 
@@ -37,6 +38,14 @@ def serving(application, *, on_background_loop=False):
         finally:
             server.should_exit = True
             wait(20)
+
+
+def unassigned_port():
+    """Return a free port for a child process. The kernel gives no port this low to another test meanwhile."""
+    for port in random.SystemRandom().sample(range(20_000, 32_000), 100):
+        with suppress(OSError), socket.create_server(("127.0.0.1", port)):
+            return port
+    raise OSError("no port is free")
 
 
 def new_token(name, scope, database=""):

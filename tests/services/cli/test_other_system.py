@@ -8,7 +8,7 @@ import click
 import pytest
 from fastapi import FastAPI
 from starlette.responses import JSONResponse
-from tests.services.http_server import local_gateway, new_token, serving
+from tests.services.http_server import local_gateway, new_token, serving, unassigned_port
 from tests.services.local_cli import cli, refusal
 from tests.unit.cli.commands.test_help import COMMANDS, GROUPS
 
@@ -46,8 +46,7 @@ def own_url():
 
 @pytest.fixture(scope="module")
 def other_url(tmp_path_factory):
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        port = listener.getsockname()[1]
+    port = unassigned_port()
     command = [sys.executable, "-m", "raylite.cli.main", "serve", "--local", "--insecure", "--json"]
     command += ["--port", str(port), "--database", "tenant", "--data", tmp_path_factory.mktemp("other")]
     with subprocess.Popen(command, stdout=subprocess.PIPE) as process:

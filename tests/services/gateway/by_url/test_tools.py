@@ -3,7 +3,6 @@
 import asyncio
 import json
 import os
-import socket
 import subprocess
 import sys
 
@@ -12,6 +11,7 @@ from mcp import Client, StdioServerParameters
 from sqlalchemy import create_engine, text
 from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import Session
+from tests.services.http_server import unassigned_port
 from tests.services.local_cli import cli
 
 import raylite
@@ -162,8 +162,7 @@ def test_mcp_writes_only_where_it_is_told(direct, url, may_write):
 
 
 def test_local_gateway_keeps_its_data_and_needs_its_token(tmp_path):
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port = probe.getsockname()[1]
+    port = unassigned_port()
     command = [
         *RAYLITE,
         "serve",

@@ -436,10 +436,11 @@ def test_processes_of_one_machine_meet_beside_its_network(run: Run, monkeypatch:
             async with pair(agree) as (connection, _):
                 families.append(connection._transport.get_extra_info("socket").family)  # pyright: ignore[reportPrivateUsage]
                 assert await connection.call(append(1)) is not None
-        taken = machine.current_machine.listen_on_unix_socket("127.0.0.1", 1)
+        port = 1 + os.getpid() % 1000  # the test of the other event loop may run at the same time
+        taken = machine.current_machine.listen_on_unix_socket("127.0.0.1", port)
         assert taken is not None
-        assert machine.current_machine.listen_on_unix_socket("127.0.0.1", 1) is None
-        assert machine.current_machine.connect_to_unix_socket("127.0.0.1", 1) is None, (
+        assert machine.current_machine.listen_on_unix_socket("127.0.0.1", port) is None
+        assert machine.current_machine.connect_to_unix_socket("127.0.0.1", port) is None, (
             "nobody listens there yet"
         )
         taken.close()
