@@ -44,7 +44,7 @@ class Project:
         for program in ("just", "git", "sh", "setsid", "sleep", "mv"):
             (self.cache / "bin" / program).symlink_to(shutil.which(program))
         (path / "justfile").write_text(JUSTFILE)
-        (path / ".gitignore").write_text(".cache/\n")
+        (path / ".gitignore").write_text(".cache/\n.release-check/\n")
         self.git("init", "-q")
         self.git("add", ".")
         self.commit()
@@ -119,7 +119,7 @@ def test_logs_of_failed_runs_are_kept(project):
     for _ in range(2):
         assert project.check("compat-flaky") == (0, ["flaky"])
         project.commit()
-    kept = sorted(project.cache.glob("release-check/failed/compat-flaky/*"))
+    kept = sorted(project.path.glob(".release-check/failed/compat-flaky/*"))
     assert [log.name for log in kept] == [f"001-{commit}.log", f"002-{commit}.log"]
     assert all("failed" in log.read_text() for log in kept)
 
