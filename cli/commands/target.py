@@ -84,7 +84,9 @@ class DatabaseCommand(Command):
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        default = f"${URL_VARIABLE} if NAME is omitted or this machine has no system, unless --data is given"
+        is_omissible = not self.params[0].required and self.params[0].default != ""
+        when = f"{'NAME is omitted or ' if is_omissible else ''}this machine has no system"
+        default = f"${URL_VARIABLE} if {when}, unless --data is given"
         option = click.Option(["--url"], metavar="URL", help=f"{_URL_HELP}  [default: {default}]")
         self.params.insert([one.name for one in self.params].index("data_dir"), option)
 
