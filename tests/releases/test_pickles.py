@@ -8,7 +8,7 @@ import pickle
 import pkgutil
 import subprocess
 import sys
-from importlib import import_module
+from importlib.util import find_spec
 
 import pytest
 from tests.releases.stored import FIXTURES, unpack
@@ -90,7 +90,8 @@ def test_handles_load_and_work(release, pickles, tmp_path):
 
 def test_every_moved_module_exists():
     for old, new in MOVED_MODULES.items():
-        assert import_module(f"raylite.{old}") is not import_module(f"raylite.{new}")
+        assert find_spec(f"raylite.{old}").origin is None  # no real module hides the alias
+        assert find_spec(f"raylite.{new}").origin  # an import could need a package that is not installed
 
 
 @pytest.mark.parametrize(
