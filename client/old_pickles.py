@@ -2,6 +2,9 @@
 
 `raylite._moved` leads the former modules of those objects here. Every such handle has one of them, so pickle imports
 this module before it sets a handle's state. Each state is passed to today's constructor.
+
+Those pickles also call the constructors of `HandleRouter`, `SessionExecutor`, `GatewayClient` and `GatewayRouter`. If
+one of these changes, add an adapter here.
 """
 
 from __future__ import annotations
@@ -18,10 +21,8 @@ from raylite.client.handles import database_on
 from raylite.client.sessions import AsyncSession
 from raylite.client.statements import AsyncPast, AsyncStatement
 from raylite.client.sync import Database, Past, Session, Statement
-from raylite.router.remote.gateway import GatewayClient
-from raylite.router.remote.transport import GatewayRouter
 
-__all__ = ["GatewayClient", "GatewayRouter", "HandleRouter", "SystemReference"]
+__all__ = ["HandleRouter", "SystemReference"]
 
 State = Mapping[str, Any]
 

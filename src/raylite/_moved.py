@@ -54,7 +54,6 @@ MOVED_MODULES: Final = {
                 for name in ("admin", "askers", "by_url", "handle_router", "session_order")
             ),
             *(f"router.execution.{name}" for name in ("askers", "session_order")),
-            *(f"router.remote.{name}" for name in ("gateway", "transport")),
         ),
         "client.old_pickles",
     ),
