@@ -304,7 +304,7 @@ class QueryRequest(abc.ABC):
         try:
             route = await self._routing_state.route_directory.get_route(database_name)
         except (Unavailable, OutcomeUnknown) as error:
-            # The unknown outcome is that of a wake-up, not of this query.
+            # The wake-up has an unknown outcome, and this query does not.
             self._last_error = error
             return
         if route.database_id == self._query.database:
