@@ -32,6 +32,8 @@ RETRYABLE_ERROR_PREFIX: Final = "Network connection lost."
 
 _WRONG_PARAMETER_COUNT_PREFIX: Final = "Incorrect number of bindings"
 _ABSOLUTE_PATH_PATTERN: Final = re.compile(r"(?<![^\s'\"(])(?:/[^\s/]+)+/([^\s/]+)")
+_DATABASE_FILE_PATH_PATTERN: Final = re.compile(r"(?<=database file) /[^:\n]*/database(?![\w/-])")
+"""The path in "the database file PATH". Every database's file is named `database`, so the name tells nothing."""
 _TRANSACTION_KEYWORDS: Final = frozenset({"BEGIN", "COMMIT", "ROLLBACK", "SAVEPOINT", "RELEASE"})
 _TRANSACTION_NOT_ALLOWED_MESSAGE: Final = (
     "To execute a transaction, please use the state.storage.transaction() or state.storage.transactionSync() APIs "
@@ -84,7 +86,7 @@ def error_details(error: Error, bookmark: str = "") -> ErrorDetails:
 
 def strip_directories_from_paths(text: str) -> str:
     """Reduce each absolute path in a message to its file name, to hide server directories from clients."""
-    return _ABSOLUTE_PATH_PATTERN.sub(r"\1", text)
+    return _ABSOLUTE_PATH_PATTERN.sub(r"\1", _DATABASE_FILE_PATH_PATTERN.sub("", text))
 
 
 def _sqlite_error_text(error: StatementError) -> str:

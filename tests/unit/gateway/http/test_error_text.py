@@ -3,7 +3,7 @@
 import pytest
 
 from raylite import errors
-from raylite.gateway.http.error_text import query_error_text
+from raylite.gateway.http.error_text import error_details, query_error_text
 
 D1_RETRIES_ON = (
     "Network connection lost",
@@ -39,3 +39,10 @@ def test_temporary_failure_has_the_text_that_workers_retry(error):
 )
 def test_unknown_outcome_and_lasting_failure_are_not_retried(error):
     assert not is_retried(error)
+
+
+@pytest.mark.parametrize("folder", ["/data/primaries/5f", "/my data/database/5f"])
+def test_full_disk_names_the_database_file_once(folder):
+    error = errors.StorageFull(f"the database file {folder}/database", "database or disk is full")
+    for text in query_error_text(error), str(error_details(error).to_error()):
+        assert text.lower().startswith("the database file: database or disk is full")
