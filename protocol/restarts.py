@@ -46,12 +46,14 @@ class Restart(msgspec.Struct, frozen=True):
         cause: The cause.
         time: The Unix time of the last of these restarts, in seconds.
         count: The number of restarts.
+        running: Whether the actor runs now. An entry is made at the failure, so only the status can tell.
     """
 
     actor: str
     cause: RestartCause
     time: float
     count: int = 1
+    running: bool = True
 
 
 def recent_restarts(history: Iterable[Restart], now: float) -> tuple[Restart, ...]:

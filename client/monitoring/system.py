@@ -115,7 +115,7 @@ async def fetch_system_status() -> SystemStatus:
     overview = await make_actor_proxy(
         Registry, ray_calls.call, REGISTRY_ACTOR_NAME, limits.ACTOR_START_TIMEOUT_SECONDS
     ).overview()
-    actors = (*overview.actors, *await gateways.list_gateway_names())
+    actors = tuple(dict.fromkeys((*overview.actors, *await gateways.list_gateway_names())))
     statuses = await fetch_actor_statuses(actors, ray_calls.call)
     answered = {one.actor for one in statuses}
     missing = tuple(one for one in actors if one not in answered)
@@ -123,6 +123,8 @@ async def fetch_system_status() -> SystemStatus:
     running = await run_head_request(system.running_system_settings)
     on_ray = nodes.is_connected()
     changed = non_default_settings(running.config) if running else {}
+    restarts = await run_head_request(restart_history.read_recent_restarts) if on_ray else ()
+    alive = {*answered, *homes} - {*missing}
     return SystemStatus(
         statuses,
         missing,
@@ -137,7 +139,7 @@ async def fetch_system_status() -> SystemStatus:
         drains=overview.drains,
         durability=overview.survival_by_durability,
         head=await run_head_request(head_status.read_head_status) if on_ray else None,
-        restarts=await run_head_request(restart_history.read_recent_restarts) if on_ray else (),
+        restarts=tuple(msgspec.structs.replace(one, running=one.actor in alive) for one in restarts),
     )
 
 

@@ -115,7 +115,8 @@ def fault_tolerance_summary(tolerated_nodes: int, head: HeadStatus | None) -> st
 def describe_restarts(restarts: Sequence[Restart], now: float) -> list[str]:
     """Describe the newest restarts, one line for each actor and cause."""
     lines = [
-        f"{one.actor} restarted {_format_duration(max(0, round(now - one.time)), exact=False)} ago: {one.cause}"
+        f"{one.actor} {'restarted' if one.running else 'failed'} "
+        f"{_format_duration(max(0, round(now - one.time)), exact=False)} ago: {one.cause}"
         + (f" ({one.count:,} times)" if one.count > 1 else "")
         for one in restarts[:_MAX_LISTED_ACTORS]
     ]

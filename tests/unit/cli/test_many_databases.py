@@ -9,17 +9,28 @@ import pytest
 from tests.services.local_cli import cli
 from tests.unit.virtual_loop import VirtualLoop
 
-from raylite.actors.cluster import final_upload, gateways, nodes, ray_calls, system
+from raylite.actors.cluster import (
+    final_upload,
+    gateways,
+    head_status,
+    nodes,
+    ray_calls,
+    restart_history,
+    system,
+)
 from raylite.actors.cluster.final_upload import UploadOutcome
 from raylite.actors.host.uploads import MAX_CONCURRENT_PRIMARY_UPLOADS
 from raylite.cli.lifecycle import backup
 from raylite.client import catalogue
+from raylite.client.monitoring.system import fetch_system_status
+from raylite.client.monitoring.wording import describe_restarts
 from raylite.protocol.catalogue import DatabaseEntry, PageOfDatabaseEntries
 from raylite.protocol.config import DEFAULT_CONFIG
 from raylite.protocol.errors import Unreachable
 from raylite.protocol.hosting import ActorNotHostedReply
 from raylite.protocol.patterns import glob_for_names_containing, name_matches_glob
 from raylite.protocol.quorum import Members
+from raylite.protocol.restarts import Restart, RestartCause
 from raylite.protocol.status import ActorStatus, QueryInFlight, SystemOverview
 from raylite.runtime.ports.listing import DATABASES_PER_LISTING_PAGE, fetch_database_page
 
@@ -184,3 +195,17 @@ def test_hung_host_delays_only_its_own_guests_in_a_backup(cluster):
         late = runner.run(backup.flush_to_cold_storage(cluster.call, cluster.entries, "registry id"))
     assert set(late) == {f"id{one}" for one in range(0, AWAKE, 2)}
     assert "registry" in cluster.uploaded
+
+
+def test_status_does_not_call_a_dead_actor_restarted(cluster, monkeypatch):
+    history = [Restart(one, RestartCause.NODE_LOST, 0.0) for one in (*HOSTS, "gateway:gone:80")]
+    cluster.down = HOSTS[1]
+    monkeypatch.setattr(nodes, "is_connected", lambda: True)
+    monkeypatch.setattr(nodes, "report_nodes_in_use", nodes.NodeReport)
+    monkeypatch.setattr(head_status, "read_head_status", lambda: None)
+    monkeypatch.setattr(restart_history, "read_recent_restarts", lambda: history)
+    assert describe_restarts(asyncio.run(fetch_system_status()).restarts, 5.0) == [
+        "host:enam:0 restarted 5 s ago: node lost",
+        "host:enam:1 failed 5 s ago: node lost",
+        "gateway:gone:80 failed 5 s ago: node lost",
+    ]

@@ -82,7 +82,9 @@ def test_json_has_the_head_and_the_restarts(capsys):
         reports.print_system_status(status, as_json=True)
     found = json.loads(capsys.readouterr().out)
     assert found["head"]["gcs_fault_tolerance"] is False
-    assert found["restarts"] == [{"actor": "registry", "cause": "out of memory", "time": 5.0, "count": 1}]
+    assert found["restarts"] == [
+        {"actor": "registry", "cause": "out of memory", "time": 5.0, "count": 1, "running": True}
+    ]
 
 
 def test_crash_loop_does_not_hide_other_restarts():
