@@ -8,8 +8,9 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from raylite.actors.cluster import drain_requests, nodes, ray_actors, ray_calls, ray_private, system
+from raylite.actors.cluster import drain_requests, nodes, ray_actors, ray_calls, ray_node, ray_private, system
 from raylite.actors.cluster.head import run_head_request
+from raylite.actors.cluster.head_probe import check_head_responds
 from raylite.actors.startup import cold_location, data_format
 from raylite.actors.startup.data_directory import DataDirectory
 from raylite.policies.placement.draining import NodeIdentifiers
@@ -54,14 +55,28 @@ class RayConnection:
 
         There is if `RAY_ADDRESS` is set, if the data directory `path` records a running cluster, or if
         `use_current` is set and this process is already connected to Ray.
+
+        Raises:
+            Unreachable: The head of that cluster does not respond.
         """
         system.check_not_ray_client()
-        if (use_current and nodes.is_connected()) or "RAY_ADDRESS" in os.environ:
+        address = os.environ.get("RAY_ADDRESS")
+        if nodes.is_connected() and (use_current or address is not None):
             return True
         recorded = system.read_cluster_file(path)
+        if address is not None:
+            check_head_responds(
+                recorded.address if recorded and recorded.matches_address(address) else address
+            )
+            return True
         if recorded is None:
             return False
-        if recorded.is_joinable:
+        # The workers of a cluster that raylite only joined can outlive their head.
+        is_own_node = (
+            recorded.pids or recorded.python_prefix or ray_node.is_zero_padded_loopback(recorded.address)
+        )
+        if recorded.is_joinable or not is_own_node:
+            check_head_responds(recorded.address)
             return True
         recorded.raise_if_processes_remain(path)
         return False

@@ -38,7 +38,8 @@ def status(name: str, data_dir: Path | None, as_json: bool) -> None:
     A host has one row for all its guests, which are the primaries and replicas that it runs. The row shows their
     number, their total sizes, and their worst lag and quorum.
 
-    The exit status is 1 if an actor is still starting, does not respond or reports a problem.
+    The exit status is 1 if an actor is still starting, does not respond or reports a problem. Without Ray's head node,
+    the command cannot find the actors. It then says so within seconds, and the exit status is 1.
     """
     from raylite.cli.status import reports
     from raylite.protocol.catalogue import expected_running_actor_names

@@ -55,6 +55,7 @@ def ray(monkeypatch, tmp_path):
     monkeypatch.setattr(system, "RAY_NODE_ENVIRONMENT_VARIABLES", {})
     monkeypatch.setattr(system, "connect_to_recorded_cluster", fake.connect_to_recorded_cluster)
     monkeypatch.setattr(system, "is_listening", lambda address: address == HEAD)
+    monkeypatch.setattr("raylite.actors.cluster.head_probe._probe", lambda at: "" if at == HEAD else "silent")
     monkeypatch.setattr(system, "running_system_settings", lambda: fake.settings)
     yield fake
     raylite.shutdown()
