@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from typing import Final
 
 from raylite.client.admin.by_registry import RegistryAdmin
 from raylite.client.database import AsyncDatabase
@@ -14,9 +15,16 @@ from raylite.gateway.http.ports import TargetDatabase
 from raylite.policies.placement.location import check_regions_allowed, describe_entry
 from raylite.protocol import limits
 from raylite.protocol.catalogue import DatabaseEntry, DatabaseInfo
+from raylite.protocol.errors import NoQuorum, NotPrimary, Unreachable
 from raylite.protocol.features.usage import UsageQuery, UsageRows
 from raylite.protocol.system import REGION_OF_UNLABELLED_NODES
 from raylite.router.query.router import Router
+from raylite.runtime.platform.retry import retry
+
+REGISTRY_PATIENCE: Final[Mapping[type[Exception], float]] = dict.fromkeys(
+    (Unreachable, NotPrimary, NoQuorum), limits.ACTOR_CALL_TIMEOUT_SECONDS
+)
+"""The errors of a registry that is being replaced, and the seconds for which a request is repeated after them."""
 
 
 class GatewayDatabaseManager:
@@ -94,7 +102,7 @@ class GatewayDatabaseManager:
             check_regions_allowed(entry.name, (region,), entry.allowed_regions, advice)
 
     async def lookup(self, name: str) -> DatabaseEntry:
-        return await self._actors.registry_proxy().lookup(name)
+        return await retry(lambda: self._actors.registry_proxy().lookup(name), REGISTRY_PATIENCE)
 
     async def open(self, name: str) -> AsyncDatabase:
         return open_database_handle(self._runtime, await self.lookup(name), self._region)

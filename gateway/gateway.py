@@ -5,15 +5,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-from collections.abc import Sequence
-
-import msgspec
+from collections.abc import Callable, Sequence
 
 from raylite.actors.cluster import gateways, nodes, scheduling
-from raylite.actors.cluster.gateways import GatewayOptions
 from raylite.actors.cluster.head import run_head_request
 from raylite.client import api
+from raylite.client.process import process
 from raylite.client.regions import check_region_is_known
+from raylite.gateway.databases import REGISTRY_PATIENCE
 from raylite.gateway.server import (
     LISTEN_FAILURE_ADVICE,
     HttpServer,
@@ -23,10 +22,13 @@ from raylite.gateway.server import (
 )
 from raylite.protocol import limits
 from raylite.protocol.errors import Error, NotAllowed, Unreachable
+from raylite.protocol.gateways import STOP_NOTICE_SECONDS, GatewayOptions, gateway_name
 from raylite.protocol.status import ActorStatus
 from raylite.protocol.system import Node, Settings
 from raylite.runtime.platform import log
 from raylite.runtime.platform.paths import node_data_directory
+from raylite.runtime.platform.retry import retry
+from raylite.runtime.ports.rpc import outcome_unknown_if_unreachable
 
 
 class Gateway:
@@ -68,8 +70,13 @@ class Gateway:
             )
         return self.options.url
 
-    async def drain(self) -> None:
-        """Stop accepting connections, and wait for up to `GATEWAY_DRAIN_SECONDS` for the requests in flight."""
+    async def drain(self, notice_seconds: float) -> None:
+        """Stop accepting connections, and wait for up to `GATEWAY_DRAIN_SECONDS` for the requests in flight.
+
+        Before that, keep serving for `notice_seconds`, but tell load balancers and clients to go elsewhere.
+        """
+        self._server.announce_stop()
+        await asyncio.sleep(notice_seconds)
         if not self._server.drain():
             self._serve_task.cancel()
         await asyncio.wait([self._serve_task], timeout=limits.GATEWAY_DRAIN_SECONDS)
@@ -80,14 +87,14 @@ class Gateway:
         No replacement starts if this gateway listens on loopback, or if a node that is not being drained
         already has a gateway on the same port.
         """
-        draining = asyncio.create_task(self.drain())
+        draining = asyncio.create_task(self.drain(STOP_NOTICE_SECONDS))
         try:
             staying = (one.id for one in await run_head_request(nodes.live_nodes) if not one.draining)
-            others = {gateways.gateway_name(one, self.options.port) for one in staying}
+            others = {gateway_name(one, self.options.port) for one in staying}
             if not is_loopback(self.options.host) and others.isdisjoint(await gateways.list_gateway_names()):
-                await gateways.start_gateway(Gateway, node, self.options, self.settings)
+                await gateways.start_gateway(node, self.options, self.settings)
                 log.write_log_event(
-                    log.LogEvent("state", f"replaced by {gateways.gateway_name(node, self.options.port)}")
+                    log.LogEvent("state", f"replaced by {gateway_name(node, self.options.port)}")
                 )
         except Error as error:
             log.write_log_event(
@@ -118,7 +125,8 @@ class Gateway:
 async def ensure_gateways_running(listen: GatewayOptions, *, every_node: bool = False) -> list[str]:
     """Ensure that a gateway runs on this node, or on every live storage node, and return the gateways' URLs.
 
-    If `listen.region` is empty, each gateway uses the region of its node.
+    If `listen.region` is empty, each gateway uses the region of its node. With `every_node`, the registry keeps
+    the gateways running from now on, unless they require no token.
 
     Raises:
         NotAllowed: Other machines could connect without a token, or a gateway with other settings has the
@@ -129,36 +137,88 @@ async def ensure_gateways_running(listen: GatewayOptions, *, every_node: bool = 
     settings = await asyncio.to_thread(api.settings)
     if listen.region:
         await check_region_is_known(settings, listen.region)
-    chosen = (
-        await run_head_request(scheduling.storage_nodes)
-        if every_node
-        else await _own_node_or_all_live_nodes(every_node=False)
-    )
-    return [
-        await gateways.start_gateway(
-            Gateway, node.id, _listen_options_for_node(node, listen, settings), settings
-        )
-        for node in chosen
-    ]
+    if not every_node:
+        (own,) = await _own_node_or_all_live_nodes(every_node=False)
+        return [await gateways.start_gateway(own.id, listen.for_node(own, settings), settings)]
+    storage = await run_head_request(scheduling.storage_nodes)
+    if listen.allows_unauthenticated:
+        await _start_gateways(storage, listen, settings, replace=False)
+    else:
+        await _start_and_keep_gateways(storage, listen, settings)
+    return [listen.url_on(node) for node in storage]
 
 
-async def stop_gateways(port: int, *, every_node: bool = False) -> list[str]:
-    """Drain and stop the gateways with this port, on this node or on every node. Return their names."""
-    own = {
-        gateways.gateway_name(node.id, port)
-        for node in await _own_node_or_all_live_nodes(every_node=every_node)
-    }
-    running = [one for one in await gateways.list_gateway_names() if one in own]
+async def _start_and_keep_gateways(
+    storage: Sequence[Node], listen: GatewayOptions, settings: Settings
+) -> None:
+    """Start the gateways, and record their options once all of them listen. A failure keeps the earlier record."""
+    kept = await _kept_gateways(listen.port)
+    if kept == listen:
+        await _start_gateways(storage, listen, settings, replace=True)
+        return
+    try:
+        if kept:  # the registry would start a stopped gateway again with the earlier options
+            await _keep_gateways(listen.port, None)
+        await _start_gateways(storage, listen, settings, replace=kept is not None)
+        kept = listen
+    finally:
+        if kept:
+            await _keep_gateways(listen.port, kept)
+
+
+async def _start_gateways(
+    storage: Sequence[Node], listen: GatewayOptions, settings: Settings, *, replace: bool
+) -> None:
+    """Start a gateway on one node after another. With `replace`, first stop a gateway that has other options."""
+    for node in storage:
+        options = listen.for_node(node, settings)
+        try:
+            await gateways.start_gateway(node.id, options, settings)
+        except NotAllowed:
+            if not replace:
+                raise
+            await gateways.drain_and_kill_gateway(gateway_name(node.id, listen.port), STOP_NOTICE_SECONDS)
+            await gateways.start_gateway(node.id, options, settings)
+
+
+async def stop_gateways(
+    port: int, *, every_node: bool = False, on_withdrawn: Callable[[], None] = lambda: None
+) -> list[str]:
+    """Drain and stop the gateways with this port, on this node or on every node. Return their names.
+
+    If the registry would start one of them again, withdraw its record for the port, and call `on_withdrawn`. If the
+    registry does not respond, stop the gateways all the same, and then raise an `Error`.
+    """
+    chosen = {node.id for node in await _own_node_or_all_live_nodes(every_node=every_node)}
+    storage = {node.id for node in await run_head_request(scheduling.storage_nodes)}
+    failure = None
+    try:
+        if chosen & storage and await _kept_gateways(port):
+            await _keep_gateways(port, None)
+            on_withdrawn()
+    except Error as error:
+        failure = error
+    names = {gateway_name(node, port) for node in chosen}
+    running = [one for one in await gateways.list_gateway_names() if one in names]
     await asyncio.gather(*map(gateways.drain_and_kill_gateway, running))
+    if failure is not None:
+        raise Error(
+            f"The gateways were stopped, but those of `--every-node` may start again ({failure.summary}). "
+            "Repeat the command when the registry responds."
+        ) from failure
     return running
+
+
+async def _kept_gateways(port: int) -> GatewayOptions | None:
+    return await retry(lambda: process.peers.registry_proxy().kept_gateways(port), REGISTRY_PATIENCE)
+
+
+async def _keep_gateways(port: int, options: GatewayOptions | None) -> None:
+    with outcome_unknown_if_unreachable(f"the gateways on port {port}"):
+        await retry(lambda: process.peers.registry_proxy().keep_gateways(port, options), REGISTRY_PATIENCE)
 
 
 async def _own_node_or_all_live_nodes(*, every_node: bool) -> Sequence[Node]:
     alive = await run_head_request(nodes.live_nodes)
     own = await run_head_request(nodes.own_node_id)
     return alive if every_node else [one for one in alive if one.id == own]
-
-
-def _listen_options_for_node(node: Node, listen: GatewayOptions, settings: Settings) -> GatewayOptions:
-    own = settings.simulated_region_names[0] if settings.simulated_region_names else node.region
-    return msgspec.structs.replace(listen, region=listen.region or own)

@@ -32,6 +32,7 @@ from raylite.gateway.http.origins import checked_origins, with_cors_headers
 from raylite.gateway.http.ports import AllowAllAuthorizer, Authorizer
 from raylite.gateway.http.tokens import TokenAuthorizer
 from raylite.protocol import limits
+from raylite.protocol.gateways import GATEWAY_NAME_PREFIX
 from raylite.protocol.system import Settings
 from raylite.protocol.tokens import Token
 from raylite.runtime.ports.rpc import make_actor_proxy
@@ -160,6 +161,7 @@ async def _collect_metrics() -> list[MetricSample]:
     requests = [
         make_actor_proxy(ActorService, process.peers.call, one, limits.ACTOR_STATUS_TIMEOUT_SECONDS).metrics()
         for one in overview.actors
+        if not one.startswith(GATEWAY_NAME_PREFIX)
     ]
     answers = await asyncio.gather(*requests, return_exceptions=True)
     return [metric for one in answers if not isinstance(one, BaseException) for metric in one]

@@ -11,13 +11,15 @@ from contextlib import ExitStack
 from typing import Final
 
 import uvicorn
+from starlette.responses import JSONResponse
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from raylite.actors.cluster.gateways import GatewayOptions
 from raylite.gateway.hosted import hosted
 from raylite.gateway.http.origins import checked_origins
 from raylite.gateway.http.ports import AllowAllAuthorizer, Authorizer
 from raylite.protocol import limits
 from raylite.protocol.errors import NotAllowed
+from raylite.protocol.gateways import GatewayOptions
 from raylite.protocol.system import Settings
 from raylite.runtime.platform.paths import node_data_directory
 
@@ -45,6 +47,7 @@ class HttpServer:
         self._settings = settings
         self._authorizer = AllowAllAuthorizer() if options.allows_unauthenticated else authorizer
         self._uvicorn: uvicorn.Server | None = None
+        self._is_stop_announced = False
 
     @property
     def state(self) -> str:
@@ -52,6 +55,29 @@ class HttpServer:
         if self._uvicorn is None:
             return "starting"
         return "draining" if self._uvicorn.should_exit else "serving"
+
+    def announce_stop(self) -> None:
+        """Keep serving, but fail `/ready`, and close each connection after its next response.
+
+        A client that is told of the close cannot lose a request in it, as it can when an idle connection is closed.
+        """
+        self._is_stop_announced = True
+
+    def _with_stop_notice(self, application: ASGIApp) -> ASGIApp:
+        async def serve(scope: Scope, receive: Receive, send: Send) -> None:
+            if not self._is_stop_announced:
+                await application(scope, receive, send)
+                return
+
+            async def send_and_close(message: Message) -> None:
+                if message["type"] == "http.response.start":
+                    message = {**message, "headers": [*message.get("headers", ()), (b"connection", b"close")]}
+                await send(message)
+
+            respond = JSONResponse({"ready": False}, 503) if scope["path"] == "/ready" else application
+            await respond(scope, receive, send_and_close)
+
+        return serve
 
     def drain(self) -> bool:
         """Make `serve` return after the requests in flight. Return False if the server has not started."""
@@ -75,7 +101,7 @@ class HttpServer:
             allow_origins=options.allowed_origins,
         ) as application:
             configuration = uvicorn.Config(
-                application,
+                self._with_stop_notice(application),
                 lifespan="off",
                 log_config=None,
                 access_log=False,

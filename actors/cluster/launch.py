@@ -15,6 +15,7 @@ from typing import Any, TypeVar
 
 from raylite.actors.cluster import compatibility, drain_requests, nodes, ray_actors, restarter
 from raylite.actors.cluster.actor_environment import RayActorEnvironment
+from raylite.actors.cluster.gateway_actor import start_gateway_actor
 from raylite.actors.cluster.head import run_head_request
 from raylite.actors.cluster.ray_actors import (
     find_actor_handle,
@@ -35,6 +36,7 @@ from raylite.policies.placement.storage_nodes import DEFAULT_JOURNAL_SCAN_SCOPE,
 from raylite.protocol import limits
 from raylite.protocol.catalogue import DatabaseEntry, RoutingTable
 from raylite.protocol.errors import Error, Unreachable
+from raylite.protocol.gateways import GatewayOptions
 from raylite.protocol.hosting import HOST_ACTOR_NAME_PREFIX, HostGroup
 from raylite.protocol.quorum import Members
 from raylite.protocol.system import (
@@ -228,6 +230,9 @@ class RayCluster:
 
     async def gateway_names(self) -> Sequence[str]:
         return await run_head_request(list_actor_names, "gateway:")
+
+    async def start_gateway(self, node: str, options: GatewayOptions) -> None:
+        await run_head_request(start_gateway_actor, node, options, self._settings)
 
     async def move_gateway(self, name: str, node: str) -> None:
         """Have an HTTP gateway finish its requests and start a replacement on `node`, then kill it.

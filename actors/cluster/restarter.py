@@ -277,8 +277,7 @@ class Restarter:
     def _start_actor_from_pickled_args(self, name: str, recipe: bytes) -> Any:
         """Start an actor from its pickled class, options and arguments. Return its handle, or None on failure.
 
-        Ray's errors propagate. Any other error is logged, and the actor is not restarted. For example, a
-        gateway cannot be unpickled on a node that lacks the gateway's packages.
+        Ray's errors propagate. Any other error is logged, and the actor is not restarted.
         """
         try:
             return start_restartable_actor(cast("ActorStartRecipe", cloudpickle.loads(recipe)), self._backend)

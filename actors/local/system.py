@@ -36,6 +36,7 @@ from raylite.protocol import limits
 from raylite.protocol.catalogue import DatabaseEntry, RoutingTable
 from raylite.protocol.config import config_with_overrides
 from raylite.protocol.errors import Error, NotAllowed, Unreachable
+from raylite.protocol.gateways import GatewayOptions
 from raylite.protocol.hosting import HOST_ACTOR_NAME_PREFIX
 from raylite.protocol.quorum import Member, Members
 from raylite.protocol.regions import Regions
@@ -433,6 +434,9 @@ class _LocalCluster:
 
     async def gateway_names(self) -> Sequence[str]:
         return ()
+
+    async def start_gateway(self, node: str, options: GatewayOptions) -> None:
+        """Do nothing, because a local system opens no HTTP port, whatever its catalogue records."""
 
     async def move_gateway(self, name: str, node: str) -> None:
         """Do nothing, because there is no gateway."""

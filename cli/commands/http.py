@@ -29,6 +29,7 @@ _PEM_FILE_PARAM_TYPE = click.Path(exists=True, dir_okay=False, resolve_path=True
     examples=[
         "raylite serve",
         "raylite serve --host 0.0.0.0 --tls-cert cert.pem --tls-key key.pem",
+        "raylite serve --every-node --host 0.0.0.0",
         "raylite serve --stop",
         "raylite serve --local --data ./data --database shop --insecure",
     ],
@@ -100,7 +101,8 @@ _PEM_FILE_PARAM_TYPE = click.Path(exists=True, dir_okay=False, resolve_path=True
 @click.option(
     "--every-node",
     is_flag=True,
-    help="Start a gateway on every storage node, or stop the gateways of all nodes, instead of only on this node.",
+    help="Keep a gateway on every storage node, also after restarts and on nodes that join later. With --stop, "
+    "stop the gateways of all nodes.",
 )
 @click.option(
     "--stop",
@@ -130,6 +132,9 @@ def serve(
     The command starts a gateway (an actor that serves the API) on this node and prints its URL. The gateway keeps
     running in the background after the command exits. Requests need a token from `raylite token create`.
 
+    That gateway ends with its node. With --every-node, gateways return by themselves until you run --stop, also on a
+    single machine. Gateways with --insecure never return.
+
     The gateway serves D1's protocols, and each database at the URL /db/NAME for raylite's and libSQL's clients.
     """
     from raylite.actors.cluster.gateways import GatewayOptions
@@ -148,7 +153,12 @@ def serve(
         raise click.UsageError("--database requires --local. Otherwise use `raylite create`.")
     with open_cli_session(data_dir):
         if stop:
-            ended = background.run(gateway.stop_gateways(port, every_node=every_node))
+            note = f"Gateways on port {port} no longer start by themselves on any node, until `serve --every-node`."
+            ended = background.run(
+                gateway.stop_gateways(
+                    port, every_node=every_node, on_withdrawn=lambda: output.print_note(note)
+                )
+            )
             output.print_list_with_heading("ended", ended, as_json=as_json)
             return
         output.print_list_with_heading(

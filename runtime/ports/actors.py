@@ -13,6 +13,7 @@ from raylite.policies.placement.location import ANYWHERE, LocationRequest
 from raylite.protocol.catalogue import DatabaseEntry, Fork, PageOfDatabaseEntries
 from raylite.protocol.database_limits import VersionedLimits
 from raylite.protocol.features.usage import ReportId, UsageQuery, UsageReport, UsageRows
+from raylite.protocol.gateways import GatewayOptions
 from raylite.protocol.hosting import HostedActorBookmarkChanges
 from raylite.protocol.operations import Operation
 from raylite.protocol.quorum import Members
@@ -207,6 +208,12 @@ class RegistryMethods(Protocol):
 
     async def revoke_api_token(self, name: str, /) -> None:
         """Delete a token of the HTTP API."""
+
+    async def kept_gateways(self, port: int, /) -> GatewayOptions | None:
+        """Return the options of the gateways that every storage node should run on this port, or None."""
+
+    async def keep_gateways(self, port: int, options: GatewayOptions | None, /) -> None:
+        """Keep a gateway on this port of every storage node. With None, start no more of them."""
 
     async def start_node_drain(self, node: str, /) -> DrainStatus:
         """Start to move all of raylite's actors off a node, and return the drain's progress."""

@@ -10,6 +10,7 @@ import msgspec
 
 from raylite.policies.placement.storage_nodes import DEFAULT_JOURNAL_SCAN_SCOPE, JournalScanScope
 from raylite.protocol.catalogue import DatabaseEntry, RoutingTable
+from raylite.protocol.gateways import GatewayOptions
 from raylite.protocol.quorum import Members
 from raylite.protocol.system import FollowerLocation, Node, PrimaryConfig
 from raylite.runtime.ports.peers import PeerActorClient
@@ -151,6 +152,9 @@ class Cluster(Protocol):
 
     async def gateway_names(self) -> Sequence[str]:
         """Return the names of all HTTP gateways."""
+
+    async def start_gateway(self, node: str, options: GatewayOptions) -> None:
+        """Start an HTTP gateway on a node, unless it has one on that port. Do not wait until it listens."""
 
     async def move_gateway(self, name: str, node: str) -> None:
         """Move an HTTP gateway: start a replacement on `node` if one is needed, and stop the old gateway.

@@ -20,7 +20,6 @@ from raylite.actors.registry.repair.audit import member_follower_names
 from raylite.client import api
 from raylite.client.admin.by_registry import RegistryAdmin
 from raylite.client.catalogue import joined_runtime
-from raylite.gateway.gateway import Gateway
 from raylite.protocol.operations import CreateDatabase
 from raylite.router.background import background
 
@@ -129,7 +128,7 @@ def test_nodes_are_drained_under_load_and_the_system_restarts_without_them(tmp_p
         listen = GatewayOptions(
             "0.0.0.0", free_port(), NODES[name]
         )  # a gateway on loopback would only be stopped
-        background.run(gateways.start_gateway(Gateway, node, listen, api.settings()))
+        background.run(gateways.start_gateway(node, listen, api.settings()))
         followers, began = {one for one in actors_on(node) if one.startswith("follower:")}, time.monotonic()
         assert cluster.command("drain", node[:8], "--timeout", "0")["state"] == "draining"
         assert raylite.drain_node(node, timeout=120).done

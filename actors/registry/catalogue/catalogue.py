@@ -393,6 +393,7 @@ class Catalogue:
             Statement("INSERT INTO systems (id) VALUES (?)", (system_id,)),
             Statement(f"UPDATE databases SET {_CLEAR_MEMBERS_SQL}", ()),
             Statement("UPDATE deleted SET members = NULL", ()),
+            Statement("DELETE FROM gateways", ()),  # nobody has asked to open ports on these machines
             Statement(insert, (msgspec.json.encode(rebuilt).decode(),)),
         )
 

@@ -103,6 +103,8 @@ MIGRATIONS: Final[tuple[tuple[str, ...], ...]] = (
         "CREATE TABLE usage_to_erase (id TEXT PRIMARY KEY) STRICT",
         "INSERT INTO usage_to_erase SELECT DISTINCT id FROM usage_hours WHERE id LIKE '%c01d570e00'",
     ),
+    # 10: the gateways that every storage node runs.
+    ("CREATE TABLE gateways (port INTEGER PRIMARY KEY, options TEXT NOT NULL) STRICT",),
 )
 
 _CREATE_MIGRATIONS_TABLE: Final = "CREATE TABLE IF NOT EXISTS migrations (number INTEGER PRIMARY KEY) STRICT"

@@ -1,0 +1,56 @@
+"""The options and names of the gateways, which serve the HTTP API."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from raylite.protocol.system import Node, Settings
+
+GATEWAY_NAME_PREFIX: Final = "gateway:"
+STOP_NOTICE_SECONDS: Final = 5.0
+"""Time for which a gateway that is about to be replaced keeps serving, while load balancers turn away from it."""
+
+
+class GatewayOptions(msgspec.Struct, frozen=True):
+    """The address and options of a gateway.
+
+    Attributes:
+        region: The region from which the gateway queries databases.
+        certificate_path: The path of a PEM certificate on the gateway's node, or "" for plain HTTP.
+        private_key_path: The path of the certificate's private key.
+        allows_unauthenticated: Whether requests need no token.
+        max_requests_per_second: The number of requests per second that one caller may make, or 0 for no limit.
+        allowed_origins: The origins whose web pages may send requests.
+    """
+
+    host: str
+    port: int
+    region: str
+    certificate_path: str = ""
+    private_key_path: str = ""
+    allows_unauthenticated: bool = False
+    max_requests_per_second: float = 0.0
+    allowed_origins: tuple[str, ...] = ()
+
+    @property
+    def url(self) -> str:
+        """The URL at which the gateway listens."""
+        host = f"[{self.host}]" if ":" in self.host else self.host
+        return f"{'https' if self.certificate_path else 'http'}://{host}:{self.port}"
+
+    def url_on(self, node: Node) -> str:
+        """Return the URL for clients. It has the node's address if the gateway listens on all addresses."""
+        wildcard = "::" if ":" in node.address else "0.0.0.0"
+        return msgspec.structs.replace(self, host=node.address).url if self.host == wildcard else self.url
+
+    def for_node(self, node: Node, settings: Settings) -> GatewayOptions:
+        """Return these options with the node's region, unless they name a region."""
+        own = settings.simulated_region_names[0] if settings.simulated_region_names else node.region
+        return msgspec.structs.replace(self, region=self.region or own)
+
+
+def gateway_name(node: str, port: int) -> str:
+    """Return the actor name of the HTTP gateway that listens on this node id and port."""
+    return f"{GATEWAY_NAME_PREFIX}{node[:12]}:{port}"
