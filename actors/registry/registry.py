@@ -16,6 +16,7 @@ import msgspec
 from raylite.actors.registry.catalogue.awake import primary_config
 from raylite.actors.registry.catalogue.catalogue import Catalogue
 from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
+from raylite.actors.registry.catalogue.gateways import GatewayStore
 from raylite.actors.registry.catalogue.primary import CataloguePrimary
 from raylite.actors.registry.catalogue.tokens import TokenStore
 from raylite.actors.registry.draining.draining import DrainCoordinator
@@ -26,6 +27,7 @@ from raylite.actors.registry.followers.calls import FollowerClient
 from raylite.actors.registry.followers.rebuilding import DatabaseRebuilder
 from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
 from raylite.actors.registry.lifecycle.deletion import DatabaseDeleter
+from raylite.actors.registry.lifecycle.gateways import GatewayKeeper
 from raylite.actors.registry.lifecycle.hibernation import Hibernator
 from raylite.actors.registry.lifecycle.relocation import Relocator
 from raylite.actors.registry.lifecycle.removal import ColdStorageRemover, FollowerDataRemover
@@ -67,6 +69,7 @@ from raylite.protocol.errors import (
     UnsupportedVersion,
 )
 from raylite.protocol.features.usage import UsageQuery, UsageRows
+from raylite.protocol.gateways import GatewayOptions
 from raylite.protocol.hosting import HostActorLoadReport, PlacementMode
 from raylite.protocol.jurisdictions import id_suffix_of, with_id_suffix
 from raylite.protocol.names import checked_database_name
@@ -204,6 +207,9 @@ class Registry:
         self._failure_handler = FailureReportHandler(
             databases, reconciler, supervision, self._membership_repair, self.lookup
         )
+        self._gateway_keeper = GatewayKeeper(
+            GatewayStore(catalogue.run_statement), cluster, lambda: surveyor.follower_locations, settings
+        )
         self._deleter = DatabaseDeleter(
             databases, reconciler, cluster, catalogue_primary.quorum_unix_time_us, cold=bool(settings.cold)
         )
@@ -316,6 +322,7 @@ class Registry:
             self._log_audit.run(),
             self._drain_coordinator.run(),
             self._usage_collector.run(),
+            self._gateway_keeper.run(),
         ):
             self.catalogue_primary.spawn(task)
 
@@ -423,6 +430,7 @@ class Registry:
             self._host_pool.host_names,
             has_quorum=has_quorum,
         )
+        overview = self._gateway_keeper.add_gateways_to_overview(overview)
         return self._drain_coordinator.add_drains_to_overview(overview)
 
     # Changing databases
@@ -831,6 +839,18 @@ class Registry:
         """Delete the HTTP API token with this name. Raises `NotAllowed` if there is none."""
         await self.ready()
         await self._token_store.revoke(name)
+
+    # Gateways
+
+    async def kept_gateways(self, port: int) -> GatewayOptions | None:
+        """Return the options of the gateways that every storage node should run on this port, or None."""
+        await self.ready()
+        return await self._gateway_keeper.kept(port)
+
+    async def keep_gateways(self, port: int, options: GatewayOptions | None) -> None:
+        """Keep a gateway on this port of every storage node. With None, start no more of them. Safe to repeat."""
+        await self.ready()
+        await self._gateway_keeper.keep(port, options)
 
     # Draining
 
