@@ -19,6 +19,7 @@ from typing import Final
 import msgspec
 
 from raylite.actors.cluster import nodes, ray_actors, ray_calls, system
+from raylite.actors.cluster.head_probe import check_head_responds
 from raylite.actors.cluster.primaries import for_each_primary
 from raylite.actors.cluster.system import ClusterFile
 from raylite.actors.host.host import Host
@@ -132,6 +133,8 @@ def main() -> None:
 def _join_cluster_and_upload(cluster: ClusterFile, *, closing: bool) -> UploadReport:
     signal.alarm(CLUSTER_JOIN_TIMEOUT_SECONDS)
     try:
+        if not closing:  # the last upload before a stop cannot be repeated, so it waits longer
+            check_head_responds(cluster.address)
         system.connect_to_recorded_cluster(cluster)
         plan = nodes.load_registry_start_args()
     except UnsupportedVersion as error:

@@ -22,6 +22,7 @@ import msgspec
 
 from raylite.actors.cluster import cold_check, final_upload, nodes, processes, ray_node, ray_private, system
 from raylite.actors.cluster.final_upload import UploadOutcome, UploadReport
+from raylite.actors.cluster.head_probe import check_head_responds
 from raylite.actors.cluster.system import RAY_NODE_ENVIRONMENT_VARIABLES, RAY_OBJECT_STORE_BYTES, ClusterFile
 from raylite.actors.startup import cold_location, data_format
 from raylite.actors.startup.data_directory import DataDirectory
@@ -196,6 +197,7 @@ def _check_cluster_matches_options(cluster: ClusterFile, options: _StartOptions)
         UnsupportedVersion: The cluster has another version.
         NotAllowed: The cluster has other settings.
     """
+    check_head_responds(cluster.address)
     try:
         system.connect_to_recorded_cluster(cluster)
         settings = system.running_system_settings()
@@ -422,6 +424,8 @@ def _run_while_connected_to_ray(
     directory.lock()
     try:
         found = enter()
+        if not found.pids:  # a head that raylite has just started may be slow
+            check_head_responds(found.address)
         system.connect_to_recorded_cluster(found)
         done = work(directory)
         address = nodes.address()

@@ -68,3 +68,12 @@ def test_rejected_greeting_passes_only_with_tls(head, monkeypatch, reply, tls, p
             connection.recv(100)
             connection.sendall(reply)
     assert check.exception() is None if passes else "does not respond as Ray does" in str(check.exception())
+
+
+@pytest.mark.parametrize("command", ["up", "down"])
+def test_up_and_down_fail_without_a_head(head, tmp_path, monkeypatch, command):
+    address = head[1].replace("127.0.0.1", "127.0.0.01")
+    monkeypatch.setenv("RAY_ADDRESS", address)
+    result = CliRunner().invoke(main, [command, "--data", str(tmp_path)])
+    assert result.exit_code == 1
+    assert f"head node at {address}: could not connect" in " ".join(result.stderr.split())
