@@ -14,6 +14,7 @@ from raylite.actors.cold.catch_up import open_archive
 from raylite.actors.cold.prefetch import prefetch
 from raylite.actors.cold.recovery import read_archived_history
 from raylite.actors.core.history import LogHistory
+from raylite.actors.follower.disk_space import DiskSpaceMonitor
 from raylite.actors.follower.journal import Journal
 from raylite.actors.follower.log_store import LogStore
 from raylite.actors.follower.ownership import JournalOwner
@@ -23,7 +24,7 @@ from raylite.actors.storage.directory import (
     remove_cached_restore_files,
     remove_database_directories,
 )
-from raylite.actors.storage.files import FileSystem
+from raylite.actors.storage.files import FileSystem, RealFileSystem
 from raylite.actors.storage.fork_clones import ForkClones
 from raylite.actors.storage.mounts import network_file_system_type, network_file_system_warning
 from raylite.protocol import limits
@@ -77,6 +78,7 @@ class Follower(ActorService):
         super().__init__(name, region, settings, environment)
         self._journal_directory = self.data_subdirectory(directory)
         self._file_system = files
+        self._disk_space = DiskSpaceMonitor()
         self._log_store: LogStore | None = None
         self._open_error: Error | None = None
         self._open_attempted = asyncio.Event()
@@ -97,6 +99,21 @@ class Follower(ActorService):
             database_id,
             self.data_subdirectory(primary_or_replica_directory(database_id, "primary")),
         )
+
+    async def has_disk_space(self) -> bool:
+        """Return whether this node's disk has space for primaries. The preallocated journal outlasts their files."""
+        files = self._file_system or RealFileSystem()
+        # Only the journal notices an exceeded quota.
+        is_journal_full = (
+            not self._log_store.has_disk_space
+            if self._log_store
+            else isinstance(self._open_error, StorageFull)
+        )
+        try:
+            free_bytes, total_bytes = files.free_and_total_bytes(self.data_subdirectory(""))
+        except OSError:  # a new follower has not created the directory yet
+            return not is_journal_full
+        return self._disk_space.has_space(0 if is_journal_full else free_bytes, total_bytes, boottime())
 
     async def check_event_loop_health(self, pid: int) -> progress.EventLoopHealth:
         """Return whether the event loop of the process `pid` on this node is stalled, and its CPU time."""

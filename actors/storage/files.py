@@ -89,6 +89,9 @@ class FileSystem(Protocol):
     def unlink(self, path: Path) -> None:
         """Remove a file's name from its directory."""
 
+    def free_and_total_bytes(self, path: Path) -> tuple[int, int]:
+        """Return the free space and the size of the disk that holds `path`."""
+
     def lock(self, path: Path, seconds: float) -> int:
         """Lock a file, creating it if needed. Return a descriptor that holds the lock until it is closed.
 
@@ -159,6 +162,10 @@ class RealFileSystem:
 
     def unlink(self, path: Path) -> None:
         os.unlink(path)
+
+    def free_and_total_bytes(self, path: Path) -> tuple[int, int]:
+        usage = shutil.disk_usage(path)
+        return usage.free, usage.total
 
     def lock(self, path: Path, seconds: float) -> int:
         """Lock a file with `flock`, waiting up to `seconds`, and return the descriptor that holds the lock.

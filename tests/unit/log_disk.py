@@ -262,6 +262,9 @@ class Disk:
         self._locks[descriptor] = path
         return descriptor
 
+    def free_and_total_bytes(self, path: Path) -> tuple[int, int]:
+        return max(0, self.capacity - sum(len(one.cache) for one in self._names.values())), self.capacity
+
     def _take(self, size: int) -> None:
         if size and sum(len(one.cache) for one in self._names.values()) + size > self.capacity:
             raise OSError(errno.ENOSPC, "no space left")

@@ -1,0 +1,23 @@
+"""What a follower reports about its node's disk."""
+
+import asyncio
+
+from tests.simulation.system.helpers import used
+
+from raylite.actors.follower.disk_space import RECOVERY_SECONDS
+
+
+def test_follower_reports_a_full_disk_while_its_journal_has_room():
+    async def use(system, driver):
+        disk = system.disks["node-0"]
+        disk.capacity = 400 * 10**6
+        assert await driver.peers.call("follower:0", "has_disk_space")
+        disk.capacity = 0
+        assert not await driver.peers.call("follower:0", "has_disk_space")
+        assert not (await driver.peers.call("follower:0", "status")).problems
+        disk.capacity = 400 * 10**6
+        assert not await driver.peers.call("follower:0", "has_disk_space")
+        await asyncio.sleep(RECOVERY_SECONDS)
+        assert await driver.peers.call("follower:0", "has_disk_space")
+
+    used(use)
