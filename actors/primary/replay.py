@@ -11,6 +11,7 @@ from raylite.actors.cold import pools
 from raylite.actors.cold.access import RevocableArchiveAccess
 from raylite.actors.cold.catch_up import catch_up, catch_up_file_to_entry
 from raylite.actors.storage.directory import DatabaseDirectory
+from raylite.actors.storage.files import translate_disk_full
 from raylite.actors.storage.generation import DatabaseFileGeneration, DatabaseFileReplay
 from raylite.protocol.bookmark import Bookmark
 from raylite.protocol.errors import Corrupt, Unreachable
@@ -55,6 +56,57 @@ class ArchivedLogReplayer:
                 await threads.await_thread_result(future)
             raise
         return future.result()
+
+
+class DetachedLogReplayer(ArchivedLogReplayer):
+    """An `ArchivedLogReplayer` whose cancellation does not wait for cold storage, which may hang.
+
+    The file moves to a sibling directory for the replay. A cancellation abandons it there, and leaves an empty database
+    in the primary's directory.
+    """
+
+    async def __call__(
+        self, generation: DatabaseFileGeneration, goal: Bookmark | None
+    ) -> DatabaseFileGeneration:
+        if not self._settings.cold:
+            return generation
+        directory = generation.directory
+        moved = await threads.run_in_thread(
+            self._move_aside, directory, discard=lambda one: one.directory.remove()
+        )
+        replay = asyncio.create_task(super().__call__(moved, goal))
+
+        def remove_sibling(_: object) -> None:
+            if not replay.cancelled():
+                replay.exception()  # retrieve the error, because the caller has left
+            replay.get_loop().run_in_executor(None, moved.directory.remove)
+
+        try:
+            await asyncio.wait([replay])
+        except asyncio.CancelledError:
+            replay.cancel()
+            replay.add_done_callback(remove_sibling)
+            raise
+        error = replay.exception()
+        generation = await threads.run_in_thread(self._move_back, moved.directory, directory)
+        if error is not None:
+            raise error
+        return generation
+
+    def _move_aside(self, directory: DatabaseDirectory) -> DatabaseFileGeneration:
+        with translate_disk_full(directory.path):
+            sibling = DatabaseDirectory.create_sibling(directory.path)
+        try:
+            return DatabaseFileGeneration.move_file(directory, sibling, self._database_id)
+        except BaseException:
+            sibling.remove()
+            raise
+
+    def _move_back(self, sibling: DatabaseDirectory, directory: DatabaseDirectory) -> DatabaseFileGeneration:
+        try:
+            return DatabaseFileGeneration.move_file(sibling, directory, self._database_id)
+        finally:
+            sibling.remove()
 
 
 async def recover_database_file(

@@ -154,7 +154,7 @@ class DatabaseDirectory:
         while machine.boottime() < deadline:
             with contextlib.suppress(Unreachable):
                 return await threads.run_in_thread(
-                    cls._lock_and_remove_leftover_folders, path, 0.0, discard=cls.unlock
+                    cls.lock_and_remove_leftover_folders, path, 0.0, discard=cls.unlock
                 )
             await asyncio.sleep(_LOCK_POLL_SECONDS)
         return await threads.run_in_thread(cls.lock_or_create_fallback_dir, path, 0.0, discard=cls.unlock)
@@ -166,14 +166,19 @@ class DatabaseDirectory:
         This is the blocking form of `lock_or_create_fallback_dir_async`.
         """
         try:
-            return cls._lock_and_remove_leftover_folders(path, seconds)
+            return cls.lock_and_remove_leftover_folders(path, seconds)
         except Unreachable:
-            return cls.create_and_lock(
-                path.with_name(f"{path.name}{_FALLBACK_DIRECTORY_NAME_INFIX}{token_hex(4)}"), 0
-            )
+            return cls.create_sibling(path)
 
     @classmethod
-    def _lock_and_remove_leftover_folders(cls, path: Path, seconds: float) -> Self:
+    def create_sibling(cls, path: Path) -> Self:
+        """Create and lock a directory beside `path`. Once it is unlocked, the next owner of `path` removes it."""
+        return cls.create_and_lock(
+            path.with_name(f"{path.name}{_FALLBACK_DIRECTORY_NAME_INFIX}{token_hex(4)}"), 0
+        )
+
+    @classmethod
+    def lock_and_remove_leftover_folders(cls, path: Path, seconds: float) -> Self:
         """Lock the directory `path`, and remove the temporary folders that earlier processes left in it.
 
         Also remove unused fallback directories: siblings that processes created because `path` was locked.
@@ -198,15 +203,22 @@ class DatabaseDirectory:
         if lock >= 0:
             os.close(lock)
 
+    def remove(self) -> None:
+        """Delete and unlock the directory."""
+        try:
+            for generation in self.list_file_generation_folders():
+                with contextlib.suppress(OSError):
+                    remove_generation_folder(generation)
+            shutil.rmtree(self.path, ignore_errors=True)
+        finally:
+            self.unlock()
+
     def read_file_metadata(self) -> DatabaseFileMetadata | None:
         """Return the metadata that says which log entries the database file contains, or None if there is none.
 
         Raises `Corrupt` if the metadata is invalid.
         """
-        try:
-            return DatabaseFileMetadata.decode((self.path / _METADATA_FILE).read_bytes())
-        except FileNotFoundError:
-            return None
+        return read_file_metadata(self.path)
 
     def write_file_metadata(self, record: DatabaseFileMetadata) -> None:
         """Atomically replace the metadata that says which log entries the database file contains.
@@ -252,6 +264,11 @@ class DatabaseDirectory:
                 file.truncate()
         except OSError as error:
             raise to_storage_full_if_no_space(error, str(self.path)) from error
+
+    def move_idempotency_keys(self, target: DatabaseDirectory) -> None:
+        """Move the saved idempotency keys to another directory of the same database."""
+        with contextlib.suppress(FileNotFoundError):
+            os.replace(self.path / _IDEMPOTENCY_KEYS_FILE, target.path / _IDEMPOTENCY_KEYS_FILE)
 
     @property
     def temp_file_folder(self) -> Path:
@@ -304,6 +321,14 @@ class DatabaseDirectory:
         os.ftruncate(self._lock_descriptor, 0)
         os.pwrite(self._lock_descriptor, text.encode(), 0)
         return text
+
+
+def read_file_metadata(directory: Path) -> DatabaseFileMetadata | None:
+    """Return the metadata in a directory, or None if there is none. Raise `Corrupt` if it is invalid."""
+    try:
+        return DatabaseFileMetadata.decode((directory / _METADATA_FILE).read_bytes())
+    except FileNotFoundError:
+        return None
 
 
 def new_scratch_folder_path(directory: Path) -> Path:
@@ -406,14 +431,7 @@ def remove_cached_restore_files(cache: Path, database_id: str) -> None:
 
 def _lock_and_remove_directory(path: Path) -> None:
     """Delete the directory of one primary or replica. Raise `Unreachable` while a process uses it."""
-    directory = DatabaseDirectory.create_and_lock(path, 0)
-    try:
-        for generation in directory.list_file_generation_folders():
-            with contextlib.suppress(OSError):
-                remove_generation_folder(generation)
-        shutil.rmtree(path, ignore_errors=True)
-    finally:
-        directory.unlock()
+    DatabaseDirectory.create_and_lock(path, 0).remove()
 
 
 class UnusedDirectoryCleaner:

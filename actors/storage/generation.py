@@ -29,10 +29,11 @@ from raylite.actors.storage.directory import (
     DATABASE_FILE_NAME,
     DatabaseDirectory,
     DatabaseFileMetadata,
+    read_file_metadata,
     remove_generation_folder,
     stop_direct_file_readers,
 )
-from raylite.actors.storage.files import to_storage_full_if_no_space, write_all
+from raylite.actors.storage.files import to_storage_full_if_no_space, translate_disk_full, write_all
 from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT, PAGE_SIZE
 from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
 from raylite.protocol.errors import Corrupt, Unreachable
@@ -42,6 +43,7 @@ from raylite.protocol.replication.chunk import (
     encoded_idempotency_records,
     parse_chunk_metadata,
 )
+from raylite.runtime.platform import machine
 
 _SQLITE_HEADER_PAGE_COUNT_OFFSET: Final = 28
 
@@ -106,6 +108,27 @@ class DatabaseFileGeneration:
                     directory, database_id, f"page 1 gives an invalid database size: {error}"
                 )
         return generation
+
+    @classmethod
+    def move_file(
+        cls, source: DatabaseDirectory, target: DatabaseDirectory, database_id: str
+    ) -> DatabaseFileGeneration:
+        """Replace the file of `target` with that of `source`, which is left with an empty database.
+
+        The file is taken over first, so its WAL is gone and no client reads it. It moves while neither directory has
+        metadata. A crash can therefore lose the file, but cannot leave it with the wrong position.
+        """
+        with translate_disk_full(target.path):
+            previous = cls.take_over_previous_file(source, database_id)
+
+            def move(path: Path) -> None:
+                source.invalidate_database_file()
+                os.replace(previous.database_path, path)
+                source.move_idempotency_keys(target)
+
+            moved = cls._create_in_new_folder(target, previous.file_metadata, move, "")
+            cls.create_empty(source, database_id, "")
+        return moved
 
     @classmethod
     def create_empty(
@@ -249,6 +272,20 @@ class DatabaseFileGeneration:
             size = int.from_bytes(head[_SQLITE_HEADER_PAGE_COUNT_OFFSET:]) * PAGE_SIZE
             if os.fstat(file.fileno()).st_size < size:
                 file.truncate(size)
+
+
+def read_current_metadata(path: Path, database_id: str) -> DatabaseFileMetadata | None:
+    """Return the metadata in the directory `path`, or None unless it is valid for this database and this boot.
+
+    Without the directory's lock, the result is only a hint.
+    """
+    try:
+        record = read_file_metadata(path)
+    except (Corrupt, OSError):
+        return None
+    if record and (record.database_id, record.boot_id) == (database_id, machine.current_machine.boot_id()):
+        return record
+    return None
 
 
 def _find_database_file(
