@@ -89,6 +89,15 @@ class IdempotencyKeys:
                 self.evicted_through_sequence, oldest = self._results.pop(key)
                 self._total_bytes -= len(oldest)
 
+    def extend(self, sequence: int, later: IdempotencyKeys) -> None:
+        """Add the keys of the entries after `sequence`, at which this table ends."""
+        if later.may_have_evicted_keys_since(sequence):
+            self.evicted_through_sequence = later.evicted_through_sequence
+            self._results = {}
+            self._total_bytes = 0
+        for at, keyed_outcome in later._results.values():
+            self.add_write_results(at, (keyed_outcome,))
+
     def find_write_result(self, key: bytes) -> bytes | None:
         """Return the encoded result of the write with this key, or None if the key is unknown."""
         found = self._results.get(key)

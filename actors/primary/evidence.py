@@ -9,6 +9,7 @@ import asyncio
 from contextlib import suppress
 from pathlib import Path
 
+from raylite.actors.cold import pools
 from raylite.actors.cold.catch_up import open_archive
 from raylite.actors.core.takeover import PrimaryTakeover
 from raylite.actors.service.service import ActorService
@@ -54,7 +55,13 @@ async def find_newest_committed_entry(service: ActorService, database_id: str) -
     with suppress(Error, TimeoutError):
         async with asyncio.timeout(limits.TAKEOVER_LOG_SEARCH_TIMEOUT_SECONDS):
             entries += await asyncio.to_thread(_commit_positions_in_local_files, directory)
-            entries += await asyncio.to_thread(_commit_positions_in_archive, service.settings, database_id)
+            # A hung store must not occupy the default executor, on which primaries open their files.
+            entries += await asyncio.get_running_loop().run_in_executor(
+                pools.create_archive_read_executor(),
+                _commit_positions_in_archive,
+                service.settings,
+                database_id,
+            )
     return max(entries, default=None)
 
 

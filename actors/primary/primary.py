@@ -36,7 +36,7 @@ from raylite.actors.primary.hibernation import (
 )
 from raylite.actors.primary.members import FollowerRejoiner, FollowerReplacer, RaftMembershipDiscovery
 from raylite.actors.primary.opening import StartupRequestGate
-from raylite.actors.primary.replay import ArchivedLogReplayer, recover_database_file
+from raylite.actors.primary.replica_file import recover_own_or_replica_file
 from raylite.actors.primary.replicator import Replicator
 from raylite.actors.primary.resolution import LogConflictResolver
 from raylite.actors.primary.restore_check import PeriodicRestoreCheck
@@ -572,8 +572,15 @@ class Primary(ActorService):
         assert self._entry_writer is not None, "the first entry is made first"
         database_id = self.config.database_id
         read = partial(self.replicator.read_log_from_followers, committed=True)
-        advance = ArchivedLogReplayer(self.settings, database_id, position)
-        replay = partial(recover_database_file, read, advance, self._directory, database_id, position)
+        replay = partial(
+            recover_own_or_replica_file,
+            self.settings,
+            read,
+            self._directory,
+            database_id,
+            position,
+            hosted=self.runs_in_host_actor,
+        )
         generation, self._file = await recover_and_open_database_file(
             self.name,
             replay,

@@ -122,9 +122,7 @@ async def recover_database_file(
     Otherwise it is rebuilt from the start of the log or from cold storage. `read` reads the followers'
     logs, and `catch_up` replays cold storage. The errors of both propagate.
     """
-    generation = await threads.run_in_thread(
-        DatabaseFileGeneration.take_over_previous_file, directory, database_id
-    )
+    generation = await threads.run_in_thread(_take_over_file_and_keys, directory, database_id)
     try:
         return await _replay_log_to_position(read, catch_up, generation, position)
     except Corrupt as error:
@@ -132,6 +130,13 @@ async def recover_database_file(
             DatabaseFileGeneration.create_empty, directory, database_id, str(error)
         )
         return await _replay_log_to_position(read, catch_up, fresh, position)
+
+
+def _take_over_file_and_keys(directory: DatabaseDirectory, database_id: str) -> DatabaseFileGeneration:
+    generation = DatabaseFileGeneration.take_over_previous_file(directory, database_id)
+    # Their first use would otherwise decode them on the event loop.
+    generation.idempotency_keys = directory.read_idempotency_keys(generation.applied_position)
+    return generation
 
 
 async def _replay_log_to_position(

@@ -295,13 +295,25 @@ class ReplicaDatabase:
         """Whether the WAL is large enough for a checkpoint, and no checkpoint is running or has just ended."""
         return self.wal_bytes >= limits.WAL_CHECKPOINT_BYTES and boottime() >= self._next_checkpoint_at
 
-    async def checkpoint(self) -> None:
+    async def keep_file_recent(self) -> None:
+        """Checkpoint at intervals, and return once the database file has every visible entry.
+
+        A primary that takes the file discards the WAL, so the followers must not have compacted the entries in it.
+        """
+        file = self._file
+        assert file is not None, "the file is open"
+        while (applied := file.stored_file_metadata.applied_position) != file.reader_visible_position:
+            await asyncio.sleep(limits.LOG_COMPACTION_DELAY_SECONDS / 3)
+            if file.stored_file_metadata.applied_position == applied and not self.is_closing:
+                await self.checkpoint(force=True)
+
+    async def checkpoint(self, *, force: bool = False) -> None:
         """Checkpoint the WAL. If the disk is full, the WAL keeps growing and the checkpoint is retried later."""
         assert self._file is not None, "the file is open"
         self._next_checkpoint_at = math.inf
         began = boottime()
         try:
-            await self._queue.run(self._file.checkpoint_if_due)
+            await self._queue.run(partial(self._file.checkpoint_if_due, force=force))
             self._next_checkpoint_at = 2 * boottime() - began  # pause for as long as the checkpoint took
         except StorageFull:
             self._next_checkpoint_at = boottime() + limits.DISK_FULL_RETRY_SECONDS

@@ -24,6 +24,7 @@ from typing import IO, Final
 import apsw
 import msgspec
 
+from raylite.actors.core.idempotency import IdempotencyKeys
 from raylite.actors.replica.in_process import PositionFileWriter
 from raylite.actors.sqlite.apsw_types import Connection
 from raylite.actors.sqlite.connection import connect
@@ -42,7 +43,13 @@ from raylite.actors.storage.wal_index import WalIndex
 from raylite.protocol import limits
 from raylite.protocol.bookmark import Bookmark
 from raylite.protocol.errors import Corrupt, Error, StorageFull
-from raylite.protocol.replication.chunk import Chunk, ChunkHeader, ChunkPages, decode_pages
+from raylite.protocol.replication.chunk import (
+    Chunk,
+    ChunkHeader,
+    ChunkPages,
+    decode_pages,
+    encoded_idempotency_records,
+)
 from raylite.runtime.platform import machine
 from raylite.runtime.platform.machine import boottime
 
@@ -57,6 +64,7 @@ class UnpublishedLogChunk(msgspec.Struct, frozen=True):
     database_page_count: int
     wal_end_position: WalPosition
     appended_frames: AppendedFrames | None
+    idempotency_records: bytes
 
 
 class ReplicaFile:
@@ -94,6 +102,7 @@ class ReplicaFile:
         self.reader_visible_position = self.max_visible_position = generation.applied_position
         self.min_consistent_position = generation.replay_target_position
         self._unpublished_chunks: list[UnpublishedLogChunk] = []
+        self._unsaved_keys = IdempotencyKeys(generation.applied_position.sequence)
         self._committed_chunk_count = 0
         self._checkpoint_wal_bytes = limits.WAL_CHECKPOINT_BYTES
         self._blocked_wal_bytes: int | None = None
@@ -229,7 +238,7 @@ class ReplicaFile:
         if not self.is_consistent:
             return False
         if not self._wal_appender.visible_end_position.frame_count:
-            self._generation.set_applied_position(self.reader_visible_position)
+            self._record_checkpoint()
             return True
         self._generation.set_replay_target_position(self.reader_visible_position)
         path = self._generation.folder_path
@@ -238,7 +247,7 @@ class ReplicaFile:
                 with self._write_lock_guard.release_lock_temporarily():
                     if not self._write_lock_guard.checkpoint_wal():
                         return False
-                    self._generation.set_applied_position(self.reader_visible_position)
+                    self._record_checkpoint()
                     self._spool_pending_chunks_to_temp_file(saved)
                     self._write_lock_guard.restart_wal()
             finally:
@@ -249,9 +258,9 @@ class ReplicaFile:
                 )
             return self._reappend_pending_chunks_to_wal(saved)
 
-    def checkpoint_if_due(self) -> None:
-        """Checkpoint if the WAL has grown enough since the last checkpoint or blocked attempt."""
-        if self.wal_bytes >= self._checkpoint_wal_bytes:
+    def checkpoint_if_due(self, *, force: bool = False) -> None:
+        """Checkpoint if the WAL has grown enough since the last checkpoint or blocked attempt, or with `force`."""
+        if force or self.wal_bytes >= self._checkpoint_wal_bytes:
             done = self.checkpoint()
             if done or self._blocked_wal_bytes is None:
                 self._blocked_wal_bytes = None if done or not self.is_consistent else self.wal_bytes
@@ -306,6 +315,7 @@ class ReplicaFile:
                 header.database_page_count,
                 self._wal_appender.end_position,
                 written,
+                encoded_idempotency_records(header),
             )
         )
 
@@ -364,12 +374,27 @@ class ReplicaFile:
         commits = [pending for pending in visible if pending.appended_frames and pending.is_last_in_entry]
         if commits:
             self._wal_appender.publish_frames(commits[-1].wal_end_position, commits[-1].database_page_count)
+        for pending in visible:
+            self._unsaved_keys.add_encoded_write_results(
+                pending.position.sequence, pending.idempotency_records
+            )
         self.reader_visible_position = self.max_visible_position
         self.min_consistent_position = None
         self._committed_chunk_count = 0
         del self._unpublished_chunks[:count]
 
     # Checkpoints
+
+    def _record_checkpoint(self) -> None:
+        """Record that the database file has all visible entries. A primary that takes the file needs their keys."""
+        generation = self._generation
+        position = self.reader_visible_position
+        if position != generation.applied_position:
+            generation.directory.add_idempotency_keys(
+                generation.applied_position, position, self._unsaved_keys
+            )
+        generation.set_applied_position(position)
+        self._unsaved_keys = IdempotencyKeys(position.sequence)
 
     def _spool_pending_chunks_to_temp_file(self, saved: IO[bytes]) -> None:
         for pending in self._unpublished_chunks:

@@ -22,6 +22,7 @@ from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.storage.directory import (
     DATABASE_FILE_NAME,
+    DIRECTORIES_READ_IN_PROCESS,
     REPLICA_POSITION_FILE_NAME,
     list_generation_folders,
 )
@@ -123,6 +124,7 @@ class InProcessReplica:
         Raises OSError or ValueError if the file is missing or unusable.
         """
         self._folder = folder
+        self._directory = folder.parent.resolve()
         self._creator_pid = os.getpid()
         self._config = config
         with (folder / REPLICA_POSITION_FILE_NAME).open("rb") as file:
@@ -216,6 +218,7 @@ class InProcessReplica:
                 engine = Engine.open_reader_in_client_process(
                     str(self._folder / DATABASE_FILE_NAME), self._config, READ_CONNECTION_EXTENSIONS
                 )
+                DIRECTORIES_READ_IN_PROCESS.append(self._directory)
                 self._engines.append(engine)
             execution = engine.execute(query, seconds)
             # a position that was loaded before the query's snapshot might not cover it
@@ -228,6 +231,7 @@ class InProcessReplica:
             if engine is not None:
                 self._engines.remove(engine)
                 engine.close()
+                DIRECTORIES_READ_IN_PROCESS.remove(self._directory)
                 engine = None
             raise
         finally:
@@ -255,6 +259,7 @@ class InProcessReplica:
             if engine:
                 engine.close()
                 self._engines.remove(engine)
+                DIRECTORIES_READ_IN_PROCESS.remove(self._directory)
 
     def _acquire_read_connection(self) -> _ReaderLockFdAndSqliteEngine | None:
         """Return an idle reader or a new one, or None if the replica's files are gone."""

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import msgspec
 
+from raylite.actors.cold import pools
 from raylite.actors.cold.catch_up import open_archive
 from raylite.actors.cold.past import TimeTravelFileCache
 from raylite.actors.core import replica as core
@@ -375,7 +376,7 @@ class Replica(ActorService):
     def memory_bytes(self) -> int:
         """The estimated memory use of the replica's `LogHistory`, in bytes.
 
-        Unlike a primary, a replica keeps no recent log entries or idempotency keys in memory.
+        Unlike a primary, a replica keeps no log entries in memory, and idempotency keys only until a checkpoint.
         """
         return self._subscription.replica_log_state.log_history.memory_bytes if self._subscription else 0
 
@@ -514,7 +515,9 @@ class ReplicaTimeTravelReader:
 
     async def _restore_file_at_bookmark(self, goal: Bookmark) -> Path:
         async with self._restore_lock:
-            return await asyncio.to_thread(self._get_or_restore_file, goal)
+            return await asyncio.get_running_loop().run_in_executor(
+                pools.create_archive_read_executor(), self._get_or_restore_file, goal
+            )
 
     def _on_restore_finished(self, at: str, restore: asyncio.Task[Path]) -> None:
         del self._restore_tasks[at]

@@ -46,6 +46,7 @@ class LogSubscription:
         self._visible_position = visible
         self._last_primary_message_at: float | None = None
         self._primary_skips_idle_heartbeats = False
+        self._timed_checkpoints: asyncio.Task[None] | None = None
         self._primary_link = ReconnectingActorLink(
             service,
             primary_actor_name(database),
@@ -166,6 +167,8 @@ class LogSubscription:
         for change in changes:
             if isinstance(change, core.PublishToReaders):
                 self._visible_position.advance(change)
+                if self._timed_checkpoints is None or self._timed_checkpoints.done():
+                    self._timed_checkpoints = self._actor.spawn(self._database.keep_file_recent())
         if self._database.is_wal_over_limit:
             self._discard_file_and_restart(
                 "a long-running read blocked checkpoints until the WAL reached its size limit"

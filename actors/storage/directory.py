@@ -18,7 +18,13 @@ from typing import Final, Self
 import msgspec
 
 from raylite.actors.core.idempotency import IdempotencyKeys
-from raylite.actors.storage.files import RealFileSystem, to_storage_full_if_no_space, write_all
+from raylite.actors.storage.added_keys import decode_added_keys, encode_added_keys
+from raylite.actors.storage.files import (
+    RealFileSystem,
+    to_storage_full_if_no_space,
+    translate_disk_full,
+    write_all,
+)
 from raylite.protocol import limits
 from raylite.protocol.bookmark import Bookmark
 from raylite.protocol.errors import BookmarkError, Corrupt, Error, Unreachable
@@ -28,11 +34,16 @@ from raylite.runtime.platform.machine import token_hex
 DATABASE_FILE_NAME: Final = "database"
 REPLICA_POSITION_FILE_NAME: Final = "marks"
 """The file in which a replica publishes its log position to readers on its node (`actors/replica/in_process.py`)."""
+DIRECTORIES_READ_IN_PROCESS: Final[list[Path]] = []
+"""The resolved directory of each replica that a client in this process reads directly, once for each connection."""
 _SCRATCH_FOLDER_PREFIX: Final = "scratch-"
 _LOCK_FILE: Final = "lock"
 _METADATA_FILE: Final = "record"
 _TEMPORARY_METADATA_FILE: Final = "record.new"
 _IDEMPOTENCY_KEYS_FILE: Final = "keys"
+_ADDED_KEYS_FILE: Final = "keys.added"
+_MAX_ADDED_KEYS_BYTES: Final = 256 << 10
+"""The size above which the added keys are merged into the `keys` file."""
 _GENERATION_FOLDER_PREFIX: Final = "generation-"
 _TEMP_FILE_FOLDER_NAME: Final = "transfers"
 _GENERATION_FOLDER_NUMBER_DIGITS: Final = 8
@@ -121,6 +132,7 @@ class DatabaseDirectory:
         self.path = path
         self.boot_id = boot
         self._lock_descriptor = lock
+        self._added_keys_bytes = 0
         self.random_directory_id = self._read_or_create_id()
 
     @classmethod
@@ -242,12 +254,40 @@ class DatabaseDirectory:
     def read_idempotency_keys(self, applied: Bookmark) -> IdempotencyKeys:
         """Return the idempotency keys that were saved at log position `applied`.
 
-        If none were saved there, the result is an empty table in which all keys up to that position count as evicted.
+        Keys that are missing or corrupt count as evicted, together with all earlier keys.
         """
+        saved = _read_file_or_empty(self.path / _IDEMPOTENCY_KEYS_FILE)
+        with contextlib.suppress(Corrupt):
+            return decode_idempotency_keys_file(applied, saved)
+        records = decode_added_keys(_read_file_or_empty(self.path / _ADDED_KEYS_FILE))
+        additions: list[tuple[int, IdempotencyKeys]] = []
+        position = applied
         try:
-            return decode_idempotency_keys_file(applied, (self.path / _IDEMPOTENCY_KEYS_FILE).read_bytes())
-        except (FileNotFoundError, Corrupt):
-            return IdempotencyKeys(applied.sequence)
+            while position in records and not saved.startswith(str(position).encode(), _CHECKSUM_BYTES):
+                after, table = records.pop(position)
+                additions.append((after.sequence, IdempotencyKeys.decode(table, position.sequence)))
+                position = after
+            keys = decode_idempotency_keys_file(position, saved)
+        except Corrupt:
+            keys = IdempotencyKeys(position.sequence)
+        for sequence, added in reversed(additions):
+            keys.extend(sequence, added)
+        return keys
+
+    def add_idempotency_keys(self, applied: Bookmark, through: Bookmark, keys: IdempotencyKeys) -> None:
+        """Save the keys of the entries after `applied`, up to `through`. Both positions can then be read.
+
+        Raises `StorageFull` if the disk is full, and OSError for other disk errors.
+        """
+        record = encode_added_keys(applied, through, keys)
+        with translate_disk_full(self.path), (self.path / _ADDED_KEYS_FILE).open("ab") as file:
+            size = file.tell()
+            # After a failed append or an earlier process, the file may end with a torn record.
+            if size != self._added_keys_bytes or size > _MAX_ADDED_KEYS_BYTES:
+                self.write_idempotency_keys(applied, self.read_idempotency_keys(applied))
+                size = self._added_keys_bytes = file.truncate(0)
+            file.write(record)
+        self._added_keys_bytes = size + len(record)
 
     def write_idempotency_keys(self, applied: Bookmark, keys: IdempotencyKeys) -> None:
         """Save the idempotency keys as of log position `applied`.
@@ -267,8 +307,10 @@ class DatabaseDirectory:
 
     def move_idempotency_keys(self, target: DatabaseDirectory) -> None:
         """Move the saved idempotency keys to another directory of the same database."""
-        with contextlib.suppress(FileNotFoundError):
-            os.replace(self.path / _IDEMPOTENCY_KEYS_FILE, target.path / _IDEMPOTENCY_KEYS_FILE)
+        for name in (_IDEMPOTENCY_KEYS_FILE, _ADDED_KEYS_FILE):
+            (target.path / name).unlink(missing_ok=True)
+            with contextlib.suppress(FileNotFoundError):
+                os.replace(self.path / name, target.path / name)
 
     @property
     def temp_file_folder(self) -> Path:
@@ -369,6 +411,13 @@ def decode_idempotency_keys_file(applied: Bookmark, data: bytes) -> IdempotencyK
             "the checksum is wrong, or the keys were saved at a different bookmark",
         )
     return IdempotencyKeys.decode(body[len(position) :], applied.sequence)
+
+
+def _read_file_or_empty(path: Path) -> bytes:
+    try:
+        return path.read_bytes()
+    except FileNotFoundError:
+        return b""
 
 
 def _is_same_file(path: Path, descriptor: int) -> bool:

@@ -3,7 +3,8 @@
     lock                     locked with `flock` by the directory's owner; contains the directory's id
     record                   which log entries the database file contains, and the boot id for which that holds
     generation-00000007/     the owner's database, database-wal and database-shm, and a replica's marks
-    keys                     a primary's recent idempotency keys, and the log position at which they were saved
+    keys                     the recent idempotency keys, and the log position at which they were saved
+    keys.added               the keys that a replica's checkpoints have added since
     drill, swept             when a primary last ran the restore check and retention on its archive
     transfers/               temporary files of imports and exports; emptied at startup
 
@@ -19,6 +20,7 @@ from __future__ import annotations
 import os
 import shutil
 from collections.abc import Callable
+from functools import cached_property
 from pathlib import Path
 from typing import Final, Self
 
@@ -27,6 +29,7 @@ import msgspec
 from raylite.actors.core.idempotency import IdempotencyKeys
 from raylite.actors.storage.directory import (
     DATABASE_FILE_NAME,
+    DIRECTORIES_READ_IN_PROCESS,
     DatabaseDirectory,
     DatabaseFileMetadata,
     read_file_metadata,
@@ -46,6 +49,7 @@ from raylite.protocol.replication.chunk import (
 from raylite.runtime.platform import machine
 
 _SQLITE_HEADER_PAGE_COUNT_OFFSET: Final = 28
+_SQLITE_MAGIC_AND_PAGE_SIZE: Final = EMPTY_DATABASE_FILE_CONTENT[:18]
 
 
 class DatabaseFileGeneration:
@@ -58,8 +62,6 @@ class DatabaseFileGeneration:
         previous_file_discard_reason: Why the previous file was replaced by an empty one. Empty if it was
             reused, or if there was none.
         is_newly_created_file: Whether the file was created instead of taken over from the previous process.
-        idempotency_keys: The idempotency keys as of `applied_position`. The primary and its replay keep
-            them in step with it.
     """
 
     def __init__(
@@ -77,7 +79,6 @@ class DatabaseFileGeneration:
         self.previous_file_discard_reason = reset_reason
         self.is_newly_created_file = is_new
         self.database_path = path / DATABASE_FILE_NAME
-        self.idempotency_keys = directory.read_idempotency_keys(record.applied_position)
         self._is_invalidated = False
 
     @classmethod
@@ -196,6 +197,14 @@ class DatabaseFileGeneration:
         directory.write_file_metadata(record)
         return cls(directory, folder, record, reset_reason)
 
+    @cached_property
+    def idempotency_keys(self) -> IdempotencyKeys:
+        """The idempotency keys as of `applied_position`. The primary and its replay keep them in step with it.
+
+        They are loaded on first use, because a replica does not need them.
+        """
+        return self.directory.read_idempotency_keys(self.applied_position)
+
     @property
     def applied_position(self) -> Bookmark:
         """The log position up to which all entries are known to be applied to the database file."""
@@ -286,6 +295,26 @@ def read_current_metadata(path: Path, database_id: str) -> DatabaseFileMetadata 
     if record and (record.database_id, record.boot_id) == (database_id, machine.current_machine.boot_id()):
         return record
     return None
+
+
+def check_file_for_move(directory: DatabaseDirectory, database_id: str) -> DatabaseFileMetadata:
+    """Stop the clients that read a directory's file, and return its metadata.
+
+    Raises `Corrupt` if the file cannot be reused, has an invalid header or is truncated, or if a read does not end.
+    """
+    record, path = _find_database_file(directory, database_id)
+    if record is None:
+        raise Corrupt("a database copy", str(directory.path), "the copy has no metadata")
+    stop_direct_file_readers(path.parent)
+    if directory.path.resolve() in DIRECTORIES_READ_IN_PROCESS:
+        # SQLite keeps one WAL-index for each file and process, so the next owner would get that of the old WAL.
+        raise Corrupt("a database copy", str(path), "a client in this process still has the file open")
+    with path.open("rb") as file:
+        head = file.read(_SQLITE_HEADER_PAGE_COUNT_OFFSET + 4)
+    is_short = path.stat().st_size < int.from_bytes(head[_SQLITE_HEADER_PAGE_COUNT_OFFSET:]) * PAGE_SIZE
+    if not head.startswith(_SQLITE_MAGIC_AND_PAGE_SIZE) or (is_short and not record.replay_target_position):
+        raise Corrupt("a database copy", str(path), "the header is invalid, or the file is truncated")
+    return record
 
 
 def _find_database_file(

@@ -91,9 +91,9 @@ class World:
         )
         await self.call(host, "call_guest", f"primary:{name}", "wait_until_started")
 
-    async def close(self, name: str) -> None:
+    async def close(self, name: str, host: str = HOST) -> None:
         await self.call(
-            HOST,
+            host,
             "apply_guest_assignments",
             HostActorAssignments(next(self._versions), actors_to_close=(f"primary:{name}",)),
         )
@@ -416,11 +416,11 @@ def test_guest_that_has_not_opened_does_not_hibernate() -> None:
     """Its predecessor's last writes are only on the followers."""
 
     async def use(world: World) -> None:
-        async def replay(*_: object) -> Any:
+        async def replay(*_: object, **__: object) -> Any:
             raise Unreachable("the log", "it cannot be read")
 
         await world.close("shop")
-        primary_module.recover_database_file = replay
+        primary_module.recover_own_or_replica_file = replay
         await world.open("shop")
         await world.rest(1.0)
         database_id = world.configs["shop"].database_id

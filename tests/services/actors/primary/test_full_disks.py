@@ -314,3 +314,25 @@ def test_a_primary_that_finds_its_disk_full_says_so_and_opens_once_there_is_room
 
     with small_mount(tmp_path / "primary", 32 << 20) as disk:
         run(tmp_path, case)
+
+
+def test_primary_on_a_full_disk_drains_stops_and_releases_its_lease(tmp_path: Path) -> None:
+    async def case(system: LocalSystem) -> None:
+        primary = system.surroundings.services[PRIMARY]
+        assert isinstance(primary, Primary)
+        await system.query(PRIMARY, "INSERT INTO t VALUES (1, randomblob(1000000))")
+        disk.fill()
+        with pytest.raises(StorageFull):
+            await system.query(PRIMARY, "INSERT INTO t VALUES (2, randomblob(1000000))")
+        assert await primary.drain_queries(1.0)
+        await asyncio.wait_for(primary.stop(), 5)
+        follower = system.surroundings.services["follower:0"]
+        log = follower._log_store._logs[primary.config.database_id]
+
+        async def is_released() -> bool:
+            return not log.expects_heartbeats  # an expired lease still expects them
+
+        await until(is_released)
+
+    with small_mount(tmp_path / "primary", 8 << 20) as disk:
+        run(tmp_path, case)
