@@ -16,7 +16,7 @@ import ray as _ray
 from ray.exceptions import RayError, RayTaskError
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from raylite.actors.cluster import compatibility, drain_requests, processes, ray_node, ray_private
+from raylite.actors.cluster import compatibility, drain_requests, node_probe, processes, ray_node, ray_private
 from raylite.actors.startup.data_directory import DataDirectory, DirectoryContents
 from raylite.policies.placement.node_report import NodeReport, build_node_report
 from raylite.protocol import limits
@@ -56,6 +56,19 @@ _RAYLITE_VERSION_GCS_KEY = b"version"
 _VERSION_MISMATCH_GCS_KEY_PREFIX = b"incompatible-node:"
 
 ResultT = TypeVar("ResultT")
+
+
+class _RecordedSite(msgspec.Struct, frozen=True):
+    node: str
+
+
+class _RecordedSites(msgspec.Struct, frozen=True):
+    """The part of the registry's start arguments that all releases share."""
+
+    sites: tuple[_RecordedSite, ...]
+
+
+_RECORDED_SITES_DECODER = msgspec.msgpack.Decoder(_RecordedSites)
 
 
 def live_nodes() -> list[Node]:
@@ -360,16 +373,48 @@ def _update_registry_start_args(**changes: object) -> None:
 def load_registry_start_args() -> RegistryStartArguments | None:
     """Return the registry actor's start arguments from the GCS, or None if none are stored.
 
-    Raise `UnsupportedVersion` if another version of raylite stored them.
+    If another version of raylite stored them, raise `UnsupportedVersion`, or return None once that system has stopped.
     """
     found = ray_private.kv_get(_REGISTRY_START_ARGS_GCS_KEY)
     if not found:
         return None
-    version = ray_private.kv_get(_RAYLITE_VERSION_GCS_KEY)
-    compatibility.check_cluster_version(
-        version.decode() if version else compatibility.RELEASE_WITHOUT_VERSION_CHECK
-    )
+    stored = ray_private.kv_get(_RAYLITE_VERSION_GCS_KEY)
+    version = stored.decode() if stored else compatibility.RELEASE_WITHOUT_VERSION_CHECK
+    if version != compatibility.RAYLITE_VERSION_STRING and has_system_stopped():
+        return None
+    compatibility.check_cluster_version(version)
     return _REGISTRY_START_ARGS_DECODER.decode(found)
+
+
+def recorded_storage_nodes() -> set[str]:
+    """Return the ids of the followers' nodes, whichever release stored them. The set is empty if they are unknown."""
+    try:
+        recorded = _RECORDED_SITES_DECODER.decode(ray_private.kv_get(_REGISTRY_START_ARGS_GCS_KEY) or b"")
+    except msgspec.DecodeError:
+        return set()
+    return {site.node for site in recorded.sites}
+
+
+def has_system_stopped() -> bool:
+    """Return whether the GCS records a system of which no storage node can be reached any more. Blocks."""
+    storage = recorded_storage_nodes()
+    return bool(storage) and own_node_id() not in storage and not node_probe.is_any_node_reachable(storage)
+
+
+def has_run_a_system() -> bool:
+    """Return whether a system has ever started in this Ray cluster."""
+    return bool(
+        ray_private.kv_get(_RAYLITE_VERSION_GCS_KEY) or ray_private.kv_get(_REGISTRY_START_ARGS_GCS_KEY)
+    )
+
+
+def forget_system() -> None:
+    """Delete raylite's state from the GCS, except what `has_run_a_system` needs and what describes a live node."""
+    ray_private.kv_delete(_REGISTRY_START_ARGS_GCS_KEY)
+    alive = tuple(node.id.encode() for node in live_nodes())
+    for key in ray_private.kv_keys(b""):
+        if key != _RAYLITE_VERSION_GCS_KEY and not key.endswith(alive):
+            ray_private.kv_delete(key)
 
 
 def version_mismatched_nodes() -> list[str]:

@@ -19,6 +19,7 @@ from raylite.actors.cluster import (
     launch,
     nodes,
     preflight,
+    previous_run,
     processes,
     ray_actors,
     ray_calls,
@@ -32,6 +33,7 @@ from raylite.actors.cold.recovery import log_start_after_recovery
 from raylite.actors.startup import cold_location, data_format
 from raylite.actors.startup.data_directory import DataDirectory, DirectoryContents
 from raylite.policies.placement.followers import choose_followers
+from raylite.policies.placement.storage_nodes import nodes_eligible_for_followers
 from raylite.protocol import limits
 from raylite.protocol.config import config_with_overrides, lease_seconds_above_default
 from raylite.protocol.errors import NotAllowed, Unreachable, UnsupportedVersion
@@ -42,7 +44,6 @@ from raylite.protocol.regions import Regions
 from raylite.protocol.replication import messages as m
 from raylite.protocol.system import (
     REGISTRY_ACTOR_NAME,
-    ROUTING_ACTOR_NAME,
     FollowerLocation,
     Node,
     RegistryStartArguments,
@@ -54,6 +55,7 @@ from raylite.runtime.stream.codec import decode_wire_message, encode_wire_messag
 from raylite.runtime.stream.handshake import derive_auth_key
 
 RAY_OBJECT_STORE_BYTES = 80_000_000
+STORAGE_NODE_WAIT_SECONDS = 120.0
 _CHECK_NODES_ADVICE = "Check that every node is running and can write to its data directory, then try again."
 RAY_NODE_ENVIRONMENT_VARIABLES = {
     "RAY_USAGE_STATS_ENABLED": "0",
@@ -275,7 +277,7 @@ def disconnect_from_ray() -> None:
 def running_system_settings() -> Settings | None:
     """Return the settings of the system in the connected Ray cluster, or None if no system runs there."""
     plan = nodes.load_registry_start_args()
-    return plan.settings if plan else None
+    return plan.settings if plan and not nodes.has_system_stopped() else None
 
 
 def start_system(
@@ -290,6 +292,7 @@ def start_system(
     retry_seconds: float = 0.0,
     overrides: Mapping[str, float | str] | None = None,
     take_autoscaled: bool = False,
+    expected_nodes: int = 0,
 ) -> Settings:
     """Start the system in `directory`, bootstrap it if it is new, and wait until its registry is open.
 
@@ -306,23 +309,22 @@ def start_system(
         retry_seconds: The number of seconds for which to repeat the wait for the registry after a failure.
         overrides: Changes to the stored settings, which later starts keep.
         take_autoscaled: Whether the autoscaler's workers may get followers even if other nodes are usable.
+        expected_nodes: The number of storage nodes to wait for, or 0. An existing system waits for a majority.
 
     Raises:
-        Unreachable: The registry did not open in time.
+        Unreachable: Too few nodes are running, or the registry did not open in time.
         ForeignDirectory: A disk has the files of another system.
         Corrupt: Two disks have the journal of one follower.
     """
     config = config_with_overrides(overrides, directory.read_config())  # fail before anything is changed
-    # An earlier start may have been interrupted, even one of another system.
-    if nodes.load_registry_start_args() is None:
-        for left_over in (
-            *ray_actors.running_or_restarting_actor_names("follower:"),
-            REGISTRY_ACTOR_NAME,
-            ROUTING_ACTOR_NAME,
-        ):
-            ray_actors.kill_actor_by_name(left_over)
+    previous_run.check_options_are_known(directory, cold)
+    previous_run.wait_until_ended()
+    is_restart = bool(nodes.recorded_storage_nodes())
+    if not is_restart:  # the followers of an interrupted start, even of another system, may lock journals
+        previous_run.discard()
     directory.wait_until_journals_unlocked()
-    live, held = read_data_directories(directory, virtual)
+    live, held = _read_expected_data_directories(directory, virtual, expected_nodes)
+    previous_run.check_data_was_found(held.values())
     if all(one.system_record is None for one in (directory.read_contents(), *held.values())):
         cold_location.check_cold_storage_unclaimed(cold_location.choose_cold_storage_address(directory, cold))
     record = directory.ensure_installation_identity(held.values())
@@ -343,6 +345,8 @@ def start_system(
     _store_system_metadata_on_nodes(
         others, directory, record, members, survey.next_follower_number(held, sites), required
     )
+    if is_restart:  # only now, so that a refused start leaves the GCS unchanged
+        previous_run.discard()
     job_environment.choose_and_store_runtime_env()
     preflight.check_node_ports_and_disks(
         [one for one in live if one.id in {site.node for site in sites}], settings
@@ -364,6 +368,32 @@ def start_system(
     _start_registry_and_wait(plan, retry_seconds + 2 * lease_seconds_above_default(settings.config))
     ray_actors.wait_for_results([routing.pid.remote(protocol=PROTOCOL)], "the routing actor")
     return settings
+
+
+def _read_expected_data_directories(
+    directory: DataDirectory, virtual: Sequence[str], expected_nodes: int
+) -> tuple[list[Node], dict[str, DirectoryContents]]:
+    """Scan the disks once a majority of the expected nodes has joined. If none has a system, wait for all nodes."""
+    if expected_nodes:
+        _wait_for_storage_nodes(majority(expected_nodes))
+    live, held = read_data_directories(directory, virtual)
+    is_new = all(one.first_registry_members is None for one in held.values())
+    if is_new and len(nodes_eligible_for_followers(live)) < expected_nodes:
+        _wait_for_storage_nodes(expected_nodes)
+        return read_data_directories(directory, virtual)
+    return live, held
+
+
+def _wait_for_storage_nodes(count: int) -> None:
+    deadline = time.monotonic() + STORAGE_NODE_WAIT_SECONDS
+    while (joined := len(nodes_eligible_for_followers(nodes.live_nodes()))) < count:
+        if time.monotonic() >= deadline:
+            raise Unreachable(
+                "the Ray cluster",
+                f"only {joined} of the {count} required storage nodes joined within {STORAGE_NODE_WAIT_SECONDS:g} s",
+                "raylite was not started. Start the other nodes, then try again.",
+            )
+        time.sleep(limits.RETRY_DELAY_SECONDS)
 
 
 def _start_registry_and_wait(plan: RegistryStartArguments, retry_seconds: float) -> None:
@@ -398,6 +428,7 @@ def recover_system_from_cold_storage(
     nodes have any other system's files, and the errors of `start_system` and
     `recovery.begin_recovery_from_cold_storage`.
     """
+    previous_run.wait_until_ended()
     live, held = read_data_directories(directory, virtual, needs_all=bool(discarded))
     if discarded:
         directory.move_discarded_system_files_aside(discarded)

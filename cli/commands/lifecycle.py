@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shlex
 import sys
 from pathlib import Path
@@ -88,6 +89,14 @@ from raylite.protocol.wording import count_with_noun
     help="Also start the D1-compatible HTTP API on 127.0.0.1:PORT. See `raylite serve`.",
 )
 @click.option(
+    "--nodes",
+    "expected_nodes",
+    type=click.IntRange(1),
+    metavar="N",
+    help="Wait for storage nodes to join the cluster at RAY_ADDRESS: for N before creating a system, and for a "
+    "majority of N before starting an existing one. Use it where machines boot in any order.",
+)
+@click.option(
     "--no-dashboard",
     is_flag=True,
     help="Start the Ray head node without Ray's dashboard. This saves memory, but `ray job submit` needs it.",
@@ -104,6 +113,7 @@ def up(
     mode: str | None,
     assignments: tuple[str, ...],
     port: int | None,
+    expected_nodes: int | None,
     no_dashboard: bool,
     data_dir: Path | None,
     as_json: bool,
@@ -127,6 +137,8 @@ def up(
     from raylite.actors.cluster.gateways import GatewayOptions
     from raylite.cli.lifecycle import cluster
 
+    if expected_nodes and (regions or "RAY_ADDRESS" not in os.environ):
+        raise click.UsageError("--nodes requires RAY_ADDRESS, and cannot be used together with --regions.")
     overrides = parse_setting_overrides(assignments, mode, jurisdictions)
     found = cluster.start_raylite_system(
         data_dir,
@@ -137,6 +149,7 @@ def up(
         wan=wan,
         overrides=overrides,
         dashboard=not no_dashboard,
+        expected_nodes=expected_nodes or 0,
     )
     if port is not None:
         with open_cli_session(data_dir):

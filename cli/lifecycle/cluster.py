@@ -129,6 +129,7 @@ def start_raylite_system(
     wan: bool,
     overrides: Mapping[str, float | str] | None = None,
     dashboard: bool = True,
+    expected_nodes: int = 0,
 ) -> dict[str, object]:
     """Start raylite on a data directory unless it is running, and return the cluster's details to print.
 
@@ -166,6 +167,7 @@ def start_raylite_system(
                 retention_seconds=kept,
                 overrides=overrides,
                 take_autoscaled=True,
+                expected_nodes=expected_nodes,
             )
         # A head node that this command started shares its environment, so only other clusters need the check.
         return is_new, cold_check.find_cold_storage_problems(settings) if "RAY_ADDRESS" in os.environ else []

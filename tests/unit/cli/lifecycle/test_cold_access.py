@@ -26,6 +26,7 @@ def up(tmp_path, monkeypatch):
     monkeypatch.setattr(
         nodes, "load_registry_start_args", lambda: SimpleNamespace(settings=settings, sites=sites)
     )
+    monkeypatch.setattr(nodes, "has_system_stopped", lambda: False)
     monkeypatch.setattr(nodes, "live_nodes", lambda: [Node(name, "local") for name in "abc"])
     monkeypatch.setattr(
         cluster, "_start_cluster", lambda path, _, __, start, dashboard: ("", start(path, (), None))

@@ -1,0 +1,79 @@
+"""Deals with what an earlier run of raylite has left in the GCS, before a system starts.
+
+With GCS fault tolerance, that state outlives every node, and may be another release's. The disks have all that a start
+needs, so the state is discarded. It only proves that a system exists.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection
+from typing import Final
+
+from raylite.actors.cluster import nodes, ray_actors, restarter
+from raylite.actors.startup.data_directory import DataDirectory, DirectoryContents
+from raylite.protocol import limits
+from raylite.protocol.errors import Unreachable
+from raylite.protocol.hosting import HOST_ACTOR_NAME_PREFIX
+from raylite.protocol.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME
+
+NODE_DEATH_WAIT_SECONDS: Final = 120.0
+"""The time for Ray to declare the nodes of the previous run dead. Its health checks can take more than a minute."""
+_ACTOR_NAME_PREFIXES: Final = ("follower:", "primary:", "replica:", "gateway:", HOST_ACTOR_NAME_PREFIX)
+
+
+def check_options_are_known(directory: DataDirectory, cold: str) -> None:
+    """Raise `Unreachable` if this process would restart the cluster's system without its cold storage.
+
+    After a power loss, an application on another node can be quicker than `raylite up`.
+    """
+    if not (cold or directory.read_cold_storage_address()) and nodes.has_run_a_system():
+        raise Unreachable(
+            "the Ray cluster",
+            f"raylite has stopped, and {directory.path} on this node does not record its options",
+            "Run `raylite up` on the node that started it before, or here with --cold and the other original options.",
+        )
+
+
+def check_data_was_found(disks: Collection[DirectoryContents]) -> None:
+    """Raise `Unreachable` if the cluster has run a system, but none of that system's disks is back."""
+    is_recovering = any(
+        one.system_record and one.system_record.rebuilt and one.first_registry_members is None
+        for one in disks
+    )
+    if not (is_recovering or any(one.journals for one in disks)) and nodes.has_run_a_system():
+        raise Unreachable(
+            "the Ray cluster",
+            "raylite has run in this cluster, but no live node has its data",
+            "Start the storage nodes, then try again. If their disks are lost, run `raylite recover`. "
+            "To create an empty system, first clear the head's state (docs/reference/head-node.md).",
+        )
+
+
+def wait_until_ended() -> None:
+    """Wait until Ray has declared every storage node of the previous run dead, or raise `Unreachable`.
+
+    A node that this process cannot reach may still serve, so only Ray's verdict allows a new start.
+    """
+    deadline = time.monotonic() + NODE_DEATH_WAIT_SECONDS
+    while (previous := nodes.recorded_storage_nodes()) and any(
+        one.id in previous for one in nodes.live_nodes()
+    ):
+        if time.monotonic() >= deadline or not nodes.has_system_stopped():
+            raise Unreachable(
+                "the Ray cluster",
+                "raylite was not started again, because Ray still lists some of its storage nodes as alive",
+                "Check that this machine can reach the nodes of `ray status`, then try again.",
+            )
+        time.sleep(limits.RETRY_DELAY_SECONDS)
+
+
+def discard() -> None:
+    """Remove the state and the actors of a stopped system, or of an interrupted start."""
+    wait_until_ended()
+    # Users' actors can share the namespace. Actors of early releases have no recipe.
+    names = restarter.restartable_actor_names("")
+    names |= {name for name in ray_actors.list_actor_names("") if name.startswith(_ACTOR_NAME_PREFIXES)}
+    nodes.forget_system()  # first, because any client can start a registry from that state
+    for name in (ROUTING_ACTOR_NAME, REGISTRY_ACTOR_NAME, *sorted(names)):
+        ray_actors.kill_actor_by_name(name)

@@ -1,0 +1,208 @@
+"""A start in a Ray cluster whose GCS has outlived its nodes, or whose nodes are still booting."""
+
+import socket
+from types import SimpleNamespace
+
+import msgspec
+import pytest
+from click.testing import CliRunner
+
+from raylite.actors.cluster import (
+    job_environment,
+    nodes,
+    previous_run,
+    ray_actors,
+    ray_private,
+    restarter,
+    system,
+)
+from raylite.actors.startup.data_directory import DataDirectory, DirectoryContents, JournalDirectory
+from raylite.cli.main import main
+from raylite.protocol.errors import Unreachable, UnsupportedVersion
+from raylite.protocol.quorum import Member, Members
+from raylite.protocol.regions import Regions
+from raylite.protocol.system import (
+    SYSTEM_JSON_FORMAT_VERSION,
+    FollowerLocation,
+    Node,
+    RegistryStartArguments,
+    Settings,
+    SystemRecord,
+)
+
+RECORD = SystemRecord(SYSTEM_JSON_FORMAT_VERSION, "system", "registry", "secret")
+MEMBERS = Members(tuple(Member(f"follower:{number}", "first") for number in range(5)))
+SETTINGS = Settings("system", "data", b"key", Regions())
+EARLIER_RELEASE = {
+    b"version": b"raylite 0.2.0 (protocol 2)",
+    b"registry-plan": msgspec.msgpack.encode({"sites": [{"node": "old", "other": 1}], "settings": "other"}),
+}
+
+
+class ActorsWouldStart(Exception):
+    pass
+
+
+class Cluster:
+    """The GCS records a system on the node `old`, which Ray lists as alive. Each sleep runs an item of `later`."""
+
+    def __init__(self, monkeypatch, path, raylet):
+        self.path, self.raylet, self.now = path, raylet, 0.0
+        self.ports, self.disks = {"old": raylet.getsockname()[1], "head": 0}, {}
+        self.stored, self.later, self.killed = {}, [], []
+        clock = SimpleNamespace(monotonic=lambda: self.now, sleep=self._sleep)
+        for module, name, value in [
+            (ray_private, "kv_get", self.stored.get),
+            (ray_private, "kv_put", self.stored.__setitem__),
+            (ray_private, "kv_delete", lambda key: self.stored.pop(key, None)),
+            (ray_private, "kv_keys", lambda prefix: [key for key in self.stored if key.startswith(prefix)]),
+            (ray_private, "cluster_auth_token", str),
+            (nodes.ray, "init", lambda *_, **__: pytest.fail("Ray was started")),
+            (nodes.ray, "nodes", self._records),
+            (nodes, "own_node_id", lambda: "head"),
+            (nodes, "live_nodes", lambda: [Node(one, "enam") for one in self.ports]),
+            (nodes, "scan_data_directories", self._scan),
+            (nodes, "store_system_metadata", lambda there, *_: len(there)),
+            (restarter, "restartable_actor_names", lambda _: {"follower:0"}),
+            (
+                ray_actors,
+                "list_actor_names",
+                lambda _: ["primary:shop", "the start of the system", "a user's"],
+            ),
+            (ray_actors, "kill_actor_by_name", self.killed.append),
+            (job_environment, "choose_and_store_runtime_env", self._end_start),
+            (previous_run, "time", clock),
+            (system, "time", clock),
+        ]:
+            monkeypatch.setattr(module, name, value)
+        sites = (FollowerLocation("follower:0", "old", "enam"),)
+        nodes.store_registry_start_args(RegistryStartArguments(RECORD, MEMBERS, sites, SETTINGS))
+
+    def _records(self):
+        common = {"Alive": True, "NodeManagerAddress": "127.0.0.1"}
+        return [common | {"NodeID": node, "NodeManagerPort": port} for node, port in self.ports.items()]
+
+    def _scan(self, there, *_, **__):
+        return {one.id: self.disks.get(one.id, DirectoryContents()) for one in there}
+
+    def _sleep(self, seconds):
+        self.now += seconds
+        if self.later:
+            self.later.pop(0)()
+
+    def _end_start(self):
+        raise ActorsWouldStart
+
+    def declare_dead(self):
+        del self.ports["old"]
+
+    def join_empty(self):
+        node = f"new-{len(self.ports)}"
+        self.ports[node] = 0
+        return node
+
+    def join_with_data(self):
+        node = self.join_empty()
+        journal = JournalDirectory(len(self.disks), "system", node, node)
+        self.disks[node] = DirectoryContents(RECORD, MEMBERS, 5, (journal,))
+
+    def start(self, cold="off", **options):
+        """Return the id of the system that starts."""
+        directory = DataDirectory(self.path)
+        with pytest.raises(ActorsWouldStart):
+            system.start_system(directory, (), Regions(), wan=False, cold=cold, **options)
+        return directory.read_contents().system_record.system_id
+
+    def check_refused(self, reason, **options):
+        before = dict(self.stored)
+        with pytest.raises(Unreachable, match=reason):
+            self.start(**options)
+        assert (self.stored, [*self.path.iterdir()]) == (before, [])
+
+
+@pytest.fixture
+def cluster(monkeypatch, tmp_path):
+    with socket.socket() as raylet:
+        raylet.bind(("127.0.0.1", 0))
+        yield Cluster(monkeypatch, tmp_path, raylet)
+
+
+def test_system_runs_only_while_a_storage_node_responds(cluster):
+    assert system.running_system_settings() is None
+    cluster.raylet.listen()
+    assert system.running_system_settings().system_id == "system"
+    cluster.ports["successor"] = cluster.ports["old"]
+    assert system.running_system_settings() is None
+
+
+def test_other_release_is_refused_only_while_it_runs(cluster):
+    cluster.stored |= EARLIER_RELEASE
+    assert nodes.load_registry_start_args() is None
+    cluster.raylet.listen()
+    with pytest.raises(UnsupportedVersion):
+        system.running_system_settings()
+
+
+@pytest.mark.parametrize("release", [{}, EARLIER_RELEASE])
+def test_restart_discards_the_state_and_only_its_own_actors(cluster, release):
+    cluster.stored |= release | {
+        b"routing-policy": b"1",
+        b"draining-node:old": b"1",
+        b"draining-node:head": b"1",
+    }
+    cluster.later = [cluster.join_with_data, cluster.declare_dead]
+    assert cluster.start() == "system"
+    assert cluster.stored.keys() == {b"version", b"draining-node:head"}
+    assert cluster.killed == ["routing", "registry", "follower:0", "primary:shop"]
+
+
+def test_node_that_only_this_process_cannot_reach_prevents_a_start(cluster):
+    cluster.join_with_data()
+    cluster.check_refused("still lists")
+    assert cluster.killed == []
+
+
+def test_no_second_system_starts_while_the_disks_are_away(cluster):
+    cluster.declare_dead()
+    cluster.check_refused("no live node has its data")
+    previous_run.discard()
+    cluster.check_refused("no live node has its data")
+
+
+def test_recovery_needs_no_journal(cluster):
+    recovering = DirectoryContents(msgspec.structs.replace(RECORD, rebuilt=object()))
+    previous_run.check_data_was_found([recovering])
+    with pytest.raises(Unreachable):
+        previous_run.check_data_was_found(
+            [msgspec.structs.replace(recovering, first_registry_members=MEMBERS)]
+        )
+
+
+def test_program_on_another_node_does_not_restart_with_default_cold_storage(cluster):
+    cluster.declare_dead()
+    cluster.join_with_data()
+    cluster.check_refused("does not record its options", cold="")
+    DataDirectory(cluster.path).set_cold_storage_address("off")
+    assert cluster.start(cold="") == "system"
+
+
+def test_existing_system_waits_for_a_majority(cluster):
+    cluster.declare_dead()
+    cluster.later = [cluster.join_with_data] * 4
+    assert (cluster.start(expected_nodes=5), len(cluster.ports)) == ("system", 3)
+
+
+@pytest.mark.parametrize("has_data", [False, True])
+def test_new_system_waits_for_every_node(cluster, has_data):
+    cluster.declare_dead()
+    cluster.stored.clear()
+    cluster.later = [cluster.join_empty] * 3
+    cluster.check_refused("only 4 of the 5", expected_nodes=5)
+    cluster.later = [cluster.join_with_data if has_data else cluster.join_empty]
+    assert (cluster.start(expected_nodes=5) == "system") == has_data
+
+
+def test_nodes_option_needs_an_existing_cluster(monkeypatch, tmp_path):
+    monkeypatch.delenv("RAY_ADDRESS", raising=False)
+    result = CliRunner().invoke(main, ["up", "--nodes", "5", "--data", str(tmp_path)])
+    assert "--nodes requires RAY_ADDRESS" in result.output
