@@ -23,11 +23,13 @@
 # packages, also for nodes that start months later. The image fixes Python, so use one Ubuntu release for all nodes.
 #
 # Fault tolerance: a database's five followers run on different nodes, at most two in a zone. Losing any two nodes or
-# any one zone therefore loses no acknowledged write. Databases also stay available, unless the head node is lost.
+# any one zone therefore loses no acknowledged write. Databases also stay available.
 #
-# Head node: without it, awake databases keep serving for a day (RAY_gcs_rpc_server_reconnect_timeout_s), but no actor
-# can start, wake or restart. To continue afterwards, restart Ray on every node and repeat `raylite up`. To avoid that
-# restart, add RAY_REDIS_ADDRESS=HOST:PORT to the head node's variables. See docs/operations/nodes.md.
+# Head node: it keeps Ray's state in RocksDB, in ~/ray-gcs. Ray calls that storage alpha. The workers serve for a day
+# without the head (RAY_gcs_rpc_server_reconnect_timeout_s), and the cluster continues when Ray starts there again. If
+# the head's disk may be lost, replace the two RAY_gcs_storage variables with RAY_REDIS_ADDRESS=HOST:PORT. Either way,
+# the head must return at the same IP address. Ray's launcher starts nothing at boot: after a reboot of the head, repeat
+# `ray up` and `raylite up`. For machines that return by themselves, see docs/operations/production.md.
 #
 # Autoscaling: raylite runs only on the nodes with the label raylite.io/storage, so Ray removes idle `compute` workers.
 #
@@ -55,7 +57,7 @@ head_node_type: head
 available_node_types:
   head:
     resources: {}
-    labels: {ray.io/availability-region: us-east-1a}
+    labels: {ray.io/availability-region: us-east-1a, raylite.io/storage: "false"}
     node_config: &machine
       InstanceType: m7i.large
       # Canonical's current Ubuntu 24.04 image.
@@ -116,6 +118,7 @@ head_start_ray_commands:
     export PATH=$HOME/venv/bin:$PATH RAY_AUTH_MODE=token RAY_worker_niceness=0; ulimit -n 65536;
     export RAY_gcs_rpc_server_reconnect_timeout_s=86400;
     export RAY_USAGE_STATS_ENABLED=0 RAY_USAGE_STATS_REPORT_URL=disabled;
+    mkdir -p -m 700 ~/ray-gcs; export RAY_gcs_storage=rocksdb RAY_gcs_storage_path=$HOME/ray-gcs;
     ray start --head --port=6379 --autoscaling-config=~/ray_bootstrap_config.yaml
 worker_start_ray_commands:
   - export PATH=$HOME/venv/bin:$PATH RAY_AUTH_MODE=token; ray stop

@@ -2,7 +2,7 @@
 # region. Each node has its own persistent volume, so a restarted pod finds its follower's journal again. This file has
 # never been run on Kubernetes.
 #
-# This file needs the KubeRay operator 1.5.1 or later, and an image with Ray and raylite. Build the image in a clone of
+# This file needs the KubeRay operator 1.6 or later, and an image with Ray and raylite. Build the image in a clone of
 # the repository, with this Dockerfile:
 #
 #   FROM rayproject/ray:2.61.0-py311
@@ -11,22 +11,26 @@
 #
 # Every pod needs the same versions of Ray and Python, so give each build its own tag, and never push to a tag again.
 #
-# Fill in the image, zones and storage below, then run:
+# Fill in the image, zones, storage and bucket below, then run:
 #
 #   kubectl apply -f examples/kuberay.yaml
-#   HEAD=$(kubectl get pod -l ray.io/cluster=raylite,ray.io/node-type=head -o name)
-#   kubectl exec $HEAD -- ray status                     # repeat until all five workers are listed
-#   kubectl exec $HEAD -- raylite up --cold s3://bucket/prefix
+#   kubectl get pods -l raylite.io/storage=true          # repeat until all five are ready
+#   kubectl exec service/raylite -- raylite token create app --scope write
+#
+# Clients connect to http://raylite:8787/db/NAME. For TLS, put an Ingress in front of that Service.
+#
+# Starts and upgrades: every storage pod runs `raylite up`, which changes nothing if raylite is running. The system
+# therefore returns by itself after all pods were lost. A new image or option makes KubeRay replace all pods at once.
 #
 # S3 credentials: the pods run as the service account `raylite`. On EKS, its annotation below names an IAM role that may
 # read, write, list and delete objects in the bucket. Elsewhere, set the AWS_* variables from a secret instead.
 #
-# Fault tolerance: losing any two nodes or any one zone loses no acknowledged write. Databases also stay available,
-# unless the head pod is lost. The disruption budget lets Kubernetes evict one storage pod at a time.
+# Fault tolerance: losing any two nodes or any one zone loses no acknowledged write. Databases also stay available.
+# The disruption budget lets Kubernetes evict one storage pod at a time.
 #
-# Head node: while the head pod is away, no actor can start, wake or restart. With `gcsFaultToleranceOptions` and a
-# Redis server, awake databases keep serving, and the cluster continues when the pod returns. Without it, the workers
-# must restart too; then repeat `raylite up`. See docs/operations/nodes.md.
+# Head node: it keeps Ray's state in RocksDB on its volume. Ray calls that storage alpha. The workers serve for a day
+# without the head, and the cluster continues when its pod returns. If the head's volume or zone may be lost, replace
+# the two RAY_gcs_storage variables with `gcsFaultToleranceOptions` and a Redis server. See docs/operations/nodes.md.
 #
 # Autoscaling: raylite runs only on the groups with the label raylite.io/storage, so further groups can scale down.
 
@@ -38,6 +42,13 @@ items:
     metadata:
       name: raylite
       annotations: {eks.amazonaws.com/role-arn: "arn:aws:iam::ACCOUNT:role/ROLE"}
+  - apiVersion: v1
+    kind: Service
+    metadata: {name: raylite}
+    spec:
+      selector: {ray.io/cluster: raylite, raylite.io/storage: "true"}
+      ports: [{name: http, port: 8787, targetPort: gateway}]
+      sessionAffinity: ClientIP  # libSQL's connections, imports and exports live on one gateway
   - apiVersion: policy/v1
     kind: PodDisruptionBudget
     metadata: {name: raylite-storage}
@@ -74,10 +85,11 @@ items:
     metadata: {name: raylite}
     spec:
       rayVersion: 2.61.0
+      upgradeStrategy: {type: Recreate}  # all pods must run the same release
       authOptions: {mode: token}
       # gcsFaultToleranceOptions: {redisAddress: "redis:6379"}
       headGroupSpec:
-        labels: {ray.io/availability-region: zone-c}
+        labels: {ray.io/availability-region: zone-c, raylite.io/storage: "false"}
         rayStartParams: {}
         template:
           spec:
@@ -92,8 +104,11 @@ items:
                   - &data {name: RAYLITE_DATA, value: /data}
                   - &priority {name: RAY_worker_niceness, value: "0"}
                   - &region {name: AWS_REGION, value: us-east-1}
+                  # KubeRay's own `backend: rocksdb` sets the same variables, but needs a feature gate.
+                  - {name: RAY_gcs_storage, value: rocksdb}
+                  - {name: RAY_gcs_storage_path, value: /gcs}
                 resources: {requests: {cpu: "2", memory: 8Gi}, limits: {memory: 8Gi}}
-                volumeMounts: [{name: data, mountPath: /data}]
+                volumeMounts: [&mount {name: data, mountPath: /data}, {name: data, mountPath: /gcs, subPath: gcs}]
             volumes: [{name: data, persistentVolumeClaim: {claimName: raylite-head}}]
       workerGroupSpecs:
         - groupName: a0
@@ -112,10 +127,19 @@ items:
               nodeSelector: &in-a {topology.kubernetes.io/zone: zone-a}
               serviceAccountName: raylite
               securityContext: *owner
+              terminationGracePeriodSeconds: 60
               containers: &containers
                 - <<: *container
                   # Only workers wait for the head. The head pod must exit with its GCS, so that it is restarted.
                   env: [*data, *priority, *region, {name: RAY_gcs_rpc_server_reconnect_timeout_s, value: "86400"}]
+                  # KubeRay appends `ray start` to this command.
+                  args:
+                    - >-
+                      (until raylite up --nodes 5 --cold s3://bucket/prefix
+                      && raylite serve --every-node --host 0.0.0.0; do sleep 5; done &)
+                  ports: [{name: gateway, containerPort: 8787}]
+                  readinessProbe: {httpGet: {path: /health, port: gateway}, periodSeconds: 2, timeoutSeconds: 2}
+                  volumeMounts: [*mount]
               volumes: [{name: data, persistentVolumeClaim: {claimName: raylite-a0}}]
         - groupName: a1
           replicas: 1
@@ -130,6 +154,7 @@ items:
               nodeSelector: *in-a
               serviceAccountName: raylite
               securityContext: *owner
+              terminationGracePeriodSeconds: 60
               containers: *containers
               volumes: [{name: data, persistentVolumeClaim: {claimName: raylite-a1}}]
         - groupName: b0
@@ -145,6 +170,7 @@ items:
               nodeSelector: &in-b {topology.kubernetes.io/zone: zone-b}
               serviceAccountName: raylite
               securityContext: *owner
+              terminationGracePeriodSeconds: 60
               containers: *containers
               volumes: [{name: data, persistentVolumeClaim: {claimName: raylite-b0}}]
         - groupName: b1
@@ -160,6 +186,7 @@ items:
               nodeSelector: *in-b
               serviceAccountName: raylite
               securityContext: *owner
+              terminationGracePeriodSeconds: 60
               containers: *containers
               volumes: [{name: data, persistentVolumeClaim: {claimName: raylite-b1}}]
         - groupName: c0
@@ -175,5 +202,6 @@ items:
               nodeSelector: *in-c
               serviceAccountName: raylite
               securityContext: *owner
+              terminationGracePeriodSeconds: 60
               containers: *containers
               volumes: [{name: data, persistentVolumeClaim: {claimName: raylite-c0}}]

@@ -16,12 +16,13 @@
 # Cold storage: every machine needs access to it, including credentials for the bucket. Without cold storage, followers
 # never truncate their logs, so their journals grow with every write.
 #
-# Fault tolerance: with five machines, losing any two loses no acknowledged write. Databases also stay available, unless
-# the head node is lost.
+# Fault tolerance: with five machines, losing any two loses no acknowledged write. Databases also stay available.
 #
-# Head node: without it, awake databases on the workers keep serving for a day (RAY_gcs_rpc_server_reconnect_timeout_s),
-# but no actor can start, wake or restart. To continue afterwards, restart Ray on every machine and repeat `raylite up`.
-# To avoid that restart, add RAY_REDIS_ADDRESS=HOST:PORT to the head node's variables. See docs/operations/nodes.md.
+# Head node: it keeps Ray's state in RocksDB, in ~/ray-gcs. Ray calls that storage alpha. The workers serve for a day
+# without the head (RAY_gcs_rpc_server_reconnect_timeout_s), and the cluster continues when Ray starts there again. If
+# the head's disk may be lost, replace the two RAY_gcs_storage variables with RAY_REDIS_ADDRESS=HOST:PORT. Either way,
+# the head must return at the same IP address. Ray's launcher starts nothing at boot: after a reboot of the head, repeat
+# `ray up` and `raylite up`. For machines that return by themselves, see docs/operations/production.md.
 #
 # Firewalls: add `--set actor_ports=9000-9099` to `raylite up`, and open that range in addition to Ray's ports.
 
@@ -53,6 +54,7 @@ head_start_ray_commands:
   - >-
     export PATH=$HOME/venv/bin:$PATH RAY_AUTH_MODE=token RAY_worker_niceness=0 RAY_enable_autoscaler_v2=0; ulimit -n 65536;
     export RAY_gcs_rpc_server_reconnect_timeout_s=86400;
+    mkdir -p -m 700 ~/ray-gcs; export RAY_gcs_storage=rocksdb RAY_gcs_storage_path=$HOME/ray-gcs;
     ray start --head --port=6379 --labels=ray.io/availability-region=$(cat ~/region),raylite.io/storage=true
     --autoscaling-config=~/ray_bootstrap_config.yaml
 worker_start_ray_commands:
