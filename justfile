@@ -148,6 +148,10 @@ soak times="10":
 wan *args:
     uv run --locked --all-extras pytest {{slow}} -s tests/wan {{args}}
 
+# lose nodes, disks and power under load, with the files of examples/production; needs root, e.g. `just operations -k power`
+operations *args:
+    uv run --locked --all-extras pytest {{slow}} -s tests/operations {{args}}
+
 # test the Python tools in Ray tasks, actors, Serve and Ray Data
 compat-ray *args:
     uv run --locked --all-extras pytest {{slow}} tests/compat/python {{args}}

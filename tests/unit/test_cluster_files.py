@@ -2,6 +2,7 @@
 
 import copy
 import re
+import subprocess
 import tomllib
 from pathlib import Path
 
@@ -9,6 +10,7 @@ import pytest
 import yaml
 from ray.autoscaler._private.kuberay.autoscaling_config import _derive_autoscaling_config_from_ray_cr
 from ray.autoscaler._private.util import prepare_config, validate_config
+from tests.operations.units import PRODUCTION, expand, read_directives, read_environment
 
 from raylite.policies.placement.followers import (
     assign_follower_actors_to_nodes,
@@ -18,6 +20,7 @@ from raylite.policies.placement.followers import (
     tolerated_node_losses,
 )
 from raylite.policies.placement.storage_nodes import nodes_for_new_followers
+from raylite.protocol.limits import DEFAULT_HTTP_GATEWAY_PORT
 from raylite.protocol.regions import Regions
 from raylite.protocol.system import STORAGE_NODE_LABEL, Node
 
@@ -66,6 +69,7 @@ def test_ray_accepts_the_file_and_its_nodes_outlive_the_head(name):
     assert all("RAY_AUTH_MODE=token" in command for command in commands)
     head, worker = (command for command in commands if "ray start" in command)
     assert "--head --port=6379" in head
+    assert "RAY_gcs_storage=rocksdb RAY_gcs_storage_path=$HOME/" in head
     for start in head, worker:
         assert "RAY_worker_niceness=0" in start
         assert f"{HEAD_TIMEOUT}=86400" in start
@@ -82,7 +86,10 @@ def test_constraints_pin_the_versions_of_the_lock():
     assert pinned() == locked, "Run the command at the top of constraints.txt."
 
 
-@pytest.mark.parametrize("name", ["cluster.yaml", "examples/own_machines.yaml", "examples/kuberay.yaml"])
+@pytest.mark.parametrize(
+    "name",
+    ["cluster.yaml", "examples/own_machines.yaml", "examples/kuberay.yaml", "examples/production/Dockerfile"],
+)
 def test_nodes_install_only_pinned_versions(name):
     installs = re.findall(r"pip install .*", (ROOT / name).read_text())
     assert installs
@@ -149,3 +156,52 @@ def test_disruption_budget_allows_one_eviction():
         if selector.items() <= group["template"]["metadata"]["labels"].items()
     )
     assert (covered, budget["spec"]["minAvailable"]) == (5, 4)
+
+
+def test_kubernetes_head_keeps_its_state_on_its_volume():
+    (cluster,) = kubernetes("RayCluster")
+    (head,) = cluster["spec"]["headGroupSpec"]["template"]["spec"]["containers"]
+    variables = {one["name"]: one["value"] for one in head["env"]}
+    assert variables["RAY_gcs_storage"] == "rocksdb"
+    assert variables["RAY_gcs_storage_path"] in {one["mountPath"] for one in head["volumeMounts"]}
+
+
+def commands_run_by(script, folder, environment):
+    """Run a container's script with programs that only record their arguments. The first `raylite` fails."""
+    for program in "ray", "raylite", "sleep", "mkdir":
+        fails_once = "[ -e failed ] || ! : > failed" if program == "raylite" else ""
+        (folder / program).write_text(f'#!/bin/sh\necho {program} "$@"\n{fails_once}\n')
+        (folder / program).chmod(0o755)
+    output = subprocess.check_output(
+        ["/bin/sh", "-c", script], env=environment | {"PATH": str(folder)}, cwd=folder, text=True, timeout=30
+    )
+    return {line for line in output.splitlines() if line.startswith("ray")}
+
+
+def test_kubernetes_service_leads_to_gateways_that_the_pods_start(tmp_path):
+    (cluster,), (service,) = kubernetes("RayCluster"), kubernetes("Service")
+    groups = cluster["spec"]["workerGroupSpecs"]
+    for pod in (group["template"] for group in groups):
+        labels = pod["metadata"]["labels"] | {"ray.io/cluster": cluster["metadata"]["name"]}
+        assert service["spec"]["selector"].items() <= labels.items()
+        (container,) = pod["spec"]["containers"]
+        port = {"name": service["spec"]["ports"][0]["targetPort"], "containerPort": DEFAULT_HTTP_GATEWAY_PORT}
+        assert container["ports"] == [port]
+        assert commands_run_by(f"{container['args'][0]} && ray start", tmp_path, {}) == {
+            "ray start",
+            f"raylite up --nodes {len(groups)} --cold s3://bucket/prefix",
+            "raylite serve --every-node --host 0.0.0.0",
+        }
+
+
+@pytest.mark.parametrize("names", [("head", "up"), ("worker",)])
+def test_compose_runs_the_commands_of_the_units(tmp_path, names):
+    service = read("examples/production/compose.yaml")["services"][names[0]]
+    environment = read_environment((PRODUCTION / service["env_file"]).read_text())
+    unit = read_directives("".join((PRODUCTION / f"raylite-{name}.service").read_text() for name in names))
+    assert commands_run_by(service["command"][0].replace("$$", "$"), tmp_path, environment) == {
+        " ".join(expand(command, environment)).removeprefix("/opt/raylite/bin/")
+        for command in unit["ExecStart"]
+    }
+    variables = [f"{name}={value}" for name, value in service.get("environment", {}).items()]
+    assert variables == " ".join(unit["Environment"]).split()

@@ -94,7 +94,7 @@ def test_every_compat_recipe_and_cluster_file_is_a_suite(project):
     assert project.check("--table") == (1, [])
     assert project.rows.keys() == {
         *(f"compat-{name}" for name in ("good", "flaky", "empty", "hang", "ui")),
-        *("portable", "recovery", "wan", "chaos", "cluster/one", "cluster/two"),
+        *("portable", "recovery", "wan", "operations", "chaos", "cluster/one", "cluster/two"),
     }
     assert project.check("cluster/two") == (0, ["test_two.py"])
     assert project.check("cluster") == (0, ["test_one.py"])

@@ -14,9 +14,16 @@ PREREQUISITES = {
     "compat": ("npm",),
     "compat-prometheus": ("prometheus",),
     "compat-ui": ("chromium",),
+    "operations": ("root", "ip", "unshare", "sysctl", "nginx", "openssl", "curl", "systemd-analyze"),
     "wan": ("root", "ip", "/usr/sbin/sshd", "rsync"),
 }
-DEADLINE_MINUTES = {"cluster/examples": 60, "compat-django": 60, "compat-programs": 40, "wan": 40}
+DEADLINE_MINUTES = {
+    "cluster/examples": 60,
+    "compat-django": 60,
+    "compat-programs": 40,
+    "operations": 40,
+    "wan": 40,
+}
 DEFAULT_DEADLINE_MINUTES = 30
 
 
@@ -48,7 +55,13 @@ class Suite:
 def discover() -> list[Suite]:
     """Return the suites of the project in the working directory."""
     recipes = subprocess.check_output(["just", "--summary"], text=True, timeout=60).split()
-    whole = [*(name for name in recipes if name.startswith("compat")), "portable", "recovery", "wan"]
+    whole = [
+        *(name for name in recipes if name.startswith("compat")),
+        "portable",
+        "recovery",
+        "wan",
+        "operations",
+    ]
     return [
         *(Suite(name, (name,)) for name in whole),
         Suite("chaos", ("chaos", "--seed=1", "--minutes=0")),

@@ -1,0 +1,60 @@
+"""The scenarios share one cluster. A scenario that fails leaves it in an unknown state, so the next gets a new one."""
+
+import os
+import shutil
+import tempfile
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+import pytest
+from tests.operations.deployment import Deployment, say
+from tests.operations.machines import STORAGE, Machine
+
+_pauses = []
+
+
+@contextmanager
+def new_machines(logs):
+    if os.geteuid() != 0 or not shutil.which("nginx"):
+        pytest.skip("needs root and nginx")
+    say(f"the logs are in {logs}")
+    with ExitStack() as cleanup:
+        root = Path(tempfile.mkdtemp(prefix="op", dir="/tmp"))  # socket paths must be short
+        cleanup.callback(shutil.rmtree, root)
+        lan = Machine("lan", root, logs, None, cleanup)
+        yield {"lan": lan} | {name: Machine(name, root, logs, lan, cleanup) for name in (*STORAGE, "app")}
+
+
+@pytest.fixture
+def machines(tmp_path):
+    with new_machines(tmp_path) as found:
+        yield found
+
+
+@pytest.fixture(scope="module")
+def shared():
+    with ExitStack() as cleanup:
+        yield [], cleanup
+
+
+@pytest.fixture
+def cluster(shared, request, tmp_path_factory):
+    healthy, cleanup = shared
+    if healthy:
+        deployment = healthy.pop()
+    else:
+        cleanup.close()
+        deployment = Deployment(cleanup.enter_context(new_machines(tmp_path_factory.mktemp("logs"))))
+        deployment.start()
+    failures = request.session.testsfailed
+    yield deployment
+    _pauses.extend(f"{one}, load {os.getloadavg()[0]:.0f}" for one in deployment.pauses)
+    deployment.pauses.clear()
+    if request.session.testsfailed == failures:
+        healthy.append(deployment)
+
+
+def pytest_terminal_summary(terminalreporter):
+    if _pauses:
+        terminalreporter.section("longest pauses")
+        terminalreporter.line("\n".join(_pauses))

@@ -1,0 +1,167 @@
+"""Five storage nodes under load, installed as docs/operations/production.md describes."""
+
+import json
+import secrets
+import sys
+import time
+from contextlib import contextmanager
+
+from tests.cluster.ray_processes import until
+from tests.operations import history, programs, proxy
+from tests.operations.machines import ADDRESS, STORAGE, WORKERS
+from tests.operations.programs import DATABASES
+from tests.operations.units import PRODUCTION, read_environment
+
+DEADLINE_SECONDS = 240
+_BUCKET_SERVER = f"http://{ADDRESS['lan']}:9000"
+_URL_PREFIX = f"{proxy.URL}/db/"
+_PROGRAM = sys.executable, "-P", programs.__file__
+_SETTINGS = {
+    "RAY_ADDRESS": f"{ADDRESS['head']}:6379",
+    "AWS_ENDPOINT_URL": _BUCKET_SERVER,
+    "AWS_ALLOW_HTTP": "true",
+    "AWS_ACCESS_KEY_ID": "dummy",
+    "AWS_SECRET_ACCESS_KEY": "dummy",
+    "AWS_EC2_METADATA_DISABLED": "true",
+    # Six nodes share one computer.
+    "START_OPTIONS": "--num-cpus=1 --object-store-memory=80000000",
+    "RAY_LOG_MONITOR_MANY_FILES_THRESHOLD": "0",
+    "RAY_raylet_check_gc_period_milliseconds": "1000",
+}
+"""What the tests add to the shipped environment file."""
+
+
+def say(text):
+    print(f"{time.strftime('%X')} {text}", flush=True)
+
+
+class Deployment:
+    def __init__(self, machines):
+        self.machines, self.head, self.lan = machines, machines["head"], machines["lan"]
+        self.pauses, self._outputs = [], {"direct": [], "url": []}
+        self._url_environment = {"SSL_CERT_FILE": str(proxy.certificate(self.lan))}
+        token = secrets.token_hex(32)
+        for name in (*STORAGE, "app"):
+            settings = _SETTINGS | {"NODE_IP": ADDRESS[name], "RAY_AUTH_TOKEN": token}
+            settings |= {"NODE_LABELS": "raylite.io/storage=false"} if name == "app" else {}
+            shipped = machines[name].localize((PRODUCTION / "raylite.env").read_text())
+            added = "".join(f'{key}="{value}"\n' for key, value in settings.items())
+            (machines[name].folder / "raylite.env").write_text(shipped + added)
+
+    def start_proxy_and_bucket(self):
+        self.lan.boot()
+        self.bucket = self.lan.spawn("bucket", ["moto_server", "-H", self.lan.address, "-p", "9000"])
+        proxy.start_nginx(self.lan)
+        until(lambda: proxy.curl(self.lan, f"{_BUCKET_SERVER}/bucket", "-X", "PUT") is not None, "the bucket")
+
+    def start(self):
+        self.start_proxy_and_bucket()
+        self.boot(*STORAGE, "app")
+        self.wait_for_services()
+        _, created = self.raylite("token", "create", "app", "--scope", "admin", "--json")
+        self.start_url_client(json.loads(created)["token"])
+        self.start_direct_client()
+        self.wait_for_writes()
+
+    def boot(self, *names):
+        say(f"booting {', '.join(names)}")
+        for name in names:
+            self.machines[name].boot("raylite-head.service" if name == "head" else "raylite-worker.service")
+
+    def start_url_client(self, token):
+        self._url_environment["RAYLITE_TOKEN"] = token
+        self.lan.run(*_PROGRAM, "create", _URL_PREFIX, environment=self._url_environment)
+        client = self.lan.spawn("client", [*_PROGRAM, "write", _URL_PREFIX, "url"], self._url_environment)
+        self._outputs["url"].append(client.output)
+
+    def start_direct_client(self):
+        """Start the application, and restart it until it can connect."""
+        command = [*_PROGRAM, "write", "", f"direct-{len(self._outputs['direct'])}"]
+        client = self.machines["app"].spawn(
+            "client", ["sh", "-c", 'until "$@"; do sleep 5; done', "sh", *command], self.environment("app")
+        )
+        self._outputs["direct"].append(client.output)
+
+    def environment(self, name):
+        return read_environment((self.machines[name].folder / "raylite.env").read_text())
+
+    def raylite(self, *arguments, check=True):
+        return self.head.run("raylite", *arguments, environment=self.environment("head"), check=check)
+
+    def status(self):
+        status, output = self.raylite("status", "--json", check=False)
+        return (json.loads(output) if output.startswith("{") else {}) | {"exit": status}
+
+    def system_id(self):
+        return json.loads(proxy.curl(self.lan, f"{proxy.URL}/system"))["result"]["id"]
+
+    def busiest_worker(self):
+        """Return the worker with the most primaries and replicas. The registry counts as five."""
+        status = self.status()
+        weights = {one["actor"]: one["databases"] for one in status["actors"] if one["role"] == "host"}
+        weights["registry"] = 5
+        actors = {one["address"]: one["actors"] for one in status["nodes"]["held"]}
+        name = max(
+            WORKERS, key=lambda name: sum(weights.get(one, 1) for one in actors.get(ADDRESS[name], ()))
+        )
+        say(f"{name} runs {', '.join(actors[ADDRESS[name]])}")
+        return self.machines[name]
+
+    def events(self, *kinds):
+        texts = (path.read_text() for kind in kinds or self._outputs for path in self._outputs[kind])
+        lines = (line for text in texts for line in text.splitlines(keepends=True))
+        return [
+            history.Event(**json.loads(one)) for one in lines if one.startswith("{") and one.endswith("}\n")
+        ]
+
+    def wait_for_services(self):
+        until(lambda: self.head.services["raylite-up.service"].has_succeeded, "raylite-up", DEADLINE_SECONDS)
+        say("raylite-up.service has succeeded")
+
+    def wait_for_writes(self, count=1):
+        """Wait until every database has acknowledged `count` new writes of each client."""
+        start = time.monotonic()
+        for kind in (kind for kind, outputs in self._outputs.items() if outputs):
+            while True:
+                written = [one.database for one in self.events(kind) if one.began > start and not one.error]
+                if not (silent := [name for name in DATABASES if written.count(name) < count]):
+                    break
+                assert time.monotonic() < start + DEADLINE_SECONDS, f"no {kind} writes to {silent}"
+                time.sleep(1)
+        say("every database takes writes")
+
+    def wait_until_healed(self):
+        """Wait until every storage node has a gateway, and any two of them may be lost."""
+        self.wait_for_services()
+        deadline = time.monotonic() + DEADLINE_SECONDS
+        for name in STORAGE:
+            while proxy.curl(self.lan, f"http://{name}:8787/ready") is None:
+                assert time.monotonic() < deadline, f"{name} has no gateway"
+                time.sleep(1)
+        while (status := self.status())["exit"] != 0 or status["tolerated_nodes"] < 2:
+            assert time.monotonic() < deadline, self.raylite("status", check=False)[1]
+            time.sleep(3)
+        say("the system has healed")
+
+    @contextmanager
+    def step(self, name, *, may_fail=False):
+        """Run a block, and wait for writes. Then report the pauses, and check every write since the first start."""
+        say(f"--- {name}")
+        start = time.monotonic()
+        try:
+            yield
+            self.wait_for_writes()
+        finally:
+            end = time.monotonic()
+            direct, url = (history.longest_pause(self.events(kind), start, end) for kind in self._outputs)
+            failures = [one for one in self.events() if one.error and one.time > start]
+            self.pauses.append(
+                f"{name}: {direct:.1f} s direct, {url:.1f} s by URL, {len(failures)} failed queries"
+            )
+            say(self.pauses[-1])
+        events = self.events()
+        _, stored = self.lan.run(*_PROGRAM, "dump", _URL_PREFIX, environment=self._url_environment)
+        wrong = history.violations(events, json.loads(stored))
+        assert not wrong, wrong[:10]
+        say(f"checked {sum(one.step == 'write' for one in events)} writes")
+        assert may_fail or not failures, failures[:10]

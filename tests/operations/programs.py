@@ -1,0 +1,84 @@
+"""The programs that run on the machines: `python programs.py NAME PREFIX ...`.
+
+PREFIX precedes a database's name. It is a URL, or empty for a client in the Ray cluster.
+"""
+
+import itertools
+import json
+import random
+import sys
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import raylite
+
+DEDICATED = "dedicated"
+DATABASES = [*(f"tenant-{number}" for number in range(10)), DEDICATED]
+REST_SECONDS = 1.0
+
+
+def for_each_database(function):
+    with ThreadPoolExecutor(len(DATABASES)) as pool:
+        return dict(zip(DATABASES, pool.map(function, DATABASES), strict=True))
+
+
+def create(prefix):
+    def work(name):
+        db = raylite.connect(
+            prefix + name, create=True, placement="dedicated" if name == DEDICATED else "shared"
+        )
+        db.exec(
+            "CREATE TABLE counters (client TEXT PRIMARY KEY, n); CREATE TABLE marks (client, number, padding)"
+        )
+
+    for_each_database(work)
+
+
+def write(prefix, client):
+    """Increment a counter in each database and read it back, forever. Print each write, and each failed read."""
+    lock = threading.Lock()
+
+    def record(**event):
+        with lock:
+            print(json.dumps({"time": time.monotonic(), "client": client, **event}), flush=True)
+
+    def work(name):
+        session, acknowledged = None, 0
+        time.sleep(REST_SECONDS * random.random())
+        for number in itertools.count():
+            event = {"database": name, "number": number, "step": "write", "began": time.monotonic()}
+            try:
+                session = session or raylite.connect(prefix + name).with_session()
+                increment = session.prepare(
+                    "INSERT INTO counters VALUES (?, 1) ON CONFLICT DO UPDATE SET n = n + 1"
+                )
+                mark = session.prepare("INSERT INTO marks VALUES (?, ?, randomblob(4000))")
+                session.batch([increment.bind(client), mark.bind(client, number)])
+                record(**event)
+                event["step"], acknowledged = "read", acknowledged + 1
+                seen = session.prepare("SELECT n FROM counters WHERE client = ?").bind(client).first("n")
+                if (seen or 0) < acknowledged:
+                    record(**event, error=f"read {seen} after {acknowledged} increments", is_stale=True)
+            except Exception as error:  # noqa: BLE001 - the test judges every failure
+                may_have_applied = getattr(error, "may_have_applied", True)
+                record(**event, error=f"{type(error).__name__}: {error}", may_have_applied=may_have_applied)
+            time.sleep(REST_SECONDS)
+
+    if not prefix:
+        raylite.init()
+    for_each_database(work)
+
+
+def dump(prefix):
+    def read(name):
+        db = raylite.connect(prefix + name)
+        queries = "SELECT client, number FROM marks", "SELECT coalesce(sum(n), 0) AS n FROM counters"
+        marks, total = db.batch([db.prepare(one) for one in queries])
+        return {"marks": [[*row.values()] for row in marks.results], "total": total.results[0]["n"]}
+
+    print(json.dumps(for_each_database(read)))
+
+
+if __name__ == "__main__":
+    {"create": create, "write": write, "dump": dump}[sys.argv[1]](*sys.argv[2:])

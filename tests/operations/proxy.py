@@ -1,0 +1,42 @@
+"""Runs nginx with the shipped configuration. Only the addresses, the server's name and the paths are replaced."""
+
+import re
+
+from tests.cluster.ray_processes import until
+from tests.operations.units import PRODUCTION
+
+URL = "https://lan"
+
+
+def certificate(lan):
+    return lan.folder / "tls/fullchain.pem"
+
+
+def curl(lan, url, *options):
+    """Return the body of a successful response, or None."""
+    status, body = lan.run(
+        "curl", "-sfN", "-m", "10", "--cacert", certificate(lan), *options, url, check=False
+    )
+    return None if status else body
+
+
+def start_nginx(lan):
+    folder = lan.folder
+    (folder / "tls").mkdir()
+    lan.run(
+        "openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-days", "2",
+        "-subj", "/CN=lan", "-addext", "subjectAltName=DNS:lan",
+        "-keyout", folder / "tls/privkey.pem", "-out", certificate(lan),
+    )  # fmt: skip
+    site = lan.localize((PRODUCTION / "nginx.conf").read_text())
+    site = site.replace("192.0.2.", "10.88.0.").replace("db.example.com", "lan")
+    lan.run("sysctl", "-w", *re.findall(r"net\.ipv4\.\S+", site))  # only for this network namespace
+    kinds = "client_body", "proxy", "fastcgi", "uwsgi", "scgi"
+    paths = "".join(f"{kind}_temp_path {folder}/{kind};\n" for kind in kinds)
+    (folder / "nginx.conf").write_text(
+        f"daemon off; user root; pid {folder}/nginx.pid; error_log stderr; events {{}}\n"
+        f"http {{\naccess_log off;\n{paths}{site}}}\n"
+    )
+    nginx = lan.spawn("nginx", ["nginx", "-e", "stderr", "-c", folder / "nginx.conf"])
+    until(lambda: (folder / "nginx.pid").exists() or nginx.poll() is not None, "nginx")
+    assert nginx.poll() is None, nginx.error_output.read_text()
