@@ -26,8 +26,8 @@ def new_machines(logs):
 
 
 @pytest.fixture
-def machines(tmp_path):
-    with new_machines(tmp_path) as found:
+def machines(tmp_path_factory):
+    with new_machines(tmp_path_factory.mktemp("logs")) as found:
         yield found
 
 
