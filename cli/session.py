@@ -74,7 +74,7 @@ class CliSession:
         Return the comma-separated names of the new followers, by database name.
         """
         with show_progress_spinner("Moving followers") as step:
-            return rebalance_followers_over_nodes(lambda done, of: step(f"{done} of {of} moves"))
+            return rebalance_followers_over_nodes(lambda done, of: step(f"{done} of {of} databases"))
 
     def recover_database(self, name: str, gone: Sequence[str]) -> RebuiltDatabase:
         """Rebuild a database that has lost its quorum, from cold storage and the longest surviving log.

@@ -155,7 +155,7 @@ class DrainStatus(msgspec.Struct, frozen=True):
         by_ray: Whether Ray is draining the node. Such a drain cannot be undone.
         actors: The names of the raylite actors that still run on the node.
         databases: The number of databases that still have a follower on the node, including raylite's
-            catalogue.
+            catalogue. It is 0 if the node keeps its followers for a restart.
         problem: The last reason why the drain could not continue, or `""`. raylite keeps trying.
     """
 
@@ -214,6 +214,22 @@ class LocationStatus(msgspec.Struct, frozen=True):
     move_step: str = ""
     move_problem: str = ""
     warning: str = ""
+
+
+class FollowerRepairProgress(msgspec.Struct, frozen=True):
+    """The progress of a request to replace or spread followers.
+
+    Attributes:
+        done: The number of databases that have a new follower.
+        total: `done`, plus the databases that are known to need one.
+        new_followers: The comma-separated names of the new followers by database, or None until the request ends.
+        error: The first failure, if the request has ended.
+    """
+
+    done: int
+    total: int
+    new_followers: dict[str, str] | None = None
+    error: Exception | None = None
 
 
 class SystemOverview(msgspec.Struct, frozen=True):

@@ -14,7 +14,7 @@ import msgspec
 from raylite.actors.cluster import nodes, ray_actors
 from raylite.actors.cluster.scheduling import no_usable_node_error
 from raylite.actors.startup.data_directory import DirectoryContents, JournalDirectory
-from raylite.policies.placement.followers import assign_follower_actors_to_nodes
+from raylite.policies.placement.followers import assign_follower_actors_to_nodes, follower_for_fault_tolerance
 from raylite.policies.placement.storage_nodes import (
     DEFAULT_FOLLOWER_NODE_COUNT_TARGET,
     DEFAULT_JOURNAL_SCAN_SCOPE,
@@ -56,6 +56,7 @@ def assign_followers_to_nodes(
     spare: bool = False,
     goal: FollowerNodeCountTarget = DEFAULT_FOLLOWER_NODE_COUNT_TARGET,
     growth: ExtraFollowerNodeRequest = MAX_FOLLOWER_SPREAD_REQUEST,
+    restarting: Collection[str] = (),
 ) -> tuple[FollowerLocation, ...]:
     """Choose and return the node of each follower.
 
@@ -72,6 +73,7 @@ def assign_followers_to_nodes(
             five, since they may return.
         goal: The number and kind of storage nodes to keep.
         growth: A request for more storage nodes than `goal` asks for.
+        restarting: See `JournalScanScope.restarting_node_ids`.
 
     Raises:
         Corrupt: Two disks have the journal of one follower, and it is not known which of them it uses.
@@ -85,7 +87,7 @@ def assign_followers_to_nodes(
     }
     homes = _choose_node_per_follower_journal(disks, {site.follower: site.node for site in before}, usable)
     starting = {parse_follower_number(site.follower): site.node for site in before if site.node in disks}
-    draining = {node.id for node in nodes if node.draining} & unavailable
+    draining = {node.id for node in nodes if node.draining and node.id not in restarting} & unavailable
     running = {parse_follower_number(site.follower) for site in before if site.node in draining}
     homes = {number: node for number, node in (starting | homes).items() if number not in running}
     held = {*homes.values(), *(site.node for site in before if site.node in alive)}
@@ -99,6 +101,9 @@ def assign_followers_to_nodes(
         there = {parse_follower_number(site.follower): site.node for site in sites if site.node in ids}
         number = next_follower_number(disks, (*before, *sites))
         sites += assign_follower_actors_to_nodes(inside, there, number)[len(there) :]
+    for group in (inside, chosen):
+        number = next_follower_number(disks, (*before, *sites))
+        sites += follower_for_fault_tolerance([node for node in group if node.id in usable], sites, number)
     return tuple(_assign_simulated_region(site, virtual) for site in sites) if virtual else sites
 
 
@@ -340,6 +345,7 @@ def scan_disks_and_start_followers(
         spare=spare,
         goal=goal,
         growth=scope.extra_node_request,
+        restarting=scope.restarting_node_ids,
     )
     there = [node for node in alive if any(site.node == node.id for site in placed)]
     next_follower = next_follower_number(found, (*sites, *placed))

@@ -43,11 +43,19 @@ class _MembershipReviewTimer:
         self._reviews_only_on_request = replicator.state_machine.omits_periodic_heartbeats
         self.review_requested_event = asyncio.Event()
         replicator.membership_review_wakeups.append(self.review_requested_event)
+        self._urgent = asyncio.Event()
+
+    def review_now(self) -> None:
+        self.review_requested_event.set()
+        self._urgent.set()
 
     async def wait_for_next_review(self) -> None:
         if self._reviews_only_on_request:
             await self.review_requested_event.wait()
-        await asyncio.sleep(limits.FOLLOWER_REJOIN_DELAY_SECONDS / 4)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(limits.FOLLOWER_REJOIN_DELAY_SECONDS / 4):
+                await self._urgent.wait()
+        self._urgent.clear()
         self.review_requested_event.clear()
 
 
@@ -111,7 +119,7 @@ class FollowerReplacer:
             )
         self._requested_replacements[follower] = other
         self.problem_message = ""
-        self._review_timer.review_requested_event.set()
+        self._review_timer.review_now()
         try:
             async with asyncio.timeout(limits.FOLLOWER_REPLACEMENT_TIMEOUT_SECONDS):
                 while follower in self.follower_names():

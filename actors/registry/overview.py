@@ -13,6 +13,7 @@ from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
 from raylite.actors.registry.repair.audit import FollowerLogAudit, find_missing_logs, member_follower_names
 from raylite.policies.placement.followers import (
     assign_follower_actors_to_nodes,
+    attainable_node_losses,
     choose_followers,
     followers_sharing_nodes,
     tolerated_node_losses,
@@ -27,6 +28,8 @@ from raylite.protocol.regions import Regions
 from raylite.protocol.replication import messages as m
 from raylite.protocol.status import Survival, SystemOverview
 from raylite.protocol.system import REGISTRY_ACTOR_NAME, FollowerLocation
+from raylite.protocol.wording import count_with_noun
+from raylite.runtime.platform.machine import boottime
 from raylite.runtime.stream.connection import Connection
 
 MAX_DATABASES_PROBED_PER_OVERVIEW: Final = 100
@@ -36,6 +39,8 @@ For the other databases, the overview uses the results of `FollowerLogAudit`.
 """
 _FIRST_LOG_AUDIT_WAIT_SECONDS: Final = 2.0
 """Time that an overview waits for a new registry's first audit of all databases' followers."""
+_FAULT_TOLERANCE_VALID_SECONDS: Final = 30.0
+"""Time for which the registry's status repeats what the last overview has found."""
 
 ConnectToFollower = Callable[[str], Awaitable[Connection]]
 
@@ -63,7 +68,23 @@ class ClusterOverviewBuilder:
         self._database_count = 0
         self._region_sets: Sequence[tuple[str, ...]] = ()
         self._has_reported_unverified = False
-        self._fault_tolerance: tuple[object, tuple[int, bool]] = None, (0, False)
+        self._fault_tolerance: tuple[object, tuple[int, bool, str]] = None, (0, False, "")
+        self._measured_at = 0.0
+
+    def low_fault_tolerance_problem(self, obstacle: str) -> str:
+        """Return a problem if the last overview found less fault tolerance than the nodes allow, or else "".
+
+        `obstacle` says why the repair does not proceed, or is "".
+        """
+        _, _, shortfall = self._fault_tolerance[1]
+        if not shortfall or boottime() - self._measured_at > _FAULT_TOLERANCE_VALID_SECONDS:
+            return ""
+        advice = (
+            f"The repair is delayed: {obstacle}"
+            if obstacle
+            else "Wait for the automatic repair, or run `raylite rebalance`"
+        )
+        return f"{shortfall}. {advice}"
 
     @property
     def unverified_fault_tolerance_warning(self) -> str:
@@ -125,7 +146,8 @@ class ClusterOverviewBuilder:
                 (holder_sets, present, self._region_sets),
                 await asyncio.to_thread(_compute_fault_tolerance, holder_sets, present, self._region_sets),
             )
-        tolerated, is_crowded = self._fault_tolerance[1]
+        tolerated, is_crowded, _ = self._fault_tolerance[1]
+        self._measured_at = boottime()
         if not is_covered:
             tolerated = min(tolerated, 0)
             self._has_reported_unverified = True
@@ -181,25 +203,28 @@ def _compute_fault_tolerance(
     holder_sets: Collection[frozenset[str]],
     present: Sequence[FollowerLocation],
     region_sets: Sequence[tuple[str, ...]],
-) -> tuple[int, bool]:
-    """Return how many nodes may fail, and whether some database's followers could be spread over more nodes.
+) -> tuple[int, bool, str]:
+    """Return how many nodes may fail, whether followers could be spread, and a message if the nodes allow more.
 
     Each of `holder_sets` names the followers that hold one database's log. `present` has the locations of
     the followers on live nodes. Followers that all lie in one of `region_sets` are assumed to be confined to it.
     """
-    tolerated = min(
-        tolerated_node_losses([site for site in present if site.follower in names], limits.FOLLOWERS)
-        for names in holder_sets
+    scopes = [*sorted((sites_in(present, regions) for regions in region_sets), key=len), [*present]]
+    choices = [({site.follower for site in one}, one, attainable_node_losses(one)) for one in scopes]
+    found: set[tuple[int, int]] = set()
+    is_crowded = False
+    for names in holder_sets:
+        _, candidates, attainable = next((one for one in choices if names <= one[0]), choices[-1])
+        holders = [site for site in present if site.follower in names]
+        found.add((tolerated_node_losses(holders, limits.FOLLOWERS), attainable))
+        if not is_crowded and len(names) == limits.FOLLOWERS:
+            is_crowded = bool(followers_sharing_nodes("", candidates, names, "", Regions()))
+    shortfalls = (
+        f"some databases tolerate the loss of {count_with_noun(actual, 'node')}, but the nodes allow {attainable}"
+        for actual, attainable in sorted(found)
+        if actual < attainable
     )
-    whole = (names for names in holder_sets if len(names) == limits.FOLLOWERS)
-    scopes = sorted((sites_in(present, regions) for regions in region_sets), key=len)
-
-    def candidates(names: frozenset[str]) -> Sequence[FollowerLocation]:
-        return next((sites for sites in scopes if names <= {site.follower for site in sites}), present)
-
-    return tolerated, any(
-        followers_sharing_nodes("", candidates(names), names, "", Regions()) for names in whole
-    )
+    return min(found)[0], is_crowded, next(shortfalls, "")
 
 
 async def find_followers_holding_logs(

@@ -21,7 +21,6 @@ from raylite.actors.registry.catalogue.primary import CataloguePrimary
 from raylite.actors.registry.catalogue.tokens import TokenStore
 from raylite.actors.registry.draining.draining import DrainCoordinator
 from raylite.actors.registry.draining.evacuation import NodeEvacuator
-from raylite.actors.registry.draining.follower_replacement import DrainingFollowerReplacer
 from raylite.actors.registry.followers.bootstrap import LogBootstrapper
 from raylite.actors.registry.followers.calls import FollowerClient
 from raylite.actors.registry.followers.rebuilding import DatabaseRebuilder
@@ -43,13 +42,14 @@ from raylite.actors.registry.placement.route_publisher import RoutePublisher
 from raylite.actors.registry.placement.versions import MessageVersionCounter
 from raylite.actors.registry.repair.audit import FollowerLogAudit, member_follower_names
 from raylite.actors.registry.repair.membership import MembershipRepair
+from raylite.actors.registry.repair.reconciler import FollowerReconciler
 from raylite.actors.registry.repair.reports import FailureReportHandler
 from raylite.actors.registry.supervision.liveness import FailureDetector
 from raylite.actors.registry.supervision.supervisor import ActorSupervisor
 from raylite.actors.registry.usage.collector import UsageCollector
 from raylite.actors.service.metrics import MetricSample
 from raylite.policies.placement import location
-from raylite.policies.placement.followers import choose_primary_region, followers_sharing_nodes
+from raylite.policies.placement.followers import choose_primary_region
 from raylite.policies.placement.location import ANYWHERE, LocationRequest
 from raylite.policies.placement.replication import ReplicationSetting
 from raylite.protocol import limits
@@ -79,11 +79,12 @@ from raylite.protocol.status import (
     ActorStatus,
     DatabaseFileCheck,
     DrainStatus,
+    FollowerRepairProgress,
     LocationStatus,
     QueryInFlight,
     SystemOverview,
 )
-from raylite.protocol.system import REGISTRY_DATABASE_NAME, FollowerLocation, PrimaryConfig, Settings
+from raylite.protocol.system import FollowerLocation, PrimaryConfig, Settings
 from raylite.protocol.tokens import Token
 from raylite.runtime.platform.machine import boottime, token_hex, wall_us
 from raylite.runtime.ports.cluster import ActorEnvironment, Cluster
@@ -187,8 +188,16 @@ class Registry:
             spawn,
             self._log_audit.record_database_follower_set,
         )
-        self._membership_repair = MembershipRepair(
-            databases, cluster, bootstrapper, self._waker, self._hibernator, spawn
+        self._membership_repair = MembershipRepair(cluster, bootstrapper, spawn)
+        self._follower_reconciler = FollowerReconciler(
+            catalogue_primary,
+            databases,
+            surveyor,
+            bootstrapper,
+            self._waker,
+            self._hibernator,
+            self._log_audit,
+            cluster,
         )
         moves = DatabaseMover(databases, reconciler, hosts, cluster, surveyor, settings.regions)
         self._relocator = Relocator(
@@ -237,9 +246,7 @@ class Registry:
             catalogue_primary,
             surveyor,
             NodeEvacuator(databases, moves, hosts, surveyor, self._publisher, cluster, settings, spawn),
-            DrainingFollowerReplacer(
-                catalogue_primary, databases, surveyor, self._waker, self._hibernator, cluster
-            ),
+            self._follower_reconciler,
             self._log_audit,
             cluster,
             settings,
@@ -334,6 +341,7 @@ class Registry:
             self._rebuilder.last_error_message,
             self._cold_remover.last_error_message,
             self._overview_builder.unverified_fault_tolerance_warning,
+            self._overview_builder.low_fault_tolerance_problem(self._follower_reconciler.last_error_message),
         )
         return (
             *filter(None, own),
@@ -359,12 +367,10 @@ class Registry:
         return self._hibernator.actors_that_failed_to_close(host)
 
     async def _repair_raft_membership(self, entry: DatabaseEntry, gone: str) -> None:
-        await self._membership_repair.repair_hibernating_database(entry, gone)
+        await self._follower_reconciler.repair_hibernating_database(entry, gone)
 
     async def _max_concurrent_repairs(self) -> int:
-        return limits.MAX_DBS_WOKEN_FOR_REPAIR_PER_NODE * max(
-            1, len(await self._node_monitor.nodes_eligible_for_actors(cached=True))
-        )
+        return await self._follower_reconciler.max_concurrent_repairs()
 
     async def _followers_on_live_nodes(self) -> set[str]:
         return {site.follower for site in await self._node_monitor.followers_on_live_nodes()}
@@ -966,40 +972,10 @@ class Registry:
             await self._catalogue.follower_region_sets()
         )
 
-    async def find_followers_sharing_nodes(self) -> dict[str, tuple[str, ...]]:
-        """Return, by database name, the followers to replace in order to spread the database over more nodes.
-
-        See `policies.placement.followers.followers_sharing_nodes`.
-        """
-        known = {
-            REGISTRY_DATABASE_NAME: (
-                member_follower_names(self.catalogue_primary.members),
-                self.catalogue_primary.region,
-                tuple[str, ...](),
-            )
-        }
-        known |= {
-            one.name: (
-                member_follower_names(one.members),
-                one.region,
-                await self._bootstrapper.follower_regions(one),
-            )
-            for one in await self.databases()
-        }
-        present = await self._node_monitor.followers_on_live_nodes()
-        regions = self._settings.regions
-
-        def find() -> dict[str, tuple[str, ...]]:
-            found = (
-                (
-                    name,
-                    followers_sharing_nodes(name, location.sites_in(present, within), names, near, regions),
-                )
-                for name, (names, near, within) in known.items()
-            )
-            return {name: followers for name, followers in found if followers}
-
-        return await asyncio.to_thread(find)
+    async def repair_followers(self, request_id: str, follower: str, other: str) -> FollowerRepairProgress:
+        """Start or poll a request to replace or spread followers. See `RegistryMethods.repair_followers`."""
+        await self.ready()
+        return await self._follower_reconciler.hurry(request_id, follower, other)
 
     async def _find_database(self, database_id: str) -> DatabaseEntry | None:
         return self._awake.find_by_id(database_id) or await self._catalogue.find_by_id(database_id)

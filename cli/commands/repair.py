@@ -182,7 +182,8 @@ def replace_follower(follower: str, other: str, data_dir: Path | None, as_json: 
     Use this command when a follower is permanently lost, or before you remove its node. Writes continue during the
     replacement.
 
-    raylite replaces a follower automatically after the follower has not responded for ten minutes.
+    raylite replaces a follower automatically after the follower has not responded for ten minutes, or when a node
+    with an empty disk takes the place of its node.
     """
     from raylite.cli.status import reports
 
@@ -199,9 +200,8 @@ def rebalance(data_dir: Path | None, as_json: bool) -> None:
     The command first takes more nodes, until raylite holds five nodes and one in each region. Ray's autoscaler does not
     remove those nodes. See docs/operations/nodes.md.
 
-    raylite does not move a database's five durability followers when new nodes join the cluster. A database that was
-    created on a one-node cluster therefore keeps all its followers on that node until you run this command. Writes
-    continue while the followers are moved.
+    raylite spreads followers by itself over the nodes that it holds. The command starts that work at once, and waits
+    for it. Writes continue while the followers are moved.
     """
     from raylite.cli.status import reports
 
@@ -236,8 +236,8 @@ def drain(node: str, timeout: float, undo: bool, data_dir: Path | None, as_json:
     """Move raylite off a node, so that you can stop the node.
 
     raylite moves its actors to other nodes, and replaces the node's followers in every database. Writes continue
-    meanwhile. raylite does the same by itself when Ray drains a node. Neither watches for a cloud provider's spot
-    notices, so run this command from your termination handler.
+    meanwhile. When Ray drains a node, raylite moves its actors too, but usually keeps the followers for a restart.
+    Neither watches for a cloud provider's spot notices, so run this command from your termination handler.
 
     The command waits until raylite has left the node, and fails if that takes longer than --timeout. The drain then
     continues in the background, and you can repeat the command. See docs/reference/draining.md.

@@ -1,13 +1,15 @@
-"""Finds the Ray node to drain, and checks that another usable node remains (docs/reference/draining.md)."""
+"""Finds the Ray node to drain, and decides whether its followers leave too (docs/reference/draining.md)."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 
 import msgspec
 
 from raylite.policies.placement.storage_nodes import nodes_for_non_follower_actors
 from raylite.protocol.errors import InvalidName
+from raylite.protocol.limits import FOLLOWERS
+from raylite.protocol.quorum import majority
 from raylite.protocol.system import Node, NodeSuitability
 
 
@@ -52,3 +54,19 @@ def has_usable_node_after_drain(
     requires_storage_label = any(node.storage_opt_in_label for node in nodes)
     serving = nodes_for_non_follower_actors(staying, held, requires_storage_label=requires_storage_label)
     return any(node.suitability < NodeSuitability.EXCLUDED for node in serving)
+
+
+def is_expected_to_return(node: Node) -> bool:
+    """Return whether a node that Ray drains is likely to restart with its disk. Ray's notice does not say."""
+    return not node.spot and (bool(node.storage_opt_in_label) or not node.autoscaled)
+
+
+def is_needed_for_a_quorum(
+    followers: Collection[str], staying: Collection[str], member_sets: Iterable[frozenset[str]]
+) -> bool:
+    """Return whether a database that uses one of `followers` has no quorum among the followers in `staying`."""
+    return any(
+        len(members.intersection(staying)) < majority(FOLLOWERS)
+        for members in member_sets
+        if not members.isdisjoint(followers)
+    )

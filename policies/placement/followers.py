@@ -94,15 +94,21 @@ def choose_followers(
 def followers_sharing_nodes(
     database_id: str, sites: Sequence[FollowerLocation], members: Collection[str], near: str, regions: Regions
 ) -> tuple[str, ...]:
-    """Return the followers of a database to replace, so that its followers are spread evenly over nodes.
+    """Return the members that `plan_spreading_swaps` would replace."""
+    return tuple(leaving for leaving, _ in plan_spreading_swaps(database_id, sites, members, near, regions))
 
-    Each of them shares its node with another member, while a less used node has a follower available.
-    After `choose_followers` has replaced them in this order, the nodes' member counts differ by at most 1.
+
+def plan_spreading_swaps(
+    database_id: str, sites: Sequence[FollowerLocation], members: Collection[str], near: str, regions: Regions
+) -> tuple[tuple[str, str], ...]:
+    """Return pairs of a member and its replacement, which spread a database's followers evenly over nodes.
+
+    Each such member shares its node with another, while a less used node has a follower available.
 
     `sites` has the locations of all followers. If a member is not among them, the result is empty, because
     the missing member must be replaced first.
     """
-    found = list[str]()
+    found = list[tuple[str, str]]()
     stay = [site for site in sites if site.follower in members]
     best = min((site.suitability for site in sites), default=NodeSuitability.GOOD)
     left = [site for site in sites if site.follower not in members and site.suitability is best]
@@ -116,7 +122,7 @@ def followers_sharing_nodes(
         newcomers = [site for site in left if site.follower in chosen]
         if not newcomers or used[node_failure_domain(newcomers[0])] + 2 > used[node_failure_domain(fullest)]:
             break
-        found.append(fullest.follower)
+        found.append((fullest.follower, newcomers[0].follower))
         left.remove(newcomers[0])
         stay += newcomers
     return tuple(found)
@@ -149,6 +155,30 @@ def assign_follower_actors_to_nodes(
             break
         sites.append(_build_follower_location(number, node))
     return tuple(sites)
+
+
+def follower_for_fault_tolerance(
+    nodes: Sequence[Node], sites: Sequence[FollowerLocation], number: int
+) -> tuple[FollowerLocation, ...]:
+    """Return a further follower on one of `nodes` if that lets databases tolerate more lost nodes, or else ().
+
+    A cluster that has grown from one node to three has five followers on the first and one on each other. Every
+    database would keep a majority on the first.
+    """
+    ids = {node.id for node in nodes}
+    there = [site for site in sites if site.node in ids]
+    if len(there) < FOLLOWERS:
+        return ()
+    used = [Counter(map(domain, there)) for domain in FAILURE_DOMAIN_KEY_FUNCTIONS]
+    added = _build_follower_location(number, min(nodes, key=lambda one: _node_choice_sort_key(one, used)))
+    return (added,) if attainable_node_losses([*there, added]) > attainable_node_losses(there) else ()
+
+
+def attainable_node_losses(sites: Sequence[FollowerLocation]) -> int:
+    """Return how many nodes a database can lose if it is spread over the most suitable of these followers."""
+    best = min((site.suitability for site in sites), default=NodeSuitability.GOOD)
+    chosen = choose_followers("", [site for site in sites if site.suitability is best], "", Regions())
+    return tolerated_node_losses([site for site in sites if site.follower in chosen], FOLLOWERS)
 
 
 def tolerated_failure_domain_losses(

@@ -53,11 +53,14 @@ class JournalScanScope(msgspec.Struct, frozen=True):
         extra_node_request: A request to start followers on more nodes.
         new_node_ids: The ids of new nodes, whose disks may already hold a journal.
         skipped_node_ids: The ids of nodes that failed recently. They are not scanned and get no follower.
+        restarting_node_ids: The ids of draining nodes that keep their followers. Ray may still list such a node
+            after its machine has returned, so its followers move to wherever their journals are found.
     """
 
     extra_node_request: ExtraFollowerNodeRequest = NO_EXTRA_FOLLOWER_NODES
     new_node_ids: tuple[str, ...] = ()
     skipped_node_ids: tuple[str, ...] = ()
+    restarting_node_ids: tuple[str, ...] = ()
 
 
 DEFAULT_JOURNAL_SCAN_SCOPE: Final = JournalScanScope()

@@ -22,6 +22,7 @@ from raylite.protocol.routes import RouteChanges
 from raylite.protocol.status import (
     ActorStatus,
     DrainStatus,
+    FollowerRepairProgress,
     LocationStatus,
     Restored,
     SystemOverview,
@@ -230,8 +231,12 @@ class RegistryMethods(Protocol):
         Return the names of the new followers.
         """
 
-    async def find_followers_sharing_nodes(self) -> dict[str, tuple[str, ...]]:
-        """Return, by database name, the followers that should be replaced to spread the database over more nodes."""
+    async def repair_followers(self, request_id: str, follower: str, other: str, /) -> FollowerRepairProgress:
+        """Replace `follower` with `other` in all databases, or spread the followers now if `follower` is "".
+
+        Return the progress within about a second. Repeat the call with the same arguments until the request ends.
+        Raises `InvalidName` if there is no such follower.
+        """
 
 
 class RegistryMethodsForActors(Protocol):

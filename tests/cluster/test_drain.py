@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
 import socket
 import subprocess
 import time
@@ -149,6 +150,7 @@ def test_nodes_are_drained_under_load_and_the_system_restarts_without_them(tmp_p
         notice = ["--address", nodes.address(), "--node-id", node, "--deadline-remaining-seconds", "120"]
         reason = ["--reason", "DRAIN_NODE_REASON_PREEMPTION", "--reason-message", "spot"]
         subprocess.run([*ray_node.RAY_COMMAND, "drain-node", *notice, *reason], check=True, timeout=60)
+        assert raylite.drain_node(node, timeout=120).done  # the notice alone may keep the followers
         until(lambda: not actors_on(node), 120)
         print(f"drained by Ray's notice in {time.monotonic() - began:.1f} s")
         kill_and_check(cluster, load, name, followers)
@@ -162,6 +164,46 @@ def test_nodes_are_drained_under_load_and_the_system_restarts_without_them(tmp_p
 
     cluster = SeveralNodes(tmp_path, "a")
     try:
+        load.check()
+    finally:
+        cluster.stop()
+
+
+@pytest.mark.timeout(300)
+def test_follower_survives_a_restart_and_an_empty_disk_is_refilled(tmp_path: Path) -> None:
+    cluster, load = SeveralNodes(tmp_path, "ace", hibernate=3), Load()
+
+    def is_healthy() -> bool:
+        status = cluster.command("status")
+        problems = [text for one in status["actors"] for text in one["problems"]]
+        print(status["tolerated_nodes"], status["missing"], status["drains"], problems)
+        return status["tolerated_nodes"] == 1 and not status["missing"] and not problems
+
+    try:
+        background.run(load.add("idle", "enam", "shared", is_busy=False))
+        background.run(load.add("busy", "enam", "shared"))
+        until(lambda: registry("lookup", "idle").is_hibernating)
+        before, name = registry("lookup", "idle").members, cluster.where("registry")
+        node = nodes.node_id_of_actor(ray_actors.find_actor_handle("registry"))
+        followers = {one for one in actors_on(node) if one.startswith("follower:")}
+        notice = ["--address", nodes.address(), "--node-id", node, "--deadline-remaining-seconds", "120"]
+        reason = ["--reason", "DRAIN_NODE_REASON_PREEMPTION", "--reason-message", "restart"]
+        subprocess.run([*ray_node.RAY_COMMAND, "drain-node", *notice, *reason], check=True, timeout=60)
+        until(lambda: {*actors_on(node)} == followers)
+        until(is_healthy)
+        cluster.lose(name)
+        cluster.add(name)
+        until(lambda: {cluster.where(one) for one in followers} == {name})
+        until(is_healthy)
+        assert registry("lookup", "idle").members == before
+
+        cluster.lose(name)
+        shutil.rmtree(cluster.disk(name))
+        cluster.add(name)
+        until(is_healthy)
+        assert followers.isdisjoint(member_follower_names(registry("lookup", "idle").members))
+        assert cluster.command("rebalance") == cluster.command("replace-follower", min(followers)) == []
+        background.run(load.stop())
         load.check()
     finally:
         cluster.stop()

@@ -137,7 +137,8 @@ def a_follower_is_replaced_by_command(cluster: SeveralNodes) -> None:
     replaced = cluster.command("replace-follower", gone)
     print(f"{gone} was replaced {time.monotonic() - moment:.1f} s after its node was lost")
     databases = ("_registry", "shop")  # of "more" only the name is there
-    assert replaced == [{"database": one, "follower": "follower:5"} for one in databases]
+    # If the registry first saw the new node after the loss, it has begun without the command.
+    assert all(row["database"] in databases and row["follower"] == "follower:5" for row in replaced)
     background.run(until(lambda: tolerates(2), 45))
     assert cluster.command("replace-follower", gone) == []
 

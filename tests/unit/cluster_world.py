@@ -52,9 +52,6 @@ class FakeActor:
         self._cluster.done.append(("quiesce", self._name))
         return self._cluster.settles
 
-    async def replace_follower(self, follower: str) -> None:
-        self._cluster.done.append(("replace", self._name, follower))
-
 
 class FakeCluster:
     """Notes every call in `done`. there, state: of every actor; "" if they say nothing of themselves; up: all are;
@@ -150,6 +147,9 @@ class FakeCluster:
 
     async def draining_nodes(self) -> dict[str, bool]:
         return {}
+
+    async def set_node_drain_requested(self, node: str, is_requested: bool) -> None:
+        self.done.append(("drain", node, is_requested))
 
     def directory(self, database_id: str, role: str) -> str:
         return f"databases/{database_id}/{role}"

@@ -3,6 +3,8 @@
 A drain has no state of its own. Ray stores which nodes drain, and each check derives the remaining work from the
 catalogue and from the actors' locations. A new registry therefore continues a drain, and an actor that restarts
 on a drained node is moved again.
+
+Ray's notice alone usually announces a restart. The node then keeps its followers, which serve until it ends.
 """
 
 from __future__ import annotations
@@ -15,10 +17,14 @@ import msgspec
 
 from raylite.actors.registry.catalogue.primary import CataloguePrimary
 from raylite.actors.registry.draining.evacuation import NodeEvacuator
-from raylite.actors.registry.draining.follower_replacement import DrainingFollowerReplacer
 from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
-from raylite.actors.registry.repair.audit import FollowerLogAudit
-from raylite.policies.placement.draining import has_usable_node_after_drain
+from raylite.actors.registry.repair.audit import FollowerLogAudit, member_follower_names
+from raylite.actors.registry.repair.reconciler import FollowerReconciler
+from raylite.policies.placement.draining import (
+    has_usable_node_after_drain,
+    is_expected_to_return,
+    is_needed_for_a_quorum,
+)
 from raylite.protocol import limits
 from raylite.protocol.errors import DrainIncomplete, Error, NotAllowed
 from raylite.protocol.status import DrainStatus, SystemOverview
@@ -42,7 +48,7 @@ class DrainCoordinator:
         primary: CataloguePrimary,
         surveyor: FollowerNodeMonitor,
         evacuation: NodeEvacuator,
-        retirement: DrainingFollowerReplacer,
+        reconciler: FollowerReconciler,
         audit: FollowerLogAudit,
         cluster: Cluster,
         settings: Settings,
@@ -51,20 +57,21 @@ class DrainCoordinator:
         self._catalogue_primary = primary
         self._node_monitor = surveyor
         self._evacuator = evacuation
-        self._follower_replacer = retirement
+        self._follower_reconciler = reconciler
         self._log_audit = audit
         self._cluster = cluster
         self._settings = settings
         self._request_node_check = survey_soon
         self._status_by_node: dict[str, DrainStatus] = {}
         self._last_draining_nodes: Mapping[str, bool] = {}
+        self._leaving_nodes: set[str] = set()
         self._next_check_at = 0.0
         self._check_lock = asyncio.Lock()
         self._check_requested = asyncio.Event()
 
     async def run(self) -> None:
         """Periodically look for draining nodes and advance their drains, until cancelled."""
-        self._catalogue_primary.spawn(self._follower_replacer.run(self._evacuator.primary_moves_done_event))
+        self._catalogue_primary.spawn(self._follower_reconciler.run(self._evacuator.primary_moves_done_event))
         while True:
             self._check_requested.clear()
             with contextlib.suppress(Error):  # the next check tries again
@@ -100,7 +107,13 @@ class DrainCoordinator:
         await self._advance_drains_if_due()
 
     async def status(self, node: str) -> DrainStatus | None:
-        """Return the progress of a node's drain, or None for a live node that is not draining."""
+        """Return the progress of a node's drain, or None for a live node that is not draining.
+
+        The caller waits to remove the node, so its followers are replaced even if Ray's notice came first.
+        """
+        async with self._check_lock:
+            if node not in self._leaving_nodes and node in await self._cluster.draining_nodes():
+                await self._give_up_node(node)
         await self._advance_drains_if_due()
         if node in self._status_by_node:
             return self._status_by_node[node]
@@ -117,6 +130,32 @@ class DrainCoordinator:
     def _has_node_to_move_to(self, nodes: Sequence[Node], leaving: Collection[str]) -> bool:
         held = {site.node for site in self._node_monitor.follower_locations}
         return not self._settings.simulated_region_names and has_usable_node_after_drain(nodes, held, leaving)
+
+    async def _give_up_node(self, node: str) -> None:
+        """Have a draining node's followers replaced. The request outlives Ray's notice, which ends with the node."""
+        await self._cluster.set_node_drain_requested(node, True)
+        self._leaving_nodes.add(node)
+        self._next_check_at = 0.0
+
+    async def _find_restarting_nodes(self, draining: Mapping[str, bool], nodes: Sequence[Node]) -> set[str]:
+        """Return the draining nodes that keep their followers, and give up the others."""
+        self._leaving_nodes = {
+            node for node, by_ray in draining.items() if not by_ray or node in self._leaving_nodes
+        }
+        sites = self._node_monitor.follower_locations
+        others = {node.id for node in nodes} - draining.keys()
+        staying = {site.follower for site in sites if site.node in others}
+        for node in nodes:
+            own = [site.follower for site in sites if site.node == node.id]
+            if own and node.id in draining and node.id not in self._leaving_nodes:
+                catalogue = frozenset(member_follower_names(self._catalogue_primary.members))
+                member_sets = (catalogue, *self._log_audit.follower_sets_holding_logs)
+                # Until its first scan, a new registry may take followers that have moved for absent.
+                if not is_expected_to_return(node) or (
+                    self._node_monitor.has_scanned_disks and is_needed_for_a_quorum(own, staying, member_sets)
+                ):
+                    await self._give_up_node(node.id)
+        return draining.keys() - self._leaving_nodes
 
     async def _advance_drains_if_due(self) -> None:
         async with self._check_lock:
@@ -140,15 +179,21 @@ class DrainCoordinator:
         sites = self._node_monitor.follower_locations
         alive = {node.id for node in nodes}
         can_leave = self._has_node_to_move_to(nodes, draining)
+        restarting = await self._find_restarting_nodes(draining, nodes)
+        self._node_monitor.restarting_node_ids = tuple(sorted(restarting))
+        followers = {site.follower for site in sites}
         actors = await self._find_actors_on_nodes(alive.intersection(draining), sites)
         statuses: dict[str, DrainStatus] = {}
         for node, by_ray in draining.items():
             own = [site for site in sites if site.node == node]
             there = tuple(actor for actor, where in actors.items() if where == node)
             if own or there or not by_ray:  # the autoscaler also drains nodes that raylite has never used
-                status = await self._finish_node_drain_if_unused(
-                    DrainStatus(node, by_ray, there), own, is_alive=node in alive
-                )
+                if node in restarting:
+                    status = DrainStatus(node, by_ray, tuple(one for one in there if one not in followers))
+                else:
+                    status = await self._finish_node_drain_if_unused(
+                        DrainStatus(node, by_ray, there), own, is_alive=node in alive
+                    )
                 statuses[node] = msgspec.structs.replace(
                     status, problem=self._describe_drain_blocker(status, can_leave)
                 )
@@ -159,18 +204,19 @@ class DrainCoordinator:
             self._evacuator.start_cold_storage_flush()
         self._log_drain_status_changes(statuses)
         done = {node for node, status in statuses.items() if status.done}
-        self._node_monitor.followers_stopped_by_drain = {site.follower for site in sites if site.node in done}
+        self._node_monitor.followers_stopped_by_drain = {
+            site.follower for site in sites if site.node in done - restarting
+        }
         self._status_by_node = {
             node: one for node, one in statuses.items() if node in alive or node not in done
         }
 
         # A follower shows that a node works. Without one, Ray could start a moved actor where it was.
         has_target = can_leave and any(site.node in alive and site.node not in draining for site in sites)
-        followers = {site.follower for site in sites}
         movable = {actor: node for actor, node in actors.items() if has_target and actor not in followers}
         self._evacuator.start_next_actor_moves(movable, self._check_requested.set)
         members_on = {one.node for one in unfinished if one.databases and can_leave}
-        self._follower_replacer.set_followers_to_replace(
+        self._follower_reconciler.set_draining_followers(
             [site.follower for site in sites if site.node in members_on]
         )
         for node in sorted(done - alive):
@@ -185,10 +231,7 @@ class DrainCoordinator:
         """
         followers = [site.follower for site in sites]
         running = {*found.actors}
-        # Ray forgets the notice when the node ends.
-        if found.by_ray and not self._last_draining_nodes.get(found.node):
-            await self._cluster.set_node_drain_requested(found.node, True)
-        databases = await self._follower_replacer.count_databases_using_followers(followers)
+        databases = await self._follower_reconciler.count_databases_using_followers(followers)
         if databases and is_alive and not found.by_ray and not running.issuperset(followers):
             await self._cluster.start_followers(sites)  # a new database chose them just before the drain
         if databases or not self._node_monitor.has_scanned_disks or not running.issubset(followers):
@@ -203,7 +246,7 @@ class DrainCoordinator:
             return _NO_OTHER_NODE_MESSAGE
         problems = [self._evacuator.move_errors_by_actor.get(actor, "") for actor in status.actors]
         return next(
-            filter(None, problems), self._follower_replacer.last_error_message if status.databases else ""
+            filter(None, problems), self._follower_reconciler.last_error_message if status.databases else ""
         )
 
     async def _find_actors_on_nodes(

@@ -44,6 +44,7 @@ class FollowerNodeMonitor:
     Attributes:
         follower_locations: The current or last location of each follower.
         followers_stopped_by_drain: The followers that a drain has stopped, or is about to stop.
+        restarting_node_ids: The draining nodes that keep their followers.
     """
 
     def __init__(
@@ -55,6 +56,9 @@ class FollowerNodeMonitor:
     ) -> None:
         self.follower_locations = tuple(sites)
         self.followers_stopped_by_drain: set[str] = set()
+        self.restarting_node_ids: tuple[str, ...] = ()
+        self._initial_node_ids: frozenset[str] = frozenset()
+        self._absent_by_empty_node: dict[str, set[str]] = {}
         self._disk_problems: tuple[str, ...] = ()
         self._check_errors: tuple[str, ...] = ()
         self._cluster = cluster
@@ -73,6 +77,7 @@ class FollowerNodeMonitor:
         """Check the nodes and start missing followers. Record a failure in `problems` instead of raising it."""
         try:
             await self._start_followers_and_scan_if_due()
+            await self._drain_superseded_nodes()
         except Error as error:
             self._check_errors = (f"could not check the nodes and their followers: {error.summary}",)
         else:
@@ -162,6 +167,12 @@ class FollowerNodeMonitor:
                 ExtraFollowerNodeRequest(wanted_node_count=count + 1, within_regions=within)
             )
 
+    async def start_spare_followers(self) -> None:
+        """Start followers until five are available, without waiting for absent ones. Raises an `Error`."""
+        async with self._disk_scan_lock:
+            if len(await self.available_follower_locations()) < limits.FOLLOWERS:
+                await self._scan_disks_and_start_followers(NO_EXTRA_FOLLOWER_NODES, spare=True)
+
     async def followers_within(
         self, regions: tuple[str, ...], *, cached: bool = False
     ) -> list[FollowerLocation]:
@@ -210,6 +221,7 @@ class FollowerNodeMonitor:
     async def _refresh_nodes(self, *, cached: bool) -> None:
         if not (cached and self._live_nodes_by_id):
             self._live_nodes_by_id = {node.id: node for node in await self._cluster.live_nodes()}
+            self._initial_node_ids = self._initial_node_ids or frozenset(self._live_nodes_by_id)
             self._update_nodes_eligible_for_actors()
 
     def _update_nodes_eligible_for_actors(self) -> None:
@@ -243,6 +255,27 @@ class FollowerNodeMonitor:
             ):
                 await self._scan_disks_and_start_followers(NO_EXTRA_FOLLOWER_NODES, spare=is_overdue)
 
+    async def _drain_superseded_nodes(self) -> None:
+        """Drain the dead nodes whose place an empty node has taken, so that their followers are replaced at once.
+
+        Neither the id nor the address of a node identifies its machine. An empty node therefore supersedes the
+        nodes that were absent when it joined, once it has a follower and Ray has declared them dead.
+        """
+        held = {site.node for site in self.follower_locations}
+        for successor, absent in [*self._absent_by_empty_node.items()]:
+            absent.intersection_update(self._absent_follower_nodes())
+            if not absent or successor not in self._live_nodes_by_id:
+                self._absent_by_empty_node.pop(successor, None)
+            elif successor in held:
+                for node in sorted(absent - self._live_nodes_by_id.keys()):
+                    await self._cluster.set_node_drain_requested(node, True)
+                    absent.discard(node)
+
+    def _absent_follower_nodes(self) -> set[str]:
+        """Return the nodes with a follower that are dead, are draining, or have failed their last scan."""
+        staying = {node.id for node in self._live_nodes_by_id.values() if not node.draining}
+        return {site.node for site in self.follower_locations} - (staying - self._disk_scan_retries.keys())
+
     def _is_draining_by_follower_node(self) -> dict[str, bool]:
         """Return whether each live node with a follower is being drained."""
         draining = self.draining_node_ids
@@ -262,20 +295,23 @@ class FollowerNodeMonitor:
         live = self._live_nodes_by_id
         before = self._is_draining_by_follower_node()
         if any(before.values()) and before != self._draining_at_last_scan:
-            # A dead node may return with its journal, but a draining one will not.
+            # New databases need five followers, and get none on a draining node.
             spare |= len(await self.available_follower_locations(cached=True)) < limits.FOLLOWERS
         new = self._nodes_due_for_disk_scan(
             math.inf if spare or growth.wants_all_useful_nodes else self._clock()
         )
         skipped = tuple(node for node in self._disk_scan_retries if node not in new)
         found = await self._cluster.scan_disks_and_start_followers(
-            self.follower_locations, spare=spare, scope=JournalScanScope(growth, tuple(new), skipped)
+            self.follower_locations,
+            spare=spare,
+            scope=JournalScanScope(growth, tuple(new), skipped, self.restarting_node_ids),
         )
         self._follower_added_at |= {
             site.follower: self._clock()
             for site in found.follower_locations
             if site not in self.follower_locations
         }
+        known = {site.follower for site in self.follower_locations}
         self.follower_locations = found.follower_locations
         self._disk_problems = found.problems
         self._update_nodes_eligible_for_actors()
@@ -303,3 +339,7 @@ class FollowerNodeMonitor:
                 else 2 * last.backoff_seconds
             )
             self._disk_scan_retries[node] = _DiskScanRetry(self._clock() + seconds, seconds)
+        with_journal = {site.node for site in self.follower_locations if site.follower in known}
+        for node in new:
+            if node in self._scanned_nodes and node not in with_journal | self._initial_node_ids:
+                self._absent_by_empty_node[node] = self._absent_follower_nodes()

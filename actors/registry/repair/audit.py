@@ -1,4 +1,4 @@
-"""Checks in the background that followers still hold their databases, and repairs those that hibernate."""
+"""Checks in the background that followers still hold their databases, and has those that hibernate repaired."""
 
 from __future__ import annotations
 
@@ -102,6 +102,8 @@ class FollowerLogAudit:
         self._last_repair_at: dict[str, float] = {}
         self._sets_this_pass: set[frozenset[str]] = set()
         self._sets_last_pass: set[frozenset[str]] = set()
+        self._sets_this_scan: set[frozenset[str]] = set()
+        self._scan_lock = asyncio.Lock()
         self.database_ids_needing_compaction: set[str] = set()
         self.first_scan_done = asyncio.Event()
 
@@ -116,7 +118,12 @@ class FollowerLogAudit:
     def record_database_follower_set(self, members: Members | None) -> None:
         """Record which followers hold a database's log, because the audit may not have reached that database yet."""
         if members is not None:
-            self._sets_this_pass.add(frozenset(member_follower_names(members)))
+            self._record_set(frozenset(member_follower_names(members)))
+
+    def _record_set(self, followers: frozenset[str]) -> None:
+        self._sets_this_pass.add(followers)
+        if self._scan_lock.locked():
+            self._sets_this_scan.add(followers)
 
     def discard_results_for_followers(self, followers: Collection[str]) -> None:
         """Discard the audit results that name any of these followers, which are no longer members of any database."""
@@ -136,7 +143,14 @@ class FollowerLogAudit:
                     pass
 
     async def scan_all_databases(self) -> None:
-        """Check every database's follower logs once, without pauses or repairs, and then set `first_scan_done`."""
+        """Check every database's follower logs once, without pauses or repairs, and discard the older results."""
+        async with self._scan_lock:
+            await self._scan_pages()
+            self._sets_last_pass = set()
+            self._sets_this_pass, self._sets_this_scan = self._sets_this_scan, set()
+        self.first_scan_done.set()
+
+    async def _scan_pages(self) -> None:
         after = ""
         silent = set[str]()
 
@@ -144,7 +158,7 @@ class FollowerLogAudit:
             # a silent follower causes only one timeout
             return None if follower in silent else await self._check_logs(follower, message)
 
-        while not self.first_scan_done.is_set():
+        while True:
             try:
                 entries = await self._fetch_catalogue_page(after, DATABASES_PER_AUDIT_PAGE)
             except Error:
@@ -154,9 +168,8 @@ class FollowerLogAudit:
             silent.update(one for one, lost in found.items() if lost is None)
             self._record_followers_holding_logs(entries, found)
             if len(entries) < DATABASES_PER_AUDIT_PAGE:
-                self.first_scan_done.set()
-            else:
-                after = entries[-1].name
+                return
+            after = entries[-1].name
 
     def _record_followers_holding_logs(
         self, entries: Sequence[DatabaseEntry], found: Mapping[str, set[str] | None]
@@ -164,7 +177,7 @@ class FollowerLogAudit:
         for entry in entries:
             if members := member_follower_names(entry.members):
                 held = (one for one in members if entry.database_id not in (found[one] or ()))
-                self._sets_this_pass.add(frozenset(held))
+                self._record_set(frozenset(held))
 
     async def audit_next_page(self) -> bool:
         """Check that followers hold the logs of the next page of databases, and repair the hibernating ones.

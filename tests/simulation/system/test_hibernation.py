@@ -49,7 +49,7 @@ def test_repair_wakes_few_databases_at_a_time() -> None:
         names = [f"shop{number}" for number in range(3 * len(system.nodes))]
 
         def awake() -> int:
-            return sum(primary_actor_name(name) in system.actors for name in names)
+            return sum(system.find(primary_actor_name(name)) is not None for name in names)
 
         async def use() -> None:
             entries = [await driver.entry(name) for name in names]

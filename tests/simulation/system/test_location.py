@@ -67,7 +67,7 @@ def test_a_move_and_both_changes_of_durability_fail_no_query(run):
         await under_load(database, database.move("apac"))
         assert (follower_regions(system), primary_node(system).region) == (["apac"] * 5, "apac")
         assert (await database.prepare("SELECT 1").run()).meta.served_by_region == "apac"
-        assert await driver.peers.registry_proxy().find_followers_sharing_nodes() == {}
+        assert not (await driver.peers.registry_proxy().repair_followers("id", "", "")).total
         assert not (await driver.peers.registry_proxy().overview()).followers_share_nodes
         with warnings.catch_warnings(action="error"):
             await under_load(database, database.set_durability("multi-region"))

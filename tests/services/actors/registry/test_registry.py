@@ -357,7 +357,6 @@ def test_followers_of_what_began_on_one_node_move_to_those_that_came_later(tmp_p
         await world.registry("another").ready()
         await world.now.create("a", "", "enam", "auto")
         assert (await world.now.overview()).tolerated_node_losses == 0
-        assert await world.now.find_followers_sharing_nodes() == {}
         for number in (6, 7):
             world.system.start_follower(number)
         world.cluster.alive += [Node(str(number), "weur") for number in (5, 6, 7)]
@@ -368,10 +367,9 @@ def test_followers_of_what_began_on_one_node_move_to_those_that_came_later(tmp_p
 
         await until(has_room)
         leave = ("follower:4", "follower:3", "follower:2")
-        assert await world.now.find_followers_sharing_nodes() == {"a": leave, "_registry": leave}
         came = [await world.now.replace_follower(one) for one in leave]
         assert sorted(came) == ["follower:5", "follower:6", "follower:7"]
-        assert await world.now.find_followers_sharing_nodes() == {"a": leave}
+        assert await has_room(), "the database has not moved yet"
 
     run(tmp_path, case)
 

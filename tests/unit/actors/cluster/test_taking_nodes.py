@@ -50,6 +50,7 @@ class Cluster:
         monkeypatch.setattr(nodes, "live_nodes", lambda: [*self.alive.values()])
         monkeypatch.setattr(nodes, "scan_data_directories", self._holdings)
         self.metadata = {}
+        self.drain_requests = []
         monkeypatch.setattr(nodes, "store_system_metadata", self._keep)
         monkeypatch.setattr(nodes, "store_system_metadata_via_followers", self._store)
         monkeypatch.setattr(nodes, "load_registry_start_args", lambda: self.plan)
@@ -101,6 +102,9 @@ class Cluster:
 
     async def live_nodes(self):
         return nodes.live_nodes()
+
+    async def set_node_drain_requested(self, node, is_requested):
+        self.drain_requests.append(node)
 
     async def start_followers(self, sites):
         pass
@@ -268,6 +272,42 @@ def test_journal_of_a_draining_node_is_found_after_a_quick_restart(monkeypatch):
     cluster.lose("w0")
     cluster.wait(EXTRA_FOLLOWER_START_DELAY_SECONDS)
     assert cluster.followers["again"] == 1
+
+
+def test_restarted_node_gets_its_follower_while_ray_still_lists_its_former_id(monkeypatch):
+    cluster = Cluster(monkeypatch, workers(5, storage_opt_in_label=True))
+    cluster.surveyor.restarting_node_ids = ("w0",)
+    cluster.drain("w0")
+    cluster.journals["again"] = {0}
+    cluster.add("again", storage_opt_in_label=True)
+    assert (cluster.running["follower:0"], cluster.followers["again"]) == ("again", 1)
+    cluster.lose("w0")
+    assert cluster.drain_requests == []
+
+
+@pytest.mark.parametrize("label", [True, None])
+def test_empty_node_supersedes_a_silent_one_once_ray_declares_that_dead(monkeypatch, label):
+    cluster = Cluster(monkeypatch, workers(5, storage_opt_in_label=label))
+    cluster.broken.add("w0")
+    cluster.add("empty", storage_opt_in_label=label)
+    assert cluster.drain_requests == []
+    cluster.lose("w0", "w1")
+    cluster.wait(20)
+    assert cluster.drain_requests == ["w0"]
+
+
+def test_node_that_was_there_before_supersedes_no_node(monkeypatch):
+    cluster = Cluster(monkeypatch, workers(6))
+    del cluster.alive["w0"]
+    cluster.restart_registry()
+    assert (cluster.followers["w5"], cluster.drain_requests) == (1, [])
+
+
+def test_third_node_gets_enough_followers_to_tolerate_the_loss_of_the_first(monkeypatch):
+    cluster = Cluster(monkeypatch, workers(1, storage_opt_in_label=True))
+    cluster.add("second", storage_opt_in_label=True)
+    cluster.add("third", storage_opt_in_label=True)
+    assert sorted(cluster.followers.values()) == [1, 2, 5]
 
 
 def test_substitute_and_named_region_take_a_node(monkeypatch):

@@ -1,0 +1,382 @@
+"""Gives every database five working followers, on as many nodes as possible (docs/reference/nodes.md).
+
+Each pass derives its work from the catalogue and the followers' locations, so a new registry continues it. The
+primaries make the changes, as ordinary membership changes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import Counter
+from collections.abc import AsyncGenerator, Collection, Sequence
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+from raylite.actors.primary.primary import Primary
+from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
+from raylite.actors.registry.catalogue.primary import CataloguePrimary
+from raylite.actors.registry.followers.bootstrap import LogBootstrapper
+from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
+from raylite.actors.registry.lifecycle.hibernation import MIN_IDLE_SECONDS_BEFORE_EVICTION, Hibernator
+from raylite.actors.registry.lifecycle.waking import DatabaseWaker
+from raylite.actors.registry.repair.audit import FollowerLogAudit
+from raylite.actors.registry.repair.requests import RepairRequest, RepairRequests
+from raylite.actors.service.service import ActorService
+from raylite.policies.backoff import Backoff
+from raylite.policies.placement.followers import plan_spreading_swaps
+from raylite.policies.placement.location import sites_in
+from raylite.protocol import limits
+from raylite.protocol.catalogue import DatabaseEntry
+from raylite.protocol.errors import DatabaseNotFound, Error, InvalidName, Unreachable
+from raylite.protocol.status import FollowerRepairProgress
+from raylite.protocol.system import (
+    REGISTRY_ACTOR_NAME,
+    REGISTRY_DATABASE_NAME,
+    FollowerLocation,
+    primary_actor_name,
+)
+from raylite.runtime.platform import machine
+from raylite.runtime.platform.machine import boottime
+from raylite.runtime.ports.cluster import Cluster
+
+_DATABASES_PER_CATALOGUE_READ: Final = 256
+_REPLACEMENT_WAIT_SECONDS: Final = 3 * limits.ACTOR_CALL_TIMEOUT_SECONDS
+"""Time to wait for a primary to replace one follower. After that the primary continues, and is asked again later."""
+_WAIT_FOR_PRIMARY_MOVES_SECONDS: Final = 10.0
+"""Maximum time that a pass waits for primaries to leave draining nodes. One large database must not delay the rest."""
+_REHIBERNATE_AFTER_REPLACEMENT_SECONDS: Final = 3.0
+"""Time after which a database that was woken for a replacement, and is still not idle, counts as in use."""
+_PASS_INTERVAL_SECONDS: Final = 300.0
+"""Pause between two passes while the followers stay the same."""
+_RETRY_BACKOFF: Final = Backoff(1.0, 30.0)
+
+_Swaps = Sequence[tuple[str, str]]
+"""Pairs of a member and its replacement. The replacement "" leaves the choice to the placement policy."""
+
+
+class _Goal(NamedTuple):
+    """The inputs of a pass. The pass starts again when they change."""
+
+    available: tuple[FollowerLocation, ...]
+    draining: tuple[str, ...]
+    requests: tuple[RepairRequest, ...]
+
+    @property
+    def replacements(self) -> dict[str, str]:
+        """The followers that must leave every database, each with its replacement or ""."""
+        requested = {one.follower: one.other for one in self.requests if one.follower}
+        return dict.fromkeys(self.draining, "") | requested
+
+
+@dataclass
+class _Pass:
+    """One pass over the databases.
+
+    Attributes:
+        responding: The followers that responded. A database is spread only if all its members did.
+        targets: The followers to which databases may be spread.
+        error: The first failure, and `problem` its description.
+        is_waiting: Whether a follower is still starting or catching up.
+    """
+
+    goal: _Goal
+    responding: list[FollowerLocation] = field(default_factory=list)
+    targets: set[str] = field(default_factory=set)
+    error: Error | None = None
+    problem: str = ""
+    is_waiting: bool = False
+
+
+class FollowerReconciler:
+    """Replaces followers that drain or that an operator names, and spreads those that share a node.
+
+    It also performs the repairs that `FollowerLogAudit` finds, so that one limit covers all of them.
+
+    Attributes:
+        last_error_message: Why the last pass did not finish, or "".
+    """
+
+    def __init__(
+        self,
+        primary: CataloguePrimary,
+        databases: DatabaseEntryStore,
+        surveyor: FollowerNodeMonitor,
+        bootstrapper: LogBootstrapper,
+        waker: DatabaseWaker,
+        hibernator: Hibernator,
+        audit: FollowerLogAudit,
+        cluster: Cluster,
+    ) -> None:
+        self._catalogue_primary = primary
+        self._databases = databases
+        self._node_monitor = surveyor
+        self._bootstrapper = bootstrapper
+        self._waker = waker
+        self._hibernator = hibernator
+        self._log_audit = audit
+        self._cluster = cluster
+        self._requests = RepairRequests()
+        self._draining: tuple[str, ...] = ()
+        self._replaced_by_operator: set[FollowerLocation] = set()
+        self._wakeup = asyncio.Event()
+        self._running_repairs = 0
+        self._slot_queue = asyncio.Lock()
+        self._slot_freed = asyncio.Event()
+        self._has_changed_members = False
+        self.last_error_message = ""
+
+    async def count_databases_using_followers(self, followers: Collection[str]) -> int:
+        """Return the number of databases, including the catalogue, in which one of the followers is still a member."""
+        in_catalogue = any(one.follower in followers for one in self._catalogue_primary.members.all_members)
+        return in_catalogue + await self._databases.catalogue.count_databases_using_followers(followers)
+
+    def set_draining_followers(self, followers: Collection[str]) -> None:
+        """Set the followers that must leave all databases because of a drain."""
+        self._draining = tuple(followers)
+        self._wakeup.set()
+
+    async def hurry(self, request_id: str, follower: str, other: str) -> FollowerRepairProgress:
+        """Start or poll an operator's request. See `RegistryMethods.repair_followers`."""
+        if request_id not in self._requests:
+            sites = [site for site in self._node_monitor.follower_locations if site.follower == follower]
+            if not follower:
+                self._replaced_by_operator.clear()
+            elif not (sites or await self.count_databases_using_followers((follower,))):
+                if not self._node_monitor.has_scanned_disks:
+                    raise Unreachable("the registry", "it is still looking for followers")
+                raise InvalidName(
+                    follower, "there is no such follower (`raylite status` lists the followers)"
+                )
+            self._requests.add(request_id, follower, other)
+            self._replaced_by_operator.update(sites)  # spreading must not undo the operator's choice
+            self._wakeup.set()
+        return await self._requests.poll(request_id)
+
+    async def max_concurrent_repairs(self) -> int:
+        """Return the number of databases whose followers may change at a time."""
+        nodes = await self._node_monitor.nodes_eligible_for_actors(cached=True)
+        return limits.MAX_DBS_WOKEN_FOR_REPAIR_PER_NODE * max(1, len(nodes))
+
+    async def repair_hibernating_database(self, entry: DatabaseEntry, gone: str) -> None:
+        """Wake a database, so that its primary refills the followers that have lost its log.
+
+        `gone` names a follower to replace, or is "".
+        """
+        idle_seconds = MIN_IDLE_SECONDS_BEFORE_EVICTION if gone else limits.MIN_AWAKE_BEFORE_HIBERNATE_SECONDS
+        async with (
+            self._repair_slot(),
+            self._awake_primary(entry, idle_seconds, limits.REHIBERNATE_AFTER_REPAIR_SECONDS) as primary,
+        ):
+            if gone:
+                with contextlib.suppress(TimeoutError):
+                    await self._swap_followers(entry.name, primary, [(gone, "")])
+
+    async def run(self, primaries_have_moved: asyncio.Event) -> None:
+        """Make a pass whenever the followers change or a pass has left work, until cancelled."""
+        goal: _Goal | None = None
+        due_at = 0.0
+        attempts = 0
+        while True:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(limits.REGISTRY_MAINTENANCE_INTERVAL_SECONDS):
+                    await self._wakeup.wait()
+            self._wakeup.clear()
+            if not self._node_monitor.has_scanned_disks:
+                continue
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(_WAIT_FOR_PRIMARY_MOVES_SECONDS):
+                    await primaries_have_moved.wait()
+            with contextlib.suppress(Error):  # Ray has not listed the nodes yet
+                if goal != (goal := await self._current_goal()):
+                    attempts = 0
+                elif boottime() < due_at:
+                    continue
+                if await self._make_pass(goal):
+                    attempts = 0
+                    due_at = boottime() + _PASS_INTERVAL_SECONDS
+                else:
+                    chance = machine.current_machine.random()
+                    due_at = boottime() + _RETRY_BACKOFF.delay_seconds(attempts, chance)
+                    attempts += 1
+
+    async def _current_goal(self) -> _Goal:
+        available = await self._node_monitor.available_follower_locations(cached=True)
+        return _Goal(available, self._draining, self._requests.pending())
+
+    async def _make_pass(self, goal: _Goal) -> bool:
+        """Reconcile every database once, and answer the goal's requests. Return whether no work is left."""
+        work = _Pass(goal)
+        crowded = _followers_that_could_spread(goal.available)
+        try:
+            if goal.draining and len(goal.available) < limits.FOLLOWERS:
+                # Without replacements, every database would be woken in vain.
+                await self._node_monitor.start_spare_followers()
+                raise Unreachable(
+                    "waiting for followers to start",
+                    f"the other nodes have {len(goal.available)} of {limits.FOLLOWERS}",
+                )
+            if crowded:
+                await asyncio.gather(*(self._probe(site, work) for site in goal.available))
+            if followers := [*goal.replacements, *crowded]:
+                await self._reconcile_databases_using(followers, work)
+        except Error as error:
+            work.error, work.problem = error, error.summary
+        if goal != await self._current_goal():
+            self._wakeup.set()
+            return False
+        self.last_error_message = work.problem
+        has_changed, self._has_changed_members = self._has_changed_members, False
+        if has_changed:  # the reported fault tolerance comes from the audit
+            await self._log_audit.scan_all_databases()
+        if work.error or not work.is_waiting:
+            for request in goal.requests:
+                request.finish(work.error)
+        lacks_targets = crowded and len(work.targets) < len({*goal.available} - self._replaced_by_operator)
+        return not (work.error or work.is_waiting or has_changed or lacks_targets or goal.draining)
+
+    async def _probe(self, site: FollowerLocation, work: _Pass) -> None:
+        seconds = limits.ACTOR_STATUS_TIMEOUT_SECONDS
+        try:
+            status = await self._cluster.actor_proxy(ActorService, site.follower, seconds=seconds).status()
+        except Error:
+            work.is_waiting |= self._node_monitor.is_recently_added_follower(site.follower)
+            return
+        work.responding.append(site)
+        if not status.problems and site not in self._replaced_by_operator:
+            work.targets.add(site.follower)
+
+    async def _reconcile_databases_using(self, followers: Collection[str], work: _Pass) -> None:
+        """Reconcile the catalogue and the awake databases first, because only they have writes to lose."""
+        await self._node_monitor.live_nodes()  # without Ray's head, a woken database would stay awake
+        awake = dict(self._databases.awake_databases.entries_by_name)
+        await self._reconcile_batch([None, *awake.values()], work)
+        after = ""
+        while work.goal == await self._current_goal() and (
+            page := await self._databases.catalogue.list_databases_using_followers(
+                followers, after, _DATABASES_PER_CATALOGUE_READ
+            )
+        ):
+            after = page[-1].name
+            await self._reconcile_batch([one for one in page if one.name not in awake], work)
+
+    async def _reconcile_batch(self, entries: Sequence[DatabaseEntry | None], work: _Pass) -> None:
+        """Reconcile some databases concurrently. None stands for the catalogue."""
+        planned: list[tuple[DatabaseEntry | None, _Swaps]] = []
+        for entry in entries:
+            if swaps := await self._plan_swaps(entry, work):
+                planned.append((entry, swaps))
+            await asyncio.sleep(0)  # the catalogue's primary shares this event loop
+        self._requests.databases_left = len(planned)
+        await asyncio.gather(*(self._reconcile_database(*one, work) for one in planned))
+
+    async def _plan_swaps(self, entry: DatabaseEntry | None, work: _Pass) -> _Swaps:
+        catalogue = self._catalogue_primary
+        members = (entry or catalogue).members
+        names = [one.follower for one in members.all_members] if members else []
+        swaps = [pair for pair in work.goal.replacements.items() if pair[0] in names]
+        if swaps or not members or members.incoming or (entry and entry.moving_to):
+            return swaps
+        within = await self._bootstrapper.follower_regions(entry) if entry else ()
+        usable = (site for site in work.responding if site.follower in work.targets or site.follower in names)
+        database = entry or catalogue.config
+        return plan_spreading_swaps(
+            database.database_id, sites_in(usable, within), names, database.region, catalogue.settings.regions
+        )
+
+    async def _reconcile_database(self, entry: DatabaseEntry | None, swaps: _Swaps, work: _Pass) -> None:
+        name = entry.name if entry else REGISTRY_DATABASE_NAME
+        try:
+            async with self._repair_slot():
+                if work.goal != await self._current_goal():
+                    return
+                async with self._awake_primary(
+                    entry, MIN_IDLE_SECONDS_BEFORE_EVICTION, _REHIBERNATE_AFTER_REPLACEMENT_SECONDS
+                ) as primary:
+                    if swaps[0][0] not in work.goal.replacements:
+                        await _check_has_no_conflict(primary)
+                    await self._swap_followers(name, primary, swaps)
+        except DatabaseNotFound:
+            return
+        except TimeoutError:
+            work.is_waiting = True
+            work.problem = work.problem or f"database {name!r} is still replacing a follower"
+        except Error as error:
+            if work.error is None:
+                work.error = error
+                work.problem = f"could not replace a follower of database {name!r}: {error.summary}"
+                self.last_error_message = work.problem
+        finally:
+            self._requests.databases_left -= 1
+
+    async def _swap_followers(self, name: str, primary: Primary, swaps: _Swaps) -> None:
+        """Have a primary replace its followers one by one. Raise `TimeoutError` if a replacement takes long."""
+        for leaving, joining in swaps:
+            async with asyncio.timeout(_REPLACEMENT_WAIT_SECONDS):
+                if newcomer := await primary.replace_follower(leaving, joining):
+                    self._requests.record_replacement(name, leaving, newcomer)
+            self._has_changed_members = True
+        await (self._catalogue_primary if name == REGISTRY_DATABASE_NAME else primary).report_membership()
+
+    @contextlib.asynccontextmanager
+    async def _repair_slot(self) -> AsyncGenerator[None]:
+        """Act as a semaphore whose size follows the number of nodes."""
+        async with self._slot_queue:
+            limit = await self.max_concurrent_repairs()
+            while self._running_repairs >= limit:
+                self._slot_freed.clear()
+                await self._slot_freed.wait()
+            self._running_repairs += 1
+        try:
+            yield
+        finally:
+            self._running_repairs -= 1
+            self._slot_freed.set()
+
+    @contextlib.asynccontextmanager
+    async def _awake_primary(
+        self, entry: DatabaseEntry | None, idle_seconds: float, rehibernate_seconds: float
+    ) -> AsyncGenerator[Primary]:
+        """Yield a database's primary.
+
+        A database that had to be woken hibernates again, because one lost disk can affect thousands. It stays awake
+        unless it has been idle for `idle_seconds` within `rehibernate_seconds`.
+        """
+        seconds = _REPLACEMENT_WAIT_SECONDS + limits.ACTOR_CALL_TIMEOUT_SECONDS
+        if entry is None:
+            yield self._cluster.actor_proxy(Primary, REGISTRY_ACTOR_NAME, seconds=seconds)
+            return
+        was_awake = self._databases.find_active_database(entry.name) is not None
+        woken = await self._waker.wake(entry.name, briefly=True)
+        if woken.database_id != entry.database_id:
+            raise DatabaseNotFound(entry.name)
+        failure: Error | None = None
+        try:
+            yield self._cluster.actor_proxy(
+                Primary, primary_actor_name(entry.name), host=woken.primary_host_actor, seconds=seconds
+            )
+        except Error as error:
+            failure = error
+        until = boottime() + (0.0 if was_awake else rehibernate_seconds)
+        while boottime() < until and (now := self._databases.awake_databases.find_by_id(entry.database_id)):
+            with contextlib.suppress(Error):
+                if await self._hibernator.hibernate(now, idle_seconds, compacts=True):
+                    break
+            await asyncio.sleep(max(MIN_IDLE_SECONDS_BEFORE_EVICTION, idle_seconds / 4))
+        if failure is not None:
+            raise failure
+
+
+def _followers_that_could_spread(available: Sequence[FollowerLocation]) -> list[str]:
+    """Return the followers that share a node, unless no database can have an unused follower on another node."""
+    counts = Counter(site.node for site in available)
+    has_choice = len(counts) > 1 and len(available) > limits.FOLLOWERS
+    return [site.follower for site in available if has_choice and counts[site.node] > 1]
+
+
+async def _check_has_no_conflict(primary: Primary) -> None:
+    """Raise `Unreachable` if the primary reports data loss. A member may then have the only copy of some writes."""
+    await primary.wait_until_started()
+    for problem in (await primary.status()).problems:
+        if problem.startswith("data loss"):
+            raise Unreachable("cannot spread the followers", problem)
