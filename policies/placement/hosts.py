@@ -31,6 +31,10 @@ class HostActorOccupancy(msgspec.Struct, frozen=True):
     primary_and_replica_count: int
     max_primaries_and_replicas: int
 
+    @property
+    def has_room(self) -> bool:
+        return self.primary_and_replica_count < self.max_primaries_and_replicas
+
 
 def effective_placement_mode(placement: str, config: Config) -> PlacementMode:
     """Return the mode that decides whether a database gets its own Ray actors or shares host actors.
@@ -51,15 +55,21 @@ def max_databases_with_own_actors(config: Config, nodes: int) -> int:
 def choose_host_actor(hosts: Sequence[HostActorOccupancy], node: str = "") -> str:
     """Return the name of the host actor that should run a primary or replica, or "" if all are full.
 
-    Of those with room, the ones on `node`, which has the database's files, come first. Ties go to the one
-    that runs the fewest primaries and replicas.
+    Of those with room, the ones on `node`, which has the database's files, come first. Ties go to the node,
+    and then to the host actor, that runs the fewest primaries and replicas.
     """
-    with_free_slot = [
-        host for host in hosts if host.primary_and_replica_count < host.max_primaries_and_replicas
-    ]
+    with_free_slot = [host for host in hosts if host.has_room]
+    on_node: Counter[str] = Counter()
+    for host in hosts:
+        on_node[host.node] += host.primary_and_replica_count
     best = min(
         with_free_slot,
-        key=lambda host: (bool(node) and host.node != node, host.primary_and_replica_count, host.name),
+        key=lambda host: (
+            bool(node) and host.node != node,
+            on_node[host.node],
+            host.primary_and_replica_count,
+            host.name,
+        ),
         default=None,
     )
     return best.name if best else ""
@@ -71,9 +81,7 @@ def choose_host_for_waking_database(hosts: Sequence[HostActorOccupancy], node: s
     A host actor on `node`, which has the database's files, is preferred unless it runs many more primaries
     and replicas than the least loaded one. That exception lets a newly added node get databases too.
     """
-    with_free_slot = [
-        host for host in hosts if host.primary_and_replica_count < host.max_primaries_and_replicas
-    ]
+    with_free_slot = [host for host in hosts if host.has_room]
     fewest = min((host.primary_and_replica_count for host in with_free_slot), default=0)
     return choose_host_actor(
         [

@@ -33,6 +33,11 @@ def test_further_host_starts_ahead_for_primaries_only():
     )
 
 
+def test_node_with_two_hosts_gets_no_more_guests_than_another():
+    hosts = [HostActorOccupancy(*one, 100) for one in (("a", "1", 5), ("b", "1", 5), ("c", "2", 8))]
+    assert choose_host_actor(hosts) == "c"
+
+
 def test_hosts_and_guests_spread():
     hosts = [
         HostActorOccupancy("a", "1", 5, 8),
