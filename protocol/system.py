@@ -284,4 +284,5 @@ def replica_actor_name(database: str, region: str) -> str:
 REGISTRY_ACTOR_NAME = "registry"
 REGISTRY_DATABASE_NAME = "_registry"
 ROUTING_ACTOR_NAME = "routing"
+STANDBY_ACTOR_NAME = "standby"
 RAY_NAMESPACE = "raylite"

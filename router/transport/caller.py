@@ -62,6 +62,7 @@ class ClientTransport:
         self._routing_table = routing
         self._replica_starter = ReplicaStartRequester(peers.call)
         self._connection_pool = ConnectionPool(settings, region, peers, self._route_cache.round_trip_samples)
+        routing.departure_listeners.append(self._connection_pool.drop_if_silent)
         self._local_replicas = LocalReplicaReaders(settings, routing, region, peers.call)
         # Bound here, which saves a call in every in-process read.
         self.local_replica_file = self._local_replicas.get

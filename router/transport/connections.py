@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import os
 from functools import cached_property, partial
+from typing import Final
 
 from raylite.protocol import limits
-from raylite.protocol.errors import Error, Unreachable
+from raylite.protocol.errors import Error, NoReply, Unreachable
 from raylite.protocol.system import Settings
 from raylite.router.transport.blocking_pool import BlockingConnectionPool, BorrowedConnection
 from raylite.router.transport.channels import HostedActorConnection, MultiplexedChannelCache
@@ -25,6 +26,9 @@ from raylite.runtime.stream.server import (
     simulated_region_delay,
 )
 from raylite.runtime.stream.socket_pool import MultiplexedSocketPool
+
+_DEPARTED_PING_SECONDS: Final = 0.2
+"""Time in which an actor that has reportedly left must respond to keep its connection."""
 
 
 class ConnectionPool:
@@ -47,6 +51,7 @@ class ConnectionPool:
         self._region_delay = simulated_region_delay(settings)
         self._tls_contexts = tls_from_environment(os.environ)
         self._dial_tasks: dict[str, asyncio.Task[Connection]] = {}
+        self._dial_deadlines: dict[str, asyncio.Timeout] = {}
         self._unshared: dict[str, Connection] = {}
         self._ping_tasks: set[asyncio.Task[None]] = set()
         self._blocking_pools: dict[str, BlockingConnectionPool] = {}
@@ -101,7 +106,34 @@ class ConnectionPool:
         if not dial.cancelled():
             dial.exception()  # retrieve it, because every waiter may have timed out
 
+    def drop_if_silent(self, actor: str) -> None:
+        """Stop waiting for an actor that has moved. A machine that loses power closes no connection."""
+
+        async def check(connection: Connection) -> None:
+            try:
+                await connection.ping(_DEPARTED_PING_SECONDS)
+            except NoReply:
+                connection.close("the actor does not respond, and has moved")
+            except Error:
+                return  # the actor is closing the connection in an orderly way
+
+        if (deadline := self._dial_deadlines.pop(actor, None)) is not None:
+            deadline.reschedule(0)
+        if (connection := self.get_if_open(actor)) is not None:
+            task = asyncio.create_task(check(connection))
+            self._ping_tasks.add(task)
+            task.add_done_callback(self._ping_tasks.discard)
+
     async def _dial(self, actor: str) -> Connection:
+        try:
+            async with asyncio.timeout(None) as self._dial_deadlines[actor]:
+                return await self._connect(actor)
+        except TimeoutError:
+            raise Unreachable(actor, "the actor has moved") from None
+        finally:
+            self._dial_deadlines.pop(actor, None)
+
+    async def _connect(self, actor: str) -> Connection:
         if host := self._actor_client.cached_host_of_actor(actor):
             return await self._open_channel_on_shared_socket(
                 actor, await self._host_actor_socket_pool.socket_to_process(host)
@@ -138,6 +170,9 @@ class ConnectionPool:
             raise Unreachable(
                 actor, "the actor accepted the connection but did not respond to a ping"
             ) from error
+        except asyncio.CancelledError:
+            connection.close()
+            raise
         self._unshared[actor] = connection
         self._blocking_pools[actor] = BlockingConnectionPool(
             partial(

@@ -112,7 +112,7 @@ def build_routing_candidates(
     def candidate(one: ActorPlacement) -> Candidate:
         known = health.get(one.actor) or actor_health_until_first_report(entry, one)
         measured = round_trips_ms.get(one.host_actor, round_trips_ms.get(one.actor))
-        alive = known.alive and one.host_actor not in silent_hosts
+        alive = known.alive and (one.host_actor or one.actor) not in silent_hosts
         return Candidate(one.actor, one.region, measured, known.lag_ms, alive, one == entry.primary)
 
     return tuple(candidate(one) for one in replicas_and_primary(entry))

@@ -12,7 +12,7 @@ import contextlib
 import math
 import warnings
 from collections import OrderedDict, deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final, cast
 
 import cloudpickle
@@ -86,7 +86,8 @@ class RoutingTableWatcher:
     Attributes:
         route_records_by_name: The records by database name. Any thread may look one up.
         routing_policy: The routing policy.
-        unresponsive_hosts: The host actors that do not respond to the routing actor.
+        unresponsive_hosts: The host actors and dedicated replicas that clients should avoid.
+        departure_listeners: Called with the name of a primary or replica that has moved, or whose node has failed.
         route_change_listeners: Called with a database's name after its record has changed, and with None
             after a change that affects all databases.
     """
@@ -99,6 +100,7 @@ class RoutingTableWatcher:
         self.routing_policy: RoutingPolicy = Nearest(settings.regions)
         self.unresponsive_hosts: frozenset[str] = frozenset()
         self.route_change_listeners: list[Callable[[str | None], None]] = []
+        self.departure_listeners: list[Callable[[str], None]] = []
         self._pickled_policy = b""
         self._records_by_id: dict[str, CachedRouteState] = {}
         self._recently_used: deque[str] = deque()
@@ -117,6 +119,7 @@ class RoutingTableWatcher:
                 self._subscription.poll_route_changes_forever(),
                 self._subscription.send_subscription_updates(),
                 self._resolve_route_conflicts(),
+                *(() if settings.simulated_region_names else (peers.standby.follow(),)),
             )
         }
 
@@ -232,12 +235,22 @@ class RoutingTableWatcher:
         if route != record.route:
             if record.route is not None and self._records_by_id.get(record.route.database_id) is record:
                 del self._records_by_id[record.route.database_id]
+            if record.route is not None and route is not None:
+                current = replicas_and_primary(route)
+                self._notify_departures(
+                    one.actor for one in replicas_and_primary(record.route) if one not in current
+                )
             record.route = route
             if route is not None:
                 self._records_by_id[route.database_id] = record
                 self._remember_host_actors_of_route(route)
             _wake_route_change_waiters(record)
         self._notify_route_change_listeners(name)
+
+    def _notify_departures(self, actors: Iterable[str]) -> None:
+        for actor in actors:
+            for listener in self.departure_listeners:
+                listener(actor)
 
     def _remember_host_actors_of_route(self, route: RouteEntry) -> None:
         for copy in replicas_and_primary(route):
@@ -362,6 +375,7 @@ class RoutingTableWatcher:
             )
             self._notify_route_change_listeners(None)
         if changes.unresponsive_hosts != self.unresponsive_hosts:
+            self._notify_departures(sorted(changes.unresponsive_hosts - self.unresponsive_hosts))
             self.unresponsive_hosts = changes.unresponsive_hosts
             self._notify_route_change_listeners(None)
         now = self._loop.time()

@@ -27,6 +27,7 @@ from raylite.runtime.ports.rpc import (
     make_actor_proxy,
     route_calls_through_host,
 )
+from raylite.runtime.ports.standby import StandbyLink
 from raylite.runtime.stream.handshake import Endpoint
 
 ResultT = TypeVar("ResultT")
@@ -52,8 +53,10 @@ class PeerActorClient:
         self, call_process: ActorMethodCaller, is_lookup_slow: Callable[[str], bool] = lambda _: False
     ) -> None:
         self.call_top_level_actor = call_process
+        self.standby = StandbyLink(call_process)
         self._should_look_up = is_lookup_slow
         self._host_by_actor: BoundedStringKeyCache[str] = BoundedStringKeyCache(_MAX_CACHED_ACTOR_LOCATIONS)
+        self._next_guess_at: BoundedStringKeyCache[float] = BoundedStringKeyCache(_MAX_CACHED_ACTOR_LOCATIONS)
         self._actors_to_look_up: dict[str, None] = {}
         self._lookup_batch_task: asyncio.Task[None] | None = None
         self._lookup_lock = asyncio.Lock()
@@ -71,6 +74,8 @@ class PeerActorClient:
 
         The registry is asked for the location only if a primary or replica has moved.
         """
+        if actor in (REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME):
+            return await self.standby.call(actor, method, *arguments, seconds=seconds)
         cached = self.cached_host_of_actor(actor)
         try:
             return await route_calls_through_host(self.call_top_level_actor, cached)(
@@ -139,8 +144,18 @@ class PeerActorClient:
 
         A call that is sent before Ray has noticed the death of an actor's process fails only a second or two later,
         when the next process may be listening already. This method therefore sends further calls meanwhile.
+
+        Without Ray's head, a first call to an actor is impossible. If the actor does not respond at once, the result
+        is therefore the endpoint that the standby last saw. That may be stale, so a prompt retry waits for the actor.
         """
-        return await run_hedged_actor_lookup(partial(self._look_up_endpoint, actor), actor)
+        known = self.standby.notice.endpoints.get(actor)
+        if known is None or boottime() < self._next_guess_at.get(actor, 0.0):
+            return await run_hedged_actor_lookup(partial(self._look_up_endpoint, actor), actor)
+        with contextlib.suppress(TimeoutError, Unreachable):
+            async with asyncio.timeout(limits.ACTOR_LOOKUP_RETRY_SECONDS):
+                return await self.ask_actor_for_endpoint(actor)
+        self._next_guess_at.put(actor, boottime() + 2 * limits.CONNECT_TIMEOUT_SECONDS)
+        return known
 
     async def _look_up_endpoint(self, actor: str) -> Endpoint:
         if self._should_look_up(actor):  # the routing actor has called every primary, replica and host

@@ -36,6 +36,7 @@ from raylite.protocol.replication.log_base import LogBase
 from raylite.protocol.sql.hints import looks_like_read
 from raylite.protocol.system import PrimaryConfig, ReplicaConfig, Settings, primary_or_replica_directory
 from raylite.runtime.ports.actors import RegistryMethodsForActors
+from raylite.runtime.ports.standby import StandbyLink
 from raylite.runtime.stream.connection import Connection
 from raylite.runtime.stream.handshake import Endpoint, Identity
 from raylite.runtime.stream.server import connect
@@ -55,6 +56,7 @@ class LocalSurroundings:
         self.members: dict[str, Members] = {}
         self.resting: list[str] = []
         self.gauges: dict[tuple[str, str], float] = {}
+        self.standby = StandbyLink(lambda actor, *_, seconds: self.endpoint(actor))  # there is none
 
     async def endpoint(self, actor: str) -> Endpoint:
         if actor not in self.services:

@@ -1,0 +1,108 @@
+"""Redirects calls to the standby while it stands in for the registry or the routing actor.
+
+Only Ray's head can give an actor's name to another process. Each client and host therefore keeps a long poll open at
+the standby, which also keeps the standby's handle usable without the head (docs/internals/failover.md).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncGenerator
+from typing import Any, Final
+
+import msgspec
+
+from raylite.policies.backoff import Backoff
+from raylite.protocol import limits
+from raylite.protocol.errors import Error, Unreachable
+from raylite.protocol.system import STANDBY_ACTOR_NAME
+from raylite.runtime.ports.rpc import (
+    ActorMethodCaller,
+    actor_display_name,
+    is_actor_not_running_error,
+    route_calls_through_host,
+)
+from raylite.runtime.stream.handshake import Endpoint
+
+NOTICE_POLL_SECONDS: Final = 5.0
+_POLL_BACKOFF: Final = Backoff(0.25, 3.0)
+_TAKEOVER_REASON: Final = "the actor did not respond, and the standby has taken over"
+_REPEATABLE_METHODS: Final = frozenset(
+    {"ready", "status", "overview", "lookup", "wake", "tokens", "watch", "publish_routing_table"}
+)
+"""Calls that are sent again after a takeover. Any other call fails, because it may have had an effect."""
+
+
+class StandbyNotice(msgspec.Struct, frozen=True):
+    """The actors that the standby stands in for, and where followers, hosts and dedicated actors last listened."""
+
+    version: str = ""
+    stands_in_for: tuple[str, ...] = ()
+    endpoints: dict[str, Endpoint] = {}
+
+
+class StandbyLink:
+    """One process's knowledge of the standby. Any event loop may use it."""
+
+    def __init__(self, call_process: ActorMethodCaller) -> None:
+        self._call = call_process
+        self._pending: dict[asyncio.Timeout, tuple[str, asyncio.AbstractEventLoop]] = {}
+        self.notice = StandbyNotice()
+
+    async def follow(self) -> None:
+        """Keep `notice` current until cancelled."""
+        seconds = NOTICE_POLL_SECONDS + limits.LIVENESS_CHECK_TIMEOUT_SECONDS
+        failures = 0
+        try:
+            while True:
+                try:
+                    self.notice = await self._call(
+                        STANDBY_ACTOR_NAME, "watch", self.notice.version, seconds=seconds
+                    )
+                except Error:
+                    self.notice = StandbyNotice(endpoints=self.notice.endpoints)
+                    await asyncio.sleep(_POLL_BACKOFF.delay_seconds(failures, 1))
+                    failures += 1
+                    continue
+                failures = 0
+                for call, (actor, loop) in self._pending.copy().items():
+                    if actor in self.notice.stands_in_for:
+                        with contextlib.suppress(RuntimeError):  # the caller's loop has closed
+                            loop.call_soon_threadsafe(self._abort, call)
+        finally:
+            self.notice = StandbyNotice()
+
+    async def call(self, actor: str, method: str, /, *arguments: object, seconds: float) -> Any:
+        """Call the registry or the routing actor, or the standby in its place."""
+        call_standby = route_calls_through_host(self._call, STANDBY_ACTOR_NAME)
+        if actor in self.notice.stands_in_for:
+            try:
+                return await call_standby(actor, method, *arguments, seconds=seconds)
+            except Unreachable as error:
+                if error.what != actor or not is_actor_not_running_error(error):
+                    raise
+        try:
+            async with self.fail_at_takeover(actor):
+                return await self._call(actor, method, *arguments, seconds=seconds)
+        except Unreachable as error:
+            if error.reason != _TAKEOVER_REASON or method not in _REPEATABLE_METHODS:
+                raise
+        return await call_standby(actor, method, *arguments, seconds=seconds)
+
+    @contextlib.asynccontextmanager
+    async def fail_at_takeover(self, actor: str) -> AsyncGenerator[None]:
+        """Cancel the block and raise `Unreachable` if the standby takes over from `actor`."""
+        try:
+            async with asyncio.timeout(None) as call:
+                self._pending[call] = actor, asyncio.get_running_loop()
+                try:
+                    yield
+                finally:
+                    self._pending.pop(call, None)
+        except TimeoutError:
+            raise Unreachable(actor_display_name(actor), _TAKEOVER_REASON) from None
+
+    def _abort(self, call: asyncio.Timeout) -> None:
+        if self._pending.pop(call, None):
+            call.reschedule(0)
