@@ -39,9 +39,11 @@ from raylite.protocol.errors import Error, Unreachable
 from raylite.protocol.gateways import GatewayOptions
 from raylite.protocol.hosting import HOST_ACTOR_NAME_PREFIX, HostGroup
 from raylite.protocol.quorum import Members
+from raylite.protocol.rebuilt import RecoveryPoint
 from raylite.protocol.system import (
     REGISTRY_ACTOR_NAME,
     ROUTING_ACTOR_NAME,
+    STANDBY_ACTOR_NAME,
     FollowerLocation,
     Node,
     PrimaryConfig,
@@ -99,6 +101,13 @@ class RayCluster:
             )
         )
         await self._start_actor(Host, name, options, name, region)
+
+    async def start_standby(self, config: PrimaryConfig, rebuilt: RecoveryPoint | None, node: str) -> None:
+        from raylite.actors.registry.standby import Standby
+
+        await self._start_actor(
+            Standby, STANDBY_ACTOR_NAME, options_pinned_to_node(node), config, rebuilt, self
+        )
 
     async def start_primary(
         self, config: PrimaryConfig, avoid: str = "", *, strictly: bool = False, node: str = ""

@@ -27,8 +27,8 @@ from raylite.protocol.hosting import (
 from raylite.runtime.platform import log, machine
 from raylite.runtime.platform.machine import boottime
 
-MAX_CONCURRENT_PRIORITY_STARTS: Final = 16
-"""The most guests that a restarted host opens at a time for waiting clients."""
+MAX_CONCURRENT_PRIORITY_STARTS: Final = 64
+"""The most guests that a host opens at a time for waiting clients."""
 MAX_CONCURRENT_BACKGROUND_STARTS: Final = 2
 """The most guests that a restarted host opens at a time while no client waits for them.
 
@@ -179,8 +179,10 @@ class HostedActorSupervisor:
             (self._background_queue if known is None else self._priority_queue)[guest] = None
         elif name in self._stopping_guests:
             self._priority_queue[guest] = None
-        else:  # the registry limits how many databases wake at a time
+        elif len(self._opening_guests) < MAX_CONCURRENT_PRIORITY_STARTS:
             self._start_guest(guest)
+        else:  # a failover brings hundreds, and a client's first attempt to connect gives its guest priority
+            self._background_queue[guest] = None
 
     def _needs_restart(self, guest: HostedActor, change: HostActorAssignments) -> bool:
         # A primary stops serving for its hibernation. Only a message about this very guest revokes that, or a new

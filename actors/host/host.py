@@ -75,6 +75,8 @@ class Host(ActorService):
         self.spawn(self._follower_monitor.run())
         self.spawn(self._refresh_statuses_periodically())
         self.spawn(self._release_memory_periodically())
+        if not settings.simulated_region_names:
+            self.spawn(environment.actor_client.standby.follow())
 
     async def apply_guest_assignments(self, change: HostActorAssignments) -> None:
         """Start and stop hosted primaries and replicas as the registry says.

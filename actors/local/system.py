@@ -39,6 +39,7 @@ from raylite.protocol.errors import Error, NotAllowed, Unreachable
 from raylite.protocol.gateways import GatewayOptions
 from raylite.protocol.hosting import HOST_ACTOR_NAME_PREFIX
 from raylite.protocol.quorum import Member, Members
+from raylite.protocol.rebuilt import RecoveryPoint
 from raylite.protocol.regions import Regions
 from raylite.protocol.replication import messages as m
 from raylite.protocol.system import (
@@ -374,6 +375,9 @@ class _LocalCluster:
         self._system.start_actor(
             name, lambda environment: Host(name, region, self._settings, environment, descriptors)
         )
+
+    async def start_standby(self, config: PrimaryConfig, rebuilt: RecoveryPoint | None, node: str) -> None:
+        raise Unreachable("the standby", "a local system has no second node")
 
     async def host_names(self) -> Sequence[str]:
         return self._system.host_actor_names

@@ -21,6 +21,9 @@ from raylite.actors.registry.catalogue.primary import CataloguePrimary
 from raylite.actors.registry.catalogue.tokens import TokenStore
 from raylite.actors.registry.draining.draining import DrainCoordinator
 from raylite.actors.registry.draining.evacuation import NodeEvacuator
+from raylite.actors.registry.failover.failover import Failover
+from raylite.actors.registry.failover.spreading import GuestSpreader
+from raylite.actors.registry.failover.standby_keeper import StandbyKeeper
 from raylite.actors.registry.followers.bootstrap import LogBootstrapper
 from raylite.actors.registry.followers.calls import FollowerClient
 from raylite.actors.registry.followers.rebuilding import DatabaseRebuilder
@@ -36,7 +39,8 @@ from raylite.actors.registry.periodic_checks import PeriodicChecks
 from raylite.actors.registry.placement.balancer import PlacementBalancer
 from raylite.actors.registry.placement.host_supervisor import HostSupervisor
 from raylite.actors.registry.placement.hosts import HostPool
-from raylite.actors.registry.placement.moves import DatabaseMover
+from raylite.actors.registry.placement.locations import ActorLocations
+from raylite.actors.registry.placement.moves import PRIMARY_DRAIN_TIMEOUT_SECONDS, DatabaseMover
 from raylite.actors.registry.placement.reconciler import DatabaseActorReconciler
 from raylite.actors.registry.placement.route_publisher import RoutePublisher
 from raylite.actors.registry.placement.versions import MessageVersionCounter
@@ -45,6 +49,7 @@ from raylite.actors.registry.repair.membership import MembershipRepair
 from raylite.actors.registry.repair.reconciler import FollowerReconciler
 from raylite.actors.registry.repair.reports import FailureReportHandler
 from raylite.actors.registry.supervision.liveness import FailureDetector
+from raylite.actors.registry.supervision.node_watch import NodeWatch
 from raylite.actors.registry.supervision.supervisor import ActorSupervisor
 from raylite.actors.registry.usage.collector import UsageCollector
 from raylite.actors.service.metrics import MetricSample
@@ -75,6 +80,7 @@ from raylite.protocol.jurisdictions import id_suffix_of, with_id_suffix
 from raylite.protocol.names import checked_database_name
 from raylite.protocol.quorum import Member, Members
 from raylite.protocol.rebuilt import RebuiltDatabase, RecoveryPoint, RecoveryReport
+from raylite.protocol.standby import ClusterView
 from raylite.protocol.status import (
     ActorStatus,
     DatabaseFileCheck,
@@ -106,6 +112,7 @@ class Registry:
         cluster: Starts, stops and calls actors.
         sites: Where the followers run.
         rebuilt: The catalogue's recovery point if the system was rebuilt from cold storage, or None.
+        inherited: What the standby knows of the cluster, if this registry runs in the standby.
     """
 
     def __init__(
@@ -116,9 +123,16 @@ class Registry:
         cluster: Cluster,
         sites: Sequence[FollowerLocation],
         rebuilt: RecoveryPoint | None = None,
+        inherited: tuple[ClusterView, NodeWatch] | None = None,
     ) -> None:
         self.catalogue_primary = catalogue_primary = CataloguePrimary(
-            config, settings, environment, self, self._open_catalogue, self._collect_status_problems
+            config,
+            settings,
+            environment,
+            self,
+            self._prepare_takeover,
+            self._open_catalogue,
+            self._collect_status_problems,
         )
         self._catalogue_id = config.database_id
         self._settings = settings
@@ -135,7 +149,15 @@ class Registry:
         # A takeover waits out the previous primary's lease. Allow time for a second attempt.
         open_seconds = limits.ACTOR_START_TIMEOUT_SECONDS + 2 * lease_seconds_above_default(settings.config)
         detector = FailureDetector(cluster, lambda: surveyor.follower_locations, open_seconds)
-        self._publisher = RoutePublisher(self._awake, cluster, self._versions, detector)
+        self._publisher = RoutePublisher(
+            self._awake, cluster, self._versions, detector, environment.actor_client.standby
+        )
+        self._inherited_view: ClusterView | None
+        self._inherited_view, watch = inherited or (
+            None,
+            NodeWatch(cluster, self._probes_by_node, settings.config.lease_seconds),
+        )
+        self._locations = locations = ActorLocations(cluster, surveyor, self._awake, watch)
         self._follower_client = followers = FollowerClient(
             catalogue_primary.request_over_new_connection, catalogue_primary.dial, self._catalogue_id
         )
@@ -153,6 +175,7 @@ class Registry:
             surveyor,
             followers,
             detector,
+            locations,
             settings,
             spawn,
             self._on_host_report,
@@ -163,6 +186,7 @@ class Registry:
             databases,
             cluster,
             hosts,
+            locations,
             surveyor,
             bootstrapper,
             self._rebuilder,
@@ -204,6 +228,11 @@ class Registry:
             databases, moves, self._waker, bootstrapper, cluster, settings.regions, spawn
         )
         self._balancer = PlacementBalancer(databases, moves, cluster, surveyor, settings.config, spawn)
+        self._failover = Failover(
+            databases, locations, hosts, reconciler, moves, self._balancer, self._publisher, spawn
+        )
+        self._spreader = GuestSpreader(databases, locations, hosts, moves)
+        self._standby_keeper = StandbyKeeper(catalogue_primary, cluster, locations, rebuilt)
         supervision = ActorSupervisor(
             cluster,
             primary_config,
@@ -245,7 +274,17 @@ class Registry:
         self._drain_coordinator = DrainCoordinator(
             catalogue_primary,
             surveyor,
-            NodeEvacuator(databases, moves, hosts, surveyor, self._publisher, cluster, settings, spawn),
+            NodeEvacuator(
+                databases,
+                moves,
+                hosts,
+                surveyor,
+                self._publisher,
+                cluster,
+                settings,
+                spawn,
+                self._balancer.promote_later,
+            ),
             self._follower_reconciler,
             self._log_audit,
             cluster,
@@ -298,6 +337,17 @@ class Registry:
         if self._catalogue_open_error is not None:
             raise self._catalogue_open_error.with_traceback(None)
 
+    async def _prepare_takeover(self) -> None:
+        displaced: Sequence[str] = ()
+        if view := self._inherited_view:
+            self._node_monitor.assume_live_nodes(view.nodes)
+            self._locations.nodes |= view.nodes_by_actor
+            displaced = view.displaced
+        elif not self._settings.simulated_region_names:
+            displaced = await self._standby_keeper.take_over()
+        for name in displaced:
+            self._balancer.promote_later(name)
+
     async def _open_catalogue(self) -> None:
         while True:
             try:
@@ -314,7 +364,10 @@ class Registry:
                 self._catalogue_open_attempted.set()
                 await asyncio.sleep(limits.DISK_FULL_RETRY_SECONDS)
         self._versions.epoch = self.catalogue_primary.epoch
-        await self._reconciler.adopt_running_actors()
+        if self._inherited_view:
+            await self._reconciler.adopt_without_head()
+        else:
+            await self._reconciler.adopt_running_actors()
         self._is_catalogue_open = True
         self._catalogue_open_error = None
         self._catalogue_open_attempted.set()
@@ -332,12 +385,23 @@ class Registry:
             self._gateway_keeper.run(),
         ):
             self.catalogue_primary.spawn(task)
+        if not self._settings.simulated_region_names:
+            self._start_failover_tasks()
+
+    def _start_failover_tasks(self) -> None:
+        tasks = [self._failover.run(), self._locations.run(), self._spreader.run()]
+        if not self._inherited_view:
+            standby = self.catalogue_primary.environment.actor_client.standby
+            tasks += [self._locations.watch.run(), self._standby_keeper.run(), standby.follow()]
+        for task in tasks:
+            self.catalogue_primary.spawn(task)
 
     def _collect_status_problems(self) -> tuple[str, ...]:
         error = self._catalogue_open_error
         unopened = f"cannot open the catalogue: {error.summary}. {error.advice}" if error else ""
         own = (
             unopened,
+            self._standby_keeper.problem,
             self._rebuilder.last_error_message,
             self._cold_remover.last_error_message,
             self._overview_builder.unverified_fault_tolerance_warning,
@@ -374,6 +438,39 @@ class Registry:
 
     async def _followers_on_live_nodes(self) -> set[str]:
         return {site.follower for site in await self._node_monitor.followers_on_live_nodes()}
+
+    # The standby
+
+    def _probes_by_node(self) -> dict[str, list[str]]:
+        monitor = self._node_monitor
+        probes: dict[str, list[str]] = {}
+        for site in monitor.follower_locations:
+            if (
+                site.node in monitor.last_live_nodes
+                and site.follower not in monitor.followers_stopped_by_drain
+            ):
+                probes.setdefault(site.node, []).append(site.follower)
+        for host in self._host_pool.hosts_in_use:
+            probes.get(self._host_pool[host].node, []).append(host)
+        return probes
+
+    async def cluster_view(self) -> ClusterView | None:
+        """Return what the standby needs for a takeover, or None while the catalogue is not open."""
+        if not (self._is_catalogue_open and self._node_monitor.last_live_nodes):
+            return None
+        return ClusterView(
+            tuple(self._node_monitor.last_live_nodes.values()),
+            self._node_monitor.follower_locations,
+            self.catalogue_primary.members,
+            self.catalogue_primary.position,
+            dict(self._locations.nodes),
+            self._probes_by_node(),
+            tuple(self._balancer.displaced),
+        )
+
+    async def finish_changes(self) -> None:
+        """Wait briefly for the changes in progress, whose callers would not learn the outcome after a stop."""
+        await self._databases.finish_changes(PRIMARY_DRAIN_TIMEOUT_SECONDS)
 
     # Reading the catalogue
 
@@ -433,7 +530,7 @@ class Registry:
         overview = await self._overview_builder.build(
             self._catalogue_id,
             self.catalogue_primary.members,
-            self._host_pool.host_names,
+            self._host_pool.hosts_in_use,
             has_quorum=has_quorum,
         )
         overview = self._gateway_keeper.add_gateways_to_overview(overview)

@@ -28,6 +28,7 @@ class Routing:
         self._routes: dict[str, RouteEntry] = {}
         self._table_version = 0
         self._pickled_policy = b""
+        self._failed_replicas: frozenset[str] = frozenset()
         self._subscriptions = ClientRouteSubscriptions()
         self._health_monitor = HealthMonitor(
             environment.actor_client,
@@ -56,6 +57,9 @@ class Routing:
         if not self._table_version:
             self._subscriptions.notify_all_subscribers(routes=True)
         self._table_version = table.version
+        if table.failed_replicas != self._failed_replicas:
+            self._failed_replicas = table.failed_replicas
+            self._subscriptions.notify_all_subscribers()
         gone = (
             table.removed_databases
             if table.base_version
@@ -73,6 +77,11 @@ class Routing:
     async def routing_table_version(self) -> int:
         """Return the version of the last routing table received from the registry, or 0 if none has arrived."""
         return self._table_version
+
+    async def pickled_policy(self) -> bytes:
+        """Return the routing policy for the standby, or b"" for the default."""
+        await asyncio.shield(self._policy_load_task)
+        return self._pickled_policy
 
     async def set_policy(self, policy: bytes) -> None:
         """Store a pickled routing policy and send it to every client. b"" selects the default."""
@@ -132,7 +141,7 @@ class Routing:
             policy,
             routes,
             health,
-            self._health_monitor.unresponsive_host_actors,
+            self._health_monitor.unresponsive_host_actors | self._failed_replicas,
         )
 
     async def stop(self) -> None:

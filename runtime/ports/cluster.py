@@ -12,6 +12,7 @@ from raylite.policies.placement.storage_nodes import DEFAULT_JOURNAL_SCAN_SCOPE,
 from raylite.protocol.catalogue import DatabaseEntry, RoutingTable
 from raylite.protocol.gateways import GatewayOptions
 from raylite.protocol.quorum import Members
+from raylite.protocol.rebuilt import RecoveryPoint
 from raylite.protocol.system import FollowerLocation, Node, PrimaryConfig
 from raylite.runtime.ports.peers import PeerActorClient
 
@@ -67,6 +68,9 @@ class Cluster(Protocol):
 
         It starts on `node` if that is alive, or else in `region`. See `start_primary` for the other arguments.
         """
+
+    async def start_standby(self, config: PrimaryConfig, rebuilt: RecoveryPoint | None, node: str) -> None:
+        """Start the registry's standby on `node`, unless it is running. See `Registry` for the other arguments."""
 
     async def host_names(self) -> Sequence[str]:
         """Return the names of all host actors, including those that await a restart."""

@@ -36,6 +36,11 @@ class FakeActor:
         is_stalled = not (self._cluster.is_progressing or self._cluster.state)
         return EventLoopHealth(is_stalled, self._cluster.cpu_share * asyncio.get_running_loop().time())
 
+    async def has_disk_space(self):
+        raise Unreachable(self._name, "the fake has no nodes to watch")
+
+    endpoint = view_while_serving = has_disk_space
+
     async def pid(self) -> int:
         return 1
 

@@ -17,6 +17,7 @@ from raylite.protocol.catalogue import DatabaseEntry, DatabaseState
 from raylite.protocol.errors import DatabaseNotFound, Unreachable
 from raylite.protocol.quorum import Members
 from raylite.protocol.rebuilt import RecoveryPoint
+from raylite.runtime.platform.machine import boottime
 
 _DATABASE_LOCK_TIMEOUT_SECONDS: Final = 2 * limits.ACTOR_START_TIMEOUT_SECONDS
 """Time that a change waits for earlier changes to the same database."""
@@ -46,10 +47,11 @@ class DatabaseEntryStore:
         for entry in await self.catalogue.list_databases(awake=True):
             self.awake_databases.update_entry(entry.name, entry)
 
-    @property
-    def has_change_in_progress(self) -> bool:
-        """Whether a task holds or awaits the lock of any database."""
-        return bool(self._locks)
+    async def finish_changes(self, seconds: float) -> None:
+        """Wait up to `seconds` until no task holds or awaits the lock of any database."""
+        until = boottime() + seconds
+        while self._locks and boottime() < until:  # noqa: ASYNC110 - a short, rare wait
+            await asyncio.sleep(seconds / 100)
 
     def find_active_database(self, name: str) -> DatabaseEntry | None:
         """Return the in-memory catalogue entry of a database in the state ACTIVE. This needs no lock.

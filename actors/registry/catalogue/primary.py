@@ -25,6 +25,7 @@ class CataloguePrimary(Primary):
         settings: The system's settings.
         environment: The cluster.
         registrar: The registry, which this primary calls directly.
+        starting: Called before the takeover.
         opened: Called when queries can run.
         problems: Returns the registry's own problems, which appear in the status.
     """
@@ -35,6 +36,7 @@ class CataloguePrimary(Primary):
         settings: Settings,
         environment: ActorEnvironment,
         registrar: RegistryMethodsForActors,
+        starting: Callable[[], Awaitable[None]],
         opened: Callable[[], Awaitable[None]],
         problems: Callable[[], Sequence[str]],
     ) -> None:
@@ -49,11 +51,16 @@ class CataloguePrimary(Primary):
         super().__init__(config, msgspec.structs.replace(settings, config=own), environment)
         self.query_responder.usage_recorder = None  # the catalogue is no tenant
         self._registry = registrar
+        self._before_takeover = starting
         self._on_ready_for_queries = opened
         self._get_registry_problems = problems
 
     def _actor_name(self) -> str:
         return REGISTRY_ACTOR_NAME
+
+    async def _start(self) -> None:
+        await self._before_takeover()
+        await super()._start()
 
     def registry_client(self) -> RegistryMethodsForActors:
         """Return the registry itself, which this primary calls without Ray."""

@@ -28,7 +28,14 @@ from raylite.policies.placement.draining import (
 from raylite.protocol import limits
 from raylite.protocol.errors import DrainIncomplete, Error, NotAllowed
 from raylite.protocol.status import DrainStatus, SystemOverview
-from raylite.protocol.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME, FollowerLocation, Node, Settings
+from raylite.protocol.system import (
+    REGISTRY_ACTOR_NAME,
+    ROUTING_ACTOR_NAME,
+    STANDBY_ACTOR_NAME,
+    FollowerLocation,
+    Node,
+    Settings,
+)
 from raylite.runtime.platform import log
 from raylite.runtime.platform.machine import boottime
 from raylite.runtime.ports.cluster import Cluster
@@ -258,6 +265,7 @@ class DrainCoordinator:
         names = [
             ROUTING_ACTOR_NAME,
             REGISTRY_ACTOR_NAME,
+            STANDBY_ACTOR_NAME,
             *(site.follower for site in sites if site.node in nodes),
         ]
         for listing in (

@@ -23,12 +23,12 @@ from raylite.protocol.hosting import HOST_ACTOR_NAME_PREFIX, is_primary_or_repli
 from raylite.protocol.system import (
     REGISTRY_ACTOR_NAME,
     ROUTING_ACTOR_NAME,
+    STANDBY_ACTOR_NAME,
     Settings,
     database_of_actor,
     primary_actor_name,
 )
 from raylite.runtime.platform import log
-from raylite.runtime.platform.machine import boottime
 from raylite.runtime.ports.cluster import Cluster
 from raylite.runtime.ports.rpc import actor_display_name
 
@@ -64,7 +64,9 @@ class NodeEvacuator:
         cluster: Cluster,
         settings: Settings,
         spawn: SpawnTaskCallback,
+        promote_later: Callable[[str], None],
     ) -> None:
+        self._promote_later = promote_later
         self._databases = databases
         self._mover = moves
         self._host_pool = hosts
@@ -161,6 +163,8 @@ class NodeEvacuator:
             await self._publisher.publish()
         elif actor == REGISTRY_ACTOR_NAME:
             await self._move_registry(node)
+        elif actor == STANDBY_ACTOR_NAME:
+            await self._cluster.kill_actor(actor)  # `StandbyKeeper` starts the next one
         elif is_primary_or_replica(actor):
             async with self._dedicated_slots:
                 await self._move_dedicated_actor(actor, node)
@@ -173,9 +177,7 @@ class NodeEvacuator:
 
         An interrupted change is safe, but its caller would not learn the outcome.
         """
-        until = boottime() + PRIMARY_DRAIN_TIMEOUT_SECONDS
-        while self._databases.has_change_in_progress and boottime() < until:  # noqa: ASYNC110 - a short, rare wait
-            await asyncio.sleep(PRIMARY_DRAIN_TIMEOUT_SECONDS / 100)
+        await self._databases.finish_changes(PRIMARY_DRAIN_TIMEOUT_SECONDS)
         log.write_log_event(log.LogEvent("state", f"moving the registry off node {node[:8]}"))
         await self._cluster.actor_proxy(Routing, ROUTING_ACTOR_NAME).replace_registry(node)
 
@@ -194,6 +196,12 @@ class NodeEvacuator:
             and actor == primary_actor_name(entry.name)
             and node in self._node_monitor.draining_node_ids
         ):
+            if not entry.primary_host_actor and (host := self._host_pool.choose_successor(entry)):
+                await self._mover.prefetch_to_node(entry, self._host_pool[host].node)
+                if node in self._node_monitor.draining_node_ids:
+                    await self._mover.hand_over_to_host(entry, host)
+                    self._promote_later(entry.name)
+                return
             destination = (await self._mover.choose_follower_near(entry.region, entry.allowed_regions)).node
             await self._mover.prefetch_to_node(entry, destination)
         if node in self._node_monitor.draining_node_ids:  # the drain may have been undone meanwhile

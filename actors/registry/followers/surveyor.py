@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 
 import msgspec
 
@@ -92,6 +92,16 @@ class FollowerNodeMonitor:
         """Return all live nodes. With `cached`, reuse the last list that Ray returned, which saves a call."""
         await self._refresh_nodes(cached=cached)
         return [*self._live_nodes_by_id.values()]
+
+    @property
+    def last_live_nodes(self) -> Mapping[str, Node]:
+        """The live nodes by id, as Ray last listed them."""
+        return self._live_nodes_by_id
+
+    def assume_live_nodes(self, nodes: Sequence[Node]) -> None:
+        """Use another process's list of the nodes until Ray's head responds."""
+        self._live_nodes_by_id = {node.id: node for node in nodes}
+        self._update_nodes_eligible_for_actors()
 
     async def nodes_eligible_for_actors(self, *, cached: bool = False) -> Sequence[Node]:
         """Return the nodes on which new actors may be started. See `storage_nodes.nodes_for_non_follower_actors`."""

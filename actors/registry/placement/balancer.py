@@ -30,6 +30,7 @@ _QUERY_RATE_SAMPLE_SECONDS: Final = 10.0
 slot.
 """
 _MAX_CONCURRENT_LOAD_SAMPLES: Final = 16
+_PENDING_CHECK_SECONDS: Final = 1.0
 
 
 class PlacementBalancer:
@@ -59,6 +60,14 @@ class PlacementBalancer:
         self._retry_times: dict[str, float] = {}
         self._cooldown_ends: dict[str, float] = {}
         self._requested = asyncio.Event()
+        self.displaced: dict[str, None] = {}
+        """The databases that lost their dedicated actors with a node, and wait to get new ones."""
+
+    def promote_later(self, name: str) -> None:
+        """Give a database its dedicated actors back, once the failover or drain no longer needs the CPUs."""
+        self.displaced[name] = None
+        self._retry_times[name] = boottime() + _MOVE_RETRY_SECONDS
+        self.schedule_placement_check(name)
 
     def schedule_placement_check(self, name: str) -> None:
         """Schedule a check that moves a database if it does not run as its `PlacementMode` requires."""
@@ -95,7 +104,7 @@ class PlacementBalancer:
             with contextlib.suppress(Error):
                 await self._move_busiest_database_to_own_processes()
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_MOVE_RETRY_SECONDS if self._pending_checks else None):
+                async with asyncio.timeout(_PENDING_CHECK_SECONDS if self._pending_checks else None):
                     await self._requested.wait()
 
     async def _replace_stuck_host(self, host: HostSupervisor, stuck: tuple[str, ...]) -> None:
@@ -109,9 +118,13 @@ class PlacementBalancer:
     async def _move_to_match_placement_mode(self, name: str) -> None:
         del self._pending_checks[name]
         entry = self._databases.awake_databases.entries_by_name.get(name)
-        if entry is None or self._effective_placement_mode(entry) is not (
+        mode = self._effective_placement_mode(entry) if entry else None
+        if mode is PlacementMode.AUTO and name in self.displaced:
+            mode = PlacementMode.DEDICATED
+        if entry is None or mode is not (
             PlacementMode.DEDICATED if entry.primary_host_actor else PlacementMode.SHARED
         ):
+            self.displaced.pop(name, None)
             return
         await self._move_database(
             name,
@@ -154,6 +167,9 @@ class PlacementBalancer:
         if for_load and (entry is None or not self._may_move_database(entry)):
             return False
         with contextlib.suppress(Error):
+            await (
+                self._cluster.live_nodes()
+            )  # without the head, the move would hold the lock that a failover needs
             if await move(name):
                 self._cooldown_ends[name] = boottime() + promotion.DATABASE_MOVE_COOLDOWN_SECONDS
                 return True

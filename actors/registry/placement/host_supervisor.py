@@ -12,6 +12,7 @@ from raylite.actors.host.host import Host
 from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
 from raylite.actors.registry.followers.calls import FollowerClient
 from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
+from raylite.actors.registry.placement.locations import ActorLocations
 from raylite.actors.registry.placement.versions import MessageVersionCounter
 from raylite.actors.registry.supervision import restarts
 from raylite.actors.registry.supervision.liveness import FailureDetector
@@ -69,6 +70,7 @@ class HostSupervisorDependencies:
     follower_node_monitor: FollowerNodeMonitor
     follower_client: FollowerClient
     failure_detector: FailureDetector
+    locations: ActorLocations
     spawn_task: SpawnTaskCallback
     on_host_report: Callable[[HostSupervisor, HostActorLoadReport], None]
     get_actors_that_failed_to_close: Callable[[str], tuple[str, ...]]
@@ -81,7 +83,7 @@ class HostSupervisor:
     Guests are not supervised individually, because an idle guest is alive but holds no lease.
 
     Attributes:
-        node: The node on which the host actor runs or should start, or "".
+        is_retiring: Whether the host actor is empty and about to be killed.
         max_hosted_actors: How many guests fit according to the last report, or 0 before the first.
         busiest_actor_query_rates: The busiest guests in the last report, with their queries per second.
         has_unstoppable_actor: Whether the process is about to be replaced, because a guest cannot be stopped.
@@ -89,12 +91,15 @@ class HostSupervisor:
             this registry.
     """
 
-    def __init__(self, name: str, node: str, context: HostSupervisorDependencies) -> None:
+    def __init__(
+        self, name: str, node: str, context: HostSupervisorDependencies, *, is_running: bool = False
+    ) -> None:
         self.group = HostGroup.of_host(name)
         self.name = name
         self.region = self.group.region
-        self.node = node
         self._dependencies = context
+        self.node = node
+        self.is_retiring = False
         self.max_hosted_actors = 0
         self.has_unstoppable_actor = False
         self.has_applied_full_assignments = False
@@ -107,8 +112,25 @@ class HostSupervisor:
         self._cut_off_since: float | None = None
         self._next_relocation_at = 0.0
         self._replacement_lock = asyncio.Lock()
+        self._may_have_moved = asyncio.Event()
         self._stop_event = asyncio.Event()
+        self._start_requested = asyncio.Event()
+        if is_running:
+            self._start_requested.set()
         context.spawn_task(self._run())
+
+    @property
+    def node(self) -> str:
+        """The node on which the host actor runs or should start, or ""."""
+        return self._dependencies.locations.nodes.get(self.name, "")
+
+    @node.setter
+    def node(self, node: str) -> None:
+        self._dependencies.locations.nodes[self.name] = node
+
+    @property
+    def is_lost(self) -> bool:
+        return self._dependencies.locations.is_lost(self.name)
 
     @property
     def is_draining(self) -> bool:
@@ -119,11 +141,14 @@ class HostSupervisor:
     @property
     def is_about_to_stop(self) -> bool:
         """Whether the host process is about to end, and so takes no new primaries or replicas."""
-        return self.has_unstoppable_actor or self.is_draining
+        return self.has_unstoppable_actor or self.is_draining or self.is_lost or self.is_retiring
 
     async def _run(self) -> None:
         async with asyncio.TaskGroup() as group:
-            tasks = group.create_task(self._supervise()), group.create_task(self._run_assignment_sync())
+            tasks = [
+                group.create_task(work)
+                for work in (self._start_and_locate(), self._supervise(), self._run_assignment_sync())
+            ]
             await self._stop_event.wait()
             for task in tasks:
                 task.cancel()
@@ -158,6 +183,9 @@ class HostSupervisor:
 
         If the request fails, the host actor is later sent the complete list of its assignments.
         """
+        if self.is_lost:
+            self._request_assignment_sync()
+            return
         change = HostActorAssignments(self._dependencies.message_version_counter.next_version(), start, stop)
         done = asyncio.Event()
 
@@ -233,17 +261,28 @@ class HostSupervisor:
         restarts.report_actor_restart(self.name, cause)
         self._dependencies.failure_detector.record_actor_replacement(self.name)
 
+    async def _start_and_locate(self) -> None:
+        """Make the requests that need Ray's head, for which reports and assignments must not wait."""
+        if not self._start_requested.is_set():
+            with contextlib.suppress(Error):  # `_wait_for_next_load_report` tries again
+                await self._cluster.start_host(self.name, self.region, self.node)
+        self._start_requested.set()
+        while True:
+            await self._may_have_moved.wait()
+            self._may_have_moved.clear()
+            with contextlib.suppress(Error):
+                await self.refresh_host_node()
+
     async def _supervise(self) -> None:
-        with contextlib.suppress(Error):  # `_wait_for_next_load_report` tries again
-            await self._cluster.start_host(self.name, self.region, self.node)
+        await self._start_requested.wait()
         self._request_assignment_sync()  # an earlier registry may have left changes unsent
         while True:
             report = await self._wait_for_next_load_report()
             is_back = not self._is_responding
             self._handle_load_report(report)
+            if is_back or report.full_list_request_id:
+                self._may_have_moved.set()
             with contextlib.suppress(Error):
-                if is_back or report.full_list_request_id:
-                    await self.refresh_host_node()
                 await self._relocate_if_partitioned(report)
 
     def _handle_load_report(self, report: HostActorLoadReport) -> None:
@@ -298,7 +337,7 @@ class HostSupervisor:
         failure = await self._dependencies.failure_detector.wait_for_failure_or_recovery(
             self.name, lambda: asyncio.shield(arrived)
         )
-        if failure is None:
+        if failure is None or self.is_retiring:
             return
         self.node = failure.process_state.node or self.node
         if failure.cause is RestartCause.CRASH:  # no actor has the name

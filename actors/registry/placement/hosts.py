@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
+from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from itertools import count
 from typing import Final
@@ -12,8 +14,10 @@ from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
 from raylite.actors.registry.followers.calls import FollowerClient
 from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
 from raylite.actors.registry.placement.host_supervisor import HostSupervisor, HostSupervisorDependencies
+from raylite.actors.registry.placement.locations import ActorLocations
 from raylite.actors.registry.placement.versions import MessageVersionCounter
 from raylite.actors.registry.supervision.liveness import FailureDetector
+from raylite.actors.registry.supervision.node_watch import NodeState
 from raylite.actors.service.service import SpawnTaskCallback
 from raylite.policies.placement.hosts import (
     HostActorOccupancy,
@@ -23,10 +27,17 @@ from raylite.policies.placement.hosts import (
     needs_another_host_actor,
 )
 from raylite.protocol import limits
-from raylite.protocol.errors import Overloaded, Unreachable
-from raylite.protocol.hosting import HostActorLoadReport, HostGroup
+from raylite.protocol.catalogue import DatabaseEntry
+from raylite.protocol.errors import Error, Overloaded, Unreachable
+from raylite.protocol.hosting import HOST_ACTOR_NAME_PREFIX, HostActorLoadReport, HostGroup
 from raylite.protocol.lru import BoundedStringKeyCache
-from raylite.protocol.system import Node, Settings, database_of_actor, primary_actor_name
+from raylite.protocol.system import (
+    Node,
+    Settings,
+    database_of_actor,
+    parse_follower_number,
+    primary_actor_name,
+)
 from raylite.runtime.platform.machine import boottime
 from raylite.runtime.ports.cluster import Cluster
 
@@ -52,6 +63,7 @@ class HostPool:
         surveyor: FollowerNodeMonitor,
         followers: FollowerClient,
         detector: FailureDetector,
+        locations: ActorLocations,
         settings: Settings,
         spawn: SpawnTaskCallback,
         on_report: Callable[[HostSupervisor, HostActorLoadReport], None],
@@ -66,6 +78,7 @@ class HostPool:
             surveyor,
             followers,
             detector,
+            locations,
             spawn,
             on_report,
             actors_that_failed_to_close,
@@ -73,6 +86,7 @@ class HostPool:
         )
         self._awake = databases.awake_databases
         self._settings = settings
+        self._locations = locations
         self._supervisors: dict[str, HostSupervisor] = {}
         self._capacity_changed = asyncio.Event()
         self._eviction_polled_at: dict[str, float] = {}
@@ -90,12 +104,86 @@ class HostPool:
             self._supervisors[name] = HostSupervisor(name, "", self._dependencies)
         return self._supervisors[name]
 
+    @property
+    def hosts_in_use(self) -> list[str]:
+        """The names of the host actors, except for empty ones that are still starting."""
+        return [
+            name
+            for name in self.host_names
+            if self[name].max_hosted_actors or self._awake.used_and_reserved_slot_count(name)
+        ]
+
+    async def locate_running_hosts(self) -> None:
+        """Ask Ray's head which host actors exist, and where."""
+        for name in await self._dependencies.cluster.host_names():
+            self._locations.nodes[name] = await self._locations.look_up(name)
+
     async def adopt_existing_hosts(self) -> None:
-        """Start to supervise each host actor that is running, or has primaries or replicas assigned to it."""
-        for name in sorted(
-            {*await self._dependencies.cluster.host_names(), *self._awake.non_empty_host_names}
-        ):
-            _ = self[name]
+        """Start to supervise each host actor that was located, or has primaries or replicas assigned to it."""
+        for name, node in sorted(self._locations.nodes.items()):
+            if name.startswith(HOST_ACTOR_NAME_PREFIX):
+                self._supervisors[name] = HostSupervisor(
+                    name, node, self._dependencies, is_running=bool(node)
+                )
+        for name in sorted({*self._awake.non_empty_host_names} - self._supervisors.keys()):
+            group = HostGroup.of_host(name)
+            free = self._nodes_without_host(group, await self._nodes_in_region(group.region))
+            self._supervisors[name] = HostSupervisor(name, free[0] if free else "", self._dependencies)
+
+    async def wait_for_first_reports(self, seconds: float) -> None:
+        """Wait up to `seconds` for the adopted hosts, so that the first to respond does not get every database."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                while not all(
+                    one.is_about_to_stop or one.actor_count_and_capacity.max_primaries_and_replicas
+                    for one in self._supervisors.values()
+                ):
+                    await self._capacity_changed.wait()
+
+    async def start_missing_hosts(self) -> None:
+        """Give each healthy node a host for every residency rule that permits it, ready for a failover."""
+        nodes = await self._locations.healthy_nodes()
+        dedicated = (self._awake.entries_by_name[name] for name in self._awake.databases_with_own_processes)
+        rules = {
+            (),
+            *(entry.allowed_regions for entry in dedicated),
+            *(HostGroup.of_host(name).allowed_regions for name in self._awake.non_empty_host_names),
+        }
+        groups = {
+            HostGroup(node.region, rule)
+            for node in nodes
+            for rule in rules
+            if not rule or node.region in rule
+        }
+        for group in sorted(groups):
+            for node in self._nodes_without_host(group, nodes):
+                self._start_host_on(group, node)
+
+    def _nodes_without_host(self, group: HostGroup, nodes: list[Node]) -> list[str]:
+        """The order is that of the nodes' followers, so after a restart most hosts return to their guests' files."""
+        covered = {one.node for one in self._supervisors.values() if one.group == group}
+        free = {node.id for node in nodes if node.region == group.region} - covered
+        sites = sorted(
+            self._dependencies.follower_node_monitor.follower_locations,
+            key=lambda site: parse_follower_number(site.follower),
+        )
+        return [*dict.fromkeys(site.node for site in sites if site.node in free)]
+
+    async def surplus_hosts(self) -> list[str]:
+        """Return the hosts that a restart has put outside their region, or on a node with too many, emptiest first."""
+        regions = {node.id: node.region for node in await self._locations.healthy_nodes()}
+        counts: Counter[tuple[HostGroup, str]] = Counter()
+        found = []
+        for host in self._supervisors.values():
+            counts[host.group, host.node] += 1
+            is_extra = counts[host.group, host.node] > self._settings.config.hosts_per_node
+            if (
+                host.node in regions
+                and host.region in regions.values()
+                and (is_extra or regions[host.node] != host.region)
+            ):
+                found.append(host.name)
+        return sorted(found, key=self._awake.used_and_reserved_slot_count)
 
     async def stop_empty_host(self, name: str) -> None:
         """Stop an empty host actor, and do not start a replacement.
@@ -104,18 +192,29 @@ class HostPool:
         """
         if guests := self._awake.used_and_reserved_slot_count(name):
             raise Unreachable(name, f"the host still has {guests:,} guests")
-        await self._before_kill(name)
-        await self[name].stop()
+        if (host := self._supervisors.get(name)) is None or host.is_retiring:
+            return
+        host.is_retiring = True
+        try:
+            if not host.is_lost:
+                await self._before_kill(name)
+            await host.stop()
+        except Error:
+            host.is_retiring = False
+            raise
         del self._supervisors[name]
+        self._locations.nodes.pop(name, None)
 
     def notify_slot_waiters(self) -> None:
         """Wake the tasks that wait for a host actor to have room for a primary or replica."""
         self._capacity_changed.set()
         self._capacity_changed = asyncio.Event()
 
-    def on_hosted_actor_closed(self, actor: str, host: str) -> None:
-        """Remember which node keeps a closed primary's or replica's files, and wake tasks that need a slot."""
-        self._last_node_by_closed_actor.put(actor, self[host].node)
+    async def close_guest(self, actor: str, host: str) -> None:
+        """Close a primary or replica, remember which node keeps its files, and wake tasks that need a slot."""
+        if supervisor := self._supervisors.get(host):
+            await supervisor.send_actor_assignments(stop=(actor,))
+            self._last_node_by_closed_actor.put(actor, supervisor.node)
         self.notify_slot_waiters()
 
     @contextlib.asynccontextmanager
@@ -125,7 +224,8 @@ class HostPool:
         """Reserve a slot in a host actor for a primary or replica, and yield the host actor's name.
 
         The caller commits the placement inside the `with` block. A host actor on `node` is preferred or,
-        without a `node`, one on the node where the primary or replica last ran.
+        without a `node`, one on the node where the primary or replica last ran. A node with a full disk, or with
+        another copy of the database, is the last choice.
 
         Raises:
             Overloaded: The region's host actors are full of databases that are in use.
@@ -141,6 +241,7 @@ class HostPool:
             ):
                 self._start_host(group, in_region)
             last_node = self._last_node_by_closed_actor.get(actor, "")
+            loads = self._best_candidates(loads, set() if node else self._nodes_of_other_copies(actor))
             if (
                 host := choose_host_actor(loads, node)
                 if node
@@ -150,6 +251,55 @@ class HostPool:
             await self._wait_for_free_host_slot(actor, group, boottime() - began)
         with self._awake.reserve_host_actor_slot(actor, host):
             yield host
+
+    def _nodes_of_other_copies(self, actor: str) -> set[str]:
+        entry = self._awake.entries_by_name.get(database_of_actor(actor))
+        if entry is None:
+            return set()
+        return {
+            self._locations.node_of(entry, one)
+            for one in entry.host_actor_by_primary_or_replica
+            if one != actor
+        }
+
+    def _best_candidates(self, loads: list[HostActorOccupancy], avoid: set[str]) -> list[HostActorOccupancy]:
+        costs = {
+            one: (self._locations.state_of(one.name) is NodeState.FULL, one.node in avoid)
+            for one in loads
+            if one.has_room
+        }
+        return [one for one, cost in costs.items() if cost == min(costs.values())]
+
+    def has_room_in(self, host: str) -> bool:
+        """Return whether a host runs on a healthy node, and can take a guest now."""
+        return (
+            host in self._supervisors
+            and self[host].actor_count_and_capacity.has_room
+            and self._locations.state_of(host) is NodeState.UP
+        )
+
+    def choose_successor(self, entry: DatabaseEntry) -> str:
+        """Return the running host that should take over a database's primary, or "" if none has room.
+
+        The nearest region comes first, and within it the node of a replica, which has the database's file.
+        """
+        with_file = self._nodes_of_other_copies(primary_actor_name(entry.name))
+
+        def cost(host: HostSupervisor) -> tuple[bool, float, bool, int]:
+            distance = self._settings.regions.distance_km(entry.region, host.region)
+            return (
+                host.region != entry.region,
+                math.inf if distance is None else distance,
+                host.node not in with_file,
+                self._awake.used_and_reserved_slot_count(host.name),
+            )
+
+        hosts = [
+            host
+            for host in self._supervisors.values()
+            if host.group.allowed_regions == entry.allowed_regions and self.has_room_in(host.name)
+        ]
+        return min(hosts, key=cost).name if hosts else ""
 
     async def has_room_on_another_host(self, host: HostSupervisor) -> bool:
         """Return whether another host actor in the same region has a free slot, or a new one can be started."""
@@ -167,12 +317,17 @@ class HostPool:
             if self._settings.simulated_region_names
             else await self._dependencies.follower_node_monitor.nodes_eligible_for_actors(cached=True)
         )
-        return [one for one in nodes if one.region == region]
+        states = self._locations.watch.states
+        return [one for one in nodes if one.region == region and states.get(one.id) is not NodeState.LOST]
 
     def _choose_node_for_new_host(self, group: HostGroup, nodes: list[Node]) -> str | None:
         ids = [one.id for one in nodes]
         head = next((one.id for one in nodes if one.head), "")
-        staying = [one for one in self._host_occupancies(group) if not self[one.name].is_draining]
+        staying = [
+            one
+            for one in self._host_occupancies(group)
+            if not (self[one.name].is_draining or self[one.name].is_lost)
+        ]
         return choose_node_for_host_actor(staying, ids, self._settings.config.hosts_per_node, head)
 
     def _host_occupancies(self, group: HostGroup) -> list[HostActorOccupancy]:
@@ -181,10 +336,11 @@ class HostPool:
     def _start_host(self, group: HostGroup, nodes: list[Node]) -> None:
         node = self._choose_node_for_new_host(group, nodes)
         if node is not None:
-            name = next(
-                name for number in count() if (name := group.host_name(number)) not in self._supervisors
-            )
-            self._supervisors[name] = HostSupervisor(name, node, self._dependencies)
+            self._start_host_on(group, node)
+
+    def _start_host_on(self, group: HostGroup, node: str) -> None:
+        name = next(name for number in count() if (name := group.host_name(number)) not in self._supervisors)
+        self._supervisors[name] = HostSupervisor(name, node, self._dependencies)
 
     async def _wait_for_free_host_slot(self, actor: str, group: HostGroup, waited_seconds: float) -> None:
         loads = self._host_occupancies(group)

@@ -22,6 +22,7 @@ from raylite.actors.registry.placement.hosts import HostPool
 from raylite.actors.registry.placement.reconciler import DatabaseActorReconciler
 from raylite.actors.service.service import ActorService
 from raylite.policies.placement.location import sites_in
+from raylite.policies.placement.spreading import GuestMove
 from raylite.protocol import limits
 from raylite.protocol.catalogue import DatabaseEntry, DatabaseState
 from raylite.protocol.errors import DatabaseNotFound, Error, Unreachable
@@ -67,7 +68,8 @@ class DatabaseMover:
     async def move_to_dedicated_actors(self, name: str) -> bool:
         """Move a database from a shared host actor to dedicated actors, and return whether it moved.
 
-        It stays if it is not in a host actor, its node is draining, or its primary cannot be drained in time.
+        It stays if it is not in a host actor, its node is draining, lost or in another region, or its primary cannot
+        be drained in time.
         """
         actor = primary_actor_name(name)
         async with self._databases.lock_database_name(name):
@@ -76,6 +78,8 @@ class DatabaseMover:
                 entry is None
                 or not entry.primary_host_actor
                 or self._host_pool[entry.primary_host_actor].is_draining
+                or self._host_pool[entry.primary_host_actor].is_lost
+                or self._host_pool[entry.primary_host_actor].region != entry.region
             ):
                 return False
             try:
@@ -144,7 +148,7 @@ class DatabaseMover:
             entry = await self._databases.get(name)
             if entry.primary_host_actor and primary_actor_name(name) not in stuck:
                 with contextlib.suppress(Error):
-                    await self._drain_primary_with_retries(entry, 0.0)
+                    await self.drain_primary_with_retries(entry, 0.0)
             pinned = msgspec.structs.replace(entry, placement_mode=PlacementMode.DEDICATED.value)
             await self._databases.commit_entry(pinned.with_host_actor_assignments({}))
             with contextlib.suppress(Error):  # it goes on in the background
@@ -166,7 +170,7 @@ class DatabaseMover:
             if (await self._cluster.actor_process_state(actor)).node != source:
                 return
             if actor == primary_actor_name(name):
-                await self._drain_primary_with_retries(entry, limits.DRAIN_TRANSACTION_SECONDS)
+                await self.drain_primary_with_retries(entry, limits.DRAIN_TRANSACTION_SECONDS)
             await self._reconciler.relocate_dedicated_actor(entry, actor, source, node)
         await self._cluster.actor_proxy(
             ActorService, actor, seconds=limits.ACTOR_START_TIMEOUT_SECONDS
@@ -197,11 +201,41 @@ class DatabaseMover:
                 return
             async with self._host_pool.reserve_host_actor_slot(actor, source.group, node) as host:
                 if actor == primary_actor_name(name):
-                    await self._drain_primary_with_retries(entry, seconds)
+                    await self.drain_primary_with_retries(entry, seconds)
                 await self._databases.commit_entry(
                     entry.with_host_actor_assignments(entry.hosts_by_actor | {actor: host})
                 )
             await self._reconciler.reconcile(name)
+
+    async def move_guest_if_quiet(self, move: GuestMove) -> bool:
+        """Move a guest unless its primary has a long transaction or an open cursor. Return whether it moved."""
+        name = database_of_actor(move.actor)
+        async with self._databases.lock_database_name(name):
+            entry = self._databases.find_active_database(name)
+            if (
+                entry is None
+                or entry.hosts_by_actor.get(move.actor) != move.source
+                or not self._host_pool.has_room_in(move.target)
+            ):
+                return False
+            with self._databases.awake_databases.reserve_host_actor_slot(move.actor, move.target):
+                if move.actor == primary_actor_name(name) and not await self._drain_primary_queries(entry):
+                    return False
+                await self._databases.commit_entry(
+                    entry.with_host_actor_assignments(entry.hosts_by_actor | {move.actor: move.target})
+                )
+            await self._reconciler.reconcile(name)
+            return True
+
+    async def hand_over_to_host(self, seen: DatabaseEntry, host: str) -> None:
+        """Move a dedicated primary off a node that is about to stop, without waiting for a process to start."""
+        actor = primary_actor_name(seen.name)
+        async with self._databases.lock_and_get_current_entry(seen) as entry:
+            if entry.host_actor_by_primary_or_replica.get(actor) == "" and self._host_pool.has_room_in(host):
+                with self._databases.awake_databases.reserve_host_actor_slot(actor, host):
+                    await self.drain_primary_with_retries(entry, limits.DRAIN_TRANSACTION_SECONDS)
+                    await self._databases.commit_entry(entry.with_host_actor_assignments({actor: host}))
+                await self._reconciler.reconcile(entry.name)
 
     async def move_primary_to_region(self, seen: DatabaseEntry) -> None:
         """Move an active database's primary to the region `seen.moving_to`, and wait until it is open.
@@ -236,7 +270,7 @@ class DatabaseMover:
                         self._host_pool.reserve_host_actor_slot(actor, group, node)
                     )
                     moved = moved.with_host_actor_assignments(entry.hosts_by_actor | {actor: host})
-                await self._drain_primary_with_retries(entry, limits.DRAIN_TRANSACTION_SECONDS)
+                await self.drain_primary_with_retries(entry, limits.DRAIN_TRANSACTION_SECONDS)
                 moved = await self._databases.commit_entry(moved)
             if not moved.primary_host_actor:
                 await self._reconciler.relocate_dedicated_actor(moved, actor, "", node)
@@ -253,23 +287,30 @@ class DatabaseMover:
         sites = sites_in(self._node_monitor.follower_locations, (entry.region,))
         return status.region == entry.region and any(site.node == node for site in sites)
 
+    async def check_primary_may_leave(self, entry: DatabaseEntry) -> None:
+        """Raise `Unreachable` if a primary on another node would open the database without an acknowledged write."""
+        actor = primary_actor_name(entry.name)
+        state = ""
+        with contextlib.suppress(Error):
+            state = (
+                await self._cluster.actor_proxy(Primary, actor, host=entry.primary_host_actor).status()
+            ).state
+        if state == PRIMARY_BLOCKED_STATE:
+            raise Unreachable(
+                actor, "its node may hold the only evidence of a lost write. See `raylite status`"
+            )
+
     async def prefetch_to_node(self, entry: DatabaseEntry, node: str) -> None:
         """Download a database's file to the node that its primary will move to, while the old primary serves.
 
         Raises an `Error` if the move must wait: the download failed, or the primary's current node may hold the
         only evidence of a lost write.
         """
-        actor = primary_actor_name(entry.name)
-        state = ""
-        primary = self._cluster.actor_proxy(Primary, actor, host=entry.primary_host_actor)
+        await self.check_primary_may_leave(entry)
         with contextlib.suppress(Error):  # a silent primary moves too, and the followers have its whole log
-            state = (await primary.status()).state
-            if state != PRIMARY_BLOCKED_STATE:
-                await primary.flush_to_cold_storage()
-        if state == PRIMARY_BLOCKED_STATE:  # a primary elsewhere would open without the missing write
-            raise Unreachable(
-                actor, "its node may hold the only evidence of a lost write. See `raylite status`"
-            )
+            await self._cluster.actor_proxy(
+                Primary, primary_actor_name(entry.name), host=entry.primary_host_actor
+            ).flush_to_cold_storage()
         sites = await self._node_monitor.available_follower_locations(cached=True)
         if name := next((site.follower for site in sites if site.node == node), ""):
             follower = self._cluster.actor_proxy(
@@ -292,7 +333,7 @@ class DatabaseMover:
         sites = [site for site in sites if site.suitability is best]
         return sites[int(machine.current_machine.random() * len(sites))]
 
-    async def _drain_primary_with_retries(self, entry: DatabaseEntry, seconds: float) -> None:
+    async def drain_primary_with_retries(self, entry: DatabaseEntry, seconds: float) -> None:
         """Try for about `seconds`, and at least once, to drain a primary that must move in any case.
 
         Between two attempts the primary serves the queries that it has turned away. The last attempt gives up the open

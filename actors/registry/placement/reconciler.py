@@ -21,9 +21,10 @@ from raylite.actors.registry.followers.bootstrap import LogBootstrapper
 from raylite.actors.registry.followers.rebuilding import DatabaseRebuilder
 from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
 from raylite.actors.registry.placement.hosts import HostPool
+from raylite.actors.registry.placement.locations import ActorLocations
 from raylite.actors.registry.placement.route_publisher import RoutePublisher
 from raylite.actors.registry.placement.start_queue import CONCURRENT_STARTS_PER_NODE, ActorStartQueue
-from raylite.actors.service.service import SpawnTaskCallback
+from raylite.actors.service.service import ActorService, SpawnTaskCallback
 from raylite.policies.backoff import Backoff
 from raylite.policies.placement import hosts as host_placement
 from raylite.policies.placement.hosts import effective_placement_mode
@@ -32,7 +33,7 @@ from raylite.policies.placement.replication import ReplicationMode, ReplicationS
 from raylite.protocol import limits
 from raylite.protocol.catalogue import DatabaseEntry, DatabaseState
 from raylite.protocol.config import Config
-from raylite.protocol.errors import Error
+from raylite.protocol.errors import Error, Unreachable
 from raylite.protocol.hosting import HostGroup, PlacementMode
 from raylite.protocol.system import database_of_actor, primary_actor_name, replica_actor_name
 from raylite.runtime.platform import machine
@@ -66,6 +67,7 @@ class DatabaseActorReconciler:
         databases: DatabaseEntryStore,
         cluster: Cluster,
         hosts: HostPool,
+        locations: ActorLocations,
         surveyor: FollowerNodeMonitor,
         bootstrapper: LogBootstrapper,
         rebuilding: DatabaseRebuilder,
@@ -79,6 +81,8 @@ class DatabaseActorReconciler:
         self._awake = databases.awake_databases
         self._cluster = cluster
         self._host_pool = hosts
+        self._locations = locations
+        self._abandoned: set[str] = set()
         self._node_monitor = surveyor
         self._bootstrapper = bootstrapper
         self._rebuilder = rebuilding
@@ -106,10 +110,27 @@ class DatabaseActorReconciler:
     async def adopt_running_actors(self) -> None:
         """Record and reconcile the actors left by an earlier registry, which may have died at any step."""
         running = dict.fromkeys(await self._cluster.own_process_database_actor_names())
+        await self._host_pool.locate_running_hosts()
+        await self._track_wanted_actors(running.__contains__)
+        self._stop_unless_wanted(running)
+
+    async def adopt_without_head(self) -> None:
+        """Assume that the catalogue's actors run. Look for others in the background, once Ray's head responds."""
+
+        async def find_others() -> None:
+            while True:
+                with contextlib.suppress(Error):
+                    return self._stop_unless_wanted(await self._cluster.own_process_database_actor_names())
+                await asyncio.sleep(limits.REGISTRY_MAINTENANCE_INTERVAL_SECONDS)
+
+        await self._track_wanted_actors(lambda _: True)
+        self._spawn_task(find_others())
+
+    async def _track_wanted_actors(self, is_running: Callable[[str], bool]) -> None:
         await self._host_pool.adopt_existing_hosts()  # each host gets a complete list
         for name, entry in self._awake.entries_by_name.items():
             self._tracked_actors[name] = [
-                TrackedDatabaseActor(actor, host, entry.database_id, bool(host) or actor in running)
+                TrackedDatabaseActor(actor, host, entry.database_id, bool(host) or is_running(actor))
                 for actor, host in entry.host_actor_by_primary_or_replica.items()
             ]
             if (
@@ -118,6 +139,8 @@ class DatabaseActorReconciler:
                 or _regions_missing_always_on_replica(entry)
             ):
                 self.schedule_reconcile(name)
+
+    def _stop_unless_wanted(self, running: Iterable[str]) -> None:
         for actor in running:
             self.mark_actors_possibly_running(database_of_actor(actor), (actor,))
             self.schedule_reconcile(database_of_actor(actor))
@@ -186,7 +209,9 @@ class DatabaseActorReconciler:
     def mark_actors_possibly_running(self, name: str, actors: Iterable[str]) -> None:
         """Record dedicated actors that may be running. The next `reconcile` stops those that should not."""
         instances = self._tracked_actors.setdefault(name, [])
-        known = {instance.actor_name for instance in instances if not instance.host_actor_name}
+        known = {
+            instance.actor_name for instance in instances if not instance.host_actor_name
+        } | self._abandoned
         instances += [TrackedDatabaseActor(actor, "", "") for actor in actors if actor not in known]
 
     def restart_database_actors(self, name: str) -> None:
@@ -195,6 +220,26 @@ class DatabaseActorReconciler:
             instance.database_id = ""
         self.schedule_reconcile(name)
 
+    def abandon_dedicated_actors(self, name: str) -> None:
+        """Kill the dedicated actors of a database that has failed over. That needs Ray's head, so nothing waits."""
+        instances = self._tracked_actors.get(name, [])
+        for instance in [one for one in instances if not one.host_actor_name]:
+            instances.remove(instance)
+            if instance.actor_name not in self._abandoned:
+                self._abandoned.add(instance.actor_name)
+                self._spawn_task(self._kill_abandoned_actor(instance))
+
+    async def _kill_abandoned_actor(self, instance: TrackedDatabaseActor) -> None:
+        """Stop the actor first. A replica that cannot be killed yet would keep its file and its clients."""
+        while True:
+            with contextlib.suppress(Error):
+                await self._databases.catalogue.check_lease()
+                await self._stop_actor(instance, gracefully=True)
+                break
+            await asyncio.sleep(limits.REGISTRY_MAINTENANCE_INTERVAL_SECONDS)
+        self._abandoned.remove(instance.actor_name)
+        self.schedule_reconcile(database_of_actor(instance.actor_name))
+
     async def start_standby_primary(self, entry: DatabaseEntry, node: str) -> None:
         """Start a primary in its own process, to take over from the database's primary in a host actor.
 
@@ -202,6 +247,8 @@ class DatabaseActorReconciler:
         catalogue has recorded the move, and otherwise stops it.
         """
         instance = TrackedDatabaseActor(primary_actor_name(entry.name), "", entry.database_id)
+        if entry.name in map(database_of_actor, self._abandoned):
+            raise Unreachable(instance.actor_name, "the previous processes have not been stopped yet")
         self._tracked_actors.setdefault(entry.name, []).append(instance)
         await self._cluster.start_primary(
             primary_config(entry, 2 * limits.ACTOR_START_TIMEOUT_SECONDS), node=node
@@ -309,6 +356,12 @@ class DatabaseActorReconciler:
             self.schedule_reconcile(name)
             raise
 
+    async def reconcile_without_new_replicas(self, name: str) -> None:
+        """Close a database's unwanted guests and start its primary. New replicas, which may wait for room, follow."""
+        self.schedule_reconcile(name)
+        await self._stop_unwanted_actors(name)
+        await self.reconcile(name, replicas=False)
+
     async def start_hosted_replica(self, entry: DatabaseEntry, region: str) -> DatabaseEntry:
         """Start a database's replica in a host actor of `region`, and return the updated catalogue entry."""
         actor = replica_actor_name(entry.name, region)
@@ -328,6 +381,8 @@ class DatabaseActorReconciler:
         """Send a database's limits to its primary, unless the primary is known to have them."""
         primary = self.find_tracked_primary_actor(entry.name)
         if primary is not None and primary.is_started and primary.limits_version != entry.limits.version:
+            if self._locations.is_lost(primary.host_actor_name or primary.actor_name):
+                raise Unreachable(primary.actor_name, "its node is lost")  # the failover needs the lock
             await self._cluster.actor_proxy(
                 Primary,
                 primary.actor_name,
@@ -375,7 +430,7 @@ class DatabaseActorReconciler:
             max(CONCURRENT_STARTS_PER_NODE, node.cpus)
             for node in await self._node_monitor.nodes_eligible_for_actors(cached=True)
         )
-        if not self._start_queue.try_acquire_start_slot(actor, max_starts):
+        if actor in self._abandoned or not self._start_queue.try_acquire_start_slot(actor, max_starts):
             return False
         try:
             if actor == primary_actor_name(entry.name):
@@ -383,7 +438,9 @@ class DatabaseActorReconciler:
                     primary_config(entry), node=self.node_with_cloned_file.get(entry.database_id, "")
                 )
             else:
-                await self._cluster.start_replica(entry, region_of_replica(actor))
+                has_choice = bool(self._locations.watch.states)
+                avoid = await self._locations.look_up(primary_actor_name(entry.name)) if has_choice else ""
+                await self._cluster.start_replica(entry, region_of_replica(actor), avoid)
         except BaseException:
             self._start_queue.remove(actor)
             raise
@@ -418,21 +475,21 @@ class DatabaseActorReconciler:
 
     async def _stop_actor(self, instance: TrackedDatabaseActor, *, gracefully: bool) -> None:
         if instance.host_actor_name:
-            await self._host_pool[instance.host_actor_name].send_actor_assignments(
-                stop=(instance.actor_name,)
-            )
-            self._host_pool.on_hosted_actor_closed(instance.actor_name, instance.host_actor_name)
+            await self._host_pool.close_guest(instance.actor_name, instance.host_actor_name)
             return
         self._start_queue.remove(instance.actor_name)
-        if gracefully:
+        is_lost = self._locations.is_lost(instance.actor_name)
+        if gracefully and not is_lost:
             # The primary releases its lease, and tells its clients which requests it has not received. A killed
             # process could still swallow a request that is meant for the next primary of this name.
             with contextlib.suppress(Error):
                 await self._cluster.actor_proxy(
-                    Primary, instance.actor_name, seconds=limits.LIVENESS_CHECK_TIMEOUT_SECONDS
+                    ActorService, instance.actor_name, seconds=limits.LIVENESS_CHECK_TIMEOUT_SECONDS
                 ).stop()
-        await self._before_kill(instance.actor_name)
+        if not is_lost:
+            await self._before_kill(instance.actor_name)
         await self._cluster.kill_actor(instance.actor_name)
+        self._locations.nodes.pop(instance.actor_name, None)
 
 
 def entry_with_added_replica_regions(entry: DatabaseEntry, regions: Iterable[str]) -> DatabaseEntry:

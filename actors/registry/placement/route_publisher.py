@@ -14,8 +14,9 @@ from raylite.actors.routing.routing import Routing
 from raylite.protocol import limits
 from raylite.protocol.catalogue import DatabaseState, RoutingTable
 from raylite.protocol.errors import Error
-from raylite.protocol.system import ROUTING_ACTOR_NAME
+from raylite.protocol.system import ROUTING_ACTOR_NAME, database_of_actor
 from raylite.runtime.ports.cluster import Cluster
+from raylite.runtime.ports.standby import StandbyLink
 
 _ROUTE_UPDATE_COALESCE_SECONDS: Final = 0.1
 """Pause after each update of the routing actor, so that route changes are sent in batches."""
@@ -33,7 +34,10 @@ class RoutePublisher:
         cluster: Cluster,
         versions: MessageVersionCounter,
         detector: FailureDetector,
+        standby: StandbyLink,
     ) -> None:
+        self._standby = standby
+        self._failed_replicas: frozenset[str] = frozenset()
         self._awake = awake
         self._cluster = cluster
         self._versions = versions
@@ -48,6 +52,12 @@ class RoutePublisher:
         if self._delivered_version or self._lock.locked():  # otherwise the next message has every route
             self._changed_names[name] = None
         self._changed.set()
+
+    def set_failed_replicas(self, replicas: frozenset[str]) -> None:
+        """Have clients avoid these dedicated replicas. The routing actor's own polls would take seconds longer."""
+        for actor in sorted(replicas ^ self._failed_replicas):
+            self.mark_route_changed(database_of_actor(actor))
+        self._failed_replicas = replicas
 
     async def run(self) -> None:
         """Send changed routes to the routing actor, until cancelled."""
@@ -86,11 +96,21 @@ class RoutePublisher:
             }
             gone = tuple(name for name in changed if name not in routes) if since else ()
             table = RoutingTable(
-                self._versions.next_version(), routes, base_version=since, removed_databases=gone
+                self._versions.next_version(),
+                routes,
+                base_version=since,
+                removed_databases=gone,
+                failed_replicas=self._failed_replicas,
             )
             self._changed_names = {}
             self._delivered_version = 0
-            await self._cluster.publish_routing_table(table)
+            if ROUTING_ACTOR_NAME in self._standby.notice.stands_in_for:
+                await self._standby.call(
+                    ROUTING_ACTOR_NAME, "publish", table, seconds=limits.ACTOR_CALL_TIMEOUT_SECONDS
+                )
+            else:
+                async with self._standby.fail_at_takeover(ROUTING_ACTOR_NAME):
+                    await self._cluster.publish_routing_table(table)
             self._delivered_version = table.version
 
     async def check_routing_actor(self) -> None:

@@ -27,6 +27,7 @@ from raylite.actors.follower.ownership import SEGMENT_FILE_SUFFIX
 from raylite.actors.host.host import Host
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.registry import Registry
+from raylite.actors.registry.standby import Standby
 from raylite.actors.replica.replica import Replica
 from raylite.actors.routing.routing import Routing
 from raylite.actors.startup.configs import (
@@ -50,6 +51,7 @@ from raylite.protocol.replication import messages as m
 from raylite.protocol.system import (
     REGISTRY_ACTOR_NAME,
     ROUTING_ACTOR_NAME,
+    STANDBY_ACTOR_NAME,
     FollowerLocation,
     PrimaryConfig,
     Settings,
@@ -127,13 +129,14 @@ class System:
         rest_seconds: float = 0.0,
         config: Config = DEFAULT_CONFIG,
         resident: bool = False,
+        regions: Sequence[str] = REGIONS * 2,
     ) -> None:
         self.is_resident = resident
         if resident:
             config = msgspec.structs.replace(config, jurisdictions=JURISDICTIONS)
         self.loop, self.seed, self.directory = loop, seed, directory
         self.network = loop.network
-        self.nodes = {f"node-{n}": Node(f"node-{n}", REGIONS[n % 3]) for n in range(NODES)}
+        self.nodes = {f"node-{n}": Node(f"node-{n}", region) for n, region in enumerate(regions)}
         self.machine = Simulated(loop, self.nodes, seed)
         self.actors: dict[str, Actor] = {}
         self.disks: dict[str, SyncedDisk] = {}
@@ -152,6 +155,11 @@ class System:
         )
         self.members = Members(())
         self.start_seconds = START_SECONDS
+        self.is_head_down = False
+        self.node_notice_seconds = 0.0
+        """How long Ray takes to notice that a node is gone."""
+        self._lost_at: dict[str, float] = {}
+        self._handles: set[tuple[Process, Process | None]] = set()
         self.drains: dict[str, bool] = {}
         self.stopped: dict[str, Actor] = {}
         self.noted: list[str] = []
@@ -313,6 +321,12 @@ class System:
     def _spawn(self, actor: Actor) -> None:
         if self.actors.get(actor.name) is not actor or (actor.process and actor.process.alive):
             return
+        if self.is_head_down or (not actor.node.up and self.seems_up(actor.node)):
+            self._soon(1.0, actor.name)
+            return
+        if not actor.node.up and actor.name == STANDBY_ACTOR_NAME:  # it is pinned, so Ray gives it up
+            self.end(actor.name)
+            return
         if not actor.node.up and not actor.name.startswith("follower:"):
             with contextlib.suppress(Unreachable):
                 actor.node = self.somewhere(actor.node.region, within=actor.within)
@@ -356,10 +370,24 @@ class System:
         """A machine is gone, with all that runs there and what its disk had not synced."""
         node = self.nodes[name]
         node.up = False
+        self._lost_at[name] = self.loop.now
         node.boots += 1
         for actor in list(self.actors.values()):
             if actor.process is not None and actor.process.node == name:
                 self.kill(actor.name, power=True)
+
+    def seems_up(self, node: Node) -> bool:
+        """Whether Ray lists the node as alive."""
+        return node.up or self.loop.now < self._lost_at.get(node.name, 0.0) + self.node_notice_seconds
+
+    async def reach_head(self) -> None:
+        """Wait for Ray's head, as every request to it does."""
+        await asyncio.sleep(self.network.latency())
+        until = self.loop.now + limits.ACTOR_START_TIMEOUT_SECONDS
+        while self.is_head_down:
+            if self.loop.now >= until:
+                raise Unreachable("Ray", "a request to the cluster timed out")
+            await asyncio.sleep(0.5)
 
     def power_on(self, name: str) -> None:
         """It is back."""
@@ -389,6 +417,8 @@ class System:
         self.note(f"{process.name} left")
         if self._lives(process):
             self.end(process.name)
+            if process.name == REGISTRY_ACTOR_NAME:  # on Ray, its next caller starts it
+                self.start_registry()
 
     def _lives(self, process: Process) -> bool:
         actor = self.actors.get(process.name)
@@ -412,11 +442,15 @@ class System:
     async def _called(self, caller: Process, name: str, method: str, arguments: Sequence[object]) -> Any:
         await asyncio.sleep(2 * self.network.latency())
         actor = self.actors.get(name)
+        if self.is_head_down and (actor is None or (caller, actor.process) not in self._handles):
+            await self.reach_head()  # only the head can look up a name
+            actor = self.actors.get(name)
         if actor is None:
             raise Unreachable(name, ACTOR_NOT_RUNNING_REASON)
         await actor.up.wait()
         process = actor.process
         assert process is not None, "it is up"
+        self._handles.add((caller, process))
         while self.network.is_cut(caller.node, process.node) or self.network.is_cut(
             process.node, caller.node
         ):
@@ -500,7 +534,7 @@ class SimulatedCluster:
 
     async def start_host(self, name, region, node="", avoid="", *, strictly=False):
         system = self._system
-        await asyncio.sleep(system.network.latency())
+        await system.reach_head()
         system.begin(
             name,
             lambda there, surroundings: Host(name, region, system.settings_on(there), surroundings, 1 << 20),
@@ -508,15 +542,26 @@ class SimulatedCluster:
             within,
         )
 
+    async def start_standby(self, config, rebuilt, node):
+        system = self._system
+        await system.reach_head()
+        system.begin(
+            STANDBY_ACTOR_NAME,
+            lambda there, surroundings: Standby(
+                config, rebuilt, self, system.settings_on(there), surroundings
+            ),
+            system.nodes[node],
+        )
+
     async def host_names(self):
-        await asyncio.sleep(self._system.network.latency())
+        await self._system.reach_head()
         return [name for name in self._system.actors if name.startswith(HOST_ACTOR_NAME_PREFIX)]
 
     async def start_primary(
         self, config: PrimaryConfig, avoid: str = "", *, strictly: bool = False, node: str = ""
     ) -> None:
         system = self._system
-        await asyncio.sleep(system.network.latency())
+        await system.reach_head()
         system.begin(
             primary_actor_name(config.database),
             lambda node, surroundings: Primary(config, system.settings_on(node), surroundings),
@@ -528,7 +573,7 @@ class SimulatedCluster:
         self, entry: DatabaseEntry, region: str, avoid: str = "", *, strictly: bool = False
     ) -> None:
         system = self._system
-        await asyncio.sleep(system.network.latency())
+        await system.reach_head()
         config = replica_config(entry, region)
         system.begin(
             replica_actor_name(entry.name, region),
@@ -538,17 +583,17 @@ class SimulatedCluster:
         )
 
     async def kill_actor(self, actor: str) -> None:
-        await asyncio.sleep(self._system.network.latency())
+        await self._system.reach_head()
         if actor.startswith("follower:") and actor in self._system.actors:
             self._system.stopped[actor] = self._system.actors[actor]
         self._system.end(actor)
 
     async def own_process_database_actor_names(self) -> Sequence[str]:
-        await asyncio.sleep(self._system.network.latency())
+        await self._system.reach_head()
         return [name for name in self._system.actors if name.startswith(("primary:", "replica:"))]
 
     async def actor_process_state(self, actor: str) -> ActorProcessState:
-        await asyncio.sleep(self._system.network.latency())
+        await self._system.reach_head()
         found = self._system.actors.get(actor)
         if found is None:
             return ActorProcessState()
@@ -569,15 +614,16 @@ class SimulatedCluster:
         self._system.start_routing()
 
     async def live_nodes(self) -> list[Named]:
-        await asyncio.sleep(self._system.network.latency())
-        alive = (node for node in self._system.nodes.values() if node.up)
+        await self._system.reach_head()
+        alive = (node for node in self._system.nodes.values() if self._system.seems_up(node))
         return [Named(node.name, node.region, draining=node.name in self._system.drains) for node in alive]
 
     async def draining_nodes(self):
+        await self._system.reach_head()
         return dict(self._system.drains)
 
     async def set_node_drain_requested(self, node, is_requested):
-        await asyncio.sleep(self._system.network.latency())
+        await self._system.reach_head()
         if is_requested:
             self._system.drains.setdefault(node, False)
         else:

@@ -68,10 +68,9 @@ def test_databases_beyond_the_dedicated_slots_run_in_a_host():
         one_slot()
         await created(driver, "a", "auto")
         await until(lambda: len(dedicated(system)) == 4)
-        assert not hosts(system)
+        assert not guests(system)
         await insert(await created(driver, "b", "auto"), 1)
         await created(driver, "pinned", placement="dedicated")
-        assert hosts(system) == ["host:enam:0"]
         assert list(guests(system)) == ["primary:b"]
         assert await ask(driver, "locate_host_of_actor", "primary:b") == "host:enam:0"
         found = await ask(driver, "overview")
@@ -99,7 +98,7 @@ def test_replicas_start_on_demand_unless_listed_and_hibernation_forgets_them():
         assert (await ask(driver, "lookup", "a")).on_demand_regions == ("apac", "enam", "weur")
         await ask(driver, "start_replica_in_region", "a", "weur")
         assert "replica:a:weur" in guests(system)
-        assert hosts(system) == ["host:enam:0", "host:weur:0"]
+        assert system.find("replica:a:weur")[0].node.region == "weur"
         await until(lambda: not guests(system))
         assert (await ask(driver, "wake", "a")).on_demand_regions == ("apac", "enam", "weur")
         assert await rows(database) == [1]
@@ -110,7 +109,8 @@ def test_replicas_start_on_demand_unless_listed_and_hibernation_forgets_them():
 def test_full_hosts_hibernate_idle_databases_and_then_refuse():
     async def use(system, driver):
         databases = [await created(driver, f"db{number}") for number in range(10)]
-        assert len({system.actors[name].node.name for name in hosts(system)}) == len(hosts(system)) == 2
+        nodes = [system.actors[name].node.name for name in hosts(system) if name.startswith("host:enam:")]
+        assert sorted(nodes) == ["node-0", "node-3"]
         assert len(guests(system)) <= 8
         await insert(databases[0], 1)
         hibernation.MIN_IDLE_SECONDS_BEFORE_EVICTION = 1000.0  # every database counts as in use

@@ -98,8 +98,8 @@ def test_silent_node_is_lost_only_if_another_node_responds(is_everywhere, report
         await asyncio.sleep(20)
         for process in starved:
             process.resume()
-        assert reported == ([] if is_everywhere else [(actor.name, RestartCause.NODE_LOST)])
-        assert (system.actors[actor.name].node is actor.node) == is_everywhere
+        assert not reported
+        assert (system.find("primary:a")[0].node is actor.node) == is_everywhere
 
     with_actor("host:enam:0", case)
 

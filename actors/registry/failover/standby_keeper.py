@@ -1,0 +1,123 @@
+"""The registry's dealings with its standby: it takes the catalogue over from the standby, and keeps one running."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import Protocol
+
+from raylite.actors.primary.warm_file import update_primary_file
+from raylite.actors.registry.catalogue.primary import CataloguePrimary
+from raylite.actors.registry.placement.locations import ActorLocations
+from raylite.actors.routing.routing import Routing
+from raylite.protocol import limits
+from raylite.protocol.errors import Error
+from raylite.protocol.rebuilt import RecoveryPoint
+from raylite.protocol.standby import ClusterView
+from raylite.protocol.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME, STANDBY_ACTOR_NAME
+from raylite.runtime.platform import log
+from raylite.runtime.platform.machine import boottime
+from raylite.runtime.ports.cluster import ActorProcessState, Cluster
+
+
+class StandbyMethods(Protocol):
+    """The calls that the registry makes on the `Standby`."""
+
+    async def view_while_serving(self) -> ClusterView | None: ...
+
+    async def hand_back(self) -> tuple[str, ...]: ...
+
+    async def is_ready(self) -> bool: ...
+
+
+class StandbyKeeper:
+    """Keeps the standby on a healthy node, away from the actors that it stands in for."""
+
+    def __init__(
+        self,
+        catalogue: CataloguePrimary,
+        cluster: Cluster,
+        locations: ActorLocations,
+        rebuilt: RecoveryPoint | None,
+    ) -> None:
+        self._catalogue = catalogue
+        self._cluster = cluster
+        self._locations = locations
+        self._rebuilt = rebuilt
+        self._standby = cluster.actor_proxy(
+            StandbyMethods, STANDBY_ACTOR_NAME, seconds=limits.LIVENESS_CHECK_TIMEOUT_SECONDS
+        )
+        self._ready_at = self._responded_at = boottime()
+
+    @property
+    def problem(self) -> str:
+        """A message for the status if a system of several nodes has long had no usable standby, or ""."""
+        if self._locations.watch.states and boottime() - self._ready_at > limits.ACTOR_START_TIMEOUT_SECONDS:
+            return "the registry has no standby, so the loss of its node would pause databases for longer"
+        return ""
+
+    async def take_over(self) -> tuple[str, ...]:
+        """Have the standby release the catalogue, if it has it. Return `ClusterView.displaced`.
+
+        A standby that serves is left alone until this node has the catalogue's file, which may need cold storage.
+        """
+        catalogue = self._catalogue
+        path = catalogue.data_subdirectory(catalogue.config.directory)
+        try:
+            while view := await self._standby.view_while_serving():
+                with contextlib.suppress(Error):
+                    await update_primary_file(
+                        catalogue.settings,
+                        catalogue.config.database_id,
+                        path,
+                        view.catalogue_members,
+                        catalogue.request_over_new_connection,
+                    )
+                    break
+                await asyncio.sleep(limits.COLD_STORAGE_FIRST_RETRY_SECONDS)
+            return await self._cluster.actor_proxy(StandbyMethods, STANDBY_ACTOR_NAME).hand_back()
+        except Error:  # there is no standby, or the takeover will fence it
+            return ()
+
+    async def run(self) -> None:
+        """Start and move the standby, and move the registry off a full disk, until cancelled."""
+        self._ready_at = self._responded_at = boottime()
+        while True:
+            await asyncio.sleep(limits.NODE_DRAIN_POLL_INTERVAL_SECONDS)
+            with contextlib.suppress(Error):
+                await self._check()
+
+    async def _check(self) -> None:
+        nodes = await self._locations.healthy_nodes()
+        own = self._locations.nodes.get(REGISTRY_ACTOR_NAME, "")
+        routing = self._locations.nodes.get(ROUTING_ACTOR_NAME, "")
+        costs = {node.id: (node.id == routing, node.head) for node in nodes if own and node.id != own}
+        if not costs:
+            self._ready_at = self._responded_at = boottime()
+            return
+        if self._locations.must_leave_full_disk(REGISTRY_ACTOR_NAME):
+            log.write_log_event(
+                log.LogEvent("state", f"moving the registry off the full disk of node {own[:8]}")
+            )
+            await self._cluster.actor_proxy(Routing, ROUTING_ACTOR_NAME).replace_registry(own)
+        with contextlib.suppress(Error):
+            if await self._standby.is_ready():
+                self._ready_at = boottime()
+            self._responded_at = boottime()
+        best = min(costs, key=costs.__getitem__)
+        process = await self._cluster.actor_process_state(STANDBY_ACTOR_NAME)
+        limit = (
+            limits.PROCESS_START_TIMEOUT_SECONDS
+            if process.is_starting
+            else limits.ACTOR_START_TIMEOUT_SECONDS
+        )
+        is_misplaced = process.node in self._locations.watch.states and costs.get(process.node) != costs[best]
+        if process == ActorProcessState() or is_misplaced or boottime() - self._responded_at > limit:
+            await self._replace(best)
+
+    async def _replace(self, node: str) -> None:
+        # A registry that has been replaced must not kill the standby that replaced it.
+        if self._catalogue.replicator and await self._catalogue.replicator.has_lease():
+            await self._cluster.kill_actor(STANDBY_ACTOR_NAME)
+            await self._cluster.start_standby(self._catalogue.config, self._rebuilt, node)
+            self._responded_at = boottime()

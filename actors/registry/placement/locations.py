@@ -1,0 +1,95 @@
+"""Remembers the node of each process, so that a failover need not ask Ray's head."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import Final
+
+from raylite.actors.registry.catalogue.awake import AwakeDatabases
+from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
+from raylite.actors.registry.supervision.node_watch import NodeState, NodeWatch
+from raylite.protocol.catalogue import DatabaseEntry
+from raylite.protocol.errors import Error
+from raylite.protocol.hosting import is_primary_or_replica
+from raylite.protocol.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME, Node
+from raylite.runtime.ports.cluster import Cluster
+
+_REFRESH_SECONDS: Final = 1.0
+_RECHECKS_PER_REFRESH: Final = 4
+"""How many known locations are checked at a time, in turn. An actor can restart on another node."""
+
+
+class ActorLocations:
+    """The last known nodes of the hosts, the dedicated actors, the registry and the routing actor.
+
+    A stale location causes a needless failover, or leaves a failure to the slower supervision of single actors.
+
+    Attributes:
+        nodes: The node of each actor. The supervisors of the hosts maintain their own entries.
+    """
+
+    def __init__(
+        self, cluster: Cluster, monitor: FollowerNodeMonitor, awake: AwakeDatabases, watch: NodeWatch
+    ) -> None:
+        self._cluster = cluster
+        self._monitor = monitor
+        self._awake = awake
+        self.watch = watch
+        self.nodes: dict[str, str] = {}
+
+    def node_of(self, entry: DatabaseEntry, actor: str) -> str:
+        """Return the node of a database's primary or replica, or "" if it is not known."""
+        return self.nodes.get(entry.hosts_by_actor.get(actor, actor), "")
+
+    def state_of(self, process: str) -> NodeState | None:
+        """Return the state of the node of an actor that has its own process."""
+        node = self.nodes.get(process, "")
+        if node and self.watch.states and node not in self._monitor.last_live_nodes:
+            return NodeState.LOST
+        return self.watch.states.get(node)
+
+    def is_lost(self, process: str) -> bool:
+        return self.state_of(process) is NodeState.LOST
+
+    def must_leave_full_disk(self, process: str) -> bool:
+        """Return whether an actor's disk is full while most nodes are healthy. Otherwise writes have no quorum."""
+        if self.state_of(process) is not NodeState.FULL:
+            return False
+        states = [*self.watch.states.values()]
+        return 2 * states.count(NodeState.UP) > len(states)
+
+    async def healthy_nodes(self) -> list[Node]:
+        """Return the storage nodes that can take actors. The list is empty in a system of one node."""
+        return [
+            node
+            for node in await self._monitor.nodes_eligible_for_actors(cached=True)
+            if self.watch.states.get(node.id) is NodeState.UP and not node.draining
+        ]
+
+    async def look_up(self, actor: str) -> str:
+        """Ask Ray's head for an actor's node, and return the last known one. Raises an `Error` without the head."""
+        node = (await self._cluster.actor_process_state(actor)).node or self.nodes.get(actor, "")
+        self.nodes.pop(actor, None)  # the actor that was checked longest ago comes first
+        if node:
+            self.nodes[actor] = node
+        return node
+
+    async def run(self) -> None:
+        """Keep the locations current while the system has several nodes, until cancelled."""
+        while True:
+            if self.watch.states:
+                with contextlib.suppress(Error):
+                    await self._refresh()
+            await asyncio.sleep(_REFRESH_SECONDS)
+
+    async def _refresh(self) -> None:
+        wanted = dict.fromkeys((REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME), "")
+        for name in self._awake.databases_with_own_processes:
+            wanted |= self._awake.entries_by_name[name].host_actor_by_primary_or_replica
+        for actor in [one for one in self.nodes if is_primary_or_replica(one) and one not in wanted]:
+            del self.nodes[actor]
+        unknown = [one for one in wanted if one not in self.nodes or self.is_lost(one)]
+        oldest = [one for one in self.nodes if one in wanted][:_RECHECKS_PER_REFRESH]
+        for actor in (*unknown, *oldest):
+            await self.look_up(actor)
