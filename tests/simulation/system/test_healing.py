@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from unittest import mock
 
 import msgspec
 import pytest
@@ -116,8 +117,13 @@ def test_notice_for_a_temporary_node_replaces_its_follower(trait):
             return [msgspec.structs.replace(one, **{trait: True}) for one in await live_nodes(self)]
 
         SimulatedCluster.live_nodes = with_trait
-        system.drains[NODE] = True
-        await until(lambda: not on_node(system, NODE), 25)
+        with mock.patch.object(SimulatedCluster, "set_node_drain_requested") as request:
+            system.drains[NODE] = True
+            await until(lambda: request.called, 5)
+        request.assert_called_with(NODE, True)
+        system.power_off(NODE)
+        system.drains[NODE] = False  # Ray's notice ends with the node, and the request remains
+        await until(lambda: not system.drains, 25)
         assert FOLLOWER not in await members(driver, "idle")
 
     used(use)
