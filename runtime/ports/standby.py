@@ -14,9 +14,9 @@ from typing import Any, Final
 import msgspec
 
 from raylite.policies.backoff import Backoff
-from raylite.protocol import limits
 from raylite.protocol.errors import Error, Unreachable
-from raylite.protocol.system import STANDBY_ACTOR_NAME
+from raylite.protocol.system import REGISTRY_ACTOR_NAME, STANDBY_ACTOR_NAME
+from raylite.runtime.platform.machine import boottime
 from raylite.runtime.ports.rpc import (
     ActorMethodCaller,
     actor_display_name,
@@ -26,6 +26,7 @@ from raylite.runtime.ports.rpc import (
 from raylite.runtime.stream.handshake import Endpoint
 
 NOTICE_POLL_SECONDS: Final = 5.0
+_CHECK_TIMEOUT_SECONDS: Final = 1.0
 _POLL_BACKOFF: Final = Backoff(0.25, 3.0)
 _TAKEOVER_REASON: Final = "the actor did not respond, and the standby has taken over"
 _REPEATABLE_METHODS: Final = frozenset(
@@ -48,33 +49,38 @@ class StandbyLink:
     def __init__(self, call_process: ActorMethodCaller) -> None:
         self._call = call_process
         self._pending: dict[asyncio.Timeout, tuple[str, asyncio.AbstractEventLoop]] = {}
+        self._stale_at = 0.0
         self.notice = StandbyNotice()
 
     async def follow(self) -> None:
         """Keep `notice` current until cancelled."""
-        seconds = NOTICE_POLL_SECONDS + limits.LIVENESS_CHECK_TIMEOUT_SECONDS
         failures = 0
-        try:
-            while True:
-                try:
-                    self.notice = await self._call(
-                        STANDBY_ACTOR_NAME, "watch", self.notice.version, seconds=seconds
-                    )
-                except Error:
-                    self.notice = StandbyNotice(endpoints=self.notice.endpoints)
-                    await asyncio.sleep(_POLL_BACKOFF.delay_seconds(failures, 1))
-                    failures += 1
-                    continue
+        while True:
+            if await self._fetch_notice(self.notice.version, NOTICE_POLL_SECONDS + _CHECK_TIMEOUT_SECONDS):
                 failures = 0
-                for call, (actor, loop) in self._pending.copy().items():
-                    if actor in self.notice.stands_in_for:
-                        with contextlib.suppress(RuntimeError):  # the caller's loop has closed
-                            loop.call_soon_threadsafe(self._abort, call)
-        finally:
-            self.notice = StandbyNotice()
+            else:
+                await asyncio.sleep(_POLL_BACKOFF.delay_seconds(failures, 1))
+                failures += 1
+
+    async def _fetch_notice(self, known_version: str, seconds: float) -> bool:
+        try:
+            self.notice = await self._call(STANDBY_ACTOR_NAME, "watch", known_version, seconds=seconds)
+        except Error:
+            self.notice = StandbyNotice(endpoints=self.notice.endpoints)
+        self._stale_at = boottime() + NOTICE_POLL_SECONDS + _CHECK_TIMEOUT_SECONDS
+        for call, (actor, loop) in self._pending.copy().items():
+            if actor in self.notice.stands_in_for:
+                with contextlib.suppress(RuntimeError):  # the caller's loop has closed
+                    loop.call_soon_threadsafe(self._abort, call)
+        return bool(self.notice.version)
 
     async def call(self, actor: str, method: str, /, *arguments: object, seconds: float) -> Any:
         """Call the registry or the routing actor, or the standby in its place."""
+        if (
+            actor == REGISTRY_ACTOR_NAME and boottime() >= self._stale_at
+        ):  # a command, for example, does not `follow`
+            self._stale_at = boottime() + _CHECK_TIMEOUT_SECONDS
+            await self._fetch_notice("", min(seconds, _CHECK_TIMEOUT_SECONDS))
         call_standby = route_calls_through_host(self._call, STANDBY_ACTOR_NAME)
         if actor in self.notice.stands_in_for:
             try:

@@ -94,6 +94,8 @@ class World:
     # The cluster
 
     async def call_process(self, actor: str, method: str, *arguments: Any, seconds: float = 0.0) -> Any:
+        if actor == "standby":
+            raise Unreachable(actor, "there is none")
         self.calls[method] += 1
         await asyncio.sleep(0.001)
         if actor in self.down:
