@@ -65,6 +65,12 @@ class StandbyKeeper:
         path = catalogue.data_subdirectory(catalogue.config.directory)
         try:
             while view := await self._standby.view_while_serving():
+                own, other = [
+                    await self._cluster.actor_process_state(one)
+                    for one in (REGISTRY_ACTOR_NAME, STANDBY_ACTOR_NAME)
+                ]
+                if own.node == other.node:  # the standby has locked this very file
+                    break
                 with contextlib.suppress(Error):
                     await update_primary_file(
                         catalogue.settings,
