@@ -185,7 +185,7 @@ class RoutingTable(msgspec.Struct, frozen=True):
         sender_process_id: The id of the routing actor's process that sent the table, or "" for the registry.
         base_version: The version to which this change applies, or 0 for a complete table.
         removed_databases: The databases that no longer have a route.
-        failed_replicas: All dedicated replicas whose node is lost or has a full disk.
+        avoided_replicas: All dedicated replicas that are moving, or whose node is lost or has a full disk.
     """
 
     version: int
@@ -195,7 +195,7 @@ class RoutingTable(msgspec.Struct, frozen=True):
     sender_process_id: str = ""
     base_version: int = 0
     removed_databases: tuple[str, ...] = ()
-    failed_replicas: frozenset[str] = frozenset()
+    avoided_replicas: frozenset[str] = frozenset()
 
 
 class DatabaseInfo(msgspec.Struct, frozen=True):

@@ -28,8 +28,8 @@ class RouteChanges(msgspec.Struct, frozen=True):
         pickled_routing_policy: The pickled routing policy, b"" for the default, or None if the client has it.
         routes: Routes by database name. A database that is hibernating or deleted has None.
         health_by_actor: The health of the primaries and replicas in `routes`, by actor name.
-        unresponsive_hosts: The names of all host actors that do not respond, and of the dedicated replicas on
-            failed nodes. These replicas and the hosts' guests count as down, whatever `health_by_actor` says.
+        unresponsive_hosts: The names of all host actors that do not respond, and of the dedicated replicas to
+            avoid. These replicas and the hosts' guests count as down, whatever `health_by_actor` says.
     """
 
     subscription_id: str

@@ -28,7 +28,7 @@ class Routing:
         self._routes: dict[str, RouteEntry] = {}
         self._table_version = 0
         self._pickled_policy = b""
-        self._failed_replicas: frozenset[str] = frozenset()
+        self._avoided_replicas: frozenset[str] = frozenset()
         self._subscriptions = ClientRouteSubscriptions()
         self._health_monitor = HealthMonitor(
             environment.actor_client,
@@ -57,8 +57,8 @@ class Routing:
         if not self._table_version:
             self._subscriptions.notify_all_subscribers(routes=True)
         self._table_version = table.version
-        if table.failed_replicas != self._failed_replicas:
-            self._failed_replicas = table.failed_replicas
+        if table.avoided_replicas != self._avoided_replicas:
+            self._avoided_replicas = table.avoided_replicas
             self._subscriptions.notify_all_subscribers()
         gone = (
             table.removed_databases
@@ -141,7 +141,7 @@ class Routing:
             policy,
             routes,
             health,
-            self._health_monitor.unresponsive_host_actors | self._failed_replicas,
+            self._health_monitor.unresponsive_host_actors | self._avoided_replicas,
         )
 
     async def stop(self) -> None:

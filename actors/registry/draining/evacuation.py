@@ -121,7 +121,11 @@ class NodeEvacuator:
         }
         # A move that has failed does not hold up the later ones.
         stage = min(
-            (_evacuation_order_of_actor(actor) for actor in actors if actor not in self.move_errors_by_actor),
+            (
+                _evacuation_order_of_actor(actor)
+                for actor in (*actors, *self._moving_actors)
+                if actor not in self.move_errors_by_actor
+            ),
             default=0,
         )
         for actor, node in actors.items():

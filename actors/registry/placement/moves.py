@@ -92,7 +92,9 @@ class DatabaseMover:
                         Primary, actor, seconds=limits.ACTOR_START_TIMEOUT_SECONDS
                     ).status()
                     if is_drained := await self._drain_primary_queries(entry):
-                        await self._databases.commit_entry(entry.with_host_actor_assignments({}))
+                        entry = await self._databases.commit_entry(entry.with_host_actor_assignments({}))
+                        for replica in entry.route.replicas:
+                            self._reconciler.avoid_until_started(replica.actor)
             except BaseException:
                 self._reconciler.schedule_reconcile(name)
                 raise

@@ -113,6 +113,16 @@ class DatabaseActorReconciler:
         await self._host_pool.locate_running_hosts()
         await self._track_wanted_actors(running.__contains__)
         self._stop_unless_wanted(running)
+        self._spawn_task(self._avoid_starting_replicas(running))
+
+    async def _avoid_starting_replicas(self, actors: Iterable[str]) -> None:
+        with contextlib.suppress(Error):
+            for actor in actors:
+                if (
+                    actor.startswith("replica:")
+                    and (await self._cluster.actor_process_state(actor)).is_starting
+                ):
+                    self.avoid_until_started(actor)
 
     async def adopt_without_head(self) -> None:
         """Assume that the catalogue's actors run. Look for others in the background, once Ray's head responds."""
@@ -255,6 +265,10 @@ class DatabaseActorReconciler:
         )
         instance.is_started = True
 
+    def avoid_until_started(self, replica: str) -> None:
+        """Have clients read elsewhere until a dedicated replica's next process has started."""
+        self._spawn_task(self._publisher.avoid_until_started(replica))
+
     async def relocate_dedicated_actor(self, entry: DatabaseEntry, actor: str, avoid: str, node: str) -> None:
         """Restart a primary or replica that has its own process on a node other than `avoid`.
 
@@ -267,6 +281,7 @@ class DatabaseActorReconciler:
             else:
                 await self._before_kill(actor)
                 await self._cluster.kill_actor(actor)
+                self.avoid_until_started(actor)
                 await self._cluster.start_replica(entry, region_of_replica(actor), avoid, strictly=True)
         except BaseException:
             self.restart_database_actors(entry.name)

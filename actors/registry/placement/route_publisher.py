@@ -11,6 +11,7 @@ from raylite.actors.registry.placement.versions import MessageVersionCounter
 from raylite.actors.registry.supervision import restarts
 from raylite.actors.registry.supervision.liveness import FailureDetector
 from raylite.actors.routing.routing import Routing
+from raylite.actors.service.service import ActorService
 from raylite.protocol import limits
 from raylite.protocol.catalogue import DatabaseState, RoutingTable
 from raylite.protocol.errors import Error
@@ -38,6 +39,7 @@ class RoutePublisher:
     ) -> None:
         self._standby = standby
         self._failed_replicas: frozenset[str] = frozenset()
+        self._starting_replicas: set[str] = set()
         self._awake = awake
         self._cluster = cluster
         self._versions = versions
@@ -58,6 +60,20 @@ class RoutePublisher:
         for actor in sorted(replicas ^ self._failed_replicas):
             self.mark_route_changed(database_of_actor(actor))
         self._failed_replicas = replicas
+
+    async def avoid_until_started(self, replica: str) -> None:
+        """Keep the reads of a database that is in use from waiting for the start of a replica's process."""
+        self._starting_replicas.add(replica)
+        self.mark_route_changed(database_of_actor(replica))
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(limits.ACTOR_START_TIMEOUT_SECONDS):
+                while True:
+                    with contextlib.suppress(Error):
+                        await self._cluster.actor_proxy(ActorService, replica).wait_until_started()
+                        break
+                    await asyncio.sleep(limits.RETRY_DELAY_SECONDS)
+        self._starting_replicas.discard(replica)
+        self.mark_route_changed(database_of_actor(replica))
 
     async def run(self) -> None:
         """Send changed routes to the routing actor, until cancelled."""
@@ -100,7 +116,7 @@ class RoutePublisher:
                 routes,
                 base_version=since,
                 removed_databases=gone,
-                failed_replicas=self._failed_replicas,
+                avoided_replicas=self._failed_replicas | self._starting_replicas,
             )
             self._changed_names = {}
             self._delivered_version = 0

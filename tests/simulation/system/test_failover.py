@@ -15,6 +15,7 @@ from raylite.actors.registry.standby import Standby
 from raylite.protocol import limits
 from raylite.protocol.config import Config
 from raylite.router.transport.connections import ConnectionPool
+from raylite.runtime.ports.peers import PeerActorClient
 
 FIVE = {"regions": ["enam"] * 5, "config": Config(placement="shared")}
 DEADLINE_SECONDS = Config().lease_seconds + 1
@@ -183,18 +184,41 @@ def test_primaries_leave_a_full_disk(victim):
     used(use, **FIVE)
 
 
-def test_a_drain_hands_a_dedicated_primary_over_without_a_lease_or_a_new_process():
+@pytest.mark.parametrize("actor", ["primary:db0", "replica:db0:enam"])
+def test_queries_wait_for_no_lease_and_no_new_process_in_a_drain(actor):
     async def use(system, driver):
-        (database,) = await fleet(system, driver, 1, own=1)
-        node = node_of(system, "primary:db0")
+        (database,) = await fleet(system, driver, 1, replicas=True, own=1)
+        session = database.with_session()
+        node = node_of(system, actor)
         system.start_seconds = (3, 3)
         system.drains[node] = True
         for number in range(1, 200):
             began = system.loop.now
-            await insert(database, number)
+            await insert(session, number)
+            assert number in await rows(session)
             assert system.loop.now - began < 1
             await asyncio.sleep(0.2)
-        assert system.actors["primary:db0"].node.name != node
+        assert system.actors[actor].node.name != node
+
+    used(use, **FIVE)
+
+
+@pytest.mark.parametrize("is_beside_the_standby", [False, True])
+def test_commands_reach_the_standby_until_a_new_registry_takes_over(is_beside_the_standby):
+    async def use(system, driver):
+        await fleet(system, driver, 1)
+        system.power_off(node_of(system, "registry"))
+        await asyncio.sleep(5)
+        command = PeerActorClient(driver.peers.call_top_level_actor)
+        await command.call("registry", "set_placement", "db0", "shared", seconds=1)
+        standby = system.actors["standby"].node
+        registry = system.actors["registry"]
+        registry.node = next(
+            one for one in system.nodes.values() if one.up and (one is standby) == is_beside_the_standby
+        )
+        await asyncio.sleep(3)
+        assert await registry.service.cluster_view()
+        assert (await command.call("registry", "lookup", "db0")).placement_mode == "shared"
 
     used(use, **FIVE)
 
