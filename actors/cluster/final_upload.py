@@ -143,7 +143,7 @@ def _join_cluster_and_upload(cluster: ClusterFile, *, closing: bool) -> UploadRe
         )
     except Error as error:
         return UploadReport(UploadOutcome.FAILED, error.summary)
-    if plan is None:
+    if plan is None or nodes.has_system_stopped():
         return UploadReport(UploadOutcome.SYSTEM_NOT_RUNNING)
     primaries = ray_actors.list_actor_names("primary:")
     hosts = ray_actors.list_actor_names(HOST_ACTOR_NAME_PREFIX)
