@@ -194,10 +194,5 @@ class RayConnection:
         """Return the Ray nodes that raylite keeps in use, and why it needs each of them."""
         return await run_head_request(nodes.report_nodes_in_use)
 
-    async def follower_names(self) -> list[str]:
-        """Return the actor names of all followers, as recorded in the GCS."""
-        plan = await run_head_request(nodes.load_registry_start_args)
-        return [site.follower for site in plan.sites] if plan else []
-
 
 backend: Final = RayConnection()

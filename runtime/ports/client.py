@@ -135,9 +135,6 @@ class RayBackend(ClusterBackend, Protocol):
         This works without any raylite actor.
         """
 
-    async def follower_names(self) -> list[str]:
-        """Return the names of all followers, including replaced ones whose nodes are gone."""
-
 
 class QueryOutcome(Protocol):
     """The outcome of running a query, for code that does not import the SQL engine. See `ExecutionResult`."""
