@@ -634,7 +634,7 @@ MIN_AWAKE_BEFORE_HIBERNATE_SECONDS = 5.0
 REHIBERNATE_AFTER_REPAIR_SECONDS = 60.0
 """Time for which the registry tries to hibernate a database again after it has woken the database for a repair."""
 MAX_DBS_WOKEN_FOR_REPAIR_PER_NODE = 4
-"""Maximum number of hibernating databases per node that the registry wakes at a time to repair their followers."""
+"""Maximum number of databases per node whose followers the registry repairs or moves at a time."""
 PRIMARY_QUIESCE_TIMEOUT_SECONDS = 30.0
 """Time that a quiescing primary has to commit and upload its last writes. Otherwise it resumes serving."""
 LAST_UPLOAD_SECONDS = 30.0

@@ -228,7 +228,7 @@ def print_system_status(found: SystemStatus, *, as_json: bool) -> None:
     if found.crowded:
         console.print(
             "Some databases have several followers on one node, although other nodes are available. "
-            "Run `raylite rebalance` to spread the followers."
+            "raylite spreads them by itself, and `raylite rebalance` hurries that."
         )
 
 

@@ -66,7 +66,7 @@ def test_sigterm(cluster):
     with cluster.step("a worker shuts down"):
         worker.shut_down()
     bring_back(cluster, "the stopped worker returns", worker)
-    assert followers() == before
+    assert followers() >= before  # a spare has started, so that databases could be created meanwhile
 
 
 def test_drain(cluster):
