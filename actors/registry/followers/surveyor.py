@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 
 import msgspec
 
@@ -280,6 +280,15 @@ class FollowerNodeMonitor:
                 for node in sorted(absent - self._live_nodes_by_id.keys()):
                     await self._cluster.set_node_drain_requested(node, True)
                     absent.discard(node)
+
+    async def find_empty_nodes(self, count_databases: Callable[[list[str]], Awaitable[int]]) -> None:
+        """Let the nodes that no database uses supersede the absent ones. They joined before this registry started."""
+        if absent := self._absent_follower_nodes():
+            for node in sorted({site.node for site in self.follower_locations} - absent):
+                if not await count_databases(
+                    [site.follower for site in self.follower_locations if site.node == node]
+                ):
+                    self._absent_by_empty_node.setdefault(node, set(absent))
 
     def _absent_follower_nodes(self) -> set[str]:
         """Return the nodes with a follower that are dead, are draining, or have failed their last scan."""

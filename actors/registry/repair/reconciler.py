@@ -188,6 +188,8 @@ class FollowerReconciler:
                 async with asyncio.timeout(_WAIT_FOR_PRIMARY_MOVES_SECONDS):
                     await primaries_have_moved.wait()
             with contextlib.suppress(Error):  # Ray has not listed the nodes yet
+                if goal is None:
+                    await self._node_monitor.find_empty_nodes(self.count_databases_using_followers)
                 if goal != (goal := await self._current_goal()):
                     attempts = 0
                 elif boottime() < due_at:

@@ -129,9 +129,10 @@ class System:
         rest_seconds: float = 0.0,
         config: Config = DEFAULT_CONFIG,
         resident: bool = False,
-        regions: Sequence[str] = REGIONS * 2,
+        regions: Sequence[str] = (),
     ) -> None:
         self.is_resident = resident
+        regions = regions or [REGIONS[n % 3] for n in range(NODES)]
         if resident:
             config = msgspec.structs.replace(config, jurisdictions=JURISDICTIONS)
         self.loop, self.seed, self.directory = loop, seed, directory

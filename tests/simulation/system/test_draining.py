@@ -26,7 +26,8 @@ NODE, FOLLOWER = "node-0", "follower:0"
 
 @contextlib.contextmanager
 def everything_on_the_node(system):
-    system.somewhere = lambda *arguments: system.nodes[NODE]
+    """Only the hosts that are meant for other nodes start there."""
+    system.somewhere = lambda region, avoid="", preferred="", within=(): system.nodes[preferred or NODE]
     yield
     del system.somewhere
 

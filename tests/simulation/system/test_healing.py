@@ -182,6 +182,18 @@ def test_empty_node_takes_over_from_a_dead_one_with_a_limit_on_concurrent_repair
     used(use)
 
 
+def test_empty_node_that_joined_before_the_registry_restarted_takes_over_too():
+    async def use(system, driver):
+        await populated(system, driver)
+        system.end(REGISTRY_ACTOR_NAME)
+        system.power_off(NODE)
+        add_node(system)
+        system.start_registry()
+        await healed(system, driver)
+
+    used(use)
+
+
 def test_followers_spread_over_a_new_node_and_status_reports_a_problem_until_then():
     async def use(system, driver):
         await populated(system, driver)
