@@ -54,10 +54,7 @@ class ActorLocations:
 
     def must_leave_full_disk(self, process: str) -> bool:
         """Return whether an actor's disk is full while most nodes are healthy. Otherwise writes have no quorum."""
-        if self.state_of(process) is not NodeState.FULL:
-            return False
-        states = [*self.watch.states.values()]
-        return 2 * states.count(NodeState.UP) > len(states)
+        return self.state_of(process) is NodeState.FULL and self.watch.has_healthy_majority
 
     async def healthy_nodes(self) -> list[Node]:
         """Return the storage nodes that can take actors. The list is empty in a system of one node."""

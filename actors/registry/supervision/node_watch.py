@@ -13,6 +13,7 @@ from raylite.actors.service.service import ActorService
 from raylite.protocol import limits
 from raylite.protocol.errors import Error
 from raylite.runtime.platform import log
+from raylite.runtime.platform.machine import boottime
 from raylite.runtime.ports.cluster import Cluster
 
 _POLL_SECONDS: Final = 0.75
@@ -50,6 +51,13 @@ class NodeWatch:
         self._silence_seconds = lease_seconds - _POLL_SECONDS
         self.states: dict[str, NodeState] = {}
         self.changed = asyncio.Event()
+        self._changed_at = 0.0
+
+    @property
+    def has_healthy_majority(self) -> bool:
+        """Whether most nodes are up, and were polled since the last change. Disks often fill up together."""
+        is_settled = boottime() - self._changed_at > _POLL_SECONDS + _FOLLOWER_LATE_SECONDS
+        return is_settled and 2 * [*self.states.values()].count(NodeState.UP) > len(self.states)
 
     async def run(self) -> None:
         """Poll the nodes until cancelled."""
@@ -72,6 +80,7 @@ class NodeWatch:
             before = self.states.get(node)
             if state and state is not before and (before or state is not NodeState.LOST):
                 self.states[node] = state
+                self._changed_at = boottime()
                 self.changed.set()
                 if before:
                     log.write_log_event(log.LogEvent("state", f"node {node[:8]} is {state}"))

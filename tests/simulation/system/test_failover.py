@@ -184,6 +184,20 @@ def test_primaries_leave_a_full_disk(victim):
     used(use, **FIVE)
 
 
+def test_primaries_stay_and_serve_reads_when_most_disks_fill_up():
+    async def use(system, driver):
+        databases = await fleet(system, driver)
+        before = system.guests
+        for node in ("node-1", "node-2", "node-3"):
+            system.disks[node].capacity = 0
+        await asyncio.sleep(9)
+        async with asyncio.timeout(1):
+            assert await asyncio.gather(*map(rows, databases)) == [[0]] * len(databases)
+        assert system.guests == before
+
+    used(use, **FIVE)
+
+
 @pytest.mark.parametrize("actor", ["primary:db0", "replica:db0:enam"])
 def test_queries_wait_for_no_lease_and_no_new_process_in_a_drain(actor):
     async def use(system, driver):
