@@ -44,9 +44,8 @@ _MAX_CONCURRENT_OWN_PROCESS_ACTOR_MOVES: Final = 2 * limits.MAX_DBS_WOKEN_FOR_RE
 class NodeEvacuator:
     """Moves actors off draining nodes, with one task for each actor.
 
-    The routing actor moves first, because it then replaces the registry. The registry is next: without it,
-    nothing could fail over when the node ends. Primaries and host actors follow, then replicas, and HTTP
-    gateways last. The next `start_next_actor_moves` retries a failed move.
+    Primaries and host actors move first, because that starts no process. The routing actor follows, and then replaces
+    the registry. Replicas come next, and HTTP gateways last. The next `start_next_actor_moves` retries a failed move.
 
     Attributes:
         move_errors_by_actor: Why the last attempt failed, by actor.
@@ -138,7 +137,7 @@ class NodeEvacuator:
 
     def _update_primary_moves_done_event(self) -> None:
         if any(
-            _evacuation_order_of_actor(actor) <= _evacuation_order_of_actor(HOST_ACTOR_NAME_PREFIX)
+            _evacuation_order_of_actor(actor) <= _evacuation_order_of_actor(REGISTRY_ACTOR_NAME)
             for actor in self._moving_actors - self.move_errors_by_actor.keys()
         ):
             self.primary_moves_done_event.clear()
@@ -241,9 +240,9 @@ class NodeEvacuator:
 
 def _evacuation_order_of_actor(actor: str) -> int:
     stages = (
+        ("primary:", HOST_ACTOR_NAME_PREFIX),
         (ROUTING_ACTOR_NAME,),
         (REGISTRY_ACTOR_NAME,),
-        ("primary:", HOST_ACTOR_NAME_PREFIX),
         ("replica:",),
     )
     return next((number for number, names in enumerate(stages) if actor.startswith(names)), len(stages))

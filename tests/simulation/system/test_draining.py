@@ -264,7 +264,7 @@ def test_primary_stays_while_it_could_not_open_elsewhere():
         system.bucket.error = Unreachable("the bucket", "it is away")
         await ask(driver, "start_node_drain", NODE)
         with pytest.raises(DrainIncomplete, match=r"still draining.*could not move primary:own.*it is away"):
-            await drained(driver, seconds=18.0)
+            await drained(driver, seconds=40.0)  # the download fails once for each registry
         assert on_node(system) == [FOLLOWER, "primary:own"]
         await insert(database, 1)
         system.bucket.error = None
