@@ -45,7 +45,7 @@ class StandbyKeeper:
         self._locations = locations
         self._rebuilt = rebuilt
         self._standby = cluster.actor_proxy(
-            StandbyMethods, STANDBY_ACTOR_NAME, seconds=limits.LIVENESS_CHECK_TIMEOUT_SECONDS
+            StandbyMethods, STANDBY_ACTOR_NAME, seconds=limits.ACTOR_STATUS_TIMEOUT_SECONDS
         )
         self._ready_at = self._responded_at = boottime()
 

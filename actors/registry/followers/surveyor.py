@@ -99,9 +99,14 @@ class FollowerNodeMonitor:
         return self._live_nodes_by_id
 
     def assume_live_nodes(self, nodes: Sequence[Node]) -> None:
-        """Use another process's list of the nodes until Ray's head responds."""
+        """Use another process's list of the nodes until Ray's head responds.
+
+        These nodes count as scanned, because a scan would start a process on each during a failover.
+        """
         self._live_nodes_by_id = {node.id: node for node in nodes}
         self._update_nodes_eligible_for_actors()
+        self._scanned_nodes.update(self._live_nodes_by_id)
+        self._draining_at_last_scan = self._is_draining_by_follower_node()
 
     async def nodes_eligible_for_actors(self, *, cached: bool = False) -> Sequence[Node]:
         """Return the nodes on which new actors may be started. See `storage_nodes.nodes_for_non_follower_actors`."""

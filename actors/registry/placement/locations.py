@@ -16,7 +16,7 @@ from raylite.protocol.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME, Nod
 from raylite.runtime.ports.cluster import Cluster
 
 _REFRESH_SECONDS: Final = 1.0
-_RECHECKS_PER_REFRESH: Final = 4
+_RECHECKS_PER_REFRESH: Final = 2
 """How many known locations are checked at a time, in turn. An actor can restart on another node."""
 
 
