@@ -6,6 +6,7 @@ import contextlib
 import os
 import socket
 import weakref
+from typing import Any
 
 from raylite.protocol import limits
 from raylite.protocol.errors import LimitExceeded, NoReply, Unreachable
@@ -52,13 +53,15 @@ class BlockingConnection:
         self._delay_seconds = distance(identity.region, endpoint.region) if distance else 0.0
         self._frame_parser = FrameParser(limits.MAX_HANDSHAKE_FRAME_BYTES)
         self._deadline = boottime() + seconds
+        # A `str` would pass through the IDNA codec, and Python 3.11 replaces a signal handler's exception there.
+        host: Any = endpoint.host.encode()
         try:
             unix_socket = (
                 machine.current_machine.connect_to_unix_socket(endpoint.host, endpoint.port)
                 if tls is None
                 else None
             )
-            self._socket = unix_socket or socket.create_connection((endpoint.host, endpoint.port), seconds)
+            self._socket = unix_socket or socket.create_connection((host, endpoint.port), seconds)
             self._socket.settimeout(seconds)
         except OSError as error:
             reraise_if_from_signal_handler(error)
@@ -70,7 +73,7 @@ class BlockingConnection:
                 if unix_socket is None:
                     self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 if tls is not None:
-                    self._socket = tls.client.wrap_socket(self._socket, server_hostname=endpoint.host)
+                    self._socket = tls.client.wrap_socket(self._socket, server_hostname=host)
                 handshake = ClientHandshake(identity, endpoint)
                 self._socket.sendall(handshake.encode_hello())
                 _, proof = handshake.receive(self._read_frame())
