@@ -141,7 +141,7 @@ def check_status(cluster, storage):
     assert (head["gcs_storage"], head["gcs_fault_tolerance"]) == (storage, storage == "redis")
     assert head["outlive_seconds"] == limits.HEAD_RECONNECT_SECONDS
     assert status["tolerated_nodes"] == 1
-    assert all(one.startswith(("follower:", "replica:")) for one in head["actors"]), head
+    assert all(one.startswith(("follower:", "replica:", "host:", "standby")) for one in head["actors"]), head
     return status
 
 

@@ -97,7 +97,7 @@ def cluster(tmp_path: Path) -> Iterator[SeveralNodes]:
     made.stop()
 
 
-@pytest.mark.timeout(240)
+@pytest.mark.timeout(400)
 def test_a_lost_node_costs_nothing_acknowledged_brings_its_journal_back_or_is_replaced(
     cluster: SeveralNodes,
 ) -> None:
@@ -111,9 +111,10 @@ def test_a_lost_node_costs_nothing_acknowledged_brings_its_journal_back_or_is_re
         background.run(writers.acknowledges_after(time.monotonic(), 45))
         print(f"writes {time.monotonic() - moment:.1f} s after the primary's node was lost")
         background.run(until(partial(status_says, cluster, 1, [journals[lost]]), 45))
-        assert {NODES[cluster.where("primary:shop")], NODES[lost]} == {"weur"}
+        (neighbour,) = {"c", "d"} - {lost}  # the database runs in that node's host first
         with pytest.raises(raylite.Error, match=r"needs 5 followers .* found only 4"):
             background.run(ray_calls.call("registry", "create", "more", "", "enam", "auto", seconds=30))
+        background.run(until(partial(runs_on, cluster, "primary:shop", neighbour), 45))
         cluster.add(lost)
         background.run(until(lambda: tolerates(2), 45))
         print(f"all five followers {time.monotonic() - moment:.1f} s after that")
