@@ -281,6 +281,8 @@ class HostedActorSupervisor:
         overdue = asyncio.get_running_loop().call_later(
             limits.STUCK_SECONDS, self._report_guest_stuck_stopping, guest
         )
+        if not (guest.primary_or_replica and guest.primary_or_replica.has_opened):
+            overdue.cancel()  # it has run no statement, and a new host would wait for cold storage too
         try:
             await guest.stop()
         except Error:  # a thread still uses the files, so the directory stays locked

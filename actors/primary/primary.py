@@ -791,6 +791,11 @@ class Primary(ActorService):
         return self.replicator.state_machine.commit_position if self.replicator else None
 
     @property
+    def has_opened(self) -> bool:
+        """Whether the database has been open for queries."""
+        return self._dispatcher is not None
+
+    @property
     def memory_bytes(self) -> int:
         """The estimated memory use of the replication window, the log's history and the idempotency keys."""
         leader = self._leader_state()

@@ -373,6 +373,11 @@ class Replica(ActorService):
         return self._visible_position.position if self._database.can_serve_reads else None
 
     @property
+    def has_opened(self) -> bool:
+        """Whether the database has been open for queries."""
+        return self._subscription is not None
+
+    @property
     def memory_bytes(self) -> int:
         """The estimated memory use of the replica's `LogHistory`, in bytes.
 

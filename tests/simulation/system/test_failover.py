@@ -142,6 +142,12 @@ def test_failover_needs_no_cold_storage_where_a_replica_has_the_file(victim):
             40
         )  # a new registry actor cannot get the catalogue's file, and must not take over
         await ask(driver, "set_placement", "db1", "shared")
+        async with asyncio.timeout(1):
+            await asyncio.gather(*(insert(one, 3) for one in databases))
+        assert "primary:db0" in system.actors
+        assert not any(
+            system.service(host).guest_supervisor.guest_names_stuck_stopping for host in hosts(system)
+        )
 
     used(use, **FIVE)
 

@@ -21,6 +21,8 @@ from raylite.runtime.ports.peers import PeerActorClient
 class Service:
     """Stands in for a primary. It opens in a second, and stops once `may_stop` is set."""
 
+    has_opened = True
+
     def __init__(self, config, _settings, surroundings, hosting):
         self.name, self.environment, self.query_responder = (
             primary_actor_name(config.database),
