@@ -164,16 +164,28 @@ def test_successor_waits_until_the_earlier_run_has_stopped(in_host):
     in_host(case)
 
 
+def test_guests_of_a_failover_open_first_where_a_client_waits(in_host):
+    async def case(host):
+        await host.assign(1, [f"n{number}" for number in range(200)])
+        assert len(host.running) == guests.MAX_CONCURRENT_PRIORITY_STARTS
+        host.guests.find_running_guest("primary:n199")
+        await asyncio.sleep(1.5)
+        assert "n199" in host.running
+        assert "n198" not in host.running
+
+    in_host(case)
+
+
 def test_restarted_host_opens_first_what_clients_ask_for(in_host):
     async def case(host):
-        names = [f"n{number}" for number in range(100)]
+        names = [f"n{number}" for number in range(150)]
         await host.assign(1, names, complete=True)
         assert host.running == names[: guests.MAX_CONCURRENT_BACKGROUND_STARTS]
         for name in names[:50:-1]:
             host.guests.find_running_guest(primary_actor_name(name))
         assert len(host.running) == guests.MAX_CONCURRENT_PRIORITY_STARTS
         assert names[-1] in host.running
-        await asyncio.sleep(60)
+        await asyncio.sleep(90)
         assert host.running == names
 
     in_host(case)
@@ -182,7 +194,9 @@ def test_restarted_host_opens_first_what_clients_ask_for(in_host):
 def test_lookups_of_many_guests_share_calls_to_the_registry():
     calls = []
 
-    async def call(_actor, _method, actors, *, seconds):
+    async def call(actor, _method, actors, *, seconds):
+        if actor == "standby":
+            raise Unreachable(actor, "there is none")
         calls.append(actors)
         if len(calls) > 1:
             raise Unreachable("the registry", f"no response within {seconds} s")
