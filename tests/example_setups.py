@@ -264,6 +264,11 @@ SETUPS = {
             {"0.0.0.0": "127.0.0.1"},
             then='curl -sf --cacert cert.pem "https://127.0.0.1:$PORT/ready"',
         ),
+        "--every-node": Setup(
+            "raylite serve --stop --port $PORT",
+            {"0.0.0.0": "127.0.0.1"},
+            then='curl -sf "http://127.0.0.1:$PORT/ready"',
+        ),
         "--local": Setup(
             prints="serving", then=sql("SELECT 1", "--url http://127.0.0.1:$PORT/db/shop"), interrupt=True
         ),
