@@ -19,6 +19,7 @@ _PROJECT = tomllib.loads((_ROOT / "pyproject.toml").read_text())
 _ELSEWHERE = {
     "tests/simulation",
     "tests/cluster",
+    "tests/operations",
     "tests/recovery",
     "tests/wan",
     "tests/compat",
