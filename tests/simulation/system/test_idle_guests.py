@@ -17,6 +17,7 @@ from raylite.actors.follower.log_store import LogStore
 from raylite.actors.host import followers
 from raylite.actors.host.host import Host
 from raylite.actors.primary import primary as primary_module
+from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
 from raylite.actors.replica.replica import Replica
 from raylite.protocol import limits
 from raylite.protocol.errors import Unreachable
@@ -187,7 +188,10 @@ def test_superseded_idle_primary_serves_no_stale_read() -> None:
     hosted(use)
 
 
-def test_returning_follower_resumes_only_the_databases_that_it_lacks() -> None:
+def test_returning_follower_resumes_only_the_databases_that_it_lacks(monkeypatch) -> None:
+    # A registry that restarts with the node would let the unused sixth node replace it.
+    monkeypatch.setattr(FollowerNodeMonitor, "find_empty_nodes", lambda *_: asyncio.sleep(0))
+
     async def use(world: World) -> None:
         await world.create("other")
         await world.rest(3.0)
