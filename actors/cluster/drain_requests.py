@@ -1,4 +1,4 @@
-"""The drains that were requested with `raylite drain` or by the registry for a node that is gone for good.
+"""The drains that were requested with `raylite drain` or by the registry for a permanently lost node.
 
 Ray's key-value store holds the requests, so every process sees them and they outlive the registry. A request names a
 node id, so it does not apply to a node that has restarted. All functions block.

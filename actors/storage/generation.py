@@ -114,7 +114,7 @@ class DatabaseFileGeneration:
     def move_file(
         cls, source: DatabaseDirectory, target: DatabaseDirectory, database_id: str
     ) -> DatabaseFileGeneration:
-        """Replace the file of `target` with that of `source`, which is left with an empty database.
+        """Move the file from `source` to `target`, and leave an empty database in `source`.
 
         The file is taken over first, so its WAL is gone and no client reads it. It moves while neither directory has
         metadata. A crash can therefore lose the file, but cannot leave it with the wrong position.
@@ -307,7 +307,7 @@ def check_file_for_move(directory: DatabaseDirectory, database_id: str) -> Datab
         raise Corrupt("a database copy", str(directory.path), "the copy has no metadata")
     stop_direct_file_readers(path.parent)
     if directory.path.resolve() in DIRECTORIES_READ_IN_PROCESS:
-        # SQLite keeps one WAL-index for each file and process, so the next owner would get that of the old WAL.
+        # SQLite keeps one WAL-index for each file and process, so the next owner would get the old index.
         raise Corrupt("a database copy", str(path), "a client in this process still has the file open")
     with path.open("rb") as file:
         head = file.read(_SQLITE_HEADER_PAGE_COUNT_OFFSET + 4)

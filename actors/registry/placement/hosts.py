@@ -160,7 +160,7 @@ class HostPool:
                 self._start_host_on(group, node)
 
     def _nodes_without_host(self, group: HostGroup, nodes: list[Node]) -> list[str]:
-        """The order is that of the nodes' followers, so after a restart most hosts return to their guests' files."""
+        """Sort the nodes by follower number, so that after a restart most hosts return to their guests' files."""
         covered = {one.node for one in self._supervisors.values() if one.group == group}
         free = {node.id for node in nodes if node.region == group.region} - covered
         sites = sorted(
