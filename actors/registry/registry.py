@@ -223,7 +223,7 @@ class Registry:
             self._log_audit,
             cluster,
         )
-        moves = DatabaseMover(databases, reconciler, hosts, cluster, surveyor, settings.regions)
+        moves = DatabaseMover(databases, reconciler, hosts, locations, cluster, surveyor, settings.regions)
         self._relocator = Relocator(
             databases, moves, self._waker, bootstrapper, cluster, settings.regions, spawn
         )

@@ -115,7 +115,7 @@ class Failover:
                 await self._mover.check_primary_may_leave(entry)
                 await self._mover.drain_primary_with_retries(entry, 0.0)
             await self._databases.commit_entry(entry.with_host_actor_assignments(kept | {actor: host}))
+        self._reconciler.abandon_dedicated_actors(entry.name)  # an interrupted promotion has left one too
         if not entry.primary_host_actor:
-            self._reconciler.abandon_dedicated_actors(entry.name)
             self._balancer.promote_later(entry.name)
         await self._reconciler.reconcile_without_new_replicas(entry.name)

@@ -4,17 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from typing import Final
+from collections.abc import Awaitable
+from typing import Final, TypeVar
 
 from raylite.actors.registry.catalogue.awake import AwakeDatabases
 from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
 from raylite.actors.registry.supervision.node_watch import NodeState, NodeWatch
 from raylite.protocol.catalogue import DatabaseEntry
-from raylite.protocol.errors import Error
+from raylite.protocol.errors import Error, Unreachable
 from raylite.protocol.hosting import is_primary_or_replica
 from raylite.protocol.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME, Node
 from raylite.runtime.ports.cluster import Cluster
 
+ResultT = TypeVar("ResultT")
+
+_LOSS_CHECK_SECONDS: Final = 0.1
 _REFRESH_SECONDS: Final = 1.0
 _RECHECKS_PER_REFRESH: Final = 2
 """How many known locations are checked at a time, in turn. An actor can restart on another node."""
@@ -51,6 +55,20 @@ class ActorLocations:
 
     def is_lost(self, process: str) -> bool:
         return self.state_of(process) is NodeState.LOST
+
+    async def unless_lost(self, process: str, call: Awaitable[ResultT]) -> ResultT:
+        """Await a call, but raise `Unreachable` once the node of `process` is lost.
+
+        Use it while holding a database's lock, which the failover needs.
+        """
+        task = asyncio.ensure_future(call)
+        try:
+            while not (await asyncio.wait([task], timeout=_LOSS_CHECK_SECONDS))[0]:
+                if self.is_lost(process):
+                    raise Unreachable(process, "its node is lost")
+            return task.result()
+        finally:
+            task.cancel()
 
     def must_leave_full_disk(self, process: str) -> bool:
         """Return whether an actor's disk is full while most nodes are healthy. Otherwise writes have no quorum."""

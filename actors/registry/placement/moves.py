@@ -19,6 +19,7 @@ from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
 from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
 from raylite.actors.registry.placement.host_supervisor import HostSupervisor
 from raylite.actors.registry.placement.hosts import HostPool
+from raylite.actors.registry.placement.locations import ActorLocations
 from raylite.actors.registry.placement.reconciler import DatabaseActorReconciler
 from raylite.actors.service.service import ActorService
 from raylite.policies.placement.location import sites_in
@@ -54,6 +55,7 @@ class DatabaseMover:
         databases: DatabaseEntryStore,
         reconciler: DatabaseActorReconciler,
         hosts: HostPool,
+        locations: ActorLocations,
         cluster: Cluster,
         monitor: FollowerNodeMonitor,
         regions: Regions,
@@ -63,6 +65,7 @@ class DatabaseMover:
         self._databases = databases
         self._reconciler = reconciler
         self._host_pool = hosts
+        self._locations = locations
         self._cluster = cluster
 
     async def move_to_dedicated_actors(self, name: str) -> bool:
@@ -88,9 +91,10 @@ class DatabaseMover:
                     await self._reconciler.start_standby_primary(
                         entry, self._host_pool[entry.primary_host_actor].node
                     )
-                    await self._cluster.actor_proxy(
+                    standby = self._cluster.actor_proxy(
                         Primary, actor, seconds=limits.ACTOR_START_TIMEOUT_SECONDS
-                    ).status()
+                    )
+                    await self._locations.unless_lost(entry.primary_host_actor, standby.status())
                     if is_drained := await self._drain_primary_queries(entry):
                         entry = await self._databases.commit_entry(entry.with_host_actor_assignments({}))
                         for replica in entry.route.replicas:
@@ -362,4 +366,7 @@ class DatabaseMover:
         primary = self._cluster.actor_proxy(
             Primary, primary_actor_name(entry.name), host=entry.primary_host_actor, seconds=seconds
         )
-        return await primary.drain_queries(PRIMARY_DRAIN_TIMEOUT_SECONDS, force)
+        return await self._locations.unless_lost(
+            entry.primary_host_actor or primary_actor_name(entry.name),
+            primary.drain_queries(PRIMARY_DRAIN_TIMEOUT_SECONDS, force),
+        )
