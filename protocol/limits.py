@@ -674,7 +674,7 @@ REGISTRY_RESPONSE_WAIT_SECONDS = 1.0
 LIVENESS_CHECK_TIMEOUT_SECONDS = 2.0
 """Time that an actor has to respond to a liveness check. A registry that does not, and holds no lease, may be hung."""
 EXTRA_FOLLOWER_START_DELAY_SECONDS = 60.0
-"""Time with fewer than five followers on live nodes after which more followers are started for new databases."""
+"""Time with fewer than five followers on live nodes after which spare followers are started."""
 MAX_DATABASES_RECONCILED_AT_ONCE = 16
 """Maximum number of databases that the registry reconciles in the background, or recovers, at a time."""
 REGISTRY_MAINTENANCE_INTERVAL_SECONDS = 3.0

@@ -161,7 +161,13 @@ class Registry:
         self._follower_client = followers = FollowerClient(
             catalogue_primary.request_over_new_connection, catalogue_primary.dial, self._catalogue_id
         )
-        self._bootstrapper = bootstrapper = LogBootstrapper(followers, surveyor, settings.regions)
+        self._bootstrapper = bootstrapper = LogBootstrapper(
+            followers,
+            surveyor,
+            settings.regions,
+            watch.has_failed,
+            lambda: member_follower_names(catalogue_primary.members),
+        )
         self._rebuilder = DatabaseRebuilder(
             catalogue, settings, self._catalogue_id, rebuilt, followers.send_request
         )

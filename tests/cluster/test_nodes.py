@@ -112,8 +112,7 @@ def test_a_lost_node_costs_nothing_acknowledged_brings_its_journal_back_or_is_re
         print(f"writes {time.monotonic() - moment:.1f} s after the primary's node was lost")
         background.run(until(partial(status_says, cluster, 1, [journals[lost]]), 45))
         (neighbour,) = {"c", "d"} - {lost}  # the database runs in that node's host first
-        with pytest.raises(raylite.Error, match=r"needs 5 followers .* found only 4"):
-            background.run(ray_calls.call("registry", "create", "more", "", "enam", "auto", seconds=30))
+        raylite.connect("more", create=True, placement="shared").exec("CREATE TABLE t (n)")
         background.run(until(partial(runs_on, cluster, "primary:shop", neighbour), 45))
         cluster.add(lost)
         background.run(until(lambda: tolerates(2), 45))
@@ -137,7 +136,7 @@ def a_follower_is_replaced_by_command(cluster: SeveralNodes) -> None:
     background.run(until(partial(runs_on, cluster, "follower:5", "f"), 45))
     replaced = cluster.command("replace-follower", gone)
     print(f"{gone} was replaced {time.monotonic() - moment:.1f} s after its node was lost")
-    databases = ("_registry", "shop")  # of "more" only the name is there
+    databases = ("_registry", "shop", "more")
     # If the registry first saw the new node after the loss, it has begun without the command.
     assert all(row["database"] in databases and row["follower"] == "follower:5" for row in replaced)
     background.run(until(lambda: tolerates(2), 45))

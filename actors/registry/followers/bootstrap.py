@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 from raylite.actors.cold.fork import fork_start_position
 from raylite.actors.cold.recovery import log_start_after_recovery
@@ -17,11 +17,12 @@ from raylite.protocol.bookmark import Bookmark
 from raylite.protocol.catalogue import DatabaseEntry
 from raylite.protocol.errors import Error, Unreachable
 from raylite.protocol.lru import BoundedStringKeyCache
-from raylite.protocol.quorum import Member, Members, is_quorum
+from raylite.protocol.quorum import Member, Members, is_quorum, majority
 from raylite.protocol.regions import Regions
 from raylite.protocol.replication import messages as m
 from raylite.protocol.replication.log_base import LogBase
 from raylite.protocol.system import FollowerLocation
+from raylite.runtime.platform.machine import token_hex
 
 _BOOTSTRAPPED_LOG_CACHE_SIZE = 4096
 """Number of new logs that are remembered, so that a database's first wake need not bootstrap its log again."""
@@ -31,9 +32,22 @@ class LogBootstrapper:
     """Chooses the followers for a new or recovered database, and creates the database's log on them.
 
     Each follower first joins the database as a member, and then creates the log. Both steps are idempotent.
+
+    Args:
+        has_node_failed: Returns whether a node is lost or has a full disk, before Ray knows.
+        catalogue_followers: Returns the catalogue's members. Those that are absent are expected to return.
     """
 
-    def __init__(self, followers: FollowerClient, surveyor: FollowerNodeMonitor, regions: Regions) -> None:
+    def __init__(
+        self,
+        followers: FollowerClient,
+        surveyor: FollowerNodeMonitor,
+        regions: Regions,
+        has_node_failed: Callable[[str], bool],
+        catalogue_followers: Callable[[], Iterable[str]],
+    ) -> None:
+        self._has_node_failed = has_node_failed
+        self._catalogue_followers = catalogue_followers
         self._follower_client = followers
         self._node_monitor = surveyor
         self._region_coordinates = regions
@@ -56,31 +70,39 @@ class LogBootstrapper:
     async def create_initial_membership(self, entry: DatabaseEntry) -> Members:
         """Choose five followers for a database, and ask each to join it as a member.
 
-        An unresponsive follower is replaced by another.
+        An unresponsive follower is replaced by another. If there is no other, it becomes a member with an incarnation
+        that it does not have. It then has no vote, and is refilled or replaced like a follower that has lost its disk.
 
         Raises:
-            Unreachable: Fewer than five followers can join.
+            Unreachable: Too few followers can join. A new database needs a quorum. A recovered one needs all five,
+                because an absent follower may still have its old log.
         """
+        needed = limits.FOLLOWERS if entry.last_cold_storage_recovery else majority(limits.FOLLOWERS)
+        within = await self.follower_regions(entry)
         present = await self.candidate_followers(entry, cached=True)
-        silent: set[str] = set()
+        silent = {site.follower for site in present if self._has_node_failed(site.node)}
         while True:
             left = [site for site in present if site.follower not in silent]
             chosen = choose_followers(entry.database_id, left, entry.region, self._region_coordinates)
             members = await self._send_join_requests(entry, chosen)
-            if len(members) == limits.FOLLOWERS:
-                return Members(tuple(members))
             silent |= set(chosen) - {one.follower for one in members}
+            known = (*(() if within else self._catalogue_followers()), *sorted(silent))
+            absent = [one for one in dict.fromkeys(known) if one in silent or one not in chosen]
+            required = max(needed, limits.FOLLOWERS - len(absent))
+            has_asked_all = len(chosen) == len(left)
+            if len(members) >= (required if has_asked_all else limits.FOLLOWERS):
+                members += [Member(one, token_hex(8)) for one in absent[: limits.FOLLOWERS - len(members)]]
+                return Members(tuple(members))
             if self._node_monitor.draining_node_ids:
-                # The check starts the followers that replace the draining ones.
-                await self._node_monitor.check_nodes_and_start_followers()
+                await self._node_monitor.start_spare_followers()
             present = await self.candidate_followers(entry)
             usable = sum(site.follower not in silent for site in present)
-            if usable < limits.FOLLOWERS:
-                where = ", ".join(await self.follower_regions(entry))
+            if usable < required:
+                where = ", ".join(within)
                 raise Unreachable(
                     f"the followers of database {entry.name!r}",
-                    f"a new or recovered database needs {limits.FOLLOWERS} followers that respond and have free "
-                    f"disk space, but raylite found only {usable}{where and f' in {where}'}",
+                    f"the database needs {required} followers that respond and have free disk space, "
+                    f"but raylite found only {usable}{where and f' in {where}'}",
                     "Run `raylite status` to find followers that are down or have a full disk, then try again.",
                 )
 

@@ -252,12 +252,11 @@ class FollowerNodeMonitor:
 
     async def _start_followers_and_scan_if_due(self) -> None:
         async with self._disk_scan_lock:
-            available = await self.available_follower_locations()
-            await self._cluster.start_followers(available)
+            await self._cluster.start_followers(await self.available_follower_locations())
             if self._simulated_regions:
                 return
             now = self._clock()
-            few = len(available) < limits.FOLLOWERS
+            few = len(await self.followers_on_live_nodes(cached=True)) < limits.FOLLOWERS
             self._too_few_since = (self._too_few_since or now) if few else None
             is_overdue = (
                 self._too_few_since is not None
@@ -318,9 +317,6 @@ class FollowerNodeMonitor:
     async def _scan_disks_and_start_followers(self, growth: ExtraFollowerNodeRequest, *, spare: bool) -> None:
         live = self._live_nodes_by_id
         before = self._is_draining_by_follower_node()
-        if any(before.values()) and before != self._draining_at_last_scan:
-            # New databases need five followers, and get none on a draining node.
-            spare |= len(await self.available_follower_locations(cached=True)) < limits.FOLLOWERS
         new = self._nodes_due_for_disk_scan(
             math.inf if spare or growth.wants_all_useful_nodes else self._clock()
         )

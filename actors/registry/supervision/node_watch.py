@@ -59,6 +59,9 @@ class NodeWatch:
         is_settled = boottime() - self._changed_at > _POLL_SECONDS + _FOLLOWER_LATE_SECONDS
         return is_settled and 2 * [*self.states.values()].count(NodeState.UP) > len(self.states)
 
+    def has_failed(self, node: str) -> bool:
+        return self.states.get(node) in (NodeState.LOST, NodeState.FULL)
+
     async def run(self) -> None:
         """Poll the nodes until cancelled."""
         tasks: dict[str, asyncio.Task[None]] = {}

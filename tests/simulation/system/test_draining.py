@@ -204,7 +204,7 @@ def test_nodes_drain_down_to_the_last_which_is_refused_and_undo_brings_one_back(
         await ask(driver, "undo_node_drain", NODE)
         with pytest.raises(DrainIncomplete, match="undone"):
             await drained(driver)
-        await until(lambda: on_node(system) == [FOLLOWER])
+        await until(lambda: FOLLOWER in on_node(system))
         await created(driver, "later", placement="shared")
         assert FOLLOWER in await members(driver, "later")
         system.drains[NODE] = True

@@ -82,7 +82,8 @@ def test_databases_of_a_lost_node_take_writes_within_the_lease_and_a_second(vict
 
 
 @pytest.mark.timeout(1800)
-def test_a_thousand_databases_fail_over_with_the_registry_and_without_the_head():
+@pytest.mark.parametrize("head", ["up", "down"])
+def test_a_thousand_databases_fail_over_with_the_registry(head):
     async def use(system, driver):
         databases = await fleet(system, driver, 1000)
         assert min(primaries_by_node(system).values()) > 150
@@ -90,7 +91,7 @@ def test_a_thousand_databases_fail_over_with_the_registry_and_without_the_head()
         node = node_of(system, "registry")
         guests = system.guests
         affected = [one for one in databases if guests[f"primary:{one.name}"][0].node.name == node]
-        system.is_head_down = True
+        system.is_head_down = head == "down"
         seconds = await longest_pause(system, node, affected)
         assert seconds < DEADLINE_SECONDS
         assert primaries_by_node(system).total() == 1000
@@ -113,6 +114,51 @@ def test_the_deadline_is_missed_without_a_mechanism(kind, method):
         databases = await fleet(system, driver)
         system.node_notice_seconds = 5.0
         assert await longest_pause(system, node_of(system, "registry"), databases) > DEADLINE_SECONDS
+
+    used(use, **FIVE)
+
+
+def test_a_promotion_in_progress_does_not_delay_the_failover():
+    async def use(system, driver):
+        databases = await fleet(system, driver)
+        registry = node_of(system, "registry")
+        name = next(one.name for one in databases if node_of(system, f"primary:{one.name}") != registry)
+        system.start_seconds = (30, 30)
+        await ask(driver, "set_placement", name, "dedicated")
+        await until(lambda: f"primary:{name}" in system.actors)
+        system.is_head_down = True
+        assert await longest_pause(system, node_of(system, f"primary:{name}"), databases) < DEADLINE_SECONDS
+
+    used(use, **FIVE)
+
+
+@pytest.mark.parametrize(("fault", "head"), [("power", "up"), ("power", "down"), ("disk", "up")])
+def test_databases_are_created_without_two_nodes_which_get_the_logs_later(fault, head):
+    async def use(system, driver):
+        await fleet(system, driver, 1)
+        spared = {node_of(system, name) for name in ("registry", "standby")}
+        away = [node for node in system.nodes if node not in spared][:2]
+        capacity = system.disks[away[0]].capacity
+        system.is_head_down = head == "down"
+        for node in away:
+            system.power_off(node) if fault == "power" else setattr(system.disks[node], "capacity", 0)
+        databases = []
+        for name, seconds in ("early", 3), ("late", 25):  # before and after Ray notices
+            await asyncio.sleep(seconds)
+            async with asyncio.timeout(1.5):
+                databases.append(await created(driver, name, "disabled"))
+                await insert(databases[-1], 0)
+        await driver.entry("unused")
+        system.is_head_down = False
+        for node in away:
+            system.power_on(node) if fault == "power" else setattr(system.disks[node], "capacity", capacity)
+        await asyncio.sleep(60)
+        assert (await ask(driver, "overview")).tolerated_node_losses == 2
+        for node in [one for one in system.nodes if one not in away][:2]:
+            system.power_off(node)
+        await asyncio.sleep(30)
+        assert await asyncio.gather(*map(rows, databases)) == [[0], [0]]
+        await insert(await prepared(driver, "unused"), 0)
 
     used(use, **FIVE)
 

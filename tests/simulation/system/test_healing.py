@@ -35,6 +35,8 @@ def five_nodes(monkeypatch):
         for node in scope.new_node_ids:
             if all(site.node != node for site in self._system.sites):
                 self._system.start_follower(node, follower_actor_name(len(self._system.sites)))
+        if spare and not self._system.drains:
+            self._system.start_follower("node-0", follower_actor_name(len(self._system.sites)))
         return await scan(self, sites, spare=spare, scope=scope)
 
     monkeypatch.setattr(simulated, "NODES", 5)

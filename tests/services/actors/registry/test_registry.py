@@ -133,10 +133,13 @@ def test_followers_that_do_not_answer_or_whose_node_is_gone_are_passed_over(tmp_
         assert await world.create("a") == [f"follower:{number}" for number in (0, 1, 3, 4, 5)]
         del world.cluster.alive[4]
         await world.survey()
-        with pytest.raises(Unreachable, match=r"needs 5 followers that respond .* found only 4\."):
-            await world.create("b")
+        assert await world.create("b") == [f"follower:{number}" for number in (0, 1, 2, 3, 5)]
+        del world.cluster.alive[:2]
+        await world.survey()
+        with pytest.raises(Unreachable, match=r"needs 3 followers that respond .* found only 2\."):
+            await world.create("c")
         world.system.start_follower(2)
-        entry = await world.now.lookup("b")
+        entry = await world.now.lookup("c")
         assert entry.members is not None
 
     run(tmp_path, case)
@@ -207,12 +210,11 @@ def test_what_may_still_be_lost_is_said_of_followers_that_hold_what_they_should(
 
 def test_a_database_whose_creation_was_cut_off_is_none_that_may_be_lost(tmp_path: Path) -> None:
     async def case(world: World) -> None:
-        for number in range(2):
-            await world.system.end(f"follower:{number}")
+        del world.cluster.alive[2:]
+        await world.survey()
         with pytest.raises(Unreachable):
             await world.create("a")
-        for number in range(2):
-            world.system.start_follower(number)
+        world.cluster.alive = list(NODES)
         assert (await world.now.overview()).tolerated_node_losses == 2
 
     run(tmp_path, case)
@@ -486,7 +488,7 @@ def test_deletion_waits_for_the_completion_of_a_half_created_database(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def case(world: World) -> None:
-        del world.cluster.alive[4:]
+        del world.cluster.alive[2:]
         await world.survey()
         with pytest.raises(Unreachable):
             await world.create("a")

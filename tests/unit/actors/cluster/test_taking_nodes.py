@@ -134,6 +134,9 @@ class Cluster:
         self.alive[name] = msgspec.structs.replace(self.alive[name], draining=True)
         self.wait()
 
+    def start_spares(self):
+        asyncio.run(self.surveyor.start_spare_followers())
+
     @property
     def followers(self):
         return Counter(site.node for site in asyncio.run(self.surveyor.available_follower_locations()))
@@ -223,10 +226,13 @@ def test_journal_keeps_its_follower_whatever_the_labels(monkeypatch):
     assert set.union(*choices()) == {"head"}
 
 
-def test_draining_node_is_made_up_for_at_once_and_runs_no_task(monkeypatch):
+def test_draining_node_gets_spares_only_on_request_and_runs_no_task(monkeypatch):
     cluster = Cluster(monkeypatch, [HEAD, *workers(2)])
     tasks = cluster.tasks["w0"]
     cluster.drain("w0")
+    cluster.wait(2 * EXTRA_FOLLOWER_START_DELAY_SECONDS)
+    assert cluster.followers == {"head": 1, "w1": 2}
+    cluster.start_spares()
     assert (cluster.followers, cluster.tasks["w0"]) == ({"head": 2, "w1": 3}, tasks)
     assert cluster.surveyor.draining_node_ids == {"w0"}
     assert "w0" in {site.node for site in asyncio.run(cluster.surveyor.followers_on_live_nodes())}
@@ -238,6 +244,7 @@ def test_only_node_keeps_working_while_it_drains(monkeypatch):
     cluster.drain("head")
     assert (cluster.followers, cluster.surveyor.draining_node_ids) == ({"head": 5}, set())
     cluster.add("new")
+    cluster.start_spares()
     assert (cluster.followers, cluster.surveyor.draining_node_ids) == ({"new": 5}, {"head"})
 
 
@@ -250,6 +257,7 @@ def test_node_that_replaces_all_others_gets_their_metadata(monkeypatch):
     )  # the nodes of 5 and 6 are down
     cluster.drain("head")
     cluster.add("new")
+    cluster.start_spares()
     assert cluster.metadata["new"] == (FIRST_MEMBERS, 12)
     assert cluster.journals["new"] == {7, 8, 9, 10, 11}
 
@@ -259,6 +267,7 @@ def test_draining_nodes_learn_the_numbers_of_their_successors(monkeypatch):
     cluster = Cluster(monkeypatch, workers(3))
     cluster.drain("w0")
     cluster.drain("w1")
+    cluster.start_spares()
     early = {node: cluster._holding(node) for node in ("w0", "w1")}
     assert survey.next_follower_number(early, ()) > max(cluster.journals["w2"])
 
@@ -316,7 +325,7 @@ def test_substitute_and_named_region_take_a_node(monkeypatch):
     calls = mock.Mock(
         find_responsive_followers=mock.AsyncMock(side_effect=[[], ["follower:5"], ["follower:5"]])
     )
-    bootstrapper = LogBootstrapper(calls, cluster.surveyor, Regions())
+    bootstrapper = LogBootstrapper(calls, cluster.surveyor, Regions(), lambda _: False, tuple)
     for _ in range(2):
         assert (
             asyncio.run(bootstrapper.choose_replacement_follower("id", "enam", members[1:], members[:1]))
