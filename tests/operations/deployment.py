@@ -82,6 +82,13 @@ class Deployment:
         )
         self._outputs["direct"].append(client.output)
 
+    def sign_up(self):
+        """Wait for the failover. Then create a database by URL, and use it."""
+        self.wait_for_writes()
+        name = f"new-{secrets.token_hex(4)}"
+        self.lan.run(*_PROGRAM, "sign_up", _URL_PREFIX, name, environment=self._url_environment)
+        say(f"created {name}")
+
     def environment(self, name):
         return read_environment((self.machines[name].folder / "raylite.env").read_text())
 

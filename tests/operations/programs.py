@@ -70,6 +70,12 @@ def write(prefix, client):
     for_each_database(work)
 
 
+def sign_up(prefix, name):
+    db = raylite.connect(prefix + name, create=True, placement="shared")
+    db.exec("CREATE TABLE t AS SELECT 1 AS n")
+    assert db.prepare("SELECT n FROM t").first("n") == 1
+
+
 def dump(prefix):
     def read(name):
         db = raylite.connect(prefix + name)
@@ -81,4 +87,4 @@ def dump(prefix):
 
 
 if __name__ == "__main__":
-    {"create": create, "write": write, "dump": dump}[sys.argv[1]](*sys.argv[2:])
+    {"create": create, "write": write, "sign_up": sign_up, "dump": dump}[sys.argv[1]](*sys.argv[2:])

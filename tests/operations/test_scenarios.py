@@ -50,10 +50,23 @@ def test_lost_worker(cluster):
     bring_back(cluster, "the killed worker returns", worker)
 
 
+def test_lost_worker_on_a_busy_computer(cluster):
+    worker = cluster.busiest_worker()
+    spinners = [cluster.lan.spawn("spin", ["sh", "-c", "while :; do :; done"]) for _ in range(8)]
+    with cluster.step("a worker is killed beside eight spinning processes"):
+        cluster.wait_for_writes(3)
+        worker.kill()
+        cluster.wait_for_writes(3)
+        for one in spinners:
+            one.signal_inside(signal.SIGKILL)
+    bring_back(cluster, "that worker returns", worker)
+
+
 def test_empty_disk(cluster):
     worker = cluster.busiest_worker()
     with cluster.step("a worker loses power"):
         worker.cut_power()
+        cluster.sign_up()
     worker.erase_disk()
     bring_back(cluster, "the worker returns with an empty disk", worker)
 
@@ -66,7 +79,7 @@ def test_sigterm(cluster):
     with cluster.step("a worker shuts down"):
         worker.shut_down()
     bring_back(cluster, "the stopped worker returns", worker)
-    assert followers() >= before  # a spare has started, so that databases could be created meanwhile
+    assert followers() >= before  # a spare may have started, if the node took a minute to return
 
 
 def test_drain(cluster):
@@ -85,6 +98,7 @@ def test_headless_failover(cluster):
         cluster.wait_for_writes(5)
     with cluster.step("a worker loses power without the head"):
         worker.cut_power()
+        cluster.sign_up()
     bring_back(cluster, "the head and the worker return", cluster.head, worker)
 
 
@@ -94,6 +108,7 @@ def test_full_disk(cluster):
         for _ in range(10):  # files have room to spare, and raylite frees some
             worker.fill_disk()
             cluster.wait_for_writes()
+        cluster.sign_up()
     with cluster.step("the disk has space again"):
         worker.free_disk()
         cluster.wait_until_healed()
