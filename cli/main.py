@@ -14,7 +14,7 @@ from raylite.cli.commands.databases import create, delete, info, list_databases_
 from raylite.cli.commands.execute import execute
 from raylite.cli.commands.help import Group
 from raylite.cli.commands.http import serve, token
-from raylite.cli.commands.lifecycle import demo, down, up
+from raylite.cli.commands.lifecycle import demo, down, up, upgrade
 from raylite.cli.commands.limits import limits
 from raylite.cli.commands.location import durability, move
 from raylite.cli.commands.mcp import mcp
@@ -33,7 +33,7 @@ from raylite.cli.printing.escaping import escape_unencodable_characters
 from raylite.protocol.errors import Error, Invalid
 
 COMMANDS_BY_HELP_HEADING: Final = {
-    "Start and stop": (up, down, demo),
+    "Start and stop": (up, down, upgrade, demo),
     "Databases": (
         create,
         list_databases_command,

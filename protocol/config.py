@@ -213,5 +213,5 @@ def check_settings_match_running_config(
     if different:
         raise NotAllowed(
             f"changing {' and '.join(different)} while raylite is running",
-            "Stop raylite, then start it with the new settings.",
+            "Run `raylite upgrade --set NAME=VALUE`, or stop raylite and start it with the new settings.",
         )

@@ -162,6 +162,9 @@ SETUPS = {
         "^raylite down": Setup(UP, prints="complete"),
         "RAY_ADDRESS": Setup(f'{NEW_HEAD}; RAY_ADDRESS="$HEAD" {UP}', prints="complete"),
     },
+    "raylite upgrade": {
+        "--set": Setup(then="{ raylite status --json || :; } | jq -e '.settings.query_seconds == 120'")
+    },
     "raylite create": {"shop": Setup(NO_SHOP)},
     "raylite list": {"jq": Setup(prints="^shop\ntenant-a\n")},
     "raylite shell": {

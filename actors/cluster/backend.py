@@ -164,7 +164,7 @@ class RayConnection:
             return ""
         from raylite.actors.cluster import final_upload  # noqa: PLC0415 - it imports the primary's code
 
-        report = final_upload.upload_in_subprocess(self._join_info, closing=True)
+        report = final_upload.upload_in_subprocess(self._join_info)
         return str(report) if report.reason else ""
 
     def close(self) -> None:

@@ -8,7 +8,7 @@ from raylite.actors.cluster import nodes, survey
 from raylite.actors.cold import encryption, marker, probe
 from raylite.actors.cold.folder_store import open_store
 from raylite.protocol import limits
-from raylite.protocol.system import Settings
+from raylite.protocol.system import Node, Settings
 
 
 def find_cold_storage_problems(settings: Settings) -> list[str]:
@@ -21,12 +21,15 @@ def find_cold_storage_problems(settings: Settings) -> list[str]:
         return []
     node_ids = {site.node for site in plan.sites}
     storage = [node for node in nodes.live_nodes() if node.id in node_ids]
+    return survey.describe_node_failures(find_failing_nodes(storage, settings))
+
+
+def find_failing_nodes(storage: list[Node], settings: Settings) -> dict[str, str]:
+    """Test cold storage from these nodes, and return the reasons for failures by node id. Blocks."""
     failed = dict[str, str]()
     passed = nodes.run_on_nodes(storage, partial(probe_cold_storage, settings), failed)
     silent = f"the check did not finish within {limits.NODE_DISK_SCAN_TIMEOUT_SECONDS:g} s"
-    return survey.describe_node_failures(
-        {node.id: failed.get(node.id, silent) for node in storage if node.id not in passed}
-    )
+    return {node.id: failed.get(node.id, silent) for node in storage if node.id not in passed}
 
 
 def probe_cold_storage(settings: Settings) -> bool:

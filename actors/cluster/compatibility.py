@@ -16,6 +16,7 @@ from operator import methodcaller
 from typing import Any, Final
 
 from raylite.protocol.errors import NotAllowed, UnsupportedVersion
+from raylite.protocol.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME
 from raylite.protocol.versions import PROTOCOL, RELEASE
 
 _VERSION_STRING_TEMPLATE: Final = "raylite {} (protocol {})"
@@ -31,8 +32,7 @@ def check_cluster_version(found: str) -> None:
             "the running cluster",
             found,
             f"this process has {RAYLITE_VERSION_STRING}",
-            "Nothing was changed. Install the cluster's version here, or upgrade the cluster: run `raylite down`, "
-            "restart Ray if you started it yourself, and run `raylite up`.",
+            "Nothing was changed. Install the cluster's version here, or upgrade the cluster with `raylite upgrade`.",
         )
 
 
@@ -72,6 +72,13 @@ class _OldClientRefused(NotAllowed):
         return methodcaller("NotAllowed", *self.args), (_Package(),)
 
 
+class _OtherReleaseRefused(UnsupportedVersion):
+    """Unpickles as `raylite.UnsupportedVersion`, wherever the caller's release defines the class."""
+
+    def __reduce__(self) -> tuple[Callable[[object], object], tuple[object]]:
+        return methodcaller("UnsupportedVersion", *self.args), (_Package(),)
+
+
 class _Package:
     def __reduce__(self) -> tuple[Callable[[str], object], tuple[str]]:
         return importlib.import_module, ("raylite",)
@@ -85,16 +92,34 @@ def old_client_error() -> NotAllowed:
     )
 
 
+def refuse_caller(actor: str, protocol: int) -> Exception:
+    """Return the error for a call with another protocol version, which is 0 if the caller sent none.
+
+    Releases 0.2.0 and 0.3.0 send it only to the registry and the routing actor. They would take `NotAllowed` as proof
+    that an interrupted write was not applied.
+    """
+    if not protocol and actor in (REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME):
+        return old_client_error()
+    return _OtherReleaseRefused(
+        "the running cluster",
+        RAYLITE_VERSION_STRING,
+        "this program has another release",
+        f"Restart the program with raylite {RELEASE}.",
+    )
+
+
 @cache
 def make_version_checking_actor_class(service: type) -> type:
     """Return an actor class that wraps the class `service` and rejects callers of other protocol versions.
 
-    Each call must pass the keyword `protocol=PROTOCOL`. A 0.1.0 client checks no version when it joins, so
-    the actors that it calls first must refuse it. The constructor takes `service`, a function that returns
-    the error for a refused call, and the service's own arguments.
+    Each call must pass the keyword `protocol=PROTOCOL`. A 0.1.0 client checks no version when it joins, and any client
+    may have joined before an upgrade. The constructor takes `service`, a function that returns the error for a
+    refused call, and the service's own arguments.
+
+    The wrapper also spares the service's calls to itself the tracing that Ray adds to each method of an actor.
     """
 
-    def construct(self: Any, kind: type, refusal: Callable[[], Exception], *arguments: object) -> None:
+    def construct(self: Any, kind: type, refusal: Callable[[int], Exception], *arguments: object) -> None:
         self.service = kind(*arguments)
         self.refusal = refusal
 
@@ -104,7 +129,7 @@ def make_version_checking_actor_class(service: type) -> type:
     def forwarding(name: str) -> Callable[..., Awaitable[object]]:
         async def forward(self: Any, *arguments: object, protocol: int = 0) -> object:
             if protocol != PROTOCOL and name != "leave":  # an actor sends `leave` to itself
-                raise self.refusal()
+                raise self.refusal(protocol)
             return await getattr(self.service, name)(*arguments)
 
         forward.__name__ = name

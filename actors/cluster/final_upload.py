@@ -18,7 +18,7 @@ from typing import Final
 
 import msgspec
 
-from raylite.actors.cluster import nodes, ray_actors, ray_calls, system
+from raylite.actors.cluster import nodes, previous_run, ray_actors, ray_calls, system, upgrade_record
 from raylite.actors.cluster.head_probe import check_head_responds
 from raylite.actors.cluster.primaries import for_each_primary
 from raylite.actors.cluster.system import ClusterFile
@@ -47,7 +47,7 @@ UPLOAD_SUBPROCESS_TIMEOUT_SECONDS: Final = (
     CLUSTER_JOIN_TIMEOUT_SECONDS
     + PRE_QUIESCE_UPLOAD_TIMEOUT_SECONDS
     + PRIMARY_QUIESCE_TIMEOUT_SECONDS
-    + 2 * limits.ACTOR_CALL_TIMEOUT_SECONDS
+    + 3 * limits.ACTOR_CALL_TIMEOUT_SECONDS
 )
 _MAX_FAILURES_IN_REPORT: Final = 5
 
@@ -70,6 +70,7 @@ class UploadReport(msgspec.Struct, frozen=True):
 
     outcome: UploadOutcome
     reason: str = ""
+    has_stopped_actors: bool = False
 
     def __str__(self) -> str:
         return (
@@ -79,19 +80,19 @@ class UploadReport(msgspec.Struct, frozen=True):
         )
 
 
-def upload_in_subprocess(cluster: ClusterFile, *, closing: bool) -> UploadReport:
+def upload_in_subprocess(cluster: ClusterFile, *, keeps_ray: bool = False) -> UploadReport:
     """Have a child process flush the catalogue and all databases that are not hibernating to cold storage.
 
     The child process has `UPLOAD_SUBPROCESS_TIMEOUT_SECONDS` to finish. Return how the upload ended.
 
     Args:
         cluster: How to join the cluster.
-        closing: The caller stops the cluster next, so primaries stop accepting queries.
+        keeps_ray: The caller does not stop Ray, so the child process also stops raylite's actors.
     """
     try:
         done = subprocess.run(
             [sys.executable, "-P", "-c", f"from {__name__} import main; main()"],
-            input=msgspec.json.encode((cluster, closing)),
+            input=msgspec.json.encode((cluster, keeps_ray)),
             # Under `uv run`, Ray would first upload the working directory.
             env=os.environ
             | {"PYTHONPATH": os.pathsep.join(map(str, sys.path)), "RAY_ENABLE_UV_RUN_RUNTIME_ENV": "0"},
@@ -122,18 +123,24 @@ def upload_in_subprocess(cluster: ClusterFile, *, closing: bool) -> UploadReport
 
 def main() -> None:
     """Run the child process that uploads to cold storage: read its request from stdin, and print its report."""
-    cluster, closing = msgspec.json.decode(sys.stdin.buffer.read(), type=tuple[ClusterFile, bool])
+    cluster, keeps_ray = msgspec.json.decode(sys.stdin.buffer.read(), type=tuple[ClusterFile, bool])
     answer = os.fdopen(os.dup(1), "wb")
     os.dup2(2, 1)  # Ray prints cluster events to standard output
+    report = _join_cluster_and_upload(cluster, keeps_ray=keeps_ray)
+    if keeps_ray and nodes.is_connected():
+        with nodes.cluster_lock("the start of the system", limits.ACTOR_CALL_TIMEOUT_SECONDS):
+            previous_run.stop()
+            upgrade_record.delete()
+        report = msgspec.structs.replace(report, has_stopped_actors=True)
     with answer:
-        answer.write(b"\n" + msgspec.json.encode(_join_cluster_and_upload(cluster, closing=closing)))
+        answer.write(b"\n" + msgspec.json.encode(report))
     os._exit(0)  # an orderly exit would wait for calls that hang
 
 
-def _join_cluster_and_upload(cluster: ClusterFile, *, closing: bool) -> UploadReport:
+def _join_cluster_and_upload(cluster: ClusterFile, *, keeps_ray: bool) -> UploadReport:
     signal.alarm(CLUSTER_JOIN_TIMEOUT_SECONDS)
     try:
-        if not closing:  # the last upload before a stop cannot be repeated, so it waits longer
+        if keeps_ray:  # otherwise the upload cannot be repeated, so it waits longer
             check_head_responds(cluster.address)
         system.connect_to_recorded_cluster(cluster)
         plan = nodes.load_registry_start_args()
@@ -155,7 +162,7 @@ def _join_cluster_and_upload(cluster: ClusterFile, *, closing: bool) -> UploadRe
         if not plan.settings.cold:
             return UploadReport(UploadOutcome.COLD_STORAGE_OFF)
         return await upload_awake_databases(
-            ray_calls.call, plan.record.registry_id, primaries, hosts, closing=closing
+            ray_calls.call, plan.record.registry_id, primaries, hosts, closing=True
         )
 
     return asyncio.run(store_usage_and_upload())

@@ -20,7 +20,7 @@ from typing import Any, Final
 
 import ray as _ray
 
-from raylite.actors.cluster import nodes, ray_private
+from raylite.actors.cluster import interpreter, nodes, ray_private
 from raylite.protocol.system import Node
 
 ray: Any = _ray  # Ray leaves parts of its API untyped
@@ -52,6 +52,7 @@ def choose_and_store_runtime_env() -> None:
     """
     chosen = runtime_env_for_raylite_actors(_current_runtime_env(), _workers_need_job_files)
     ray_private.kv_put(_RUNTIME_ENV_GCS_KEY, json.dumps(chosen).encode())
+    interpreter.store()
     if kept := describe_inherited_env_fields(chosen):
         warnings.warn(
             f"raylite's actors keep this job's runtime_env after the job ends: {', '.join(kept)}. "
@@ -64,11 +65,20 @@ def choose_and_store_runtime_env() -> None:
 def runtime_env_actor_options() -> dict[str, Any]:
     """Return Ray actor options that select raylite's stored `runtime_env` instead of this process's. Blocks."""
     stored = ray_private.kv_get(_RUNTIME_ENV_GCS_KEY)
-    changed = runtime_env_overrides(json.loads(stored), _current_runtime_env()) if stored else {}
+    changed = (
+        runtime_env_overrides(interpreter.runtime_env() | json.loads(stored), _current_runtime_env())
+        if stored
+        else {}
+    )
     if any(changed.get(field) == empty for field, empty in _RUNTIME_ENV_WITH_EMPTY_PACKAGES.items()):
         # Ray deletes a package that no actor uses.
         ray_private.put_runtime_env_package(_EMPTY_PACKAGE_URI, _build_empty_package_zip())
     return {"runtime_env": changed} if changed else {}
+
+
+def describe_stored_runtime_env() -> list[str]:
+    """Return the fields that the running actors have inherited from a job. Blocks."""
+    return describe_inherited_env_fields(json.loads(ray_private.kv_get(_RUNTIME_ENV_GCS_KEY) or "{}"))
 
 
 def runtime_env_for_raylite_actors(job: Mapping[str, Any], needs_files: Callable[[], bool]) -> dict[str, Any]:

@@ -21,7 +21,6 @@ from raylite.actors.cluster.ray_actors import (
     find_actor_handle,
     kill_actor_by_name,
     list_actor_names,
-    make_actor_wrapper_class,
     options_pinned_to_node,
     running_or_restarting_actor_names,
 )
@@ -122,6 +121,7 @@ class RayCluster:
                 avoid,
                 strictly=strictly,
                 node=node,
+                actor=primary_actor_name(config.database),
                 within=config.allowed_regions,
             )
         )
@@ -139,6 +139,7 @@ class RayCluster:
                 region,
                 avoid,
                 strictly=strictly,
+                actor=replica_actor_name(entry.name, region),
                 off_head=False,
                 within=entry.allowed_regions,
             )
@@ -150,10 +151,8 @@ class RayCluster:
     async def _start_actor(
         self, service: type, name: str, options: dict[str, Any], *arguments: object
     ) -> None:
-        actor = ray_actors.NamedActorSpec(make_actor_wrapper_class(service), name, options)
-        await run_head_request(
-            actor.get_or_start, *arguments, self._settings, RayActorEnvironment(self._call_actor)
-        )
+        arguments = *arguments, self._settings, RayActorEnvironment(self._call_actor)
+        await run_head_request(partial(_start_version_checking_actor, service, name, options, *arguments))
 
     async def start_followers(self, sites: Sequence[FollowerLocation]) -> None:
         """Start each follower in `sites` on its node, unless its actor is already running."""
@@ -293,12 +292,10 @@ def start_follower(
     """Return a follower's actor handle. If the follower is not running, start it on the node of `site`. Blocks."""
     from raylite.actors.follower.follower import Follower
 
-    actor = ray_actors.NamedActorSpec(
-        make_actor_wrapper_class(Follower), site.follower, options_pinned_to_node(site.node)
-    )
     directory = relative_follower_directory(site.follower)
-    return actor.get_or_start(
-        site.follower, site.region, directory, settings, RayActorEnvironment(call_top_level_actor)
+    arguments = site.follower, site.region, directory, settings, RayActorEnvironment(call_top_level_actor)
+    return _start_version_checking_actor(
+        Follower, site.follower, options_pinned_to_node(site.node), *arguments
     )
 
 
@@ -316,7 +313,10 @@ def start_registry(
     cluster = RayCluster(plan.settings, call_top_level_actor)
     arguments = config, plan.settings, environment, cluster, plan.sites, plan.record.rebuilt
     return _start_version_checking_actor(
-        Registry, REGISTRY_ACTOR_NAME, actor_placement_options(avoid=avoid), *arguments
+        Registry,
+        REGISTRY_ACTOR_NAME,
+        actor_placement_options(avoid=avoid, actor=REGISTRY_ACTOR_NAME),
+        *arguments,
     )
 
 
@@ -330,7 +330,7 @@ def start_routing_actor(
     """
     from raylite.actors.routing.routing import Routing
 
-    options = actor_placement_options(avoid=avoid, sites=sites)
+    options = actor_placement_options(avoid=avoid, actor=ROUTING_ACTOR_NAME, sites=sites)
     return _start_version_checking_actor(
         Routing, ROUTING_ACTOR_NAME, options, RayRoutingEnvironment(call_top_level_actor)
     )
@@ -341,4 +341,4 @@ def _start_version_checking_actor(
 ) -> Any:
     """Start an actor that rejects callers with another version of raylite's protocol. Return its handle."""
     actor = ray_actors.NamedActorSpec(compatibility.make_version_checking_actor_class(service), name, options)
-    return actor.get_or_start(service, compatibility.old_client_error, *arguments)
+    return actor.get_or_start(service, partial(compatibility.refuse_caller, name), *arguments)

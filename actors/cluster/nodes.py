@@ -16,7 +16,16 @@ import ray as _ray
 from ray.exceptions import RayError, RayTaskError
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from raylite.actors.cluster import compatibility, drain_requests, node_probe, processes, ray_node, ray_private
+from raylite.actors.cluster import (
+    compatibility,
+    drain_requests,
+    interpreter,
+    node_probe,
+    processes,
+    ray_node,
+    ray_private,
+    upgrade_record,
+)
 from raylite.actors.startup.data_directory import DataDirectory, DirectoryContents
 from raylite.policies.placement.node_report import NodeReport, build_node_report
 from raylite.protocol import limits
@@ -225,10 +234,11 @@ def run_on_nodes(
     if not nodes:
         return {}
     task = _make_remote_task(compatibility.make_version_checked_task())
+    environment = interpreter.runtime_env()
     calls = {
-        task.options(scheduling_strategy=NodeAffinitySchedulingStrategy(node.id, soft=False)).remote(
-            compatibility.RAYLITE_VERSION_STRING, cloudpickle.dumps(work)
-        ): node
+        task.options(
+            scheduling_strategy=NodeAffinitySchedulingStrategy(node.id, soft=False), runtime_env=environment
+        ).remote(compatibility.RAYLITE_VERSION_STRING, cloudpickle.dumps(work)): node
         for node in nodes
     }
     done, late = ray.wait(list(calls), num_returns=len(calls), timeout=limits.NODE_DISK_SCAN_TIMEOUT_SECONDS)
@@ -311,18 +321,18 @@ def _own_pid() -> int:
     return os.getpid()
 
 
-class _LockActor:
-    """An actor whose name serves as a cluster-wide lock. The actor dies with the process that holds the lock."""
-
-
 @contextmanager
 def cluster_lock(name: str, seconds: float) -> Generator[None]:
     """Hold the cluster-wide lock with this name. Raise `Unreachable` if the lock is not free within `seconds`."""
+
+    class Lock:
+        """An actor that dies with the lock's holder. It is local, so that another release can unpickle it."""
+
     deadline = time.monotonic() + seconds
     beside_caller = NodeAffinitySchedulingStrategy(own_node_id(), soft=True)
     while True:
         try:
-            named = ray.remote(num_cpus=0)(_LockActor).options(
+            named = ray.remote(num_cpus=0)(Lock).options(
                 name=name, namespace=RAY_NAMESPACE, lifetime="non_detached", scheduling_strategy=beside_caller
             )
             holder = named.remote()
@@ -375,21 +385,32 @@ def load_registry_start_args() -> RegistryStartArguments | None:
 
     If another version of raylite stored them, raise `UnsupportedVersion`, or return None once that system has stopped.
     """
-    found = ray_private.kv_get(_REGISTRY_START_ARGS_GCS_KEY)
+    found = encoded_registry_start_args()
     if not found:
         return None
-    stored = ray_private.kv_get(_RAYLITE_VERSION_GCS_KEY)
-    version = stored.decode() if stored else compatibility.RELEASE_WITHOUT_VERSION_CHECK
+    version = recorded_version()
     if version != compatibility.RAYLITE_VERSION_STRING and has_system_stopped():
         return None
     compatibility.check_cluster_version(version)
     return _REGISTRY_START_ARGS_DECODER.decode(found)
 
 
+def encoded_registry_start_args() -> bytes:
+    """Return the start arguments as any release has stored them, or b""."""
+    return ray_private.kv_get(_REGISTRY_START_ARGS_GCS_KEY) or b""
+
+
+def recorded_version() -> str:
+    """Return the version that last started a system in this Ray cluster, or "" if none has."""
+    if stored := ray_private.kv_get(_RAYLITE_VERSION_GCS_KEY):
+        return stored.decode()
+    return compatibility.RELEASE_WITHOUT_VERSION_CHECK if encoded_registry_start_args() else ""
+
+
 def recorded_storage_nodes() -> set[str]:
     """Return the ids of the followers' nodes, whichever release stored them. The set is empty if they are unknown."""
     try:
-        recorded = _RECORDED_SITES_DECODER.decode(ray_private.kv_get(_REGISTRY_START_ARGS_GCS_KEY) or b"")
+        recorded = _RECORDED_SITES_DECODER.decode(encoded_registry_start_args())
     except msgspec.DecodeError:
         return set()
     return {site.node for site in recorded.sites}
@@ -403,17 +424,16 @@ def has_system_stopped() -> bool:
 
 def has_run_a_system() -> bool:
     """Return whether a system has ever started in this Ray cluster."""
-    return bool(
-        ray_private.kv_get(_RAYLITE_VERSION_GCS_KEY) or ray_private.kv_get(_REGISTRY_START_ARGS_GCS_KEY)
-    )
+    return bool(recorded_version())
 
 
 def forget_system() -> None:
-    """Delete raylite's state from the GCS, except what `has_run_a_system` needs and what describes a live node."""
+    """Delete raylite's state from the GCS, except what the next start needs and what describes a live node."""
     ray_private.kv_delete(_REGISTRY_START_ARGS_GCS_KEY)
     alive = tuple(node.id.encode() for node in live_nodes())
+    kept = _RAYLITE_VERSION_GCS_KEY, interpreter.GCS_KEY, upgrade_record.GCS_KEY
     for key in ray_private.kv_keys(b""):
-        if key != _RAYLITE_VERSION_GCS_KEY and not key.endswith(alive):
+        if key not in kept and not key.endswith(alive):
             ray_private.kv_delete(key)
 
 

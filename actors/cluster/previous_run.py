@@ -1,4 +1,4 @@
-"""Deals with what an earlier run of raylite has left in the GCS, before a system starts.
+"""Ends a run of raylite in a Ray cluster that continues, and deals with what that run has left in the GCS.
 
 With GCS fault tolerance, that state outlives every node, and may be another release's. The disks have all that a start
 needs, so the state is discarded. It only proves that a system exists.
@@ -14,11 +14,13 @@ from raylite.actors.cluster import nodes, ray_actors, restarter
 from raylite.actors.startup.data_directory import DataDirectory, DirectoryContents
 from raylite.protocol import limits
 from raylite.protocol.errors import Unreachable
+from raylite.protocol.gateways import GATEWAY_NAME_PREFIX
 from raylite.protocol.hosting import HOST_ACTOR_NAME_PREFIX
-from raylite.protocol.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME
+from raylite.protocol.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME, STANDBY_ACTOR_NAME
 
 NODE_DEATH_WAIT_SECONDS: Final = 120.0
 """The time for Ray to declare the nodes of the previous run dead. Its health checks can take more than a minute."""
+_SUPERVISORS: Final = ROUTING_ACTOR_NAME, REGISTRY_ACTOR_NAME, STANDBY_ACTOR_NAME
 _ACTOR_NAME_PREFIXES: Final = ("follower:", "primary:", "replica:", "gateway:", HOST_ACTOR_NAME_PREFIX)
 
 
@@ -71,9 +73,33 @@ def wait_until_ended() -> None:
 def discard() -> None:
     """Remove the state and the actors of a stopped system, or of an interrupted start."""
     wait_until_ended()
-    # Users' actors can share the namespace. Actors of early releases have no recipe.
-    names = restarter.restartable_actor_names("")
-    names |= {name for name in ray_actors.list_actor_names("") if name.startswith(_ACTOR_NAME_PREFIXES)}
+    _forget_and_kill()
+
+
+def stop() -> None:
+    """Kill the actors of a running system of any release, and leave Ray running. Raise `Unreachable` if one remains."""
+    # A gateway would answer with errors while the others stop. Its clients retry a closed connection instead.
+    for name in ray_actors.running_or_restarting_actor_names(GATEWAY_NAME_PREFIX):
+        ray_actors.kill_actor_by_name(name)
+    deadline = time.monotonic() + limits.ACTOR_START_TIMEOUT_SECONDS
+    # Until they are dead, actors can start each other and store their state again.
+    while (names := actor_names()) or nodes.encoded_registry_start_args():
+        if time.monotonic() >= deadline:
+            raise Unreachable("the Ray cluster", f"Ray did not stop {', '.join(sorted(names))}")
+        _forget_and_kill()
+
+
+def actor_names() -> set[str]:
+    """Return raylite's actors. Users' actors can share the namespace, and those of early releases have no recipe."""
+    return restarter.restartable_actor_names("") | {
+        name
+        for name in ray_actors.list_actor_names("")
+        if name.startswith(_ACTOR_NAME_PREFIXES) or name in _SUPERVISORS
+    }
+
+
+def _forget_and_kill() -> None:
+    names = actor_names()
     nodes.forget_system()  # first, because any client can start a registry from that state
-    for name in (ROUTING_ACTOR_NAME, REGISTRY_ACTOR_NAME, *sorted(names)):
+    for name in dict.fromkeys((*_SUPERVISORS, *sorted(names))):
         ray_actors.kill_actor_by_name(name)

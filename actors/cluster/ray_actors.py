@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import inspect
 import os
 import time
 from collections.abc import Awaitable, Callable, Sequence
@@ -25,6 +24,7 @@ from raylite.protocol.errors import Error, NoReply, Unreachable
 from raylite.protocol.limits import SPARE_WORKER_REQUEST_INTERVAL_SECONDS
 from raylite.protocol.metrics import METRIC_INFO_BY_NAME
 from raylite.protocol.system import RAY_NAMESPACE, ROUTING_ACTOR_NAME
+from raylite.protocol.versions import PROTOCOL
 from raylite.runtime.ports.rpc import ACTOR_NOT_RUNNING_REASON, actor_display_name
 from raylite.runtime.stream.codec import WireMessage, decode_wire_message, encode_wire_message
 
@@ -109,7 +109,7 @@ async def send_request(actor: str, payload: WireMessage, seconds: float) -> Wire
         handle_cache.actor_handle_cache.put(actor, handle)
     try:
         async with asyncio.timeout(seconds):
-            answer: bytes = await handle.ask.remote(encode_wire_message(payload))
+            answer: bytes = await handle.ask.remote(encode_wire_message(payload), protocol=PROTOCOL)
     except TimeoutError as error:
         raise NoReply(actor, f"no response within {seconds:.1f} s") from error
     except RayError as error:
@@ -194,32 +194,6 @@ def _subclass_with_process_setup(kind: type) -> type:
         construct_base(self, *arguments)
 
     return type(kind.__name__, (kind,), {"__init__": construct})
-
-
-@cache
-def make_actor_wrapper_class(service: type) -> type:
-    """Return a thin Ray actor class that creates a `service` object and forwards its public coroutine methods.
-
-    Ray adds tracing overhead to every method of an actor's class. The wrapper avoids that overhead for the methods that
-    the service calls on itself for each message.
-    """
-
-    def construct(self: Any, *arguments: object) -> None:
-        self.service = service(*arguments)
-
-    def describe(self: Any) -> str:
-        return repr(self.service)
-
-    def forwarding(name: str) -> Callable[..., Awaitable[object]]:
-        async def forward(self: Any, *arguments: object) -> object:
-            return await getattr(self.service, name)(*arguments)
-
-        forward.__name__ = name
-        return forward
-
-    names = [name for name, _ in inspect.getmembers(service, inspect.iscoroutinefunction)]
-    methods = {name: forwarding(name) for name in names if not name.startswith("_")}
-    return type(service.__name__, (), {"__init__": construct, "__repr__": describe, **methods})
 
 
 def options_pinned_to_node(node: str) -> dict[str, Any]:

@@ -17,9 +17,10 @@ from raylite.actors.cluster.ray_actors import to_raylite_error
 from raylite.actors.registry.supervision import restarts
 from raylite.protocol import limits
 from raylite.protocol.errors import Unreachable
+from raylite.protocol.gateways import GATEWAY_NAME_PREFIX
 from raylite.protocol.quorum import Member
 from raylite.protocol.replication import messages as m
-from raylite.protocol.system import RAY_NAMESPACE, REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME
+from raylite.protocol.system import RAY_NAMESPACE, REGISTRY_ACTOR_NAME
 from raylite.protocol.versions import PROTOCOL
 from raylite.runtime.platform.executor import DaemonThreadPoolExecutor, run_in_daemon_thread
 from raylite.runtime.ports.rpc import ACTOR_NOT_RUNNING_REASON, actor_display_name
@@ -50,7 +51,7 @@ async def call_top_level_actor(
                     )
                 handle_cache.actor_handle_cache.put(actor, handle)
             # See `compatibility`.
-            guard = {"protocol": PROTOCOL} if actor in (REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME) else {}
+            guard = {} if actor.startswith(GATEWAY_NAME_PREFIX) else {"protocol": PROTOCOL}
             reply = getattr(handle, method).remote(*arguments, **guard)
             return await (_await_registry_reply(handle, reply) if actor == REGISTRY_ACTOR_NAME else reply)
     except RayActorError as error:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import importlib
 import json
+import logging
 import re
 import sys
 from collections.abc import Callable, Generator
@@ -18,7 +19,7 @@ from typing import Any, Final
 from uuid import UUID
 
 from raylite.protocol import limits
-from raylite.protocol.errors import UnsupportedVersion
+from raylite.protocol.errors import Unreachable, UnsupportedVersion
 from raylite.protocol.system import RAY_NAMESPACE
 
 _GCS_KV_NAMESPACE: Final = RAY_NAMESPACE.encode()
@@ -309,12 +310,17 @@ def exit_with_parent() -> None:
     _import_private_ray_module("ray._private.utils").set_kill_on_parent_death_linux()
 
 
-def load_worker_entry_point() -> Callable[[], Callable[[], None]]:
-    """Return a function that registers this process as the Ray worker of `sys.argv`, and returns its main loop."""
-    initialize = _import_private_ray_module("ray._private.workers.default_worker").initialize_default_worker
+def preload_lazy_imports() -> None:
+    """Import what a worker would import before its first task."""
     for name in _LAZY_WORKER_IMPORTS:
         with suppress(ImportError):
             importlib.import_module(name)
+
+
+def load_worker_entry_point() -> Callable[[], Callable[[], None]]:
+    """Return a function that registers this process as the Ray worker of `sys.argv`, and returns its main loop."""
+    initialize = _import_private_ray_module("ray._private.workers.default_worker").initialize_default_worker
+    preload_lazy_imports()
 
     def register() -> Callable[[], None]:
         reread_auth_token()  # and the job's id, which the raylet passes in the environment
@@ -332,3 +338,42 @@ def has_node_started(temp_dir: str) -> bool:
 def run_ray_cli() -> None:
     """Run the `ray` command in this process."""
     _import_private_ray_module("ray.scripts.scripts").main()
+
+
+def hide_errors_of_unknown_actor_classes() -> None:
+    """Keep Ray from printing a traceback when this process looks up an actor of another release."""
+    logging.getLogger("ray._private.function_manager").disabled = True
+
+
+def setup_hook_variables(function_name: str) -> dict[str, str]:
+    """Return the variables that make a new worker call a function. Ray documents such a hook only for whole jobs."""
+    return {
+        _import_private_ray_module(
+            "ray._private.ray_constants"
+        ).WORKER_PROCESS_SETUP_HOOK_ENV_VAR: function_name
+    }
+
+
+def prestart_worker(node: dict[str, Any], job_id: str, serialized_runtime_env: str, seconds: int) -> None:
+    """Ask the raylet of an item of `ray.nodes()` for a worker that may stay idle for `seconds`. Blocks.
+
+    A task cannot provide one, because Ray gives no actor a worker that has run a task.
+    """
+    request = _import_private_ray_module("ray.core.generated.node_manager_pb2").PrestartWorkersRequest(
+        job_id=bytes.fromhex(job_id),
+        runtime_env_info={"serialized_runtime_env": serialized_runtime_env},
+        keep_alive_duration_secs=seconds,
+        num_workers=1,
+    )
+    host = node["NodeManagerAddress"]
+    address = f"{f'[{host}]' if ':' in host else host}:{node['NodeManagerPort']}"
+    with _import_private_ray_module("ray._private.grpc_utils").init_grpc_channel(address) as channel:
+        raylet = _import_private_ray_module(
+            "ray.core.generated.node_manager_pb2_grpc"
+        ).NodeManagerServiceStub(channel)
+        try:
+            raylet.PrestartWorkers(request, timeout=limits.ACTOR_CALL_TIMEOUT_SECONDS)
+        except importlib.import_module("grpc").RpcError as error:
+            raise Unreachable(
+                f"node {node['NodeID'][:8]}", f"Ray started no worker ({error.details()})"
+            ) from error

@@ -6,7 +6,7 @@ import random
 from collections.abc import Sequence
 from typing import Any
 
-from raylite.actors.cluster import nodes
+from raylite.actors.cluster import nodes, upgrade_record
 from raylite.policies.placement.storage_nodes import node_preference_tiers, nodes_for_non_follower_actors
 from raylite.protocol.errors import Unreachable
 from raylite.protocol.system import STORAGE_NODE_LABEL, FollowerLocation, Node, NodeSuitability
@@ -18,6 +18,7 @@ def actor_placement_options(
     *,
     strictly: bool = False,
     node: str = "",
+    actor: str = "",
     off_head: bool = True,
     sites: Sequence[FollowerLocation] = (),
     within: Sequence[str] = (),
@@ -34,6 +35,7 @@ def actor_placement_options(
         avoid: The id of a node to avoid.
         strictly: Whether avoiding that node takes precedence over staying in `region`.
         node: A node that overrides all other preferences, if it has a follower and is not draining.
+        actor: The actor's name. During an upgrade, its previous node is the default of `node`.
         off_head: Whether to prefer worker nodes to the head node.
         sites: Where the followers run, if the GCS does not have the registry's start arguments yet.
         within: The only regions in which the actor may ever run, or () for any.
@@ -60,6 +62,8 @@ def actor_placement_options(
     if not serving:
         raise no_usable_node_error()
     choices = node_preference_tiers(serving, region, avoid, strictly=strictly, off_head=off_head)
+    if actor and not node and (previous := upgrade_record.previous_node(actor)) != avoid:
+        node = previous
     named = [one for one in alive if one.id == node and node in held and not one.draining]
     first = named or [random.choice(choices[0])]
     return {

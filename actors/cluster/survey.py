@@ -144,7 +144,7 @@ def assign_followers_at_startup(
 
 
 def scan_disks_at_startup(
-    data_dir: str, failed: dict[str, str]
+    data_dir: str, failed: dict[str, str], only_nodes: Collection[str] = ()
 ) -> tuple[list[Node], dict[str, DirectoryContents]]:
     """Scan the live nodes' data directories. Return the nodes, and the directories' contents by node id.
 
@@ -155,7 +155,7 @@ def scan_disks_at_startup(
     Raises:
         UnsupportedVersion: A usable node has another version of raylite, or data of an unknown format.
     """
-    alive = nodes.live_nodes()
+    alive = [one for one in nodes.live_nodes() if not only_nodes or one.id in only_nodes]
     usable = nodes_eligible_for_followers(alive)
     found = nodes.scan_data_directories(usable, data_dir, failed, fatal=(UnsupportedVersion,))
     found |= nodes.scan_data_directories(

@@ -7,7 +7,7 @@ import re
 import socket
 import sys
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
@@ -66,6 +66,8 @@ RAY_NODE_ENVIRONMENT_VARIABLES = {
     "RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S": "0",
     # By default, every process of Ray exits 60 s after it has lost the head. That includes a driver.
     GCS_RECONNECT_TIMEOUT_ENV_VAR: str(limits.HEAD_RECONNECT_SECONDS),
+    # By default, Ray refuses a process whose Python has another patch version.
+    "RAY_DEFAULT_PYTHON_VERSION_MATCH_LEVEL": "minor",
     # By default, an idle node lists its log files and checks whether to collect garbage ten times a second.
     "RAY_LOG_MONITOR_MANY_FILES_THRESHOLD": "0",
     "RAY_raylet_check_gc_period_milliseconds": "1000",
@@ -293,6 +295,8 @@ def start_system(
     overrides: Mapping[str, float | str] | None = None,
     take_autoscaled: bool = False,
     expected_nodes: int = 0,
+    only_nodes: Collection[str] = (),
+    start_others: Callable[[Settings], None] = lambda _: None,
 ) -> Settings:
     """Start the system in `directory`, bootstrap it if it is new, and wait until its registry is open.
 
@@ -310,6 +314,8 @@ def start_system(
         overrides: Changes to the stored settings, which later starts keep.
         take_autoscaled: Whether the autoscaler's workers may get followers even if other nodes are usable.
         expected_nodes: The number of storage nodes to wait for, or 0. An existing system waits for a majority.
+        only_nodes: The ids of the nodes to start on, or () for all. The registry finds the others later.
+        start_others: Starts further actors, without waiting for the registry.
 
     Raises:
         Unreachable: Too few nodes are running, or the registry did not open in time.
@@ -323,7 +329,7 @@ def start_system(
     if not is_restart:  # the followers of an interrupted start, even of another system, may lock journals
         previous_run.discard()
     directory.wait_until_journals_unlocked()
-    live, held = _read_expected_data_directories(directory, virtual, expected_nodes)
+    live, held = _read_expected_data_directories(directory, virtual, expected_nodes, only_nodes)
     previous_run.check_data_was_found(held.values())
     if all(one.system_record is None for one in (directory.read_contents(), *held.values())):
         cold_location.check_cold_storage_unclaimed(cold_location.choose_cold_storage_address(directory, cold))
@@ -355,7 +361,9 @@ def start_system(
         site.follower: launch.start_follower(site, settings, ray_calls.call_top_level_actor) for site in sites
     }
     routing = launch.start_routing_actor(ray_calls.call_top_level_actor, sites=sites)
-    ray_actors.gather_successful_call_results([actor.endpoint.remote() for actor in started.values()])
+    ray_actors.gather_successful_call_results(
+        [actor.endpoint.remote(protocol=PROTOCOL) for actor in started.values()]
+    )
     if members is None:
         if record.rebuilt is not None:
             recovery.take_over_cold_storage(record, address)
@@ -365,18 +373,20 @@ def start_system(
         record, members, sites, settings, goal, members, survey.next_follower_number(held, sites)
     )
     nodes.store_registry_start_args(plan)
+    launch.start_registry(plan, ray_calls.call_top_level_actor)
+    start_others(settings)
     _start_registry_and_wait(plan, retry_seconds + 2 * lease_seconds_above_default(settings.config))
     ray_actors.wait_for_results([routing.pid.remote(protocol=PROTOCOL)], "the routing actor")
     return settings
 
 
 def _read_expected_data_directories(
-    directory: DataDirectory, virtual: Sequence[str], expected_nodes: int
+    directory: DataDirectory, virtual: Sequence[str], expected_nodes: int, only_nodes: Collection[str]
 ) -> tuple[list[Node], dict[str, DirectoryContents]]:
     """Scan the disks once a majority of the expected nodes has joined. If none has a system, wait for all nodes."""
     if expected_nodes:
         _wait_for_storage_nodes(majority(expected_nodes))
-    live, held = read_data_directories(directory, virtual)
+    live, held = read_data_directories(directory, virtual, only_nodes=only_nodes)
     is_new = all(one.first_registry_members is None for one in held.values())
     if is_new and len(nodes_eligible_for_followers(live)) < expected_nodes:
         _wait_for_storage_nodes(expected_nodes)
@@ -468,7 +478,11 @@ def fetch_recovery_report(settings: Settings) -> tuple[RecoveryReport, list[str]
 
 
 def read_data_directories(
-    directory: DataDirectory, virtual: Sequence[str], *, needs_all: bool = False
+    directory: DataDirectory,
+    virtual: Sequence[str],
+    *,
+    needs_all: bool = False,
+    only_nodes: Collection[str] = (),
 ) -> tuple[list[Node], dict[str, DirectoryContents]]:
     """Scan the nodes' data directories. Return the nodes that responded, and the contents by node id.
 
@@ -481,7 +495,7 @@ def read_data_directories(
     """
     own = directory.read_contents()
     failed: dict[str, str] = {}
-    alive, held = survey.scan_disks_at_startup(str(directory.path), failed)
+    alive, held = survey.scan_disks_at_startup(str(directory.path), failed, only_nodes)
     if virtual:
         return [Node(nodes.own_node_id(), virtual[0])], {nodes.own_node_id(): own}
     is_new = all(one.first_registry_members is None for one in (own, *held.values()))
@@ -534,7 +548,7 @@ def _choose_first_registry_members(
     chosen = choose_followers(record.registry_id, sites, sites[0].region, settings.regions)
     join = encode_wire_message(m.CreateLogRequest(record.registry_id))
     answers = ray_actors.wait_for_results(
-        [actors[one].ask.remote(join) for one in chosen], "durability followers"
+        [actors[one].ask.remote(join, protocol=PROTOCOL) for one in chosen], "durability followers"
     )
     joined = [decode_wire_message(answer) for answer in answers]
     named = [
@@ -589,5 +603,8 @@ def _bootstrap_registry_log(record: SystemRecord, members: Members, started: Map
 def _send_requests_to_followers(
     actors: Mapping[str, Any], messages: Mapping[str, m.BootstrapLogRequest | m.LogStatusRequest]
 ) -> list[object]:
-    calls = [actor.ask.remote(encode_wire_message(messages[name])) for name, actor in actors.items()]
+    calls = [
+        actor.ask.remote(encode_wire_message(messages[name]), protocol=PROTOCOL)
+        for name, actor in actors.items()
+    ]
     return [decode_wire_message(answer) for answer in ray_actors.gather_successful_call_results(calls)]

@@ -172,7 +172,7 @@ class DataDirectory:
             owner = f"system {found.system_id}" if found else "an unknown system"
             raise ForeignDirectory(str(self.path), owner, f"system {record.system_id}")
         # From here on, earlier releases refuse this directory.
-        if self._read_format_version() != SYSTEM_JSON_FORMAT_VERSION:
+        if self.read_format_version() != SYSTEM_JSON_FORMAT_VERSION:
             with translate_disk_full(self.path):
                 self._replace_file_atomically("system.json", msgspec.json.encode(record))
         if members is not None:
@@ -203,9 +203,9 @@ class DataDirectory:
     def check_format_version(self) -> None:
         """Raise `UnsupportedVersion` if the directory has a format that this release does not read."""
         with suppress(Corrupt):  # `read_contents` reports corruption
-            self._read_format_version()
+            self.read_format_version()
 
-    def _read_format_version(self) -> int | None:
+    def read_format_version(self) -> int | None:
         found = self._read_json_file("system.json", _FormatVersion)
         if found is None:
             return None
@@ -219,7 +219,7 @@ class DataDirectory:
 
         Its version is set to the current one, so that the records of all nodes compare equal midway through an upgrade.
         """
-        self._read_format_version()
+        self.read_format_version()
         found = self._read_json_file("system.json", SystemRecord)
         if found is None:
             return None

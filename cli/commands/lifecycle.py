@@ -132,7 +132,7 @@ def up(
     location given with --cold, the exit status is 1 and raylite keeps running.
 
     If raylite is already running, the command does not change raylite's settings, and fails if an option asks for a
-    different value. --http still starts the HTTP API.
+    different value. Use `raylite upgrade` for that. --http still starts the HTTP API.
     """
     from raylite.actors.cluster.gateways import GatewayOptions
     from raylite.cli.lifecycle import cluster
@@ -188,14 +188,55 @@ def down(data_dir: Path | None, as_json: bool) -> None:
     If the upload fails, the processes are still stopped and the exit status is 1. Writes that were not uploaded remain
     in the data directory, and raylite uploads them after its next start.
 
-    If you started the Ray cluster yourself, the command only uploads the latest writes to cold storage. raylite keeps
-    running until you stop Ray.
+    If you started the Ray cluster yourself, the command stops raylite's actors, and Ray keeps running. The next
+    `raylite up` may have other options, or come from a newer release.
     """
     from raylite.cli.lifecycle import cluster
 
     found = cluster.stop_raylite_system(data_dir)
     if not as_json:
         found["ended"] = count_with_noun(len(cast("list[int]", found["ended"])), "process", "processes")
+    output.print_key_value_pairs(found, as_json=as_json)
+
+
+@click.command(cls=Command, examples=["raylite upgrade --check", "raylite upgrade --set query_seconds=120"])
+@click.option("--check", "only_check", is_flag=True, help="Only check the nodes, and say what would change.")
+@click.option(
+    "--set",
+    "assignments",
+    multiple=True,
+    metavar="NAME=VALUE",
+    help="Change a setting, as `raylite up --set` does. Repeat the option to change several.",
+)
+@click.option(
+    "--hibernate", type=float, metavar="SECONDS", help="Change the idle time before a database hibernates."
+)
+@click.option("--retention", default=0.0, metavar="DAYS", help="Change the days of history to keep.")
+@click.option("--yes", "-y", is_flag=True, help="Do not ask at a terminal before the data format is raised.")
+@data_dir_option
+@json_option
+def upgrade(
+    only_check: bool,
+    assignments: tuple[str, ...],
+    hibernate: float | None,
+    retention: float,
+    yes: bool,
+    data_dir: Path | None,
+    as_json: bool,
+) -> None:
+    """Switch a running system to this release, or to new settings.
+
+    Install the new release beside the old one, at the same path on every node, with the same versions of Ray and
+    Python. Then run its command on the node where `raylite up` ran. Ray keeps running.
+
+    The command changes nothing unless every node is ready. It starts the new processes, gives open transactions 10
+    seconds, and switches while queries wait. If it is interrupted, raylite may be stopped: run the command again.
+    See docs/operations/upgrades.md.
+    """
+    from raylite.cli.lifecycle.upgrade import upgrade_system
+
+    overrides = parse_setting_overrides(assignments, None, ())
+    found = upgrade_system(data_dir, overrides, hibernate, retention, only_check=only_check, is_confirmed=yes)
     output.print_key_value_pairs(found, as_json=as_json)
 
 

@@ -20,10 +20,21 @@ from typing import TypeVar
 
 import msgspec
 
-from raylite.actors.cluster import cold_check, final_upload, nodes, processes, ray_node, ray_private, system
+from raylite.actors.cluster import (
+    cold_check,
+    final_upload,
+    nodes,
+    previous_run,
+    processes,
+    ray_node,
+    ray_private,
+    system,
+    upgrade_record,
+)
 from raylite.actors.cluster.final_upload import UploadOutcome, UploadReport
 from raylite.actors.cluster.head_probe import check_head_responds
 from raylite.actors.cluster.system import RAY_NODE_ENVIRONMENT_VARIABLES, RAY_OBJECT_STORE_BYTES, ClusterFile
+from raylite.actors.cluster.upgrade import environments
 from raylite.actors.startup import cold_location, data_format
 from raylite.actors.startup.data_directory import DataDirectory
 from raylite.cli.printing import output
@@ -115,7 +126,7 @@ class _StartOptions(msgspec.Struct, frozen=True):
         if changed := [option for option, is_different in differs.items() if is_different]:
             raise NotAllowed(
                 f"changing {' and '.join(changed)} while raylite is running",
-                "Stop raylite, then start it with the new options.",
+                "Stop raylite, then start it with the new options. `raylite upgrade` changes some without a stop.",
             )
 
 
@@ -141,11 +152,14 @@ def start_raylite_system(
     path = data_directory(data_dir)
     data_format.check_stored_format_versions(path, cold_location.absolute_cold_storage_address(cold))
     recorded = find_running_cluster(path)
-    if recorded is not None and (recorded.pids or "RAY_ADDRESS" not in os.environ):
+    if recorded is not None and not recorded.pids and "RAY_ADDRESS" in os.environ:
+        recorded = None
+    if recorded is not None:
         if recorded.dashboard and not dashboard:
             raise NotAllowed("--no-dashboard while the dashboard is running", "Run `raylite down` first.")
-        _report_cold_storage_problems(_check_cluster_matches_options(recorded, options), cold)
-        return _cluster_details_for_display(path, recorded, started=False)
+        if (problems := _check_cluster_matches_options(recorded, options)) is not None:
+            _report_cold_storage_problems(problems, cold)
+            return _cluster_details_for_display(path, recorded, started=False)
     if "RAY_ADDRESS" not in os.environ:  # fail before a head node is started
         config_with_overrides(overrides, DataDirectory(path).read_config())
 
@@ -157,6 +171,9 @@ def start_raylite_system(
         if settings is not None:
             options.check_matches_running_system(settings)
         else:
+            previous_run.wait_until_ended()
+            environments.choose_environment_for_restart()
+            upgrade_record.delete()
             settings = system.start_system(
                 directory,
                 virtual,
@@ -172,7 +189,9 @@ def start_raylite_system(
         # A head node that this command started shares its environment, so only other clusters need the check.
         return is_new, cold_check.find_cold_storage_problems(settings) if "RAY_ADDRESS" in os.environ else []
 
-    _, (is_new, problems) = _start_cluster(path, regions, "Starting raylite", start, dashboard=dashboard)
+    _, (is_new, problems) = _start_cluster(
+        path, regions, "Starting raylite", start, dashboard=dashboard, running=recorded
+    )
     _report_cold_storage_problems(problems, cold)
     return _cluster_details_for_display(path, system.read_cluster_file(path), started=is_new)
 
@@ -190,10 +209,10 @@ def _report_cold_storage_problems(problems: list[str], given: str) -> None:
     output.print_note(escape_control_characters(f"Warning: {text}"))
 
 
-def _check_cluster_matches_options(cluster: ClusterFile, options: _StartOptions) -> list[str]:
+def _check_cluster_matches_options(cluster: ClusterFile, options: _StartOptions) -> list[str] | None:
     """Check that a running cluster matches this raylite version and the options of `raylite up`.
 
-    Return messages about the nodes that cannot use the cold storage that `--cold` named.
+    Return messages about the nodes that cannot use the cold storage that `--cold` named, or None if only Ray runs.
 
     Raises:
         UnsupportedVersion: The cluster has another version.
@@ -208,12 +227,7 @@ def _check_cluster_matches_options(cluster: ClusterFile, options: _StartOptions)
             return cold_check.find_cold_storage_problems(settings) if options.cold_storage_location else []
     finally:
         system.disconnect_from_ray()
-    if options.setting_overrides:
-        raise NotAllowed(
-            "changing settings while the Ray cluster is running",
-            "Run `raylite down`, then repeat the command.",
-        )
-    return []
+    return None
 
 
 def _cluster_details_for_display(
@@ -268,7 +282,7 @@ def start_system_from_cold_storage(
         address, (found, unnamed) = _start_cluster(path, regions, "Recovering from cold storage", start)
     else:
         joined = recorded
-        address, (found, unnamed) = _run_while_connected_to_ray(
+        address, (found, unnamed) = run_while_connected_to_ray(
             path, lambda: joined, lambda directory: start(directory, (), Regions())
         )
     if not found.databases:
@@ -285,7 +299,7 @@ def start_system_from_cold_storage(
 def stop_raylite_system(data_dir: Path | None) -> dict[str, object]:
     """Upload all acknowledged writes to cold storage, then stop only the processes that `start_raylite_system` started.
 
-    A Ray cluster that `start_raylite_system` only joined keeps running, and so do raylite's actors in it. Return the
+    A Ray cluster that `start_raylite_system` only joined keeps running, without raylite's actors. Return the
     data directory, the ids of the stopped processes and the upload's outcome, for printing.
 
     Raises:
@@ -305,10 +319,11 @@ def stop_raylite_system(data_dir: Path | None) -> dict[str, object]:
         if recorded is not None and (recorded.pids or not recorded.is_joinable):
             step("stopping the Ray head node and its processes")
             ended = _stop_head_and_remove_cluster_file(path, recorded)
-    if report.outcome is UploadOutcome.VERSION_MISMATCH and ended:  # the usual first step of an upgrade
+    has_stopped = bool(ended) or report.has_stopped_actors
+    if report.outcome is UploadOutcome.VERSION_MISMATCH and has_stopped:  # the usual first step of an upgrade
         print(f"Warning: {report}", file=sys.stderr)
     elif report.reason:
-        raise Error(f"{'raylite was stopped' if ended else 'Nothing was stopped'}. {report}")
+        raise Error(f"{'raylite was stopped' if has_stopped else 'Nothing was stopped'}. {report}")
     return {"data": str(path), "ended": ended, "upload": report.outcome.value}
 
 
@@ -321,12 +336,12 @@ def _flush_to_cold_storage_before_stop(recorded: ClusterFile | None) -> UploadRe
     if recorded is not None and not recorded.starting and recorded.live_processes():
         if not recorded.is_joinable:
             return UploadReport(UploadOutcome.FAILED, f"Ray does not respond at {recorded.address}")
-        return final_upload.upload_in_subprocess(recorded, closing=True)
+        return final_upload.upload_in_subprocess(recorded)
     address = os.environ.get("RAY_ADDRESS")
     if address and address != "local":  # "local" would start a new cluster
-        return final_upload.upload_in_subprocess(ClusterFile(address, "", ()), closing=False)
+        return final_upload.upload_in_subprocess(ClusterFile(address, "", ()), keeps_ray=True)
     if recorded is not None and not recorded.pids and recorded.is_joinable:
-        return final_upload.upload_in_subprocess(recorded, closing=False)
+        return final_upload.upload_in_subprocess(recorded, keeps_ray=True)
     return UploadReport(UploadOutcome.SYSTEM_NOT_RUNNING)
 
 
@@ -338,18 +353,26 @@ def find_running_cluster(path: Path) -> system.ClusterFile | None:
 
 
 def _start_cluster(
-    path: Path, regions: str, what: str, start: SystemStartFunction[ResultT], *, dashboard: bool = True
+    path: Path,
+    regions: str,
+    what: str,
+    start: SystemStartFunction[ResultT],
+    *,
+    dashboard: bool = True,
+    running: ClusterFile | None = None,
 ) -> tuple[str, ResultT]:
-    """Start a head node, or join the cluster at RAY_ADDRESS, and call `start` to start raylite's actors.
+    """Join `running` or the cluster at RAY_ADDRESS, or start a head node, and call `start` to start raylite's actors.
 
     Return the cluster's address and the result of `start`. After an error, a head node that this function
     started is stopped. If that cleanup does not run, the next start stops the leftover processes.
     """
     existing = os.environ.get("RAY_ADDRESS")
     names, region_locations = parse_regions(regions.split(",") if regions else DEFAULT_SIMULATED_REGIONS)
-    with _defer_python_warnings(), show_progress_spinner(what) as step, ExitStack() as undo:
+    with defer_python_warnings(), show_progress_spinner(what) as step, ExitStack() as undo:
 
         def enter() -> ClusterFile:
+            if running is not None:
+                return running
             _stop_leftover_processes(path)
             if existing is not None:
                 step(f"connecting to the Ray cluster at {existing}")
@@ -364,12 +387,14 @@ def _start_cluster(
 
         def work(directory: DataDirectory) -> ResultT:
             step("starting the followers, the registry and the routing actor")
-            if existing is None:
+            if existing is None and running is None:
                 return start(directory, names, region_locations)
             with nodes.cluster_lock("the start of the system", limits.BOOTSTRAP_WAIT_SECONDS):
-                return start(directory, names if regions else (), region_locations)
+                return start(
+                    directory, names if regions or (running and running.pids) else (), region_locations
+                )
 
-        done = _run_while_connected_to_ray(path, enter, work)
+        done = run_while_connected_to_ray(path, enter, work)
         undo.pop_all()
         if (started := system.read_cluster_file(path)) is not None and started.dashboard:
             step("waiting for Ray's dashboard")
@@ -388,7 +413,7 @@ def _wait_for_dashboard(url: str) -> None:
 
 
 @contextmanager
-def _defer_python_warnings() -> Iterator[None]:
+def defer_python_warnings() -> Iterator[None]:
     """Collect the Python warnings of a `with` block, and print them at its end without source locations."""
     with warnings.catch_warnings(record=True) as caught:
         try:
@@ -414,7 +439,7 @@ def _stop_head_and_remove_cluster_file(path: Path, cluster: ClusterFile) -> list
     return ended
 
 
-def _run_while_connected_to_ray(
+def run_while_connected_to_ray(
     path: Path, enter: Callable[[], ClusterFile], work: Callable[[DataDirectory], ResultT]
 ) -> tuple[str, ResultT]:
     """Lock the data directory, connect to the Ray cluster that `enter` returns, and call `work`.

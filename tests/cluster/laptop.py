@@ -76,6 +76,8 @@ def up():
     joined = cli("down", "--data", str(DATA / "elsewhere"), RAY_ADDRESS=started["address"])
     assert (joined["upload"], joined["ended"]) == ("complete", []), joined
     assert cold_rows(DATA) == {"shop": [1]}
+    assert ray.util.list_named_actors(all_namespaces=True) == []
+    assert cli("up", "--set", "query_seconds=40")["started"]
     insert(shop, 2)
     raylite.shutdown()
     ray.shutdown()

@@ -141,11 +141,21 @@ def test_call_without_a_protocol_does_not_reach_the_service():
         async def create(self, name):
             self.append(name)
 
-    actor = compatibility.make_version_checking_actor_class(Service)(Service, compatibility.old_client_error)
+    actor = compatibility.make_version_checking_actor_class(Service)(
+        Service, partial(compatibility.refuse_caller, "registry")
+    )
     with pytest.raises(NotAllowed, match=f"{RELEASE} from raylite 0.1.0"):
         asyncio.run(actor.create("old"))
     asyncio.run(actor.create("new", protocol=PROTOCOL))
     assert actor.service == ["new"]
+
+
+@pytest.mark.parametrize(("actor", "protocol"), [("registry", PROTOCOL - 1), ("host:enam:0", 0)])
+def test_program_that_outlives_an_upgrade_is_told_to_restart(actor, protocol):
+    pickled = pickle.dumps(compatibility.refuse_caller(actor, protocol))
+    assert b"raylite." not in pickled
+    with pytest.raises(UnsupportedVersion, match=f"Restart the program with raylite {RELEASE}"):
+        raise pickle.loads(pickled)
 
 
 def test_refusal_of_the_first_release_names_no_module_that_it_lacks():

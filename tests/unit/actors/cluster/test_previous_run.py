@@ -153,7 +153,7 @@ def test_restart_discards_the_state_and_only_its_own_actors(cluster, release):
     cluster.later = [cluster.join_with_data, cluster.declare_dead]
     assert cluster.start() == "system"
     assert cluster.stored.keys() == {b"version", b"draining-node:head"}
-    assert cluster.killed == ["routing", "registry", "follower:0", "primary:shop"]
+    assert cluster.killed == ["routing", "registry", "standby", "follower:0", "primary:shop"]
 
 
 def test_node_that_only_this_process_cannot_reach_prevents_a_start(cluster):

@@ -10,7 +10,7 @@ from unittest import mock
 import msgspec
 import pytest
 
-from raylite.actors.cluster import nodes, ray_actors, scheduling, survey
+from raylite.actors.cluster import nodes, ray_actors, ray_private, scheduling, survey
 from raylite.actors.cluster.launch import RayCluster
 from raylite.actors.registry.catalogue.awake import primary_or_replica_config
 from raylite.actors.registry.followers.bootstrap import LogBootstrapper
@@ -56,6 +56,7 @@ class Cluster:
         monkeypatch.setattr(nodes, "load_registry_start_args", lambda: self.plan)
         monkeypatch.setattr(nodes, "store_registry_start_args", lambda plan: setattr(self, "plan", plan))
         monkeypatch.setattr(nodes, "version_mismatched_nodes", list)
+        monkeypatch.setattr(ray_private, "kv_get", {}.get)
         self.running = {}  # a follower's handle is its node
         monkeypatch.setattr(ray_actors, "find_actor_handle", self.running.get)
         monkeypatch.setattr(ray_actors, "kill", lambda _: None)

@@ -80,7 +80,7 @@ def test_up_names_the_affected_nodes(monkeypatch, capsys):
     monkeypatch.setattr(nodes, "run_on_nodes", on_nodes)
     monkeypatch.setattr(preflight.ray.util, "get_node_ip_address", lambda: "127.0.0.1")
     settings = Settings("system", "/data", b"key", Regions(), False, ())
-    with cluster._defer_python_warnings():
+    with cluster.defer_python_warnings():
         preflight.check_node_ports_and_disks([Node(name, "local") for name in directories], settings)
     printed = " ".join(capsys.readouterr().err.split())
     assert printed.count("Warning:") == 1

@@ -1,0 +1,138 @@
+"""`raylite upgrade` on one Ray node, while a client by URL writes."""
+
+import json
+import os
+import subprocess
+import sys
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+
+import pytest
+from tests import next_release
+from tests.services.http_server import unassigned_port
+
+import raylite
+
+CURRENT = [sys.executable, "-P", "-m", "raylite.cli.main"]
+OLD_PROGRAM = """
+import raylite
+db = raylite.connect("shop")
+print(db.prepare("SELECT 1 AS n").first("n"), flush=True)
+input()
+db.execute("INSERT INTO t VALUES (-1)")
+"""
+ENDLESS = "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c) INSERT INTO t SELECT max(n) FROM c"
+
+
+def start(program, *arguments):
+    pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
+    return subprocess.Popen([*program, *arguments], text=True, **pipes)
+
+
+def finish(process, status=0):
+    output, errors = process.communicate("\n", timeout=180)
+    print(errors)
+    assert process.returncode == status, output + errors
+    return errors if status else json.loads(output)
+
+
+def run(program, *arguments, status=0):
+    return finish(start(program, *arguments, "--json"), status)
+
+
+def run_until(step, program, *arguments):
+    process = start(program, "upgrade", "--json", *arguments)
+    lines = []
+    while step not in (line := process.stderr.readline()):
+        assert line, lines
+        lines.append(line)
+    print(*lines, line)
+    return process
+
+
+def write(db, stopping):
+    """Alternate between statements and transactions, and return their number."""
+    count = 0
+    while not stopping.wait(0.1):
+        db.execute("INSERT INTO t VALUES (?)", (count,))
+        with db.transaction() as transaction:
+            transaction.execute("SELECT count(*) FROM t")
+            transaction.execute("INSERT INTO t VALUES (?)", (count + 1,))
+        count += 2
+    return count
+
+
+@pytest.fixture
+def connect(tmp_path, monkeypatch):
+    monkeypatch.setenv("RAYLITE_DATA", str(tmp_path / "data"))
+    monkeypatch.delenv("RAY_ADDRESS", raising=False)
+    options = "--no-dashboard", "--regions", "enam", "--set", "transaction_idle_seconds=120"
+    try:
+        url = run(
+            CURRENT, "up", *options, "--set", "transaction_seconds=120", "--http", str(unassigned_port())
+        )["http"]
+        monkeypatch.setenv(
+            "RAYLITE_TOKEN", run(CURRENT, "token", "create", "app", "--scope", "admin")["token"]
+        )
+
+        def create(name, placement):
+            db = raylite.connect(f"{url}/db/{name}", create=True, placement=placement)
+            db.exec("CREATE TABLE t (n)")
+            return db
+
+        yield create
+    finally:
+        run(CURRENT, "down")
+
+
+@pytest.mark.timeout(600)
+def test_queries_pause_and_an_open_transaction_finishes(connect, tmp_path):
+    new = next_release.install(tmp_path / "new")
+    shop, stock = connect("shop", "shared"), connect("stock", "dedicated")
+    old_program = start([sys.executable, "-P", "-c", OLD_PROGRAM])
+    assert old_program.stdout.readline() == "1\n"
+    stopping = threading.Event()
+    with ThreadPoolExecutor() as pool:
+        written = pool.submit(write, shop, stopping)
+        try:
+            with stock.transaction() as transaction:
+                transaction.execute("INSERT INTO t VALUES (1)")
+                upgrade = run_until("open transactions", new, "--set", "query_seconds=120")
+                time.sleep(2)
+            assert next_release.RELEASE in finish(upgrade)["to"]
+        finally:
+            stopping.set()
+    assert [row[0] for row in shop.prepare("SELECT n FROM t ORDER BY n").raw()] == [*range(written.result())]
+    assert stock.prepare("SELECT sum(n) AS n FROM t").first("n") == 1
+    assert f"Restart the program with raylite {next_release.RELEASE}" in finish(old_program, 1)
+    assert "takes over from releases" in run(CURRENT, "upgrade", status=3)
+    status = json.loads(start(new, "status", "--json").communicate(timeout=60)[0])
+    assert (status["settings"]["query_seconds"], status["settings"]["transaction_seconds"]) == (120, 120)
+
+
+@pytest.mark.timeout(600)
+def test_refused_upgrade_changes_nothing(connect, tmp_path):
+    def processes():
+        return {one["pid"] for one in run(CURRENT, "status")["actors"]}
+
+    shop, stock = connect("shop", "shared"), connect("stock", "shared")
+    before = processes()
+    assert "lease_seconds" in run(CURRENT, "upgrade", "--set", "lease_seconds=0", status=3)
+
+    new = next_release.install(tmp_path / "new")
+    (dependencies,) = tmp_path.glob("new/lib/*/site-packages/dependencies.pth")
+    paths = os.pathsep.join([str(dependencies.parent), *dependencies.read_text().split()])
+    dependencies.unlink()  # only the command finds the dependencies, and the node does not
+    assert "not ready for the upgrade" in run(["env", f"PYTHONPATH={paths}", *new], "upgrade", status=1)
+
+    with ThreadPoolExecutor() as pool:
+        upgrade = run_until("new processes", CURRENT)
+        script = pool.submit(partial(stock.exec, ENDLESS, timeout=120))
+        assert "'stock': a script, an import or a restore is running" in finish(upgrade, 1)
+        shop.prepare("INSERT INTO t VALUES (1)").run(timeout=2)
+        assert processes() == before
+        (query,) = run(CURRENT, "queries")
+        run(CURRENT, "cancel", str(query["id"]))
+        assert isinstance(script.exception(), raylite.Error)
