@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from raylite.actors.cold.succession import SuccessorWatch
 from raylite.actors.features.calls.pool import FunctionProcessPool
 from raylite.actors.features.live.budget import LiveQueryCpuBudget
 from raylite.actors.features.usage.outbox import UsageOutbox
@@ -26,6 +27,7 @@ class SharedProcessResources:
         function_process_pool: The processes that run the functions of `Database.call`.
         live_query_cpu_budget: The limit on the CPU time of live queries.
         usage_outbox: The usage that the registry has not stored yet.
+        successor_watch: Knows whether the system has been replaced. The host or the dedicated primary runs it.
     """
 
     host: ActorService | None
@@ -33,6 +35,7 @@ class SharedProcessResources:
     function_process_pool: FunctionProcessPool
     live_query_cpu_budget: LiveQueryCpuBudget = field(default_factory=LiveQueryCpuBudget)
     usage_outbox: UsageOutbox = field(default_factory=UsageOutbox)
+    successor_watch: SuccessorWatch = field(default_factory=SuccessorWatch)
 
     @classmethod
     def for_dedicated_actor(

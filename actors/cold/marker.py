@@ -126,6 +126,23 @@ def read_store_owner(store: Store) -> OwnerMarker:
     return _read_current_marker_or_raise(store).marker
 
 
+def read_numbered_marker(store: Store, number: int) -> OwnerMarker | None:
+    """Return a store's first marker for 0 or a later one, or None. Unlike `find_store_owner`, this lists nothing."""
+    name = _marker_name(number)
+    data = store.read(name)
+    return None if data is None else _decode_marker(store, name, data)
+
+
+def _marker_name(number: int) -> str:
+    return f"{SUCCESSOR_OWNER_MARKERS_FOLDER}/{number:08x}" if number else FIRST_OWNER_MARKER_NAME
+
+
+def _decode_marker(store: Store, name: str, data: bytes) -> OwnerMarker:
+    return decode_single_envelope(
+        _OWNER_MARKER_MAGIC, data, OwnerMarker, f"{name} in {store.path_or_url}", DATA_FORMAT_VERSION
+    )
+
+
 def _encode_marker(marker: OwnerMarker) -> bytes:
     return encode_envelope(_OWNER_MARKER_MAGIC, marker, DATA_FORMAT_VERSION)
 
@@ -136,11 +153,8 @@ def _read_current_marker(store: Store) -> _CurrentOwnerMarker | None:
     data = store.read(name)
     if data is None:
         return None
-    marker = decode_single_envelope(
-        _OWNER_MARKER_MAGIC, data, OwnerMarker, f"{name} in {store.path_or_url}", DATA_FORMAT_VERSION
-    )
     return _CurrentOwnerMarker(
-        marker, envelope_version(data), f"{SUCCESSOR_OWNER_MARKERS_FOLDER}/{len(successors) + 1:08x}"
+        _decode_marker(store, name, data), envelope_version(data), _marker_name(len(successors) + 1)
     )
 
 

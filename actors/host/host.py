@@ -73,6 +73,7 @@ class Host(ActorService):
         self._status_monitor = GuestStatusMonitor()
         self._report_due.set()
         self.spawn(self._follower_monitor.run())
+        self.spawn(self._process_context.successor_watch.run(settings))
         self.spawn(self._refresh_statuses_periodically())
         self.spawn(self._release_memory_periodically())
         if not settings.simulated_region_names:

@@ -40,7 +40,7 @@ from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.policies.backoff import Backoff
 from raylite.protocol import limits
 from raylite.protocol.bookmark import Bookmark
-from raylite.protocol.errors import Corrupt, Error, NotAllowed, Overloaded, Unreachable
+from raylite.protocol.errors import Corrupt, Error, NotAllowed, Unreachable
 from raylite.protocol.query import Query
 from raylite.protocol.status import TimeSpan, Verified
 from raylite.protocol.system import Settings
@@ -69,6 +69,7 @@ class ArchiveManager:
         clock_us: The clock that timestamps the log's entries, in Unix microseconds.
         defer: Do not contact cold storage until the first upload is due. A host actor may be opening
             hundreds of databases.
+        replacement_error: Returns the error for writes if another system has taken over cold storage.
     """
 
     def __init__(
@@ -81,7 +82,9 @@ class ArchiveManager:
         clock_us: Callable[[], int] = wall_us,
         *,
         defer: bool = False,
+        replacement_error: Callable[[], Error | None] = lambda: None,
     ) -> None:
+        self._replacement_error = replacement_error
         self._committed_log = source
         self._primary_directory = directory
         self._get_time_us = clock_us
@@ -118,9 +121,9 @@ class ArchiveManager:
             )
 
     @property
-    def write_rejection_error(self) -> Overloaded | None:
-        """The error that rejects writes while the upload backlog is too large, or None."""
-        return self._uploader.schedule.backpressure_error
+    def write_rejection_error(self) -> Error | None:
+        """The error that rejects writes if the system was replaced or the upload backlog is too large, or None."""
+        return self._replacement_error() or self._uploader.schedule.backpressure_error
 
     def upload_state(self) -> UploadState:
         """Return the status of uploads to cold storage.

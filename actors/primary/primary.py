@@ -147,6 +147,11 @@ class Primary(ActorService):
         self._limits = config.limits
         self._limits_fetched = asyncio.Event()
         self.spawn(self._start())
+        if hosting is None:
+            self.spawn(self.process_context.successor_watch.run(settings))
+
+    def _replacement_error(self) -> Error | None:
+        return self.process_context.successor_watch.error
 
     def _actor_name(self) -> str:
         return primary_actor_name(self.config.database)
@@ -601,6 +606,7 @@ class Primary(ActorService):
                 self.data_subdirectory("past"),
                 self._log_timestamp_us,
                 defer=self.runs_in_host_actor,
+                replacement_error=self._replacement_error,
             )
         report_corruption = partial(self._handle_corruption, generation)
         config = self.settings.config

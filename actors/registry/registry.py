@@ -407,6 +407,7 @@ class Registry:
         unopened = f"cannot open the catalogue: {error.summary}. {error.advice}" if error else ""
         own = (
             unopened,
+            self.catalogue_primary.process_context.successor_watch.problem,
             self._standby_keeper.problem,
             self._rebuilder.last_error_message,
             self._cold_remover.last_error_message,
@@ -544,8 +545,13 @@ class Registry:
 
     # Changing databases
 
+    def _check_not_replaced(self) -> None:
+        if error := self.catalogue_primary.process_context.successor_watch.error:
+            raise error.with_traceback(None)
+
     async def administer(self, operation: ops.Operation[Any]) -> Any:
         """Perform an operation that changes the catalogue, and return its result."""
+        self._check_not_replaced()
         name = operation.database
         database_id = operation.database_id
         match operation:
@@ -612,6 +618,7 @@ class Registry:
             NotAllowed: The residency cannot be met.
             Unreachable: Too few followers respond.
         """
+        self._check_not_replaced()
         checked_database_name(name)
         mode = PlacementMode.parse(placement)
         await self.ready()
@@ -937,6 +944,7 @@ class Registry:
     async def add_api_token(self, token: Token) -> None:
         """Store a new HTTP API token. Raises `NotAllowed` if its name is taken or there are too many tokens."""
         await self.ready()
+        self._check_not_replaced()
         await self._token_store.add(token)
 
     async def tokens(self) -> list[Token]:

@@ -58,6 +58,9 @@ class CataloguePrimary(Primary):
     def _actor_name(self) -> str:
         return REGISTRY_ACTOR_NAME
 
+    def _replacement_error(self) -> None:
+        """Stay writable, so that a replaced system still reports its status and serves reads."""
+
     async def _start(self) -> None:
         await self._before_takeover()
         await super()._start()
