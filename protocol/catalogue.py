@@ -19,7 +19,7 @@ class DatabaseState(enum.StrEnum):
     """The lifecycle state of a database. A database can be deleted in any state, and then leaves a tombstone."""
 
     CREATING = "creating"
-    """The database is new, or was recovered while hibernating. It has no actors, and followers may lack its log."""
+    """The database is new, or has not woken since its recovery. It has no actors, and followers may lack its log."""
     HIBERNATED = "hibernated"
     """The database has a log on its followers, but no running primary or replica."""
     ACTIVE = "active"
@@ -34,7 +34,7 @@ class DatabaseState(enum.StrEnum):
 
 
 STATE_TRANSITIONS: Final = {
-    DatabaseState.CREATING: (DatabaseState.ACTIVE,),
+    DatabaseState.CREATING: (DatabaseState.ACTIVE, DatabaseState.RECOVERING),
     DatabaseState.HIBERNATED: (DatabaseState.ACTIVE, DatabaseState.CREATING),
     DatabaseState.ACTIVE: (DatabaseState.HIBERNATED, DatabaseState.RECOVERING),
     DatabaseState.RECOVERING: (DatabaseState.ACTIVE,),

@@ -31,6 +31,10 @@ class RecoveryPoint(msgspec.Struct, frozen=True):
     piece_version: int = 2
 
 
+UNREAD_RECOVERY_POINT = RecoveryPoint("", 0)
+"""Marks a database of a recovered system whose archive has not been read yet."""
+
+
 class RebuiltDatabase(msgspec.Struct, frozen=True):
     """A database that was rebuilt from cold storage, and the point up to which it was recovered."""
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import re
 import socket
@@ -9,6 +10,7 @@ import sys
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import nullcontext
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -36,7 +38,7 @@ from raylite.policies.placement.followers import choose_followers
 from raylite.policies.placement.storage_nodes import nodes_eligible_for_followers
 from raylite.protocol import limits
 from raylite.protocol.config import config_with_overrides, lease_seconds_above_default
-from raylite.protocol.errors import NotAllowed, Unreachable, UnsupportedVersion
+from raylite.protocol.errors import NotAllowed, Unavailable, Unreachable, UnsupportedVersion
 from raylite.protocol.head import GCS_RECONNECT_TIMEOUT_ENV_VAR
 from raylite.protocol.quorum import Member, Members, majority
 from raylite.protocol.rebuilt import RecoveryReport
@@ -51,6 +53,7 @@ from raylite.protocol.system import (
     SystemRecord,
 )
 from raylite.protocol.versions import PROTOCOL
+from raylite.runtime.platform.retry import retry
 from raylite.runtime.stream.codec import decode_wire_message, encode_wire_message
 from raylite.runtime.stream.handshake import derive_auth_key
 
@@ -460,20 +463,31 @@ def recover_system_from_cold_storage(
     )
 
 
-def fetch_recovery_report(settings: Settings) -> tuple[RecoveryReport, list[str]]:
-    """Return the registry's report on a recovery from cold storage, and the ids of the databases that were left out.
+def fetch_recovery_report(
+    settings: Settings, on_progress: Callable[[str], None]
+) -> tuple[RecoveryReport, list[str]]:
+    """Have the registry read every database's recovery point. `on_progress` gets the name of the last one read.
 
-    Those databases have objects in cold storage, but no entry in the catalogue.
+    Return the report, and the ids of the databases that have objects in cold storage but no entry in the catalogue.
     """
-    registry = ray_actors.find_actor_handle(REGISTRY_ACTOR_NAME)
-    found: list[RecoveryReport] = ray_actors.wait_for_results(
-        [registry.recovered.remote(protocol=PROTOCOL)], "the registry"
-    )
-    known = found[0].known_database_ids
-    return found[0], [
+
+    async def ask(method: str, *arguments: object) -> Any:
+        seconds = limits.PROCESS_START_TIMEOUT_SECONDS
+        call = partial(ray_calls.call, REGISTRY_ACTOR_NAME, method, *arguments, seconds=seconds)
+        return await retry(call, {Unavailable: seconds})
+
+    async def read_all() -> RecoveryReport:
+        name = ""
+        while name := await ask("read_recovery_points", name):
+            on_progress(name)
+        report: RecoveryReport = await ask("recovered")
+        return report
+
+    found = asyncio.run(read_all())
+    return found, [
         one
         for store in settings.cold_stores
-        for one in recovery.databases_missing_from_catalogue(store.cold, known)
+        for one in recovery.databases_missing_from_catalogue(store.cold, found.known_database_ids)
     ]
 
 

@@ -20,6 +20,7 @@ _RESTORE_EXECUTOR: Final = DaemonThreadPoolExecutor(8, "cold-restore")
 _TIME_TRAVEL_AND_FORK_EXECUTOR: Final = DaemonThreadPoolExecutor(8, "cold-read")
 _HISTORICAL_QUERY_EXECUTOR: Final = DaemonThreadPoolExecutor(16, "cold-query")
 _SNAPSHOT_AND_RETENTION_EXECUTOR: Final = DaemonThreadPoolExecutor(4, "cold-maintenance")
+_RECOVERY_EXECUTOR: Final = DaemonThreadPoolExecutor(32, "cold-recovery")
 _OWNER_CHECK_EXECUTOR: Final = DaemonThreadPoolExecutor(4, "cold-owner")
 _RESTORE_CHECK_LIMITER_EXECUTOR: Final = DaemonThreadPoolExecutor(2, "cold-drill")
 _MAX_RESTORE_CHECK_SLOT_SECONDS: Final = 3600.0
@@ -58,6 +59,11 @@ def create_maintenance_executor() -> ConcurrencyLimitedExecutor:
     It is limited to a share of a process-wide thread pool.
     """
     return ConcurrencyLimitedExecutor(_SNAPSHOT_AND_RETENTION_EXECUTOR)
+
+
+def create_recovery_executor() -> ConcurrencyLimitedExecutor:
+    """Return an executor with which the registry continues one database's log from cold storage."""
+    return ConcurrencyLimitedExecutor(_RECOVERY_EXECUTOR)
 
 
 def create_owner_check_executor() -> ConcurrencyLimitedExecutor:

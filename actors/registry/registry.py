@@ -331,7 +331,7 @@ class Registry:
             ):
                 await self._catalogue_open_attempted.wait()
         except TimeoutError:
-            found = self._rebuilder.last_error_message or "; ".join((await self.status()).problems)
+            found = "; ".join((await self.status()).problems)
             doing = found or (
                 "the registry is still starting"
                 if self.catalogue_primary.replicator
@@ -358,7 +358,7 @@ class Registry:
         while True:
             try:
                 await self._catalogue.migrate()
-                await self._rebuilder.record_recovery_points()
+                await self._rebuilder.record_system_rebuild()
                 await self._databases.load_awake_databases()
                 moving = await self._catalogue.moving_database_names()
                 break
@@ -409,7 +409,6 @@ class Registry:
             unopened,
             self.catalogue_primary.process_context.successor_watch.problem,
             self._standby_keeper.problem,
-            self._rebuilder.last_error_message,
             self._cold_remover.last_error_message,
             self._overview_builder.unverified_fault_tolerance_warning,
             self._overview_builder.low_fault_tolerance_problem(self._follower_reconciler.last_error_message),
@@ -916,6 +915,19 @@ class Registry:
                     await self._reconciler.reconcile(name)
                     await self._reconciler.ensure_log_bootstrapped(await self._databases.get(name))
         return RebuiltDatabase(name, seen.database_id, rebuilt)
+
+    async def read_recovery_points(self, after: str) -> str:
+        """Read the unread recovery points of the next few databases by name. Return the last name, or "" at the end."""
+
+        async def read(seen: DatabaseEntry) -> None:
+            with contextlib.suppress(DatabaseNotFound):
+                async with self._databases.lock_and_get_current_entry(seen) as entry:
+                    await self._reconciler.ensure_recovery_point(entry)
+
+        await self.ready()
+        page = await self._catalogue.list_page(after, limits.MAX_DATABASES_RECONCILED_AT_ONCE)
+        await asyncio.gather(*map(read, page))
+        return page[-1].name if page else ""
 
     async def recovered(self) -> RecoveryReport:
         """Return the databases that were rebuilt from cold storage, each with the last log entry that was recovered."""

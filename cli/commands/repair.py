@@ -58,6 +58,12 @@ from raylite.protocol import limits
     help="The followers that are permanently lost, as a comma-separated list such as follower:2,follower:3. "
     "Use this option only together with a database name.",
 )
+@click.option(
+    "--no-report",
+    is_flag=True,
+    help="Exit as soon as raylite serves, without reading every database's archive for the report. "
+    "Run the command again for the report.",
+)
 @data_dir_option
 @json_option
 def recover(
@@ -69,14 +75,15 @@ def recover(
     jurisdictions: tuple[str, ...],
     discarded: str,
     gone: str,
+    no_report: bool,
     data_dir: Path | None,
     as_json: bool,
 ) -> None:
     """Rebuild databases after their followers' disks are lost.
 
-    Without a database name, the command rebuilds all databases from cold storage alone and starts raylite. Make sure
-    that no other raylite cluster is still using the same cold storage. Writes that had not been uploaded to cold
-    storage are lost.
+    Without a database name, the command rebuilds all databases from cold storage alone and starts raylite. Each
+    database is read at its first query. Writes that had not been uploaded to cold storage are lost. Stop the old
+    cluster if you can, because it refuses writes only once it reaches cold storage.
 
     With a database name, the command rebuilds only that database, and raylite must be running. Use this form when the
     database has lost three or more of its five followers. The data comes from cold storage and from the surviving
@@ -101,6 +108,7 @@ def recover(
             wan=wan,
             retention=retention,
             overrides=parse_setting_overrides((), None, jurisdictions),
+            with_report=not no_report,
         )
         reports.print_system_recovery_report(found, as_json=as_json)
         return

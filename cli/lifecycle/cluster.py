@@ -44,7 +44,7 @@ from raylite.client.moments import format_time_us
 from raylite.protocol import limits
 from raylite.protocol.config import check_settings_match_running_config, config_with_overrides
 from raylite.protocol.errors import Error, NotAllowed, Unreachable
-from raylite.protocol.rebuilt import RebuiltDatabase, RecoveryReport
+from raylite.protocol.rebuilt import RebuiltDatabase
 from raylite.protocol.regions import DEFAULT_SIMULATED_REGIONS, Regions, parse_regions
 from raylite.protocol.system import Settings, checked_hibernation_idle_seconds, retention_days_to_seconds
 from raylite.runtime.platform.machine import socket_temp_directory
@@ -252,18 +252,17 @@ def start_system_from_cold_storage(
     wan: bool,
     retention: float = 0.0,
     overrides: Mapping[str, float | str] | None = None,
+    with_report: bool = True,
 ) -> RecoveredSystem:
     """Start a raylite system as `raylite up` does, but rebuild its databases from cold storage alone.
 
-    Return the point up to which each database was recovered. If an earlier recovery has already started
-    the system, return that recovery's result.
+    The report has the point up to which each database was recovered, and is read while the system serves. If an
+    earlier recovery has already started the system, return that recovery's result.
     """
     path = data_directory(data_dir)
     kept = retention_days_to_seconds(retention)
 
-    def start(
-        directory: DataDirectory, virtual: tuple[str, ...], region_locations: Regions
-    ) -> tuple[RecoveryReport, list[str]]:
+    def start(directory: DataDirectory, virtual: tuple[str, ...], region_locations: Regions) -> Settings:
         settings = system.running_system_settings() or system.recover_system_from_cold_storage(
             directory,
             virtual,
@@ -274,23 +273,29 @@ def start_system_from_cold_storage(
             overrides=overrides,
             retention_seconds=kept,
         )
-        return system.fetch_recovery_report(settings)
+        plan = nodes.load_registry_start_args()
+        if not (plan and plan.record.rebuilt):
+            raise NotAllowed(
+                "Recovering a system that is already running",
+                "To rebuild one database, run `raylite recover NAME`. "
+                "To rebuild all databases from cold storage, stop the system and use an empty data directory.",
+            )
+        return settings
 
     data_format.check_stored_format_versions(path, cold_location.absolute_cold_storage_address(cold))
-    recorded = find_running_cluster(path)
-    if recorded is None:
-        address, (found, unnamed) = _start_cluster(path, regions, "Recovering from cold storage", start)
-    else:
-        joined = recorded
-        address, (found, unnamed) = run_while_connected_to_ray(
-            path, lambda: joined, lambda directory: start(directory, (), Regions())
-        )
-    if not found.databases:
-        raise NotAllowed(
-            "Recovering a system that is already running",
-            "To rebuild one database, run `raylite recover NAME`. "
-            "To rebuild all databases from cold storage, stop the system and use an empty data directory.",
-        )
+    address, settings = _start_cluster(
+        path, regions, "Recovering from cold storage", start, running=find_running_cluster(path)
+    )
+    if not with_report:
+        return RecoveredSystem(address, str(path), [], [])
+    started = system.read_cluster_file(path)
+    assert started is not None, "it was recorded"
+    try:
+        with show_progress_spinner("raylite is serving. Reading the report") as step:
+            system.connect_to_recorded_cluster(started)
+            found, unnamed = system.fetch_recovery_report(settings, step)
+    finally:
+        system.disconnect_from_ray()
     return RecoveredSystem(
         address, str(path), [RecoveredDatabase.from_rebuilt_database(one) for one in found.databases], unnamed
     )

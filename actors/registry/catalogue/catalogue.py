@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 
 import msgspec
 
@@ -25,7 +25,7 @@ from raylite.protocol.query import (
     error_from_failure,
 )
 from raylite.protocol.quorum import Members
-from raylite.protocol.rebuilt import RecoveryPoint
+from raylite.protocol.rebuilt import UNREAD_RECOVERY_POINT, RecoveryPoint
 
 DATABASE_COLUMNS = "id, name, members, region, replicas, replication, created_us, state, placement, hosts"
 _SELECT_DATABASES_SQL = (
@@ -382,19 +382,19 @@ class Catalogue:
         """Return whether the catalogue has already recorded that this system was rebuilt from cold storage."""
         return bool(await self.run_statement("SELECT id FROM systems WHERE id = ?", system_id))
 
-    async def record_system_rebuild(self, system_id: str, rebuilt: Mapping[str, RecoveryPoint]) -> None:
+    async def record_system_rebuild(self, system_id: str) -> None:
         """Record that the whole system was rebuilt from cold storage.
 
-        One transaction stores each database's recovery point, and clears the follower memberships of all
-        databases and tombstones. The catalogue's history then diverges from the lost system's.
+        One transaction marks each database's recovery point as unread, lets it hibernate, and clears the follower
+        memberships of all databases and tombstones. The catalogue's history then diverges from the lost system's.
         """
-        insert = "INSERT OR REPLACE INTO rebuilt (id, rebuilt) SELECT key, value FROM json_each(?)"
+        insert = "INSERT OR REPLACE INTO rebuilt (id, rebuilt) SELECT id, ? FROM databases"
         await self.run_statements(
             Statement("INSERT INTO systems (id) VALUES (?)", (system_id,)),
-            Statement(f"UPDATE databases SET {_CLEAR_MEMBERS_SQL}", ()),
+            Statement("UPDATE databases SET members = NULL, hosts = '{}', state = 'creating'", ()),
             Statement("UPDATE deleted SET members = NULL", ()),
             Statement("DELETE FROM gateways", ()),  # nobody has asked to open ports on these machines
-            Statement(insert, (msgspec.json.encode(rebuilt).decode(),)),
+            Statement(insert, (msgspec.json.encode(UNREAD_RECOVERY_POINT).decode(),)),
         )
 
     async def record_database_rebuild(self, database_id: str, rebuilt: RecoveryPoint) -> None:

@@ -2,7 +2,7 @@
 
 This applies to all databases of a lost system, or to one database of a running system. One transaction removes a
 database's members and records its *recovery point*: the last entry in cold storage. The recovery report shows that
-point, and the new log continues from it (`cold.rebuild`).
+point, and the new log continues from it (`cold.rebuild`). In a lost system, each point is read when it is first needed.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable, Collection
 
 import msgspec
 
+from raylite.actors.cold import pools
 from raylite.actors.cold.archive import Archive, strip_corruption_message_prefix
 from raylite.actors.cold.catch_up import open_archive
 from raylite.actors.cold.names import archive_folder
@@ -22,7 +23,7 @@ from raylite.actors.registry.catalogue.catalogue import Catalogue
 from raylite.protocol import limits
 from raylite.protocol.bookmark import empty_log_bookmark
 from raylite.protocol.catalogue import DatabaseEntry
-from raylite.protocol.errors import Corrupt, Error, NotAllowed
+from raylite.protocol.errors import Corrupt, NotAllowed
 from raylite.protocol.quorum import Member, Members, is_quorum
 from raylite.protocol.rebuilt import RebuiltDatabase, RecoveryPoint, RecoveryReport
 from raylite.protocol.replication import messages as m
@@ -46,22 +47,11 @@ class SurvivingFollowerLogs(msgspec.Struct, frozen=True):
     follower_with_longest_log: str
 
 
-_PLACEHOLDER_RECOVERY_POINT = RecoveryPoint("", 0, problem="cold storage has not been read yet")
-
-
-def _format_recovery_retry_message(error: Error) -> str:
-    """Return the message that the status shows while a recovery is being retried after this error."""
-    return f"recovery from cold storage failed and will be retried: {error.summary}"
-
-
 class DatabaseRebuilder:
     """Rebuilds databases from cold storage after they have lost their quorum.
 
     It records each database's recovery point: the last log entry that was recovered. `rebuilt` is the
     catalogue's own recovery point, or None if the system was never rebuilt.
-
-    Attributes:
-        last_error_message: Why the recovery of the system is waiting, or "".
     """
 
     def __init__(
@@ -77,50 +67,23 @@ class DatabaseRebuilder:
         self._call_follower = ask
         self._catalogue_id = registry_id
         self._catalogue_recovery_point = rebuilt
-        self.last_error_message = ""
-        self._recovery_points: dict[str, RecoveryPoint] = {}
 
-    async def record_recovery_points(self) -> None:
-        """After the whole system was rebuilt from cold storage, record each database's last recovered log entry.
-
-        Do nothing if there was no rebuild, or if it is recorded already. Retry while cold storage fails.
-        """
+    async def record_system_rebuild(self) -> None:
+        """Mark every database as lost if the whole system was rebuilt from cold storage, unless that is done."""
         system_id = self._settings.system_id
-        while (
-            self._catalogue_recovery_point is not None
-            and not await self._catalogue.has_recorded_system_rebuild(system_id)
+        if self._catalogue_recovery_point and not await self._catalogue.has_recorded_system_rebuild(
+            system_id
         ):
-            try:
-                await self._record_recovery_points(system_id)
-            except Error as error:  # even for denied access, because the registry cannot open without it
-                self.last_error_message = _format_recovery_retry_message(error)
-                await asyncio.sleep(limits.COLD_STORAGE_FIRST_RETRY_SECONDS)
-        self.last_error_message = ""
+            await self._catalogue.record_system_rebuild(system_id)
 
-    async def _record_recovery_points(self, system_id: str) -> None:
-        """Read each database's recovery point from cold storage, and record all of them in the catalogue.
-
-        A retry reuses the points that were read already, because each read takes about a second.
-        """
-        entries = await self._catalogue.list_databases()
-        slots = asyncio.Semaphore(limits.MAX_DATABASES_RECONCILED_AT_ONCE)
-
-        async def read_point(entry: DatabaseEntry) -> None:
-            async with slots:
-                if self._recovery_points.get(entry.database_id, _PLACEHOLDER_RECOVERY_POINT).problem:
-                    try:
-                        self._recovery_points[entry.database_id] = await asyncio.to_thread(
-                            self._read_recovery_point_tolerating_corruption, entry
-                        )
-                    except Error as error:
-                        # Record the error now, because the other reads may take long.
-                        self.last_error_message = _format_recovery_retry_message(error)
-                        raise
-
-        for failed in await asyncio.gather(*map(read_point, entries), return_exceptions=True):
-            if failed is not None:
-                raise failed
-        await self._catalogue.record_system_rebuild(system_id, self._recovery_points)
+    async def read_recovery_point(self, entry: DatabaseEntry) -> RecoveryPoint:
+        """Return the last entry in a database's archive, or a point with a `problem`. The store's errors propagate."""
+        try:
+            return await asyncio.get_running_loop().run_in_executor(
+                pools.create_recovery_executor(), self._read_recovery_point, entry
+            )
+        except Corrupt as error:
+            return RecoveryPoint("", 0, problem=error.summary)
 
     async def choose_recovery_point(
         self, entry: DatabaseEntry, present: Collection[str], gone: Collection[str]
@@ -252,12 +215,6 @@ class DatabaseRebuilder:
             after = segment.last_position
             last_us = segment.last_timestamp_us
 
-    def _read_recovery_point_tolerating_corruption(self, entry: DatabaseEntry) -> RecoveryPoint:
-        try:
-            return self._read_recovery_point(entry)
-        except Corrupt as error:
-            return RecoveryPoint("", 0, problem=error.summary)
-
     def _read_recovery_point(self, entry: DatabaseEntry) -> RecoveryPoint:
         """Read a database's recovery point from cold storage.
 
@@ -290,8 +247,11 @@ class DatabaseRebuilder:
                 f"{strip_corruption_message_prefix(entry.last_cold_storage_recovery.problem).removesuffix('.')}",
                 f"Restore the missing or corrupt objects, then run `raylite recover {entry.name}`.",
             )
-        await asyncio.to_thread(
-            self._commit_recovery_to_archive, entry.database_id, entry.last_cold_storage_recovery
+        await asyncio.get_running_loop().run_in_executor(
+            pools.create_recovery_executor(),
+            self._commit_recovery_to_archive,
+            entry.database_id,
+            entry.last_cold_storage_recovery,
         )
 
     def _commit_recovery_to_archive(self, database_id: str, rebuilt: RecoveryPoint) -> None:

@@ -35,6 +35,7 @@ from raylite.protocol.catalogue import DatabaseEntry, DatabaseState
 from raylite.protocol.config import Config
 from raylite.protocol.errors import Error, Unreachable
 from raylite.protocol.hosting import HostGroup, PlacementMode
+from raylite.protocol.rebuilt import UNREAD_RECOVERY_POINT
 from raylite.protocol.system import database_of_actor, primary_actor_name, replica_actor_name
 from raylite.runtime.platform import machine
 from raylite.runtime.ports.cluster import Cluster
@@ -287,9 +288,22 @@ class DatabaseActorReconciler:
             self.restart_database_actors(entry.name)
             raise
 
+    async def ensure_recovery_point(self, entry: DatabaseEntry) -> DatabaseEntry:
+        """Record where the archive of a recovered system's database ends, unless that is known. Return its entry."""
+        if entry.last_cold_storage_recovery != UNREAD_RECOVERY_POINT:
+            return entry
+        point = await self._rebuilder.read_recovery_point(entry)
+        await self._databases.record_database_rebuild(entry, point)
+        entry = msgspec.structs.replace(entry, last_cold_storage_recovery=point)
+        if point.problem:  # the status names the databases that fail to start
+            entry = await self._databases.commit_entry(entry.with_state(DatabaseState.RECOVERING))
+            self.schedule_reconcile(entry.name)
+        return entry
+
     async def ensure_log_bootstrapped(self, entry: DatabaseEntry) -> DatabaseEntry:
         """Give a database followers and a log, unless it has them. Return its current entry."""
         if entry.members is None:
+            entry = await self.ensure_recovery_point(entry)
             await self._rebuilder.upload_recovery_epoch_start(entry)
             entry = await self._databases.commit_entry(
                 entry, await self._bootstrapper.create_initial_membership(entry)

@@ -110,7 +110,7 @@ def test_recovered_system_opens_no_port(tmp_path):
         await database.catalogue.migrate()
         await store.put(replace(OPTIONS, max_requests_per_second=float("inf")))
         assert await store.options_by_port() == {80: OPTIONS}
-        await database.catalogue.record_system_rebuild("new", {})
+        await database.catalogue.record_system_rebuild("new")
         assert await store.options_by_port() == {}
 
     asyncio.run(case())

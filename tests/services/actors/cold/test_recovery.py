@@ -26,7 +26,7 @@ from raylite.actors.startup.data_directory import DataDirectory
 from raylite.protocol.bookmark import Bookmark
 from raylite.protocol.errors import BookmarkError, Corrupt, Error, ForeignDirectory
 from raylite.protocol.quorum import Members
-from raylite.protocol.rebuilt import RecoveryPoint, RecoveryReport
+from raylite.protocol.rebuilt import UNREAD_RECOVERY_POINT, RecoveryPoint, RecoveryReport
 from raylite.protocol.replication.log_base import LogBase
 from raylite.protocol.system import (
     REGISTRY_ACTOR_NAME,
@@ -186,6 +186,7 @@ def test_all_is_rebuilt_up_to_what_was_uploaded_and_bookmarks_of_what_is_lost_ar
         await archiving_of(old.primary("late")).upload_log_through(committed_of(old.primary("late")))
 
     async def live_again() -> None:
+        await new.registry.read_recovery_points("")
         found = await new.registry.recovered()
         assert [one.name for one in found.databases] == [REGISTRY_DATABASE_NAME, "shop", "stock"]
         for name in ("shop", "stock"):
@@ -208,6 +209,31 @@ def test_all_is_rebuilt_up_to_what_was_uploaded_and_bookmarks_of_what_is_lost_ar
     assert new.record.rebuilt is not None
     assert new.record.rebuilt.bookmark == str(held[REGISTRY_DATABASE_NAME])
     asyncio.run(within(new, live_again))
+
+
+def test_only_the_archive_of_a_waking_database_is_read(tmp_path):
+    async def live():
+        for name in ("shop", "stock"):
+            await old.create(name)
+            await old.write(name, 1)
+        await old.uploaded()
+
+    async def live_again():
+        assert await new.rows("shop") == [1]
+        found = await new.registry.recovered()
+        assert of(found, "shop").bookmark
+        assert of(found, "stock") == UNREAD_RECOVERY_POINT
+        await new.write("shop", 2)
+        await new.uploaded()
+
+    async def live_a_third_time():
+        await third.registry.delete("stock")
+        await third.registry.undelete("stock", "")
+        assert (await third.rows("shop"), await third.rows("stock")) == ([1, 2], [1])
+
+    asyncio.run(within(old := first(tmp_path), live))
+    asyncio.run(within(new := second(tmp_path), live_again))
+    asyncio.run(within(third := second(tmp_path, "third"), live_a_third_time))
 
 
 def committed_of(primary: Primary) -> Bookmark:
@@ -269,6 +295,7 @@ def test_a_database_that_cannot_be_rebuilt_is_named_and_holds_no_other_up(tmp_pa
         await old.uploaded()
 
     async def live_again() -> None:
+        await new.registry.read_recovery_points("")
         found = await new.registry.recovered()
         assert "snapshot" in of(found, "stock").problem
         assert await new.rows("shop") == [1]
