@@ -58,6 +58,9 @@ METRIC_INFO_BY_NAME: Final = {
         _WRITE_SERVING_ACTOR_ROLES,
         "Time since a test restore from cold storage was compared with the database.",
     ),
+    "raylite_backup_age_seconds": MetricInfo(
+        "registry", "Age of the last verified backup. Absent until each jurisdiction has one too."
+    ),
     "raylite_confirm_lag_seconds": MetricInfo(
         "replica, host",
         "Replication lag: the age of the latest write when the replica made it visible. 0 after 5 s without a write.",

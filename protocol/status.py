@@ -97,6 +97,7 @@ class ActorStatus(msgspec.Struct, frozen=True):
         confirm_lag_ms: The time from the commit of a replica's newest log entry until the replica applied it, or None.
         progress: The long operations that run for the database in this process, such as
             `downloading: 120 of 2,000 pages`.
+        backup_seconds: In the registry's status, the age of the last verified backup, or None if there is none.
     """
 
     actor: str
@@ -124,6 +125,7 @@ class ActorStatus(msgspec.Struct, frozen=True):
     capacity: int = 0
     confirm_lag_ms: float | None = None
     progress: tuple[str, ...] = ()
+    backup_seconds: float | None = None
 
 
 def with_zero_lag_if_caught_up(statuses: Iterable[ActorStatus]) -> tuple[ActorStatus, ...]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from pathlib import Path
 
 import msgspec
@@ -11,6 +11,12 @@ from raylite.actors.cold import encryption, keys, marker, names, probe
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.past import check_integrity
 from raylite.actors.cold.restore import map_with_read_ahead, restore
+from raylite.actors.cold.retention import (
+    RetentionPass,
+    UnixSecondsClock,
+    advance_lagging_retention_clock,
+    delete_archive,
+)
 from raylite.actors.cold.store import ObjectInfo, Store, copy_object
 from raylite.actors.sqlite.engine import EngineExtensionFactories
 from raylite.actors.storage.files import RealFileSystem
@@ -81,6 +87,27 @@ def copy_store(
     # The first marker comes last, because a store without it has no owner.
     copy_object(source, target, marker.FIRST_OWNER_MARKER_NAME)
     return copied_bytes
+
+
+def delete_expired_backup_history(
+    source: Store, backup: Store, verified: Collection[str], seconds: float, clock: UnixSecondsClock
+) -> dict[str, str]:
+    """Delete what a backup has held for `seconds` and no longer needs. Return the obstacles by database id.
+
+    The `verified` databases lose their old history, by the rules of cold storage. Any other database stays until
+    `source` has purged it. `backup` must be unlocked if it is encrypted. The stores' errors propagate.
+    """
+    results = {
+        one: RetentionPass(Archive(backup, one), clock, seconds).delete_expired_history() for one in verified
+    }
+    problems = {one: result.failure_reason for one, result in results.items() if result.failure_reason}
+    if not problems and (now := advance_lagging_retention_clock(backup, backup.now())) is not None:
+        objects = [(one.name.split("/")[1], one.modified_at) for one in backup.list(names.DATABASES_FOLDER)]
+        kept = {*verified, *(one for one, copied_at in objects if copied_at > now - seconds)}
+        for database_id in sorted({one for one, _ in objects} - kept):
+            if not source.list(names.archive_folder(database_id)):
+                delete_archive(backup, database_id, now)
+    return problems
 
 
 class BackupVerification(msgspec.Struct, frozen=True):

@@ -14,6 +14,7 @@ from typing import Any, Final
 import msgspec
 
 from raylite.actors.registry.catalogue.awake import primary_config
+from raylite.actors.registry.catalogue.backups import BackupLog
 from raylite.actors.registry.catalogue.catalogue import Catalogue
 from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
 from raylite.actors.registry.catalogue.gateways import GatewayStore
@@ -141,6 +142,7 @@ class Registry:
         spawn = catalogue_primary.spawn
         self._catalogue = catalogue = Catalogue(self._catalogue_id, catalogue_primary.execute)
         self._token_store = TokenStore(catalogue.run_statement)
+        self._backups = BackupLog(catalogue.run_statement, settings)
         self._versions = MessageVersionCounter()
         self._databases = databases = DatabaseEntryStore(catalogue, self._on_catalogue_write_in_doubt)
         self._awake = databases.awake_databases
@@ -360,6 +362,7 @@ class Registry:
                 await self._catalogue.migrate()
                 await self._rebuilder.record_system_rebuild()
                 await self._databases.load_awake_databases()
+                self.catalogue_primary.backup_time_us = await self._backups.covered_until_us()
                 moving = await self._catalogue.moving_database_names()
                 break
             except NoQuorum:  # followers have gone since the takeover
@@ -933,6 +936,12 @@ class Registry:
         """Return the databases that were rebuilt from cold storage, each with the last log entry that was recovered."""
         await self.ready()
         return await self._rebuilder.build_recovery_report()
+
+    async def record_backup(self, jurisdiction: str, age_seconds: float) -> None:
+        """Record a verified backup of a cold store, which has the writes that are at least this old."""
+        await self.ready()
+        await self._backups.record(jurisdiction, wall_us() - int(age_seconds * 1e6))
+        self.catalogue_primary.backup_time_us = await self._backups.covered_until_us()
 
     async def publish_routing_table(self) -> None:
         """Send the whole routing table to the routing actor, which has none after its restart."""

@@ -17,6 +17,8 @@ def collect_actor_metrics(status: ActorStatus, responder: QueryResponder) -> Ite
     """Yield all metrics of an actor. Their number does not grow with the databases that a host actor runs."""
     tags = {"actor": status.actor, "region": status.region, "role": status.role}
     yield "raylite_problems", len(status.problems), tags
+    if status.backup_seconds is not None:
+        yield "raylite_backup_age_seconds", status.backup_seconds, tags
     if status.lag_ms is not None:
         yield "raylite_confirm_lag_seconds", status.lag_ms / 1000, tags
     if status.role == "follower":

@@ -204,9 +204,16 @@ def verify(name: str, data_dir: Path | None, as_json: bool) -> None:
     metavar="NAME",
     help="Back up this jurisdiction's databases, which other backups omit. LOCATION must lie in the jurisdiction.",
 )
+@click.option(
+    "--retention",
+    default=0.0,
+    metavar="DAYS",
+    help="After a complete backup, delete the history that the backup has held for this many days, "
+    "or for the system's own retention if that is longer.  [default: delete nothing]",
+)
 @data_dir_option
 @json_option
-def backup(place: str, jurisdiction: str, data_dir: Path | None, as_json: bool) -> None:
+def backup(place: str, jurisdiction: str, retention: float, data_dir: Path | None, as_json: bool) -> None:
     """Back up all databases and verify the backup.
 
     The command copies the contents of cold storage to the backup location. The backup includes the time travel history
@@ -226,7 +233,7 @@ def backup(place: str, jurisdiction: str, data_dir: Path | None, as_json: bool) 
                 f"{place!r} is a database, but LOCATION is where to store the backup of all databases. "
                 f"Use `raylite export {place}` for one database, or ./{place} for a folder of that name."
             )
-        found = back_up(place, data_dir, jurisdiction)
+        found = back_up(place, data_dir, jurisdiction, retention)
         output.print_table([msgspec.structs.asdict(one) for one in found], as_json=as_json)
     if any(one.problem for one in found):
         raise SystemExit(EXIT_FAILED)

@@ -13,7 +13,12 @@ import msgspec
 from raylite.actors.cluster import ray_calls
 from raylite.actors.cluster.primaries import for_each_primary
 from raylite.actors.cold import encryption, marker, names
-from raylite.actors.cold.backup import BackupVerification, copy_store, verify_backup
+from raylite.actors.cold.backup import (
+    BackupVerification,
+    copy_store,
+    delete_expired_backup_history,
+    verify_backup,
+)
 from raylite.actors.cold.folder_store import open_store
 from raylite.actors.cold.store import Store
 from raylite.actors.features.extensions import READ_CONNECTION_EXTENSIONS
@@ -39,6 +44,7 @@ from raylite.protocol.system import (
     retention_days_to_seconds,
 )
 from raylite.router.background import background
+from raylite.runtime.platform.machine import boottime, wall_seconds
 from raylite.runtime.platform.paths import data_directory
 from raylite.runtime.ports.listing import list_databases
 from raylite.runtime.ports.rpc import ActorMethodCaller, make_actor_proxy
@@ -66,8 +72,15 @@ class BackupResult(msgspec.Struct, frozen=True):
     problem: str
 
 
-def back_up(place: str, data_dir: Path | None, jurisdiction: str = "") -> list[BackupResult]:
-    """Copy cold storage to the backup at `place`, then verify the backup by restoring each database from it alone."""
+def back_up(
+    place: str, data_dir: Path | None, jurisdiction: str = "", retention: float = 0.0
+) -> list[BackupResult]:
+    """Copy cold storage to the backup at `place`, then verify the backup by restoring each database from it alone.
+
+    Only a complete backup is recorded for the status, and loses the history that is older than `retention` days.
+    """
+    began = boottime()
+    kept_seconds = retention_days_to_seconds(retention)
     settings = api.settings()
     if not settings.cold:
         raise NotAllowed(
@@ -101,11 +114,10 @@ def back_up(place: str, data_dir: Path | None, jurisdiction: str = "") -> list[B
         copy_store(source, target, lambda done, size: report_progress(Step("copying objects", done, size)))
         target = encryption.unlock(target, marker.read_store_owner(target))
         found: list[BackupResult] = []
+        databases = {} if jurisdiction else {registry_id: REGISTRY_DATABASE_NAME}
+        databases |= {one.database_id: one.name for one in entries}
         with tempfile.TemporaryDirectory(prefix="backup-", dir=data_directory(data_dir)) as folder:
-            for name, one in [
-                *([] if jurisdiction else [(REGISTRY_DATABASE_NAME, registry_id)]),
-                *((one.name, one.database_id) for one in entries),
-            ]:
+            for one, name in databases.items():
                 report_progress(Step(f"verifying {name}", len(found), len(entries) + 1))
                 is_new = one not in upload_problems and not any(
                     at.list(names.archive_folder(one)) for at in (source, target)
@@ -116,6 +128,20 @@ def back_up(place: str, data_dir: Path | None, jurisdiction: str = "") -> list[B
                     else verify_backup(target, one, Path(folder), READ_CONNECTION_EXTENSIONS)
                 )
                 found.append(_build_backup_result(name, proven, upload_problems.get(one, "")))
+        if not any(one.problem for one in found):
+            background.run(
+                ray_calls.call(REGISTRY_ACTOR_NAME, "record_backup", jurisdiction, boottime() - began)
+            )
+            if kept_seconds:
+                report_progress(Step("deleting expired history", 0, 0))
+                # The next backup would copy again what cold storage still has.
+                seconds = max(kept_seconds, settings.retention_seconds)
+                for one, why in delete_expired_backup_history(
+                    source, target, databases, seconds, wall_seconds
+                ).items():
+                    output.print_note(
+                        f"Warning: the backup keeps the expired history of {databases[one]}: {why}"
+                    )
     for other in () if jurisdiction else settings.cold_stores[1:]:
         output.print_note(
             f"The jurisdiction {other.name!r} needs its own backup, with --jurisdiction {other.name}."

@@ -27,6 +27,7 @@ from raylite.client.monitoring.wording import (
     ACTOR_TABLE_COLUMN_HELP,
     describe_fault_tolerance,
     describe_head_node_loss,
+    describe_last_backup,
     describe_limits,
     describe_primary_placement,
     describe_restarts,
@@ -217,6 +218,7 @@ def print_system_status(found: SystemStatus, *, as_json: bool) -> None:
     if found.settings:
         changed = ", ".join(f"{name}={format_setting(value)}" for name, value in found.settings.items())
         console.print(f"Changed settings: {changed}")
+    console.print(describe_last_backup(found.actors))
     for restart in describe_restarts(found.restarts, time.time()):
         console.print(Text(to_printable_single_line(restart), style="yellow"))
     console.print(describe_fault_tolerance(found.tolerated_nodes))

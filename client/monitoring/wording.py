@@ -10,6 +10,7 @@ from rich.filesize import decimal
 from raylite.protocol.database_limits import DatabaseLimits
 from raylite.protocol.head import HeadStatus
 from raylite.protocol.restarts import Restart, RestartCause
+from raylite.protocol.status import ActorStatus
 from raylite.protocol.wording import count_with_noun
 
 ACTOR_TABLE_COLUMN_HELP: Final = {
@@ -110,6 +111,16 @@ def fault_tolerance_summary(tolerated_nodes: int, head: HeadStatus | None) -> st
     """
     summary = describe_head_node_loss(head, tolerated_nodes)[:1] if head and head.outlive_seconds else []
     return " ".join([describe_fault_tolerance(tolerated_nodes), *summary])
+
+
+def describe_last_backup(actors: Sequence[ActorStatus]) -> str:
+    """Say how old the last verified backup is."""
+    ages = [one.backup_seconds for one in actors if one.backup_seconds is not None]
+    return (
+        f"Last verified backup: {_format_duration(round(ages[0]), exact=False)} ago"
+        if ages
+        else "No verified backup is on record."
+    )
 
 
 def describe_restarts(restarts: Sequence[Restart], now: float) -> list[str]:

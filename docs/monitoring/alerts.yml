@@ -38,6 +38,17 @@ groups:
         labels: {severity: warn}
         annotations:
           summary: "The cold storage of database {{ $labels.database }} has not been verified automatically for {{ $value | humanizeDuration }}. Run `raylite status` to look for the cause, and `raylite verify` to verify a database now."
+      - alert: RayliteBackupOld
+        expr: min(ray_raylite_backup_age_seconds) > 2 * 86400
+        labels: {severity: warn}
+        annotations:
+          summary: "The last verified backup is {{ $value | humanizeDuration }} old. Read `journalctl -u raylite-backup`, or run `raylite backup`."
+      - alert: RayliteNoBackup
+        expr: absent(ray_raylite_backup_age_seconds)
+        for: 2d
+        labels: {severity: warn}
+        annotations:
+          summary: "raylite or one of its jurisdictions has no verified backup. Enable raylite-backup.timer, or run `raylite backup`."
       - alert: RayliteHostFull
         expr: max by (actor) (ray_raylite_host_guests / ray_raylite_host_capacity) > 0.95
         for: 30m

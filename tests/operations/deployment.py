@@ -53,6 +53,7 @@ class Deployment:
         self.bucket = self.lan.spawn("bucket", ["moto_server", "-H", self.lan.address, "-p", "9000"])
         proxy.start_nginx(self.lan)
         until(lambda: proxy.curl(self.lan, f"{_BUCKET_SERVER}/bucket", "-X", "PUT") is not None, "the bucket")
+        proxy.curl(self.lan, f"{_BUCKET_SERVER}/other-bucket", "-X", "PUT")
 
     def start(self):
         self.start_proxy_and_bucket()

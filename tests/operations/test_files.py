@@ -14,10 +14,10 @@ AUTHORIZATION = "-H", f"Authorization: Bearer {TOKEN}"
 
 def test_systemd_accepts_the_units(machines):
     head = machines["head"]
-    for unit in PRODUCTION.glob("*.service"):
+    for unit in PRODUCTION.glob("raylite-*"):
         (head.folder / unit.name).write_text(head.localize(unit.read_text()))
     head.boot()
-    verify = head.spawn("verify", ["systemd-analyze", "verify", *head.folder.glob("*.service")])
+    verify = head.spawn("verify", ["systemd-analyze", "verify", *head.folder.glob("raylite-*")])
     assert (verify.wait(60), verify.error_output.read_text()) == (0, "")
 
 

@@ -394,6 +394,7 @@ class Catalogue:
             Statement("UPDATE databases SET members = NULL, hosts = '{}', state = 'creating'", ()),
             Statement("UPDATE deleted SET members = NULL", ()),
             Statement("DELETE FROM gateways", ()),  # nobody has asked to open ports on these machines
+            Statement("DELETE FROM backups", ()),
             Statement(insert, (msgspec.json.encode(UNREAD_RECOVERY_POINT).decode(),)),
         )
 

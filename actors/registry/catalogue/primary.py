@@ -12,7 +12,7 @@ from raylite.protocol.query import Answer, Failure, Query
 from raylite.protocol.quorum import Members
 from raylite.protocol.status import ActorStatus
 from raylite.protocol.system import REGISTRY_ACTOR_NAME, PrimaryConfig, Settings
-from raylite.runtime.platform.machine import boottime
+from raylite.runtime.platform.machine import boottime, wall_us
 from raylite.runtime.ports.actors import RegistryMethodsForActors
 from raylite.runtime.ports.cluster import ActorEnvironment
 
@@ -54,6 +54,7 @@ class CataloguePrimary(Primary):
         self._before_takeover = starting
         self._on_ready_for_queries = opened
         self._get_registry_problems = problems
+        self.backup_time_us = 0
 
     def _actor_name(self) -> str:
         return REGISTRY_ACTOR_NAME
@@ -74,9 +75,13 @@ class CataloguePrimary(Primary):
         await self._on_ready_for_queries()
 
     async def status(self) -> ActorStatus:
-        """Return the primary's status with the registry's problems."""
+        """Return the primary's status with the registry's problems and the age of the last backup."""
         found = await super().status()
-        return msgspec.structs.replace(found, problems=(*found.problems, *self._get_registry_problems()))
+        return msgspec.structs.replace(
+            found,
+            problems=(*found.problems, *self._get_registry_problems()),
+            backup_seconds=max(0, wall_us() - self.backup_time_us) / 1e6 if self.backup_time_us else None,
+        )
 
     async def execute(self, query: Query) -> Answer | Failure:
         """Run one of the registry's queries on the catalogue's database."""

@@ -105,6 +105,8 @@ MIGRATIONS: Final[tuple[tuple[str, ...], ...]] = (
     ),
     # 10: the gateways that every storage node runs.
     ("CREATE TABLE gateways (port INTEGER PRIMARY KEY, options TEXT NOT NULL) STRICT",),
+    # 11: the last verified backup of each cold store.
+    ("CREATE TABLE backups (jurisdiction TEXT PRIMARY KEY, time_us INTEGER NOT NULL) STRICT",),
 )
 
 _CREATE_MIGRATIONS_TABLE: Final = "CREATE TABLE IF NOT EXISTS migrations (number INTEGER PRIMARY KEY) STRICT"

@@ -21,6 +21,7 @@ from tests.cluster.writers import send
 from tests.small_mount import SmallMount, small_mount
 
 import raylite
+from raylite.cli.lifecycle.backup import back_up
 from raylite.cli.lifecycle.cluster import find_free_ports
 from raylite.router.background import background
 
@@ -98,10 +99,13 @@ def until(condition: Callable[[], object], seconds: float) -> None:
 
 
 @pytest.mark.timeout(400)  # its own waits may add up to more than the default
-def test_the_dashboard_has_answers_and_a_full_disk_an_alert(watched: tuple[Prometheus, SmallMount]) -> None:
+def test_the_dashboard_has_answers_and_a_full_disk_an_alert(
+    watched: tuple[Prometheus, SmallMount], tmp_path
+) -> None:
     prometheus, disk = watched
     shop = raylite.connect("shop", create=True)
     shop.exec("CREATE TABLE t (a)")
+    assert not any(one.problem for one in back_up(str(tmp_path / "backup"), tmp_path))
     panels = json.loads((MONITORING / "grafana.json").read_text())["panels"]
     asked = [
         one["expr"].replace("$database", ".*").replace("$__rate_interval", "1m")

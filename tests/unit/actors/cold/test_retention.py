@@ -24,6 +24,7 @@ from tests.unit.cold_world import (
 )
 
 from raylite.actors.cold.archive import Archive
+from raylite.actors.cold.backup import delete_expired_backup_history
 from raylite.actors.cold.fork import fork
 from raylite.actors.cold.manifest import SnapshotState, read_manifest
 from raylite.actors.cold.names import fork_retention_pin_name
@@ -387,3 +388,29 @@ def test_interrupted_after_any_delete_all_that_is_kept_can_be_restored(
         check_kept(store, log, tmp_path / "r")
         retention(store).delete_expired_history()
         assert store.objects.keys() == whole.objects.keys()
+
+
+def expire_backup(source, backup, verified):
+    backup.settle()
+    return delete_expired_backup_history(source, backup, verified, 30 * DAY, lambda: backup.time)
+
+
+def test_backup_loses_expired_history_and_keeps_the_newest_state(store, log, tmp_path):
+    before = len(store.list("databases"))
+    assert expire_backup(MemoryStore(), store, [DATABASE]) == {}
+    assert len(store.list("databases")) < before
+    check_kept(store, log, tmp_path / "restored")
+    store.time += 365 * DAY
+    assert expire_backup(MemoryStore(), store, [DATABASE]) == {}
+    assert (
+        restored(Archive(store, DATABASE), log.position(DAYS * PER_DAY), tmp_path / "last")
+        == log.entries[-1].image
+    )
+
+
+@pytest.mark.parametrize("is_purged", [False, True])
+@pytest.mark.parametrize("days", [0, 31])
+def test_backup_keeps_a_deleted_database_until_it_is_purged_and_old(store, lived, is_purged, days):
+    store.time += days * DAY
+    expire_backup(MemoryStore() if is_purged else lived, store, [])
+    assert store.list("databases") == ([] if is_purged and days else lived.list("databases"))

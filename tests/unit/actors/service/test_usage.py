@@ -6,6 +6,7 @@ import json
 import re
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from raylite.actors.service import responses
@@ -102,7 +103,7 @@ def test_texts_with_other_values_are_the_same(text: str, plain: str) -> None:
 def metrics() -> list[MetricSample]:
     return [
         one
-        for status in (PRIMARY, REPLICA, FOLLOWER, HOST)
+        for status in (PRIMARY, REPLICA, FOLLOWER, HOST, msgspec.structs.replace(PRIMARY, backup_seconds=1.0))
         for one in collect_actor_metrics(status, QueryResponder("", "", primary=False))
     ]
 
