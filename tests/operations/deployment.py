@@ -2,6 +2,7 @@
 
 import json
 import secrets
+import signal
 import sys
 import time
 from contextlib import contextmanager
@@ -40,6 +41,7 @@ class Deployment:
         self.machines, self.head, self.lan = machines, machines["head"], machines["lan"]
         self.pauses, self._outputs = [], {"direct": [], "url": []}
         self._url_environment = {"SSL_CERT_FILE": str(proxy.certificate(self.lan))}
+        self.command, self._direct_client = ["raylite"], None
         token = secrets.token_hex(32)
         for name in (*STORAGE, "app"):
             settings = _SETTINGS | {"NODE_IP": ADDRESS[name], "RAY_AUTH_TOKEN": token}
@@ -78,10 +80,19 @@ class Deployment:
     def start_direct_client(self):
         """Start the application, and restart it until it can connect."""
         command = [*_PROGRAM, "write", "", f"direct-{len(self._outputs['direct'])}"]
-        client = self.machines["app"].spawn(
+        client = self._direct_client = self.machines["app"].spawn(
             "client", ["sh", "-c", 'until "$@"; do sleep 5; done', "sh", *command], self.environment("app")
         )
         self._outputs["direct"].append(client.output)
+
+    def stop_direct_client(self):
+        if self._direct_client:
+            self._direct_client.signal_inside(signal.SIGKILL, descendants=True)
+        self._direct_client = None
+
+    @property
+    def _running_clients(self):
+        return ["direct", "url"] if self._direct_client else ["url"]
 
     def sign_up(self):
         """Wait for the failover. Then create a database by URL, and use it."""
@@ -94,7 +105,7 @@ class Deployment:
         return read_environment((self.machines[name].folder / "raylite.env").read_text())
 
     def raylite(self, *arguments, check=True):
-        return self.head.run("raylite", *arguments, environment=self.environment("head"), check=check)
+        return self.head.run(*self.command, *arguments, environment=self.environment("head"), check=check)
 
     def status(self):
         status, output = self.raylite("status", "--json", check=False)
@@ -129,7 +140,7 @@ class Deployment:
     def wait_for_writes(self, count=1):
         """Wait until every database has acknowledged `count` new writes of each client."""
         start = time.monotonic()
-        for kind in (kind for kind, outputs in self._outputs.items() if outputs):
+        for kind in self._running_clients:
             while True:
                 written = [one.database for one in self.events(kind) if one.began > start and not one.error]
                 if not (silent := [name for name in DATABASES if written.count(name) < count]):
@@ -161,11 +172,12 @@ class Deployment:
             self.wait_for_writes()
         finally:
             end = time.monotonic()
-            direct, url = (history.longest_pause(self.events(kind), start, end) for kind in self._outputs)
+            seconds = {
+                kind: round(history.longest_pause(self.events(kind), start, end), 1)
+                for kind in self._running_clients
+            }
             failures = [one for one in self.events() if one.error and one.time > start]
-            self.pauses.append(
-                f"{name}: {direct:.1f} s direct, {url:.1f} s by URL, {len(failures)} failed queries"
-            )
+            self.pauses.append(f"{name}: {seconds} s, {len(failures)} failed queries")
             say(self.pauses[-1])
         events = self.events()
         _, stored = self.lan.run(*_PROGRAM, "dump", _URL_PREFIX, environment=self._url_environment)

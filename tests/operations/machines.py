@@ -145,7 +145,7 @@ class Machine:
     def run(self, *command, environment=None, check=True):
         """Return a command's exit status and output."""
         process = self.spawn(Path(command[0]).name, command, environment)
-        status, output = process.wait(180), process.output.read_text()
+        status, output = process.wait(360), process.output.read_text()
         assert status == 0 or not check, output + process.error_output.read_text()
         return status, output
 

@@ -1,6 +1,9 @@
-"""The state that the head keeps for another release does not block a start. This test needs one Ray node."""
+"""Restarts of a whole cluster with another release of raylite or Ray. These tests need one Ray node."""
 
 import json
+import shutil
+import subprocess
+import sys
 
 from tests.operations.deployment import Deployment
 
@@ -30,3 +33,28 @@ def test_restart_with_another_release_and_other_settings(machines):
     assert json.loads(output)[0]["results"] == [{"n": 42}]
     status = cluster.status()
     assert (status["head"]["gcs_storage"], status["settings"]["query_seconds"]) == ("rocksdb", 120)
+
+
+def test_restart_with_a_newer_ray(machines, tmp_path):
+    """Follow "A new Ray or Python" in the manual. The test installs the oldest permitted Ray from the package index."""
+    cluster, head = Deployment(machines), machines["head"]
+    install = ["uv", "pip", "install", "-q", "--python", sys.executable, "--no-deps", "--target", tmp_path]
+    subprocess.run([*install, "ray==2.60.0"], check=True, timeout=300)
+
+    def boot(path):
+        with (head.folder / "raylite.env").open("a") as file:
+            file.write(f'UP_OPTIONS="--nodes 1 --placement shared"\nPYTHONPATH={path}\n')
+        cluster.boot("head")
+        cluster.wait_for_services()
+        return head.run("ray", "--version", environment=cluster.environment("head"))[1]
+
+    assert "2.60.0" in boot(tmp_path)
+    cluster.raylite("execute", "shop", "--create", "--command", "CREATE TABLE t AS SELECT 42 AS n")
+    cluster.raylite("upgrade", "--set", "query_seconds=120")
+    cluster.raylite("down")
+    head.shut_down()
+    shutil.rmtree(head.folder / "gcs")
+    assert "2.60.0" not in boot("")
+    _, output = cluster.raylite("execute", "shop", "--json", "--command", "SELECT n FROM t")
+    assert json.loads(output)[0]["results"] == [{"n": 42}]
+    assert cluster.status()["settings"]["query_seconds"] == 120

@@ -21,7 +21,7 @@ DEADLINE_MINUTES = {
     "cluster/examples": 60,
     "compat-django": 60,
     "compat-programs": 40,
-    "operations": 40,
+    "operations": 60,
     "wan": 40,
 }
 DEFAULT_DEADLINE_MINUTES = 30
