@@ -108,6 +108,10 @@ chaos *args:
 failover *args:
     uv run --locked --all-extras python -m benchmarks.failover {{args}}
 
+# time the first answer after `raylite recover`, for 50 and 5,000 databases in an S3 mock
+bench-recovery *args:
+    PYTHONPATH=. uv run --locked --all-extras python -m benchmarks.recovery {{args}}
+
 # compare transfers by `db.call` with interactive transactions and PostgreSQL, e.g. `just calls --rounds 1`
 calls *args:
     uv run --locked --all-extras python -m benchmarks.calls {{args}}

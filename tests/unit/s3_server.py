@@ -6,8 +6,10 @@ import itertools
 import logging
 import re
 import threading
+import time
 import urllib.request
 from collections.abc import Iterable
+from pathlib import Path
 from typing import Self
 
 import pytest
@@ -31,11 +33,13 @@ class Server:
     Attributes:
         region, key: If set, a signed request must name this region and this access key.
         ignores_conditional_writes: Whether a write replaces an object despite `If-None-Match`.
+        delay_seconds: The time that each request waits.
     """
 
     def __init__(self, region: str = "", key: str = "") -> None:
         logging.getLogger("werkzeug").setLevel(logging.ERROR)
         self.region, self.key, self.ignores_conditional_writes = region, key, False
+        self.delay_seconds = 0.0
         self._moto = DomainDispatcherApplication(create_backend_app)
         self.endpoint = self._bucket = ""
 
@@ -50,6 +54,7 @@ class Server:
         self._server.server_close()
 
     def _respond(self, request, start_response):
+        time.sleep(self.delay_seconds)
         if self.ignores_conditional_writes:
             request.pop("HTTP_IF_NONE_MATCH", None)
         if signer := re.search(r"Credential=(\w+)/\d+/([\w-]+)/", request.get("HTTP_AUTHORIZATION", "")):
@@ -81,6 +86,15 @@ class Server:
         """Delete a bucket's objects, past HTTP."""
         account, partition = _OWNER
         s3_backends[account][partition].get_bucket(bucket).keys.clear()
+
+    @staticmethod
+    def copy_folder(folder: Path, bucket: str) -> None:
+        """Put a folder's files into a bucket, past HTTP."""
+        account, partition = _OWNER
+        for path in filter(Path.is_file, folder.rglob("*")):
+            s3_backends[account][partition].put_object(
+                bucket, str(path.relative_to(folder)), path.read_bytes()
+            )
 
     def fill(self, names: Iterable[str]) -> None:
         """Puts empty objects into the bucket that was opened last, past HTTP."""

@@ -154,6 +154,15 @@ def _failover(results: Results) -> str:
     )
 
 
+def _recovery(results: Results) -> str:
+    return _measurements(
+        *(
+            (f"{int(count):,} databases, median of {len(seconds)}", f"{median(seconds):.1f} s")
+            for count, seconds in results["bench-recovery"]["seconds"].items()
+        )
+    )
+
+
 def _footprint(results: Results) -> str:
     awake, run = results["awake"], results["hibernation"]
     added = {key: run["hibernating"][key] - run["empty"][key] for key in ("memory_mb", "files_mb")}
@@ -410,6 +419,7 @@ _TABLES: dict[str, Callable[[Results], str]] = {
         "D1 in workerd",
     ),
     "abuse": _abuse,
+    "recovery": _recovery,
     "bulk": _bulk,
     "loading": _loading,
     "failover": _failover,
