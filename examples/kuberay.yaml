@@ -21,6 +21,7 @@
 #
 # Starts and upgrades: every storage pod runs `raylite up`, which changes nothing if raylite is running. The system
 # therefore returns by itself after all pods were lost. A new image or option makes KubeRay replace all pods at once.
+# A new Ray or Python also needs a new `subPath` for /gcs. See docs/operations/upgrades.md.
 #
 # S3 credentials: the pods run as the service account `raylite`. On EKS, its annotation below names an IAM role that may
 # read, write, list and delete objects in the bucket. Elsewhere, set the AWS_* variables from a secret instead.

@@ -53,6 +53,7 @@ CANNOT_RUN = {
 
 HAVE_THEIR_OWN_TEST = {
     "README.md": "tests/cluster/test_examples.py::test_readme_examples",
+    "docs/operations/upgrades.md": "tests/cluster/test_upgrade.py",
     "docs/reference/python.md": "tests/services/test_docstring_examples.py",
     **{
         f"docs/{page}.md": "tests/services/test_guide_examples.py"
@@ -163,7 +164,8 @@ SETUPS = {
         "RAY_ADDRESS": Setup(f'{NEW_HEAD}; RAY_ADDRESS="$HEAD" {UP}', prints="complete"),
     },
     "raylite upgrade": {
-        "--set": Setup(then="{ raylite status --json || :; } | jq -e '.settings.query_seconds == 120'")
+        "--check": Setup(UP, prints="upgraded: no"),
+        "--set": Setup(then="{ raylite status --json || :; } | jq -e '.settings.query_seconds == 120'"),
     },
     "raylite create": {"shop": Setup(NO_SHOP)},
     "raylite list": {"jq": Setup(prints="^shop\ntenant-a\n")},

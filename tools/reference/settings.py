@@ -10,8 +10,8 @@ from tools.reference.limits import with_unit
 from tools.reference.markdown import page, table
 
 INTRODUCTION = """\
-Settings apply to every database of a system, and change only when raylite starts. Set them with
-`raylite up --set NAME=VALUE`, or pass `settings` to `raylite.init` or `raylite.local`. See
+Settings apply to every database of a system. Set them with `--set NAME=VALUE` of `raylite up` or
+`raylite upgrade`, or pass `settings` to `raylite.init` or `raylite.local`. See
 [Changing settings](../operations/deploy.md#changing-settings).
 
 Give times in seconds and sizes in bytes. `--set` also accepts sizes in `KiB`, `MiB` and `GiB`. `query_seconds` must not
