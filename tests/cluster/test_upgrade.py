@@ -136,3 +136,16 @@ def test_refused_upgrade_changes_nothing(connect, tmp_path):
         (query,) = run(CURRENT, "queries")
         run(CURRENT, "cancel", str(query["id"]))
         assert isinstance(script.exception(), raylite.Error)
+
+
+@pytest.mark.timeout(600)
+def test_drained_primaries_serve_again_if_the_command_dies(connect):
+    shop, stock = connect("shop", "shared"), connect("stock", "shared")
+    with stock.transaction() as transaction:
+        transaction.execute("INSERT INTO t VALUES (1)")
+        with run_until("open transactions", CURRENT) as upgrade:
+            time.sleep(2)
+            upgrade.kill()
+    with pytest.raises(raylite.Error):
+        shop.execute("INSERT INTO t VALUES (1)", timeout=1)
+    assert shop.execute("INSERT INTO t VALUES (2)", timeout=20).meta.changes == 1  # a move's drain lasts 30 s

@@ -47,6 +47,7 @@ def test_new_settings(cluster):
 
 @pytest.mark.timeout(1200)
 def test_interrupted_upgrade_with_a_node_down(cluster, tmp_path):
+    """This test comes last, because the cluster then runs from the temporary directory."""
     absent = cluster.busiest_worker()
     absent.kill()
     cluster.stop_direct_client()
@@ -68,15 +69,3 @@ def test_interrupted_upgrade_with_a_node_down(cluster, tmp_path):
     with cluster.step("a node returns with the old release's units"):
         cluster.boot(absent.name)
         cluster.wait_until_healed()
-
-
-def test_down_and_up_with_another_environment_and_new_settings(cluster, tmp_path):
-    command = next_release.install(tmp_path / "new")
-    cluster.stop_direct_client()
-    with cluster.step("raylite stops and starts while Ray runs", may_fail=True):
-        cluster.raylite("down")
-        assert "actors" not in cluster.status()
-        cluster.command = command
-        cluster.raylite("up", "--set", "result_rows=400000")
-    cluster.wait_until_healed()
-    assert cluster.status()["settings"] == {"result_rows": 400_000}

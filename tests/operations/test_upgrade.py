@@ -1,10 +1,11 @@
-"""Restarts of a whole cluster with another release of raylite or Ray. These tests need one Ray node."""
+"""Restarts with another release of raylite or Ray. These tests need one Ray node."""
 
 import json
 import shutil
 import subprocess
 import sys
 
+from tests import next_release
 from tests.operations.deployment import Deployment
 
 PRETEND_EARLIER_RELEASE = """
@@ -33,6 +34,25 @@ def test_restart_with_another_release_and_other_settings(machines):
     assert json.loads(output)[0]["results"] == [{"n": 42}]
     status = cluster.status()
     assert (status["head"]["gcs_storage"], status["settings"]["query_seconds"]) == ("rocksdb", 120)
+
+
+def test_down_and_up_with_a_new_release_while_ray_runs(machines, tmp_path):
+    cluster, head = Deployment(machines), machines["head"]
+    with (head.folder / "raylite.env").open("a") as file:
+        file.write('UP_OPTIONS="--nodes 1 --placement shared"\n')
+    cluster.boot("head")
+    command = next_release.install(tmp_path / "new")
+    cluster.wait_for_services()
+    cluster.raylite("execute", "shop", "--create", "--command", "CREATE TABLE t AS SELECT 42 AS n")
+    cluster.raylite("down")
+    assert "actors" not in cluster.status()
+    cluster.command = command
+    cluster.raylite("up", "--set", "query_seconds=120")
+    _, output = cluster.raylite("execute", "shop", "--json", "--command", "SELECT n FROM t")
+    assert json.loads(output)[0]["results"] == [{"n": 42}]
+    status = cluster.status()
+    assert status["settings"]["query_seconds"] == 120
+    assert "gateway" in {one["role"] for one in status["actors"]}
 
 
 def test_restart_with_a_newer_ray(machines, tmp_path):
