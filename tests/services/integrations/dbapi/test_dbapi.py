@@ -721,7 +721,7 @@ def test_what_a_connection_inserted_last_is_its_own(
     mine.rollback()
     mine.isolation_level = None
     mine.execute("INSERT INTO u VALUES (last_insert_rowid() + 1, 4)")
-    assert [row[0] for row in other.execute("SELECT a FROM u ORDER BY a")] == [77, 78, 79, 500]
+    assert [row[0] for row in mine.execute("SELECT a FROM u ORDER BY a")] == [77, 78, 79, 500]
     assert other.execute("SELECT last_insert_rowid(), changes()").fetchone() == (500, 1)
 
 
