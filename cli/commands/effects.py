@@ -43,7 +43,9 @@ _EFFECTS: Final[Mapping[str, Effect | Callable[[Mapping[str, object]], Effect]]]
     ),
     **dict.fromkeys(("time-travel info", "token list", "top", "usage", "verify"), Effect.READS),
     **dict.fromkeys(("restore", "up"), Effect.STARTS),
-    **dict.fromkeys(("backup", "cancel", "create", "down", "drain", "fork", "move"), Effect.CHANGES),
+    **dict.fromkeys(
+        ("backup", "cancel", "create", "down", "drain", "fork", "move", "upgrade"), Effect.CHANGES
+    ),
     **dict.fromkeys(("rebalance", "replace-follower", "token create", "ui", "undelete"), Effect.CHANGES),
     "durability": lambda given: Effect.CHANGES if given["choice"] else Effect.READS,
     "placement": lambda given: Effect.CHANGES if given["mode"] else Effect.READS,

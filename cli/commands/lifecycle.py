@@ -211,7 +211,12 @@ def down(data_dir: Path | None, as_json: bool) -> None:
 @click.option(
     "--hibernate", type=float, metavar="SECONDS", help="Change the idle time before a database hibernates."
 )
-@click.option("--retention", default=0.0, metavar="DAYS", help="Change the days of history to keep.")
+@click.option(
+    "--retention",
+    default=0.0,
+    metavar="DAYS",
+    help="Days of history to keep.  [default: the current setting]",
+)
 @click.option("--yes", "-y", is_flag=True, help="Do not ask at a terminal before the data format is raised.")
 @data_dir_option
 @json_option
@@ -224,7 +229,7 @@ def upgrade(
     data_dir: Path | None,
     as_json: bool,
 ) -> None:
-    """Switch a running system to this release, or to new settings.
+    """Switch a running system to a new release or settings.
 
     Install the new release beside the old one, at the same path on every node, with the same versions of Ray and
     Python. Then run its command on the node where `raylite up` ran. Ray keeps running.

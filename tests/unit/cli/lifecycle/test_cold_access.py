@@ -29,7 +29,7 @@ def up(tmp_path, monkeypatch):
     monkeypatch.setattr(nodes, "has_system_stopped", lambda: False)
     monkeypatch.setattr(nodes, "live_nodes", lambda: [Node(name, "local") for name in "abc"])
     monkeypatch.setattr(
-        cluster, "_start_cluster", lambda path, _, __, start, dashboard: ("", start(path, (), None))
+        cluster, "_start_cluster", lambda path, _, __, start, **___: ("", start(path, (), None))
     )
     system.write_cluster_file(tmp_path, system.ClusterFile("nowhere", "", ()))
 

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 from click.testing import CliRunner
 
-from raylite.actors.cluster import system
+from raylite.actors.cluster import ray_private, system
 from raylite.actors.startup.data_directory import DataDirectory
 from raylite.cli.lifecycle import cluster
 from raylite.cli.lifecycle.settings import parse_setting_overrides
@@ -63,10 +63,12 @@ def test_invalid_setting_fails_before_ray_starts(up, assignment):
 
 def test_option_reaches_the_new_system(up, tmp_path, monkeypatch):
     started = {}
+    monkeypatch.setattr(ray_private, "kv_get", {}.get)
+    monkeypatch.setattr(ray_private, "kv_delete", {}.get)
     monkeypatch.setattr(system, "running_system_settings", lambda: None)
     monkeypatch.setattr(system, "start_system", lambda *_, **options: started.update(options))
     monkeypatch.setattr(
-        cluster, "_start_cluster", lambda path, _, __, start, dashboard: ("", start(path, (), None))
+        cluster, "_start_cluster", lambda path, _, __, start, **___: ("", start(path, (), None))
     )
     system.write_cluster_file(tmp_path, system.ClusterFile("nowhere", "", ()))
     assert up("--set", "result_rows=10", "--set", "result_bytes=1MiB").exit_code == 0
