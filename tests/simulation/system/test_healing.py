@@ -147,6 +147,7 @@ def test_follower_of_a_node_that_never_returns_is_replaced_later():
     async def use(system, driver):
         await populated(system, driver)
         limits.FOLLOWER_GONE_SECONDS = limits.HIBERNATED_LOG_AUDIT_PAUSE_SECONDS = 10.0
+        limits.EXTRA_FOLLOWER_START_DELAY_SECONDS = 1.0  # a tenth of that time, as by default
         system.drains[NODE] = True
         await asyncio.sleep(10)
         system.power_off(NODE)
