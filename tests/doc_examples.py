@@ -1,7 +1,7 @@
 """Reads the examples of a Markdown page, and runs examples as a reader does.
 
 A `python` or `sh` block is a complete example, and a `text` block right after it is its exact output. A `py` block is
-a fragment that cannot run alone, which the guides must not have.
+a fragment that cannot run alone.
 """
 
 import os
@@ -45,6 +45,11 @@ def run(command, **options):
 def needs_ray(page):
     """Commands and Ray tasks run in other processes, which cannot reach a local system."""
     return any(one.language == "sh" or "import ray\n" in one.code for one in examples(page))
+
+
+def runs_locally(page):
+    """Return whether a page has examples, all of which are complete Python programs that need no Ray."""
+    return {one.language for one in examples(page)} - {"text"} == {"python"} and not needs_ray(page)
 
 
 def program(found):

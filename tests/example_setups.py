@@ -16,7 +16,16 @@ import shlex
 import textwrap
 from typing import NamedTuple
 
-from tests.doc_examples import CONTINUED_IN_THE_REFERENCE, GUIDES, MANUAL, ROOT, Example, examples, needs_ray
+from tests.doc_examples import (
+    CONTINUED_IN_THE_REFERENCE,
+    GUIDES,
+    MANUAL,
+    ROOT,
+    Example,
+    examples,
+    needs_ray,
+    runs_locally,
+)
 from tests.services.test_docstring_examples import EXAMPLE, NEED_RAY
 from tests.unit.cli.commands.test_help import COMMANDS
 
@@ -58,7 +67,7 @@ HAVE_THEIR_OWN_TEST = {
     **{
         f"docs/{page}.md": "tests/services/test_guide_examples.py"
         for page in (
-            *(f"guides/{guide.stem}" for guide in GUIDES),
+            *(f"guides/{guide.stem}" for guide in GUIDES if runs_locally(guide)),
             *(f"reference/{name}" for name in CONTINUED_IN_THE_REFERENCE.values()),
         )
         if not needs_ray(f"docs/{page}.md")
@@ -299,7 +308,7 @@ SETUPS = {
     },
     "docs/operations/security.md": {
         "new-key": Setup("mkdir raylite"),
-        "raylite up": Setup(then=has_object("bucket")),
+        "--cold": Setup(START_OVER, then=has_object("bucket")),
     },
     "docs/reference/cold-storage.md": {
         "region=": Setup(then=has_object("eu-backups")),

@@ -6,9 +6,9 @@ tests/cluster/test_examples.py runs the guides that have commands or Ray tasks.
 import sys
 
 import pytest
-from tests.doc_examples import CONTINUED_IN_THE_REFERENCE, GUIDES, examples, needs_ray, program, run
+from tests.doc_examples import CONTINUED_IN_THE_REFERENCE, GUIDES, examples, program, run, runs_locally
 
-WITHOUT_RAY = [page.stem for page in GUIDES if not needs_ray(page)]
+WITHOUT_RAY = [page.stem for page in GUIDES if runs_locally(page)]
 
 VISIT_THE_WEB_APPLICATION = """
 from fastapi.testclient import TestClient

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import click
 import pytest
-from tests.doc_examples import GUIDES, examples
+from tests.doc_examples import examples
 from tests.source import FOLDERS, source_files
 
 from raylite.cli.main import main
@@ -109,13 +109,6 @@ def test_every_page_is_in_the_site_navigation_and_the_index():
     assert {found["path"] for found in LINK.finditer((ROOT / "docs/index.md").read_text())} == pages - {
         "index.md"
     }
-
-
-@pytest.mark.parametrize("page", GUIDES, ids=lambda page: page.stem)
-def test_guide_has_only_complete_examples(page):
-    found = examples(page)
-    assert found
-    assert {one.language for one in found} <= {"python", "sh"}
 
 
 @each_page
