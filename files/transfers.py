@@ -8,12 +8,14 @@ from typing import TypeVar
 
 import msgspec
 
+from raylite.protocol.json_encoding import make_json_encodable
 from raylite.runtime.platform import threads
 from raylite.runtime.platform.stop import CancellationToken
 
 ResultT = TypeVar("ResultT")
 
 
+@make_json_encodable
 class Step(msgspec.Struct, frozen=True):
     """A progress report from an export or import.
 
@@ -34,6 +36,7 @@ ProgressCallback = Callable[[Step], None]
 """A function that receives progress reports. Any thread can call it, and it must not block."""
 
 
+@make_json_encodable
 class Exported(msgspec.Struct, frozen=True):
     """The result of a successful export.
 
@@ -51,6 +54,7 @@ class Exported(msgspec.Struct, frozen=True):
     served_by: str
 
 
+@make_json_encodable
 class ImportedFile(msgspec.Struct, frozen=True):
     """The result of a successful import. The whole file was committed in one transaction.
 

@@ -9,6 +9,7 @@ from typing import Final
 import msgspec
 
 from raylite.protocol.database_limits import NO_LIMITS, DatabaseLimits, VersionedLimits
+from raylite.protocol.json_encoding import make_json_encodable
 from raylite.protocol.quorum import Members
 from raylite.protocol.rebuilt import RecoveryPoint
 from raylite.protocol.status import ActorHealth, ActorStatus, LocationStatus, Survival
@@ -41,6 +42,7 @@ STATE_TRANSITIONS: Final = {
 }
 
 
+@make_json_encodable
 class Fork(msgspec.Struct, frozen=True):
     """The origin of a forked database: its parent's name at the time, and the bookmark and time of the copy."""
 
@@ -198,6 +200,7 @@ class RoutingTable(msgspec.Struct, frozen=True):
     avoided_replicas: frozenset[str] = frozenset()
 
 
+@make_json_encodable
 class DatabaseInfo(msgspec.Struct, frozen=True):
     """The placement and status of a database, returned by `Database.info`.
 

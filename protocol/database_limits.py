@@ -12,6 +12,7 @@ import msgspec
 
 from raylite.protocol import limits
 from raylite.protocol.errors import Error, NotAllowed, ParameterError, StatementError
+from raylite.protocol.json_encoding import make_json_encodable
 
 MIN_MAX_BYTES: Final = 4096
 """The size of an empty database, which is one page."""
@@ -22,6 +23,7 @@ LimitChanges = Mapping[str, object]
 """New values for some fields of `DatabaseLimits`."""
 
 
+@make_json_encodable
 class DatabaseLimits(msgspec.Struct, frozen=True):
     """The limits of one database, set with `Database.set_limits`.
 

@@ -7,6 +7,7 @@ from typing import Final
 
 import msgspec
 
+from raylite.protocol.json_encoding import make_json_encodable
 from raylite.protocol.system import database_of_actor
 from raylite.protocol.wording import count_with_noun
 
@@ -14,6 +15,7 @@ PRIMARY_BLOCKED_STATE: Final = "blocked"
 """The status of a primary that refuses to serve because its followers lack a committed entry."""
 
 
+@make_json_encodable
 class Work(msgspec.Struct):
     """Query counters of a primary or replica, since its process started.
 
@@ -65,6 +67,7 @@ class QueryInFlight(msgspec.Struct, frozen=True):
     seconds: float
 
 
+@make_json_encodable
 class ActorStatus(msgspec.Struct, frozen=True):
     """The status of one raylite actor. A field that does not apply to the actor's role has its default value.
 
@@ -149,6 +152,7 @@ def with_zero_lag_if_caught_up(statuses: Iterable[ActorStatus]) -> tuple[ActorSt
     )
 
 
+@make_json_encodable
 class DrainStatus(msgspec.Struct, frozen=True):
     """The progress of one node's drain.
 
@@ -181,6 +185,7 @@ class DrainStatus(msgspec.Struct, frozen=True):
         return f"draining: {left}" + (f" ({self.problem})" if self.problem else "")
 
 
+@make_json_encodable
 class Survival(msgspec.Struct, frozen=True):
     """How many failures a database survives without losing an acknowledged write or its quorum.
 
@@ -277,6 +282,7 @@ class DatabaseFileCheck(msgspec.Struct, frozen=True):
     problems: tuple[str, ...]
 
 
+@make_json_encodable
 class Verified(msgspec.Struct, frozen=True):
     """The result of `Database.verify`, which compares a live database with a copy rebuilt from cold storage.
 
@@ -294,6 +300,7 @@ class Verified(msgspec.Struct, frozen=True):
     problems: tuple[str, ...]
 
 
+@make_json_encodable
 class TimeSpan(msgspec.Struct, frozen=True):
     """The range of a database's history that is available for time travel, returned by `Database.span`.
 
@@ -310,6 +317,7 @@ class TimeSpan(msgspec.Struct, frozen=True):
     newest_us: int
 
 
+@make_json_encodable
 class Restored(msgspec.Struct, frozen=True):
     """The result of `Database.restore`.
 

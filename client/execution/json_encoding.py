@@ -1,25 +1,14 @@
-"""Tells the JSON encoders of web frameworks what to do with raylite's objects.
+"""Makes the JSON encoders of web frameworks reject raylite's iterators.
 
 FastAPI, and so Ray Serve, encodes an unknown object as `dict(obj)`, or else as `vars(obj)`. For an iterable of rows,
-both are wrong without an error. FastAPI, Flask and pydantic all recognize a dataclass first, and share no other hook.
+both are wrong without an error.
 """
 
 from __future__ import annotations
 
-import dataclasses
-from typing import Final, NoReturn, TypeVar
+from typing import NoReturn
 
-StructT = TypeVar("StructT")
-
-_mark_as_dataclass: Final = dataclasses.dataclass(init=False, repr=False, eq=False, match_args=False)
-
-
-def make_json_encodable(cls: type[StructT]) -> type[StructT]:
-    """Decorate a `msgspec.Struct` so that web frameworks encode it as a JSON object of its fields.
-
-    Its methods stay unchanged.
-    """
-    return _mark_as_dataclass(cls)
+from raylite.protocol.json_encoding import mark_as_dataclass
 
 
 class _RaisingFieldDescriptor:
@@ -39,7 +28,7 @@ class _NotEncodableError(TypeError, AttributeError):
     """
 
 
-@_mark_as_dataclass
+@mark_as_dataclass
 class NotJsonEncodable:
     """A base class that makes the JSON encoders of web frameworks reject an iterator.
 

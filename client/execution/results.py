@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Any, overload
 import msgspec
 
 from raylite.client.execution import frames, previews
-from raylite.client.execution.json_encoding import make_json_encodable
 from raylite.client.execution.records import Record, record_class_for_columns
 from raylite.protocol.errors import PartlyApplied, StatementError
 from raylite.protocol.errors.base import omit_write_outcome
+from raylite.protocol.json_encoding import make_json_encodable
 from raylite.protocol.query import Answer, Mode, Rows, Statement, Value, error_from_failure
 from raylite.protocol.sql.hints import statement_keywords
 from raylite.router.query.ports import QueryReply

@@ -10,6 +10,7 @@ import msgspec
 
 from raylite.protocol.errors import ParameterError
 from raylite.protocol.features.table_load import ColumnType, casefold_identifier
+from raylite.protocol.json_encoding import make_json_encodable
 
 _DELIMITER_BY_ALIAS: Final = {"tab": "\t", "\\t": "\t"}
 _MAX_QUOTED_EXCERPT_CHARACTERS: Final = 60
@@ -45,6 +46,7 @@ DECLARED_TYPE_BY_TYPE_OPTION: Final = {
 """Maps each allowed value of the `types` option to the column type that is declared in a new table."""
 
 
+@make_json_encodable
 class Loaded(msgspec.Struct, frozen=True):
     """The result of a successful load. All rows were committed in one transaction.
 

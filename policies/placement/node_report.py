@@ -12,10 +12,12 @@ from raylite.policies.placement.storage_nodes import (
     nodes_eligible_for_followers,
     nodes_for_new_followers,
 )
+from raylite.protocol.json_encoding import make_json_encodable
 from raylite.protocol.limits import FOLLOWERS
 from raylite.protocol.system import STORAGE_NODE_LABEL, FollowerNodeCountTarget, Node, NodeSuitability
 
 
+@make_json_encodable
 class HeldNode(msgspec.Struct, frozen=True):
     """A Ray node that raylite uses, and that the autoscaler therefore does not remove.
 
@@ -39,6 +41,7 @@ class HeldNode(msgspec.Struct, frozen=True):
     warning: str = ""
 
 
+@make_json_encodable
 class NodeReport(msgspec.Struct, frozen=True):
     """The result of `held_nodes`.
 

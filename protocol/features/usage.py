@@ -9,6 +9,7 @@ from typing import Any, Final, Literal
 
 import msgspec
 
+from raylite.protocol.json_encoding import make_json_encodable
 from raylite.protocol.status import StatementTotals
 
 HOUR_SECONDS: Final = 3600
@@ -130,6 +131,7 @@ UsageReader = Callable[[Sequence[UsageQuery]], Awaitable[list[UsageRows]]]
 """Returns the rows of each query."""
 
 
+@make_json_encodable
 class UsageCounts(msgspec.Struct, frozen=True):
     """What a database used in some period.
 
@@ -150,6 +152,7 @@ class UsageCounts(msgspec.Struct, frozen=True):
     query_seconds: float = 0.0
 
 
+@make_json_encodable
 class UsageHour(msgspec.Struct, frozen=True):
     """What a database's primary or replica in one region used in one hour.
 
@@ -168,6 +171,7 @@ class UsageHour(msgspec.Struct, frozen=True):
     size_bytes: int
 
 
+@make_json_encodable
 class StatementUsage(msgspec.Struct, frozen=True):
     """What all executions of one statement used.
 
@@ -191,6 +195,7 @@ class StatementUsage(msgspec.Struct, frozen=True):
     returned: int
 
 
+@make_json_encodable
 class Usage(msgspec.Struct, frozen=True):
     """The usage of one database, returned by `Database.usage`.
 

@@ -7,6 +7,7 @@ from typing import Final
 import msgspec
 
 from raylite.protocol import limits
+from raylite.protocol.json_encoding import make_json_encodable
 
 VECTOR_SCHEMA_OBJECT_PREFIX: Final = "_raylite_vector_"
 """The name prefix of every table, index and trigger that belongs to a vector index."""
@@ -66,6 +67,7 @@ class VectorIndexRequest(msgspec.Struct, frozen=True):
         return VectorIndexRequest(self.table, self.column, self.metric, self.dimensions)
 
 
+@make_json_encodable
 class VectorIndex(msgspec.Struct, frozen=True):
     """A vector index, returned by `Database.create_vector_index` and `Database.vector_indexes`.
 

@@ -9,7 +9,6 @@ from typing import Final, Literal, NamedTuple, cast
 import msgspec
 
 from raylite.client.execution.executors import QueryExecutor
-from raylite.client.execution.json_encoding import make_json_encodable
 from raylite.client.execution.session_order import SessionExecutor
 from raylite.policies.session import FIRST_PRIMARY
 from raylite.protocol import limits
@@ -27,6 +26,7 @@ from raylite.protocol.features.feed import (
     SchemaChangeEntry,
     TableHeaderEntry,
 )
+from raylite.protocol.json_encoding import make_json_encodable
 from raylite.protocol.query import Answer, Mode, Statement, Value
 from raylite.router.query.watch import wait_for_commit
 from raylite.runtime.platform.machine import boottime

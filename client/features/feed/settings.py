@@ -13,10 +13,12 @@ from raylite.client.features.feed.snapshot import read_feed_state
 from raylite.protocol import limits
 from raylite.protocol.errors import ParameterError
 from raylite.protocol.features.feed import ALTER_FEED_SQL, FeedSettings, FeedSettingsChange
+from raylite.protocol.json_encoding import make_json_encodable
 from raylite.protocol.query import Mode, Statement
 from raylite.router.query.write import RevocableWritePermit
 
 
+@make_json_encodable
 class FeedInfo(msgspec.Struct, frozen=True):
     """The settings and state of a database's change feed, returned by `Database.change_feed`.
 

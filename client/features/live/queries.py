@@ -16,7 +16,6 @@ from msgspec.structs import replace
 
 from raylite.client.execution.executors import PrimaryExecutor, QueryExecutor
 from raylite.client.execution.iterators import AsyncioIterator, BlockingIterator, NextItemWaiter
-from raylite.client.execution.json_encoding import make_json_encodable
 from raylite.client.execution.parameters import resolve_timeout_seconds
 from raylite.client.execution.results import Result, TimedQueryResponse, results_from_response
 from raylite.client.execution.session_order import SessionExecutor, new_session_on_same_database
@@ -24,6 +23,7 @@ from raylite.policies.session import ALWAYS_PRIMARY_SESSION_STATE
 from raylite.protocol import limits
 from raylite.protocol.errors import NotAllowed, ParameterError
 from raylite.protocol.features.watch import hash_query_results
+from raylite.protocol.json_encoding import make_json_encodable
 from raylite.protocol.query import LongPollOptions, Statement
 from raylite.router.background import run_read_only_coroutine
 from raylite.router.query.watch import send_long_poll

@@ -9,6 +9,8 @@ import pydantic
 import pytest
 from fastapi import FastAPI
 from fastapi.encoders import jsonable_encoder
+from fastapi.testclient import TestClient
+from pydantic import TypeAdapter
 
 import raylite
 from raylite import dbapi
@@ -95,3 +97,28 @@ def test_iterators_refuse_and_lose_no_item(db, encode):
             with pytest.raises((TypeError, ValueError), match="is an iterator"):
                 encode(iterator)
             assert len(list(iterator)) == count
+
+
+def test_every_public_record_has_a_json_schema():
+    public = [getattr(raylite, name) for name in raylite.__all__ if name != "Config"]
+    records = [one for one in public if isinstance(one, type) and issubclass(one, msgspec.Struct)]
+    assert raylite.Usage in records
+    for record in records:
+        assert [*TypeAdapter(record).json_schema()["properties"]] == [*record.__struct_fields__]
+
+
+@pytest.mark.parametrize("method", ["usage", "info", "span", "set_limits", "verify"])
+def test_fastapi_returns_an_administrative_result(db, method):
+    result = getattr(db, method)()
+    app = FastAPI()
+    app.get("/plain")(lambda: result)
+    app.get("/typed", response_model=type(result))(lambda: result)
+    app.get("/nested", response_model=dict[str, object])(lambda: {"it": result})
+    with TestClient(app) as client:
+        bodies = [
+            client.get("/plain").json(),
+            client.get("/typed").json(),
+            client.get("/nested").json()["it"],
+        ]
+        assert type(result).__name__ in client.get("/openapi.json").json()["components"]["schemas"]
+    assert [msgspec.convert(one, type(result)) for one in bodies] == [result] * 3
