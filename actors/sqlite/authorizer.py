@@ -306,9 +306,10 @@ class Authorizer:
 
     def _check_pragma(self, name: str, value: str | None, database: str | None) -> NotAllowed | None:
         use = ALLOWED_PRAGMAS.get(name)
+        only_reads = use is AllowedPragmaKind.READ_ONLY or value is None
         if (
             use is None
-            or database not in {None, "main"}
+            or (database not in {None, "main"} and (self.applies_d1_rules or not only_reads))
             or (use is AllowedPragmaKind.ONLY_WITHOUT_ARGUMENT and value is not None)
         ):
             pragma = f"PRAGMA {name}" if value is None else f"PRAGMA {name}={value[:40]}"

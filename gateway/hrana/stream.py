@@ -18,6 +18,7 @@ from raylite.client.execution.transactions import TransactionExecutor
 from raylite.gateway.http.leftover_pragmas import SchemaPragmas
 from raylite.gateway.http.ports import TargetDatabase
 from raylite.integrations.dbapi.pragmas import PragmaSettings, build_client_side_result, parse_if_pragma
+from raylite.integrations.dbapi.savepoints import SAVEPOINT_KEYWORDS, Savepoints
 from raylite.policies.session import initial_session_state
 from raylite.protocol import limits
 from raylite.protocol.errors import (
@@ -57,6 +58,7 @@ _CONTROLS: Final = {
     "BEGIN DEFERRED": Control.BEGIN,
     "BEGIN IMMEDIATE": Control.BEGIN,
     "BEGIN EXCLUSIVE": Control.BEGIN,
+    "BEGIN CONCURRENT": Control.BEGIN,  # it queues for the writer, and so never conflicts
     "BEGIN READONLY": Control.BEGIN_READ_ONLY,  # libSQL's addition
     "COMMIT": Control.COMMIT,
     "END": Control.COMMIT,
@@ -184,6 +186,7 @@ class Stream:
         self._commit_error: ConstraintError | None = None
         self._may_write = may_write
         self._pragmas = PragmaSettings()
+        self._savepoints = Savepoints()
         self._schema_pragmas = schema_pragmas
         self._transaction: _PrimaryTransaction | _OptimisticReadTransaction | None = None
         self._stored_sql: dict[int, str] = {}
@@ -265,19 +268,31 @@ class Stream:
     async def execute(self, statement: Statement) -> Executed:
         """Run one statement, which may begin or end a transaction."""
         self._commit_error = None
-        if control := parse_control(statement.sql):
+        if (
+            control := Control.COMMIT
+            if self._savepoints.commits(statement.sql)
+            else parse_control(statement.sql)
+        ):
             await self._control_transaction(control)
             return NO_ROWS
         self._schema_pragmas.record(statement.sql)
         if rows := self._run_pragma(statement.sql, self._pragmas):
             return Executed(rows)
-        answer = await self.run(Mode.RUN, (statement,))
+        if begins := self.is_autocommit and first_word(statement.sql) == "SAVEPOINT":
+            await self._control_transaction(Control.BEGIN)
+        try:
+            answer = await self.run(Mode.RUN, (statement,))
+        except BaseException:
+            if begins:
+                self._roll_back()
+            raise
+        self._savepoints.record(statement.sql, began_transaction=begins)
         return Executed(answer.results[0], answer if answer.cursor else None)
 
     async def describe(self, sql: str) -> Description:
         """Compile a statement without running it."""
         build_validated_statement(Mode.RUN, sql)
-        if parse_control(sql):
+        if parse_control(sql) or first_word(sql) in SAVEPOINT_KEYWORDS:
             return Description()
         if rows := self._run_pragma(sql, copy.copy(self._pragmas)):
             return Description(rows.columns)
@@ -309,6 +324,8 @@ class Stream:
         pragma = parse_if_pragma(sql)
         if pragma is None or pragma[0] == "case_sensitive_like":  # only DB-API emulates it
             return None
+        if pragma.name == "busy_timeout":  # a write waits for as long as a query may take
+            return build_client_side_result("timeout", round(self.session.seconds * 1000))
         return settings.try_run_on_client(pragma, in_transaction=not self.is_autocommit)
 
     async def _control_transaction(self, control: Control) -> None:
@@ -332,16 +349,18 @@ class Stream:
         except ConstraintError as error:
             self._commit_error = error
             raise
-        self._transaction = None
-        self._pragmas.on_transaction_end()
+        self._leave_transaction()
         await transaction.commit()
 
     def _roll_back(self) -> None:
-        transaction = self._transaction
+        if self._transaction is not None:
+            self._transaction.roll_back()
+        self._leave_transaction()
+
+    def _leave_transaction(self) -> None:
         self._transaction = None
+        self._savepoints.clear()
         self._pragmas.on_transaction_end()
-        if transaction is not None:
-            transaction.roll_back()
 
 
 def _merge_named_arguments(statement: Statement, named: dict[str, Value]) -> tuple[Value, ...]:

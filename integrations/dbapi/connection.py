@@ -32,12 +32,12 @@ from raylite.integrations.dbapi.control import (
     check_single_transaction_command,
     leading_sql_words,
     normalize_isolation_level,
-    parse_savepoint_name,
 )
 from raylite.integrations.dbapi.like import rewrite_like_to_glob
 from raylite.integrations.dbapi.parameters import Parameters, to_positional_values
 from raylite.integrations.dbapi.pragmas import PragmaSettings, build_client_side_result, parse_if_pragma
 from raylite.integrations.dbapi.row import RowFactory, row_factory
+from raylite.integrations.dbapi.savepoints import SAVEPOINT_KEYWORDS, Savepoints
 from raylite.integrations.dbapi.seen import Seen
 from raylite.integrations.dbapi.uncommitted import UncommittedWriteTracker
 from raylite.policies.session import FIRST_PRIMARY, initial_session_state
@@ -405,7 +405,7 @@ class Connection:
         self._transaction_lock = threading.RLock()
         self._commit_lock = threading.RLock()
         self._uncommitted = UncommittedWriteTracker()
-        self._savepoints: list[str] = []
+        self._savepoints = Savepoints()
         self._row_factory: RowFactory | None = None
         self._isolation_level = normalize_isolation_level(isolation_level)
         self._autocommit = autocommit
@@ -910,19 +910,13 @@ class Connection:
             self._end_transaction(
                 Transaction.rollback
             ) if first == "ROLLBACK" else self._commit_or_raise_earlier_failure()
-        elif first in ("SAVEPOINT", "RELEASE", "ROLLBACK"):
-            name = parse_savepoint_name(text.sql)
-            names = self._savepoints
-            if first == "RELEASE" and names[:1] == [name] and name not in names[1:]:
-                self._check_deferred_constraints()  # this RELEASE commits, and a failure must keep the savepoint
+        elif first in SAVEPOINT_KEYWORDS:
+            if commits := self._savepoints.commits(text.sql):
+                self._check_deferred_constraints()  # a failure must keep the savepoint
             self._run_statements([text], Mode.RUN, first)
-            if first == "SAVEPOINT" and (begins or self._savepoints):
-                self._savepoints.append(name)
-            elif first == "RELEASE" and name in self._savepoints:
-                while self._savepoints.pop() != name:
-                    pass
-                if not self._savepoints:
-                    self._commit()
+            self._savepoints.record(text.sql, began_transaction=begins)
+            if commits:
+                self._commit()
         else:
             return None
         return build_client_side_result()

@@ -1,4 +1,4 @@
-"""Parses the statements that control transactions and savepoints, which a DB-API connection must track."""
+"""Parses the statements that control transactions, which a DB-API connection must track."""
 
 from __future__ import annotations
 
@@ -17,11 +17,6 @@ _TRANSACTION_CONTROL_PATTERN: Final = re.compile(
     rf"{BLANK_OR_SEMICOLONS_PATTERN}(?:BEGIN(?:{BLANK_OR_SEMICOLONS_PATTERN}(?:DEFERRED|IMMEDIATE|EXCLUSIVE))?|COMMIT|END|ROLLBACK)(?:{BLANK_OR_SEMICOLONS_PATTERN}TRANSACTION)?{BLANK_OR_SEMICOLONS_PATTERN}",
     re.IGNORECASE,
 )
-_SAVEPOINT_PATTERN: Final = re.compile(
-    rf"{BLANK_OR_SEMICOLONS_PATTERN}(?:SAVEPOINT|RELEASE(?:{BLANK_OR_SEMICOLONS_PATTERN}SAVEPOINT\b)?){BLANK_OR_SEMICOLONS_PATTERN}"
-    r"""("(?:[^"]|"")*"|'(?:[^']|'')*'|`[^`]*`|\[[^\]]*\]|\w+)""",
-    re.IGNORECASE,
-)
 
 
 def leading_sql_words(sql: str) -> list[str]:
@@ -37,12 +32,6 @@ def check_single_transaction_command(sql: str, keyword: str) -> None:
         raise errors.ProgrammingError(
             f"unexpected SQL after {keyword}. Nothing was run. Execute {keyword} as a separate statement"
         )
-
-
-def parse_savepoint_name(sql: str) -> str:
-    """Return the name in a SAVEPOINT or RELEASE statement in upper case, or ""."""
-    found = _SAVEPOINT_PATTERN.match(sql)
-    return found[1].strip("\"'`[]").upper() if found else ""
 
 
 def normalize_isolation_level(wanted: object) -> str | None:

@@ -24,9 +24,27 @@ _FIXED_PRAGMA_VALUES: Final[dict[str, Value]] = {
     "cache_size": -2000,
     "temp_store": 0,
     "mmap_size": 0,
+    "journal_size_limit": -1,
+    "cache_spill": 1,
+    "fullfsync": 0,
+    "checkpoint_fullfsync": 0,
+    "soft_heap_limit": 0,
+    "threads": 0,
 }
 """The values of the PRAGMAs that raylite controls. Setting one of them changes nothing."""
-_PRAGMAS_RETURNING_NEW_VALUE: Final = ("journal_mode", "locking_mode", "wal_autocheckpoint", "mmap_size")
+_PRAGMAS_RETURNING_NEW_VALUE: Final = (
+    "journal_mode",
+    "locking_mode",
+    "wal_autocheckpoint",
+    "mmap_size",
+    "journal_size_limit",
+    "soft_heap_limit",
+    "threads",
+)
+_IGNORED_SETTINGS: Final = ("analysis_limit", "auto_vacuum", "automatic_index", "encoding", "page_size")
+"""Setting these changes no result, and is ignored. The server reports their values."""
+_SETTINGS_IGNORED_IF_OFF: Final = ("query_only", "secure_delete")
+"""The server refuses to turn these on, because a program would rely on their effect."""
 _BOOLEAN_PRAGMAS: Final = (
     "recursive_triggers",
     "legacy_alter_table",
@@ -71,6 +89,10 @@ class PragmaSettings:
                 return build_client_side_result(name, int(name in self.changed_pragma_sql_by_name))
             self._record_changed_pragma(name, f"PRAGMA {name} = ON" if is_pragma_value_on(value) else "")
             return None if in_transaction else build_client_side_result()
+        if name == "wal_checkpoint":  # raylite decides when to checkpoint
+            return Rows(("busy", "log", "checkpointed"), [(0, 0, 0)], _EMPTY_STATEMENT_META)
+        if name == "shrink_memory" or (value is not None and _is_ignored(name, value)):
+            return build_client_side_result()
         if name not in _FIXED_PRAGMA_VALUES:
             return None
         return (
@@ -105,6 +127,12 @@ class PragmaSettings:
         changed = {**self.changed_pragma_sql_by_name, name: sql}
         names = sorted(changed, key=lambda one: one != FOREIGN_KEYS_PRAGMA)
         self.changed_pragma_sql_by_name = {one: changed[one] for one in names if changed[one]}
+
+
+def _is_ignored(name: str, value: str) -> bool:
+    return name in _IGNORED_SETTINGS or (
+        name in _SETTINGS_IGNORED_IF_OFF and value.lower() in ("0", "off", "false", "no")
+    )
 
 
 def parse_if_pragma(sql: str) -> Pragma | None:
