@@ -79,6 +79,7 @@ async def hosted(
         hrana = HranaRoutes(databases, authorizer)
         stack.callback(hrana.close)
         app.add_fast_routes(hrana.routes())
+        app.router.routes.extend(hrana.other_routes())
         app.add_api_route("/health", _handle_health_check, include_in_schema=False)
 
         async def ready() -> Response:

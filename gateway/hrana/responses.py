@@ -36,6 +36,11 @@ from raylite.protocol.sql.splitting import split_sql_statements
 
 Json = dict[str, object]
 
+EXTENDED_CODES: Final = "extended-codes"
+"""A last part of the URL that makes `code` SQLite's extended code, as older versions of `@libsql/client` do for a file.
+
+Tools that are built on those versions test for such codes. Newer versions promise the primary code.
+"""
 _ENCODER: Final = msgspec.json.Encoder()
 _UNICODE_LINE_BREAKS: Final = {one.encode(): b"\\u%04x" % ord(one) for one in "\x85\u2028\u2029"}
 """JSON permits these in strings, but some drivers would split a cursor's line there."""
@@ -50,6 +55,13 @@ def encode_error(error: Error, bookmark: str = "") -> Json:
         return {"message": details.arguments[0], "code": code, "extended_code": extended, "raylite": details}
     code = re.sub(r"(?<=[a-z])(?=[A-Z])", "_", details.name).upper()
     return {"message": str(details.to_error()), "code": code, "raylite": details}
+
+
+def _encode_step_error(error: Error, access: Access) -> Json:
+    encoded = encode_error(error)
+    if EXTENDED_CODES in access.request.path_params["option"]:
+        encoded["code"] = encoded.get("extended_code", encoded["code"])
+    return encoded
 
 
 def encode_rows(_: Rows, rows: RowBatch) -> list[list[TypedValue]]:
@@ -76,7 +88,9 @@ class Pipeline:
                 self._stream.before_request(request, requests)
                 results.append({"type": "ok", "response": await self._respond(request)})
             except Error as error:
-                results.append({"type": "error", "error": self._encode(encode_error(error))})
+                results.append(
+                    {"type": "error", "error": self._encode(_encode_step_error(error, self._access))}
+                )
         return results
 
     async def _respond(self, request: m.StreamRequest) -> Json:
@@ -116,7 +130,7 @@ class Pipeline:
         ) as outcomes:
             async for index, outcome in outcomes:
                 if isinstance(outcome, Error):
-                    errors[index] = self._encode(encode_error(outcome))
+                    errors[index] = self._encode(_encode_step_error(outcome, self._access))
                     continue
                 try:
                     encoded = await self._encode_results([one.rows for one in outcome.values()])
@@ -195,7 +209,7 @@ async def stream_cursor(stream: Stream, steps: Sequence[m.Step], access: Access)
             async for index, outcome in outcomes:
                 if isinstance(outcome, Error):
                     yield encode_lines(
-                        [{"type": "step_error", "step": index, "error": encode_error(outcome)}]
+                        [{"type": "step_error", "step": index, "error": _encode_step_error(outcome, access)}]
                     )
                     continue
                 try:

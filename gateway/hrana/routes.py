@@ -1,4 +1,4 @@
-"""The HTTP routes of Hrana 2 and 3."""
+"""The HTTP routes of Hrana 1, 2 and 3."""
 
 from __future__ import annotations
 
@@ -8,13 +8,21 @@ from typing import Annotated, Final, TypeVar
 import msgspec
 from starlette.requests import Request
 from starlette.responses import Response
-from starlette.routing import Route
+from starlette.routing import BaseRoute, Route, WebSocketRoute
 from starlette.types import Receive, Scope, Send
 
 from raylite.gateway.hrana.batons import OpenStream, StreamExpired, StreamTable
 from raylite.gateway.hrana.forwarding import Forwarder
-from raylite.gateway.hrana.responses import Json, Pipeline, encode_error, encode_lines, stream_cursor
+from raylite.gateway.hrana.responses import (
+    EXTENDED_CODES,
+    Json,
+    Pipeline,
+    encode_error,
+    encode_lines,
+    stream_cursor,
+)
 from raylite.gateway.hrana.stream import Stream
+from raylite.gateway.hrana.wrong_urls import ask_for_http, ask_for_slash, refuse_websocket
 from raylite.gateway.http.access import Access, Rules
 from raylite.gateway.http.leftover_pragmas import LeftoverPragmas, Owner, SchemaPragmas
 from raylite.gateway.http.ports import Authorizer, DatabaseFinder, TargetDatabase
@@ -34,7 +42,7 @@ from raylite.protocol import limits
 from raylite.protocol.errors import Error, Unauthorized
 from raylite.protocol.hrana.errors import REJECTED_CODE
 from raylite.protocol.hrana.extension import Cancel, ExtensionRequest, Open, RunQuery, Transfer
-from raylite.protocol.hrana.messages import Batch, Close, StreamRequest
+from raylite.protocol.hrana.messages import Batch, Close, Execute, RunBatch, StreamRequest
 from raylite.protocol.hrana.values import json_decoder
 from raylite.protocol.query import Failure, error_from_failure
 
@@ -62,6 +70,11 @@ class _CursorBody(msgspec.Struct):
 
 _PIPELINE_DECODER: Final = json_decoder(_PipelineBody)
 _CURSOR_DECODER: Final = json_decoder(_CursorBody)
+_EXECUTE_DECODER: Final = json_decoder(Execute)
+_BATCH_DECODER: Final = json_decoder(RunBatch)
+_POST_PATHS: Final = ("v3/pipeline", "v2/pipeline", "v3/cursor", "v1/execute", "v1/batch")
+_PREFIX: Final = "/db/{database}/{option:path}"
+"""Some drivers need a slash at the end of the URL, and others add a second one to it. `option` takes that one too."""
 _CURSOR_HEADERS: Final = [(b"content-type", b"application/x-ndjson"), (b"x-accel-buffering", b"no")]
 _CLOSED: Final[Json] = {"type": "ok", "response": {"type": "close"}}
 
@@ -76,14 +89,16 @@ class HranaRoutes:
         self._leftover_pragmas = LeftoverPragmas()
 
     def routes(self) -> list[Route]:
-        """Return the routes, the busiest first."""
-        posts = ("v3/pipeline", "v2/pipeline", "v3/cursor")
+        """Return the routes that run SQL, the busiest first."""
+        return [Route(_PREFIX + path, self, methods=["POST"]) for path in _POST_PATHS]
+
+    def other_routes(self) -> list[BaseRoute]:
+        """Return the routes that need no token."""
         return [
-            *(Route(f"/db/{{database}}/{path}", self, methods=["POST"]) for path in posts),
-            *(Route(f"/db/{{database}}/{version}", _confirm_version) for version in ("v2", "v3")),
-            # Some drivers need a slash at the end of the URL, and others add a second one to it.
-            *(Route(f"/db/{{database}}//{path}", self, methods=["POST"]) for path in posts),
-            *(Route(f"/db/{path}", _ask_for_slash, methods=["POST"]) for path in posts),
+            *(Route(_PREFIX + version, _confirm_version) for version in ("v2", "v3")),
+            *(Route(f"/db/{path}", ask_for_slash, methods=["POST"]) for path in _POST_PATHS),
+            *(Route(path, ask_for_http) for path in ("/db/{database}", "/db/{database}/")),
+            WebSocketRoute("/{path:path}", refuse_websocket),
         ]
 
     def close(self) -> None:
@@ -91,14 +106,22 @@ class HranaRoutes:
         self._streams.close()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Handle a pipeline or a cursor."""
+        """Handle a pipeline, a cursor, or a request of Hrana 1."""
         request = Request(scope, receive)
         try:
             access, target = await self._authorize(request)
-            if scope["path"].endswith("/cursor"):
-                await self._send_cursor(access, target, await _read(access, _CURSOR_DECODER), send)
-                return
-            response = await self._run_pipeline(access, target, await _read(access, _PIPELINE_DECODER))
+            match scope["path"].rpartition("/")[2]:
+                case "pipeline":
+                    response = await self._run_pipeline(
+                        access, target, await _read(access, _PIPELINE_DECODER)
+                    )
+                case "execute":
+                    response = await self._run_alone(access, target, await _read(access, _EXECUTE_DECODER))
+                case "batch":
+                    response = await self._run_alone(access, target, await _read(access, _BATCH_DECODER))
+                case _:
+                    await self._send_cursor(access, target, await _read(access, _CURSOR_DECODER), send)
+                    return
         except RejectedRequest as error:
             code = "STREAM_EXPIRED" if isinstance(error, StreamExpired) else REJECTED_CODE
             response = JsonResponse({"message": error.error_message, "code": code}, error.http_status)
@@ -107,6 +130,8 @@ class HranaRoutes:
         await response(scope, receive, send)
 
     async def _authorize(self, request: Request) -> tuple[Access, TargetDatabase]:
+        if request.path_params["option"] not in ("", "/", f"{EXTENDED_CODES}/", f"{EXTENDED_CODES}//"):
+            raise RejectedRequest(404, f"the URL must end with /db/NAME/ or /db/NAME/{EXTENDED_CODES}/")
         access = Access(
             request, self._authorizer, normalize_database_name_or_id(request.path_params["database"])
         )
@@ -140,11 +165,23 @@ class HranaRoutes:
         async with self._streams.use(entry):
             results = await cancel_on_disconnect(access.request, Pipeline(entry.stream, access).run(requests))
         baton = None if entry.stream.is_closed else entry.baton
-        session = entry.stream.session
-        response = JsonResponse({"baton": baton, "base_url": None, "results": results})
-        if bookmark := FIRST_PRIMARY if session.doubts else session.bookmark:
-            response.headers[BOOKMARK_HEADER] = bookmark
-        return response
+        return _with_bookmark(
+            JsonResponse({"baton": baton, "base_url": None, "results": results}), entry.stream
+        )
+
+    async def _run_alone(
+        self, access: Access, target: TargetDatabase, request: Execute | RunBatch
+    ) -> Response:
+        """Run a request of Hrana 1, which has a stream to itself."""
+        entry = self._open_stream(access, target, None)
+        async with self._streams.use(entry):
+            running = Pipeline(entry.stream, access).run([request, Close()])
+            result, _ = await cancel_on_disconnect(access.request, running)
+        # No status is 5xx, because a proxy might then repeat a write.
+        response = (
+            JsonResponse(result["error"], 400) if "error" in result else JsonResponse(result["response"])
+        )
+        return _with_bookmark(response, entry.stream)
 
     async def _send_cursor(
         self, access: Access, target: TargetDatabase, body: _CursorBody, send: Send
@@ -164,6 +201,12 @@ class HranaRoutes:
             with suppress(RejectedRequest):
                 await cancel_on_disconnect(access.request, send_entries())
         await send({"type": "http.response.body"})
+
+
+def _with_bookmark(response: Response, stream: Stream) -> Response:
+    if bookmark := FIRST_PRIMARY if stream.session.doubts else stream.session.bookmark:
+        response.headers[BOOKMARK_HEADER] = bookmark
+    return response
 
 
 async def _forward(access: Access, target: TargetDatabase, message: ExtensionRequest) -> Json:
@@ -201,8 +244,3 @@ async def _read(access: Access, decoder: msgspec.json.Decoder[BodyT]) -> BodyT:
 
 async def _confirm_version(_: Request) -> Response:
     return Response()
-
-
-async def _ask_for_slash(_: Request) -> Response:
-    message = "the driver has dropped the database's name. End the URL with a slash, as in /db/NAME/"
-    return JsonResponse({"message": message, "code": REJECTED_CODE}, 404)
