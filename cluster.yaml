@@ -17,7 +17,7 @@
 #
 # WARNING: after the first `ray up`, do not change the SSH key, or the `node_config` of the head or a storage node. Ray
 # would replace those nodes, running or stopped, with nodes that have empty disks. The head's `node_config` is shared by
-# all of them. To change an instance type or a disk size, see "Replacing nodes on AWS" in docs/reference/nodes.md.
+# all of them. To change an instance type or a disk size, see "Replacing nodes on AWS" in docs/operations/nodes.md.
 #
 # Versions: every node needs the same version of Ray, and of Python down to the patch number. constraints.txt pins the
 # packages, also for nodes that start months later. The image fixes Python, so use one Ubuntu release for all nodes.

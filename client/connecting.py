@@ -51,7 +51,7 @@ def connect(
             other databases. `"auto"` follows the system's `placement` setting. An existing database is not changed.
         token: The API token for a URL. The default is the environment variable `RAYLITE_TOKEN`.
         durability: `"region"` or `"multi-region"` for a new database. The default is the system's setting.
-        allowed_regions: The only regions that may [store](../reference/data-location.md) a new database.
+        allowed_regions: The only regions that may [store](../operations/regions.md) a new database.
         jurisdiction: The name of a jurisdiction, whose regions are then the allowed ones.
 
     Returns:

@@ -31,7 +31,7 @@
 #
 # Head node: it keeps Ray's state in RocksDB on its volume. Ray calls that storage alpha. The workers serve for a day
 # without the head, and the cluster continues when its pod returns. If the head's volume or zone may be lost, replace
-# the two RAY_gcs_storage variables with `gcsFaultToleranceOptions` and a Redis server. See docs/operations/nodes.md.
+# the two RAY_gcs_storage variables with `gcsFaultToleranceOptions` and a Redis server. See docs/operations/head-node.md.
 #
 # Autoscaling: raylite runs only on the groups with the label raylite.io/storage, so further groups can scale down.
 

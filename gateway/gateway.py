@@ -1,4 +1,4 @@
-"""The gateway actor, which runs uvicorn and the HTTP API on its own event loop (docs/guides/http-api.md)."""
+"""The gateway actor, which runs uvicorn and the HTTP API on its own event loop (docs/operations/gateways.md)."""
 
 from __future__ import annotations
 

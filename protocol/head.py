@@ -1,4 +1,4 @@
-"""How well a cluster survives the loss of Ray's head node (docs/operations/nodes.md)."""
+"""How well a cluster survives the loss of Ray's head node (docs/operations/head-node.md)."""
 
 from __future__ import annotations
 

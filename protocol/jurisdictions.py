@@ -1,4 +1,4 @@
-"""Jurisdictions: named sets of regions, each with its own cold storage (docs/reference/data-location.md).
+"""Jurisdictions: named sets of regions, each with its own cold storage (docs/operations/regions.md).
 
 A database's id says which jurisdiction stores its archive. Followers, tombstones and unfinished forks know only an id,
 and must never fall back to the system's own cold storage.

@@ -343,7 +343,7 @@ HTTP_CLIENT_EXPORTS = 1
 HTTP_SPOOL_BYTES = 20 << 30
 """Disk space for one gateway's import and export files. A client that uses half can start no new transfer."""
 HTTP_UPLOAD_BYTES = 5 << 30
-"""Maximum size of a file imported over HTTP, as in D1."""
+"""Maximum size of a file imported on D1's routes."""
 HTTP_POLL_SECONDS = 60.0
 """Time without a poll after which the gateway aborts an unfinished export."""
 HTTP_FILE_SECONDS = 3600.0
@@ -375,13 +375,13 @@ URL_CLIENT_QUERIES = 64
 URL_KEEPALIVE_SECONDS = 4.0
 """Time for which a Python client reuses an idle HTTP connection. Gateways before 0.4 close it after 5 s."""
 D1_SQL_BYTES = 100_000
-"""Maximum length of one statement sent over HTTP, as in D1."""
+"""Maximum length of one statement on D1's routes."""
 D1_RESULT_BYTES = 32 << 20
-"""Maximum size of the results of one HTTP request."""
+"""Maximum size of the results of one request on D1's routes."""
 D1_VALUE_BYTES = 2_000_000
-"""Maximum size of one value bound over HTTP, as in D1."""
+"""Maximum size of one bound value on D1's routes."""
 D1_REQUEST_SECONDS = 30.0
-"""Maximum duration of one HTTP query or batch, as in D1."""
+"""Maximum duration of one query or batch on D1's routes."""
 TOKENS = 10_000
 """Maximum number of API tokens."""
 TOKENS_SECONDS = 2.0

@@ -49,7 +49,7 @@ class Mode(enum.StrEnum):
 
 
 class Dialect(enum.StrEnum):
-    """The SQL rules that apply: raylite's or Cloudflare D1's (docs/reference/d1.md)."""
+    """The SQL rules that apply: raylite's or Cloudflare D1's (docs/guides/d1.md)."""
 
     RAYLITE = "raylite"
     D1 = "d1"

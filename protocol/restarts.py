@@ -1,4 +1,4 @@
-"""Why an actor was restarted (docs/reference/monitoring.md)."""
+"""Why an actor was restarted (docs/operations/monitoring.md)."""
 
 from __future__ import annotations
 

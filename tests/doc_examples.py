@@ -20,8 +20,6 @@ _BLOCK = re.compile(r"^```(\w*)\n(.*?)^```\n(?:\n```text\n(.*?)^```\n)?", re.MUL
 GUIDES = sorted(ROOT.glob("docs/guides/*.md"))
 MANUAL = [ROOT / "README.md"]
 MANUAL += sorted(page for page in ROOT.glob("docs/**/*.md") if page.parent.name != "internals")
-CONTINUED_IN_THE_REFERENCE = {"live-queries": "changes", "vector-search": "vector-search"}
-"""The reference pages whose examples use the names that a guide defines."""
 COMMAND_SECONDS = 200
 
 

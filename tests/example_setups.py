@@ -17,13 +17,11 @@ import textwrap
 from typing import NamedTuple
 
 from tests.doc_examples import (
-    CONTINUED_IN_THE_REFERENCE,
     GUIDES,
     MANUAL,
     ROOT,
     Example,
     examples,
-    needs_ray,
     runs_locally,
 )
 from tests.services.test_docstring_examples import EXAMPLE, NEED_RAY
@@ -52,6 +50,7 @@ CANNOT_RUN = {
         "It needs npm packages. tests/compat/clients runs that client."
     ),
     "const source = new EventSource(`${url}/changes?after=now`, {": "It needs npm packages.",
+    "# env.py": "It needs an Alembic project. tests/services/gateway/by_url/test_alembic_tenants.py runs it in one.",
     "spec:": "It needs Kubernetes.",
     '{"mcpServers": {"shop": {"command": "raylite", "args": ["mcp", "--url", "http://127.0.0.1:8787/db/shop"],': (
         "It configures an agent's host program. The examples of `raylite mcp` run the same command."
@@ -65,12 +64,9 @@ HAVE_THEIR_OWN_TEST = {
     "docs/operations/upgrades.md": "tests/cluster/test_upgrade.py",
     "docs/reference/python.md": "tests/services/test_docstring_examples.py",
     **{
-        f"docs/{page}.md": "tests/services/test_guide_examples.py"
-        for page in (
-            *(f"guides/{guide.stem}" for guide in GUIDES if runs_locally(guide)),
-            *(f"reference/{name}" for name in CONTINUED_IN_THE_REFERENCE.values()),
-        )
-        if not needs_ray(f"docs/{page}.md")
+        f"docs/guides/{guide.name}": "tests/services/test_guide_examples.py"
+        for guide in GUIDES
+        if runs_locally(guide)
     },
 }
 
@@ -156,6 +152,7 @@ AGENT = Setup(
     interrupt=True,
 )
 SHELL = Setup(stdin="SELECT * FROM orders;\n", prints="grace")
+READ_TOKEN = "RAYLITE_TOKEN=$(raylite token create page-reader --scope read --json | jq -r .token)"
 START_SERVE = (
     "import os, raylite, ray.serve\nraylite.init()\n"
     "ray.serve.start(http_options={'host': '127.0.0.1', 'port': int(os.environ['SPARE_PORT'])})"
@@ -296,22 +293,17 @@ SETUPS = {
         )
     },
     "docs/tutorial.md": {"export": Setup(then="head -c 15 shop.db | grep -q 'SQLite format 3'")},
-    "docs/operations/deploy.md": {"import raylite": Setup(f"run_shell({UP!r})", then="raylite.shutdown()")},
-    "docs/operations/monitoring.md": {"--follow": Setup(prints="shop", interrupt=True)},
-    "docs/operations/nodes.md": {
-        "--labels": Setup(f"{NEW_HEAD} --labels=raylite.io/storage=true"),
-        "drain 10.0.3.17$": Setup(UP_ON_NODES, prints="drained"),
-    },
+    "docs/operations/nodes.md": {"--labels": Setup(NEW_HEAD)},
+    "docs/operations/head-node.md": {"--address": Setup(NEW_HEAD)},
+    "docs/operations/draining.md": {"drain 10.0.3.17$": Setup(TWO_NODES, prints="drained")},
     "docs/operations/recovery.md": {
-        "raylite backup": Setup(FILL, prints="shop"),
+        "raylite backup": Setup(f"{UP}; {FILL}", prints="shop"),
         "raylite restore": Setup(START_OVER, then=has_orders()),
     },
-    "docs/operations/security.md": {
+    "docs/operations/cold-storage.md": {
         "new-key": Setup("mkdir raylite"),
-        "--cold": Setup(START_OVER, then=has_object("bucket")),
-    },
-    "docs/reference/cold-storage.md": {
-        "region=": Setup(then=has_object("eu-backups")),
+        "encrypted": Setup(START_OVER, then=has_object("bucket")),
+        "region=": Setup(FILL, then=has_object("eu-backups")),
         "profile=": Setup(
             r"printf '[minio]\naws_access_key_id=test\naws_secret_access_key=test\n' > credentials; "
             "AWS_SHARED_CREDENTIALS_FILE=$PWD/credentials",
@@ -319,34 +311,37 @@ SETUPS = {
             then=has_object("backups"),
         ),
     },
-    "docs/reference/d1.md": {"raylite import": Setup(f'echo "{ORDERS};" > shop.sql', then=has_orders())},
-    "docs/reference/data-location.md": {"backup": Setup(then=has_object("eu-backups"))},
-    "docs/reference/gateway.md": {
-        "/watch": Setup("TOKEN=$RAYLITE_TOKEN", prints="event: result\n(.*\n)*.*grace", interrupt=True),
+    "docs/guides/d1.md": {"raylite import": Setup(f'echo "{ORDERS};" > shop.sql', then=has_orders())},
+    "docs/operations/regions.md": {
+        "import raylite": Setup(f"run_shell({UP!r})", then="raylite.shutdown()"),
+        "raylite up": Setup("raylite down"),
+        "backup": Setup(then=has_object("eu-backups")),
+    },
+    "docs/guides/http-api.md": {
+        "/watch": Setup(NEW_ORDER, prints="event: result\n(.*\n)*.*linus", interrupt=True),
         "^curl.*/changes": Setup(
             "raylite tail shop --table orders --enable --no-follow",
             then=NEW_ORDER,
             prints="linus",
             interrupt=True,
         ),
-        "serve.ingress": Setup(
-            START_SERVE,
-            then="url = f'http://127.0.0.1:{os.environ[\"SPARE_PORT\"]}/db/shop'\n"
-            "assert raylite.connect(url).execute('SELECT min(qty) FROM orders').rows == [(3,)]\nserve.shutdown()",
-        ),
     },
-    "docs/reference/migrations.md": {"list": Setup(MIGRATION, prints="0001")},
-    "docs/reference/monitoring.md": {
+    "docs/guides/migrations.md": {
+        "create": Setup("raylite create template"),
+        "list": Setup("raylite create tenant-a", prints="0001"),
+        "--parallel": Setup(then=sql("SELECT * FROM invoices", "tenant-a")),
+    },
+    "docs/operations/monitoring.md": {
+        "--follow": Setup(f"{UP}; {FILL}", prints="shop", interrupt=True),
         "--tracing": Setup(
             "mkdir my_package; echo 'def setup(): open(\"'$PWD'/traced\", \"w\")' > my_package/tracing.py; "
-            f"PYTHONPATH=$PWD; {RAY_TOKEN}"
+            f"PYTHONPATH=$PWD; {START_OVER}; {RAY_TOKEN}"
         ),
         "raylite up": Setup(then="[ -e traced ]"),
     },
-    "docs/reference/ray.md": {
-        "RAY_AUTH_TOKEN": Setup(
-            "raylite up --placement shared --json > up.json", {"=TOKEN": "=$(jq -r .token up.json)"}
-        ),
+    "docs/guides/ray.md": {
+        "def add_order": Setup('run_shell("raylite up --placement shared --json > up.json")'),
+        "RAY_AUTH_TOKEN": Setup(replace={"=TOKEN": "=$(jq -r .token up.json)"}),
         "ray job submit": Setup(
             """echo 'import raylite; raylite.connect("jobs", create=True)' > job.py""",
             {"http://127.0.0.1:PORT": "$(jq -r .dashboard up.json)"},
@@ -356,11 +351,18 @@ SETUPS = {
             START_SERVE,
             then="import time\nqueue, deadline = instantiate_adapter_from_config(config), time.monotonic() + 100\n"
             "while queue.get_task_status_sync(task.id).status != 'SUCCESS':\n"
-            "    assert time.monotonic() < deadline\n    time.sleep(0.2)\nserve.shutdown()",
+            "    assert time.monotonic() < deadline\n    time.sleep(0.2)",
+        ),
+        "serve.ingress": Setup(
+            f"run_shell({READ_TOKEN!r})",
+            then="url = f'http://127.0.0.1:{os.environ[\"SPARE_PORT\"]}/db/shop'\n"
+            "assert raylite.connect(url).execute('SELECT min(qty) FROM orders').rows == [(3,)]\nserve.shutdown()",
         ),
     },
-    "docs/reference/shell.md": {"report": Setup(REPORT, prints="grace")},
-    "docs/reference/usage.md": {"viewer": Setup(prints='"d1AnalyticsAdaptiveGroups"')},
+    "docs/guides/shell.md": {"report": Setup(REPORT, prints="ada")},
+    "docs/guides/usage.md": {
+        "viewer": Setup(f"raylite create shop; {READ_TOKEN}", prints='"d1AnalyticsAdaptiveGroups"')
+    },
 }
 """For each source, a regular expression that finds exactly one of its examples, and what that example needs."""
 

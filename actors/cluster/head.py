@@ -1,4 +1,4 @@
-"""Makes requests to Ray's head node without blocking an event loop (docs/operations/nodes.md).
+"""Makes requests to Ray's head node without blocking an event loop (docs/operations/head-node.md).
 
 While the head is down, Ray blocks a request until the head returns, and nothing can cancel the thread that waits.
 A process therefore stops making new requests once it has found the head down.

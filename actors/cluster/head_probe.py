@@ -17,7 +17,7 @@ _HTTP2_GREETING: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes(3) + _SETTI
 """What a gRPC client sends first. The server responds with its own settings, and needs no token for that."""
 _ADVICE: Final = (
     "Check the address, and that Ray's head node is running. Commands need the head, but databases on other nodes may "
-    "still be serving: ask a gateway for /ready, or run `raylite logs` on a node. See docs/reference/head-node.md."
+    "still be serving: ask a gateway for /ready, or run `raylite logs` on a node. See docs/operations/head-node.md."
 )
 
 

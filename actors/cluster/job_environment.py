@@ -1,4 +1,4 @@
-"""Chooses the `runtime_env` of raylite's actors, which outlive the Ray job that starts them (docs/reference/ray.md).
+"""Chooses the `runtime_env` of raylite's actors, which outlive the Ray job that starts them (docs/guides/ray.md).
 
 Ray merges the job's `runtime_env` into each actor's own. An actor can replace a field but cannot remove one, so an
 empty package replaces the job's files. Environment variables stay, and may hold cold storage's credentials.

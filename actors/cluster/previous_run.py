@@ -48,7 +48,7 @@ def check_data_was_found(disks: Collection[DirectoryContents]) -> None:
             "the Ray cluster",
             "raylite has run in this cluster, but no live node has its data",
             "Start the storage nodes, then try again. If their disks are lost, run `raylite recover`. "
-            "To create an empty system, first clear the head's state (docs/reference/head-node.md).",
+            "To create an empty system, first clear the head's state (docs/operations/head-node.md).",
         )
 
 

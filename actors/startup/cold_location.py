@@ -41,7 +41,7 @@ def claim_cold_storage(
         raise NotAllowed(
             f"starting a copied data directory with the original's cold storage ({address})",
             "Copy the cold storage too, and pass the new path or URL with --cold. Pass the original's cold storage "
-            "only if the original system will never run again. See docs/operations/recovery.md.",
+            "only if the original system will never run again. See docs/operations/cold-storage.md.",
         )
     if jurisdictions != NO_JURISDICTIONS and not given and directory.was_copied_since_last_start:
         raise NotAllowed(

@@ -18,7 +18,7 @@ def cold() -> None:
     """Copy, encrypt or rekey cold storage and backups.
 
     raylite encrypts new cold storage if RAYLITE_COLD_KEY holds a key, or RAYLITE_COLD_KEY_FILE names a file with one.
-    See docs/reference/cold-storage.md.
+    See docs/operations/cold-storage.md.
     """
 
 

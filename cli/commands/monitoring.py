@@ -246,7 +246,7 @@ def insights(name: str, sort_by: str, count: int, data_dir: Path | None, as_json
     scan from the query plan. The output suggests an index only if SQLite would use that index.
 
     The statistics cover the stored usage of the last 31 days. For a database in a jurisdiction, a statement can appear
-    as a label. See docs/reference/usage.md.
+    as a label. See docs/guides/usage.md.
     """
     from raylite.cli.status import reports
     from raylite.client.monitoring.insights import fetch_query_insights

@@ -280,7 +280,7 @@ def import_file_command(
 
     The rows of a CSV, JSON, Parquet or Excel file are appended to one table, and the columns are matched by name. That
     needs raylite's `files` extra. Standard error shows what raylite assumed about the file.
-    See docs/reference/files.md.
+    See docs/guides/import-export.md.
     """
     from raylite.cli.connecting import connect_to_target
     from raylite.cli.printing.progress import transfer_progress_bar

@@ -624,7 +624,7 @@ class Database(DatabaseOrSession):
         """Load a file, a data frame or Arrow data into a table in one transaction. If any row fails, nothing is loaded.
 
         The table is created if it does not exist. Otherwise the rows are appended, and columns are matched by name.
-        This method needs raylite's `files` extra. See docs/reference/files.md for how values are converted.
+        This method needs raylite's `files` extra. See docs/guides/import-export.md for how values are converted.
 
         Args:
             table: The table's name.
@@ -728,7 +728,7 @@ class Database(DatabaseOrSession):
     ) -> DatabaseLimits:
         """Limit the database's size, make it read-only, or protect it. An omitted argument keeps its value.
 
-        The limits apply to every client. See [Usage and tenant limits](usage.md#limits).
+        The limits apply to every client. See [Usage and limits](../guides/usage.md#limits).
 
         Args:
             max_bytes: The size beyond which writes fail, or None for no limit. A full database still reads and deletes.
@@ -754,7 +754,8 @@ class Database(DatabaseOrSession):
     def usage(self, since: Moment | None = None, until: Moment | None = None) -> Usage:
         """Return what the database has used, by hour, region and role. A hibernating database is not woken.
 
-        The result covers every client, and each hour that overlaps the period. See [Usage and tenant limits](usage.md).
+        The result covers every client, and each hour that overlaps the period.
+        See [Usage and limits](../guides/usage.md).
 
         Args:
             since: The start of the period: a datetime, a Unix timestamp, or text such as `7 days ago`. By default, the
@@ -780,7 +781,7 @@ class Database(DatabaseOrSession):
         """Move the primary to another region, together with the followers if the durability is `"region"`.
 
         raylite copies first and then switches. Queries wait during the switch, and sessions and bookmarks stay valid.
-        The call returns when the move is finished. See [Data location](../reference/data-location.md).
+        The call returns when the move is finished. See [Data location](../operations/regions.md).
 
         Args:
             region: A region that has a node.

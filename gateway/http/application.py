@@ -1,6 +1,6 @@
 """The ASGI application that serves Cloudflare D1's protocols.
 
-Any server can mount it (docs/reference/d1.md).
+Any server can mount it (docs/guides/d1.md).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The budget of a gateway: everything that its clients share, and each client's part of it (docs/reference/gateway.md).
+"""The budget of a gateway: what its clients share, and each client's part of it (docs/operations/gateways.md).
 
 Work for a request takes its memory and slots from the pools here, and calls `Client.pause` between steps.
 """

@@ -1,4 +1,4 @@
-"""yoyo-migrations' backend for `raylite:///NAME` (docs/guides/python-tools.md)."""
+"""yoyo-migrations' backend for `raylite:///NAME` (docs/guides/migrations.md)."""
 
 # yoyo has no types.
 # pyright: basic

@@ -1,4 +1,4 @@
-"""Split the result of one query into parts that tasks read in parallel at one bookmark (docs/reference/ray.md).
+"""Split the result of one query into parts that tasks read in parallel at one bookmark (docs/guides/ray.md).
 
 The partition column is the named one, or else the first whose values are all numbers or NULL. The interval from its
 minimum to its maximum is divided into ranges of equal width. Rows with NULL belong to the first range. The ranges are

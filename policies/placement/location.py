@@ -1,4 +1,4 @@
-"""Decides in which regions a database is stored, and what its followers survive (docs/reference/data-location.md)."""
+"""Decides in which regions a database is stored, and what its followers survive (docs/operations/regions.md)."""
 
 from __future__ import annotations
 

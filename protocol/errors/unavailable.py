@@ -229,6 +229,8 @@ class StorageFull(Unavailable):
 class Unauthorized(Unavailable):
     """A gateway rejected the API token, or two raylite processes have different cluster tokens.
 
+    Unlike after other `Unavailable` errors, a retry does not help. Use another token.
+
     Attributes:
         what: The process or actor with which authentication failed.
         reason: Why a gateway denied access, or "" if the cluster tokens differ.

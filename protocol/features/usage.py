@@ -177,7 +177,7 @@ class StatementUsage(msgspec.Struct, frozen=True):
 
     Attributes:
         sql: The statement, with `?` for each literal. For a database in a jurisdiction, it can be
-            [a label](../reference/usage.md#sql-text-in-a-jurisdiction) instead.
+            [a label](../guides/usage.md#sql-text-in-a-jurisdiction) instead.
         runs: The number of executions.
         ms: Their total time in SQLite.
         slowest_ms: The time of the slowest execution.

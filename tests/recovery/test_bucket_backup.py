@@ -56,13 +56,15 @@ def test_backup_to_a_bucket_and_restore(servers, is_encrypted, tmp_path, monkeyp
     if is_encrypted:
         monkeypatch.setenv("RAYLITE_COLD_KEY_FILE", str(key))
     elsewhere = f"&endpoint={abroad.endpoint}&profile=eu"
-    *_, jurisdiction = manual("reference/data-location.md", "up --jurisdiction")
-    *eu_backup, eu_location = manual("reference/data-location.md", "backup")
+    *_, jurisdiction = manual("operations/regions.md", "up --jurisdiction")
+    *eu_backup, eu_location = manual("operations/regions.md", "backup")
     restore = manual("operations/recovery.md", "restore")
 
     monkeypatch.setenv("RAYLITE_DATA", str(tmp_path / "original"))
     try:
-        raylite(*manual("operations/recovery.md", "up --cold"), "--jurisdiction", jurisdiction + elsewhere)
+        raylite(
+            *manual("operations/cold-storage.md", "up --cold"), "--jurisdiction", jurisdiction + elsewhere
+        )
         raylite("create", "patients", "--jurisdiction", "eu")
         for name in ("shop", "patients"):
             raylite("execute", name, "--command", f"CREATE TABLE t AS SELECT '{MARKER}' AS v")

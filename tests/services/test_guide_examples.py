@@ -6,7 +6,7 @@ tests/cluster/test_examples.py runs the guides that have commands or Ray tasks.
 import sys
 
 import pytest
-from tests.doc_examples import CONTINUED_IN_THE_REFERENCE, GUIDES, examples, program, run, runs_locally
+from tests.doc_examples import GUIDES, examples, program, run, runs_locally
 
 WITHOUT_RAY = [page.stem for page in GUIDES if runs_locally(page)]
 
@@ -28,15 +28,8 @@ with TestClient(logged_in) as client:
     assert query("mine", "SELECT count(*) AS n FROM orders").json()["result"][0]["results"] == [{"n": 2}]
     assert query("tenant-globex", "SELECT 1").status_code == 401
 """
-NAMES_FOR_FRAGMENTS = """
-import raylite
-
-raylite.local()
-statement = raylite.connect("shop", create=True).prepare("SELECT 1")
-
-def show(result):
-    print(result.rows)
-    raise SystemExit
+FOLLOW_A_QUERY = """
+follow(db.prepare("SELECT 1"), lambda result: __import__("sys").exit(result.rows != [(1,)]))
 """
 USE_THE_DJANGO_SETTING = """
 from django import conf, db
@@ -50,24 +43,16 @@ def python_examples(page):
     return [one for one in examples(f"docs/{page}.md") if one.language == "python"]
 
 
-@pytest.mark.parametrize("guide", [*WITHOUT_RAY, "import-export", "tenants"])
+@pytest.mark.parametrize("guide", [*WITHOUT_RAY, "import-export", "usage"])
 def test_guide_examples_print_what_the_guide_shows(guide, tmp_path):
     found = python_examples(f"guides/{guide}")
-    if guide in CONTINUED_IN_THE_REFERENCE:
-        found += python_examples(f"reference/{CONTINUED_IN_THE_REFERENCE[guide]}")
     code, output = program(found)
     if guide == "python-tools":
         code += "import raylite\n" + VISIT_THE_WEB_APPLICATION + USE_THE_DJANGO_SETTING
+    if guide == "live-queries":
+        code += FOLLOW_A_QUERY
     start = "__import__('raylite').local()\n"  # the guide must have its own imports
     assert run([sys.executable, "-c", start + code], cwd=tmp_path, timeout=100) == output
-
-
-@pytest.mark.parametrize("page", CONTINUED_IN_THE_REFERENCE.values())
-def test_other_blocks_of_the_continuing_pages_run(page, tmp_path):
-    for example in examples(f"docs/reference/{page}.md"):
-        if example.language != "python":
-            code = NAMES_FOR_FRAGMENTS + example.code
-            assert run([sys.executable, "-c", code], cwd=tmp_path, timeout=100) == "[(1,)]\n"
 
 
 def test_pytest_example_passes(tmp_path):

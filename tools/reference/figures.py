@@ -62,6 +62,7 @@ def _cell(key: str, value: float | None) -> str:
 def _headline(results: Results) -> str:
     bench, calls, awake = results["bench"], results["calls"], results["awake"]
     systems = {one["system"]: one for one in bench["systems"]}
+    [by_url] = [one for one in results["bench-http"]["systems"] if one["system"] == "raylite, by URL"]
     transfers = {way["name"]: f"{_number(median(way['per_second']))}/s" for way in calls["ways"]}
 
     def compared(key: str, ours: str = "raylite", unit: str = "") -> list[str]:
@@ -83,6 +84,16 @@ def _headline(results: Results) -> str:
                 "The same transactions on the server, with `db.call` or a stored procedure",
                 transfers["raylite, `db.call`"],
                 transfers["PostgreSQL, stored procedure"],
+            ),
+            (
+                "By URL: insert one row; read one row",
+                "; ".join(_cell(key, median(by_url[key])) for key in ("write_ms", "read_ms")),
+                "n/a",
+            ),
+            (
+                f"By URL: those transactions, by {results['bench-http']['sessions']} clients",
+                f"{_number(median(by_url['transactions']))}/s",
+                "n/a",
             ),
             ("Start-up time, including Ray", f"{awake['start_seconds']:.1f} s", "not measured"),
             (
@@ -174,18 +185,17 @@ def _footprint(results: Results) -> str:
         ),
         (
             "Each dedicated database, with three replicas",
-            f"{awake['processes_each']:.0f} processes, {awake['mb_each']:.0f} MB, "
+            f"{awake['processes_each']:.0f} processes, "
             f"{awake['busy_share_each']:.1%} of the machine's CPU when idle",
         ),
-        ("Creating a database and writing to it", f"{awake['first_write_seconds']:.1f} s"),
         (
             f"{run['databases']:,} new, hibernating databases together",
             f"{added['memory_mb']:.0f} MB of memory, {added['files_mb']:.0f} MB of disk",
         ),
         ("Creating a database without using it", f"{run['create_ms']:.1f} ms"),
         (
-            "First query of a hibernating database without replicas",
-            f"median {median(run['wake_seconds']):.2f} s, longest {max(run['wake_seconds']):.2f} s",
+            "Slowest first query of a hibernating database without replicas",
+            f"{max(run['wake_seconds']):.2f} s",
         ),
     )
 
@@ -193,7 +203,6 @@ def _footprint(results: Results) -> str:
 def _tenants(results: Results) -> str:
     run = results["tenants"]
     killed, neighbour, migration = run["killed_host"], run["neighbour"], run["migration"]
-    few, many = run["operator_ms_few"], run["operator_ms_all"]
     first_step = run["databases"] + (run["total"] - run["databases"]) // 10
     neighbours = {
         "idle": "is idle",
@@ -203,11 +212,9 @@ def _tenants(results: Results) -> str:
     return _measurements(
         (
             f"Creating a database and writing to it, median of {run['databases']:,}",
-            f"{run['create_ms']:.0f} ms (PostgreSQL: {run['postgres_create_ms']:.0f} ms)",
+            f"{run['create_ms'] / run['postgres_create_ms']:.2f}× PostgreSQL's {run['postgres_create_ms']:.0f} ms",
         ),
         ("Each idle database", f"{run['memory_mb']:.1f} MB, {run['idle_millicores']:.2f} millicores"),
-        ("Each idle database, with three replicas", f"{run['memory_mb_with_replicas']:.1f} MB"),
-        ("First query of a hibernating database", f"{run['wake_ms']:.0f} ms"),
         (
             f"Killing a host with {killed['databases']} databases",
             f"{killed['in_use_seconds']:.1f} s until four in use write again, {killed['all_seconds']:.1f} s for all",
@@ -225,8 +232,8 @@ def _tenants(results: Results) -> str:
         ),
         *(
             (
-                f"The request behind `raylite {command}`",
-                f"{few[command]:.0f} ms with 100 databases, {many[command]:.0f} ms with {run['total']:,}",
+                f"The request behind `raylite {command}`, with {run['total']:,} databases",
+                f"{run['operator_ms_all'][command]:.0f} ms",
             )
             for command in ("status", "list")
         ),
@@ -369,10 +376,11 @@ def _calls(results: Results) -> str:
 def _runs(results: Results) -> str:
     rows_by_machine: dict[str, list[tuple[str, ...]]] = {}
     for run in results.values():
-        row = (f"`{run['command']}`", run["date"], str(run["load"]))
-        rows_by_machine.setdefault(run["machine"], []).append(row)
+        machine, _, ray_version = run["machine"].partition(", Ray ")
+        row = (f"`{run['command']}`", run["date"], ray_version, str(run["load"]))
+        rows_by_machine.setdefault(machine, []).append(row)
     return "\n\n".join(
-        f"Machine: {machine}.\n\n{table(('Command', 'Date', 'Load average at start'), rows)}"
+        f"Machine: {machine}.\n\n{table(('Command', 'Date', 'Ray', 'Load average at start'), rows)}"
         for machine, rows in rows_by_machine.items()
     )
 

@@ -11,7 +11,8 @@ from tools.reference.markdown import page, table
 
 INTRODUCTION = """\
 A running gateway serves the full OpenAPI document, with request and response schemas, at `/openapi.json`.
-[The HTTP API guide](../guides/http-api.md) covers tokens, sessions and errors."""
+[The HTTP API guide](../guides/http-api.md) covers sessions and errors, and
+[Tokens and access](../guides/tokens.md) the scopes."""
 
 OTHER_ROUTES = (
     (

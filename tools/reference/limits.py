@@ -11,7 +11,9 @@ from tools.reference.markdown import page, table
 INTRODUCTION = """\
 Only the limits described as defaults can be changed.
 Query and transaction timeouts, result sizes, SQLite's memory and the lease are [settings](settings.md).
-Requests to D1's routes must also stay within [D1's own SQL limits](../reference/d1.md)."""
+You can also [limit one database's size](../guides/usage.md#limits).
+Requests to D1's routes must also stay within [D1's own SQL limits](../guides/d1.md#what-is-the-same), which do not
+apply at a database's URL."""
 
 SECTIONS = {
     "Sizes": """DATABASE_BYTES NAME_CHARACTERS SQL_BYTES PARAMETERS VALUE_BYTES ROW_BYTES SCRIPT_BYTES BATCH_STATEMENTS

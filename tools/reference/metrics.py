@@ -14,7 +14,7 @@ A database that runs in a host has no metrics of its own. The host reports its g
 `database="_hosted"`: the sum of their counters and sizes, and their worst lag, quorum and verification age.
 
 [Monitoring](../operations/monitoring.md) covers scraping and alerts.
-An [HTTP gateway](../guides/http-api.md) also serves the whole cluster's metrics at `/metrics`, without the prefix."""
+A [gateway](../operations/gateways.md) also serves the whole cluster's metrics at `/metrics`, without the prefix."""
 
 
 def render() -> str:

@@ -1,4 +1,4 @@
-"""The SQL functions through which queries and triggers use vector indexes (docs/reference/vector-search.md)."""
+"""The SQL functions through which queries and triggers use vector indexes (docs/guides/vector-search.md)."""
 
 from __future__ import annotations
 

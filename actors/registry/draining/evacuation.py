@@ -1,4 +1,4 @@
-"""Moves every actor other than the followers off the draining nodes (docs/reference/draining.md)."""
+"""Moves every actor other than the followers off the draining nodes (docs/operations/draining.md)."""
 
 from __future__ import annotations
 

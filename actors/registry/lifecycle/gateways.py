@@ -1,4 +1,4 @@
-"""Keeps a gateway on every storage node, as `raylite serve --every-node` has asked (docs/reference/gateway.md)."""
+"""Keeps a gateway on every storage node, as `raylite serve --every-node` has asked (docs/operations/gateways.md)."""
 
 from __future__ import annotations
 

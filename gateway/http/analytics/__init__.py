@@ -1,1 +1,1 @@
-"""D1's GraphQL analytics, served from the stored usage (docs/reference/usage.md)."""
+"""D1's GraphQL analytics, served from the stored usage (docs/guides/usage.md)."""

@@ -195,7 +195,7 @@ def test_every_field_of_the_introspected_schema_has_a_value(api):
 
 
 def test_example_of_the_reference(api):
-    page = (Path(__file__).parents[4] / "docs/reference/usage.md").read_text()
+    page = (Path(__file__).parents[4] / "docs/guides/usage.md").read_text()
     assert values(post(api, re.search("```graphql(.*?)```", page, re.DOTALL)[1]))[0] == [
         10,
         6,

@@ -103,7 +103,7 @@ def test_migrations_go_up_and_down(config: Config, engine: sa.Engine) -> None:
 def test_a_table_that_others_refer_to_is_made_anew_without_loss(
     config: Config, engine: sa.Engine, tmp_path: Path
 ) -> None:
-    """As docs/guides/python-tools.md says it: without the commit nothing of the migration was noted."""
+    """As docs/guides/migrations.md says it: without the commit nothing of the migration was noted."""
     (tmp_path / "versions" / "second.py").unlink()
     (tmp_path / "versions" / "referred.py").write_text(REFERRED)
     (tmp_path / "env.py").write_text(UNCHECKED)
