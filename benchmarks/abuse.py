@@ -29,7 +29,7 @@ import raylite
 from benchmarks.peers import free_ports
 from benchmarks.record import Recorder
 from raylite.actors.cluster.gateways import GatewayOptions
-from raylite.gateway import gateway, tokens
+from raylite.gateway import gateway
 from raylite.protocol import limits
 from raylite.protocol.tokens import Scope
 from raylite.router.background import background
@@ -268,21 +268,19 @@ def listener(port: int) -> psutil.Process:
 
 def measure(names: list[str], seconds: float) -> list[dict[str, Any]]:
     raylite.connect("neighbour", create=True, placement="dedicated").execute("CREATE TABLE t (a)")
-    own = background.run(tokens.create("neighbour", WRITE, "neighbour"))[1]
+    own = raylite.create_token("neighbour", WRITE, "neighbour").token
     found = []
     for name in names:
         abuser = raylite.connect("abuser", create=True, placement="dedicated")
         abuser.execute(f"CREATE TABLE t AS {series(100_000, 'i, hex(randomblob(20)) AS text')}")
-        (port,), (token, text) = (
-            free_ports(1),
-            background.run(tokens.create(name, ABUSES[name].scope, "abuser")),
-        )
+        (port,) = free_ports(1)
+        text = raylite.create_token(name, ABUSES[name].scope, "abuser").token
         (base,) = background.run(gateway.ensure_gateways_running(GatewayOptions("127.0.0.1", port, "")), None)
         server = listener(port)
         uvloop.run(use_as_neighbour(base, own, 1, server))  # the gateway loads its modules, tokens and routes
         receiver, sender = multiprocessing.Pipe(duplex=False)
         child = multiprocessing.get_context("spawn").Process(
-            target=abuse_in_child, args=(name, port, text, token.database_id, seconds, sender)
+            target=abuse_in_child, args=(name, port, text, abuser.info().database_id, seconds, sender)
         )
         child.start()
         sender.close()

@@ -13,7 +13,7 @@ from raylite.cli.commands.cold import cold
 from raylite.cli.commands.databases import create, delete, info, list_databases_command, placement, undelete
 from raylite.cli.commands.execute import execute
 from raylite.cli.commands.help import Group
-from raylite.cli.commands.http import serve, token
+from raylite.cli.commands.http import serve
 from raylite.cli.commands.lifecycle import demo, down, up, upgrade
 from raylite.cli.commands.limits import limits
 from raylite.cli.commands.location import durability, move
@@ -25,6 +25,7 @@ from raylite.cli.commands.shell import shell
 from raylite.cli.commands.simulate import simulate
 from raylite.cli.commands.tail import tail
 from raylite.cli.commands.time_travel import backup, fork, restore, time_travel, verify
+from raylite.cli.commands.tokens import token
 from raylite.cli.commands.transfer import export, import_file_command
 from raylite.cli.commands.usage import usage
 from raylite.cli.exit_status import EXIT_FAILED, EXIT_INVALID_REQUEST

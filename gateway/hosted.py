@@ -34,7 +34,6 @@ from raylite.gateway.http.tokens import TokenAuthorizer
 from raylite.protocol import limits
 from raylite.protocol.gateways import GATEWAY_NAME_PREFIX
 from raylite.protocol.system import Settings
-from raylite.protocol.tokens import Token
 from raylite.runtime.ports.rpc import make_actor_proxy
 
 
@@ -46,6 +45,7 @@ async def hosted(
     *,
     rate: float = 0.0,
     authorizer: Authorizer | None = None,
+    root_token: str = "",
     is_stopping: Callable[[], bool] = lambda: False,
     allow_origins: Iterable[str] = (),
 ) -> AsyncGenerator[ASGIApp]:
@@ -60,6 +60,7 @@ async def hosted(
         spool: A directory for import and export files, which nothing else may use.
         rate: The maximum number of requests per second for each client, or 0.0 for no limit.
         authorizer: Custom access control, which replaces raylite's API tokens.
+        root_token: A token that has all rights, besides the stored ones.
         is_stopping: Ends event streams early once it returns true.
         allow_origins: The origins whose web pages may send requests.
     """
@@ -70,7 +71,9 @@ async def hosted(
     async with AsyncExitStack() as stack:
         stack.push_async_callback(runtime.close)
         if authorizer is None:
-            authorizer = tokens = TokenAuthorizer(_fetch_api_tokens, databases.look_up_database_id)
+            authorizer = tokens = TokenAuthorizer(
+                runtime.actor_client.registry_proxy, databases.look_up_database_id, root_token
+            )
             stack.push_async_callback(
                 _cancel_and_wait, asyncio.create_task(tokens.refresh_tokens_periodically())
             )
@@ -150,10 +153,6 @@ def own_application(
 
     lazy = LazyApplication(start)
     return Starlette(routes=[Mount("/", app=lazy)], lifespan=lazy.lifespan)
-
-
-async def _fetch_api_tokens() -> list[Token]:
-    return await process.peers.registry_proxy().tokens()
 
 
 async def _collect_metrics() -> list[MetricSample]:

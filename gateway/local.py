@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hmac
 import signal
 import socket
 from collections.abc import Callable, Sequence
@@ -18,22 +17,6 @@ from raylite.client.regions import check_region_is_known
 from raylite.client.runtime import client_region
 from raylite.gateway.server import LISTEN_FAILURE_ADVICE, HttpServer, check_options, open_listening_socket
 from raylite.protocol.errors import Unreachable
-from raylite.protocol.tokens import Scope
-
-
-class SingleTokenAuthorizer:
-    """Grants everything to one token. `raylite token create` cannot reach a system inside another process."""
-
-    def __init__(self, token: str) -> None:
-        self._token = token.encode()
-
-    async def check(self, token: str, scope: Scope, database: str) -> bool:
-        """Return whether the request has the token."""
-        return bool(await self.who(token))
-
-    async def who(self, token: str) -> str:
-        """Return the token's name for the audit log."""
-        return "local" if hmac.compare_digest(token.encode(), self._token) else ""
 
 
 def serve_locally(
@@ -49,7 +32,7 @@ def serve_locally(
         settings = api.settings()
         region = options.region or client_region(settings)
         await check_region_is_known(settings, region)
-        server = HttpServer(replace(options, region=region), settings, SingleTokenAuthorizer(token))
+        server = HttpServer(replace(options, region=region), settings, token)
         await server.serve(bound, on_ready)
 
     check_options(options)

@@ -16,7 +16,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from raylite.gateway.hosted import hosted
 from raylite.gateway.http.origins import checked_origins
-from raylite.gateway.http.ports import AllowAllAuthorizer, Authorizer
+from raylite.gateway.http.ports import AllowAllAuthorizer
 from raylite.protocol import limits
 from raylite.protocol.errors import NotAllowed
 from raylite.protocol.gateways import GatewayOptions
@@ -38,14 +38,12 @@ LISTEN_FAILURE_ADVICE: Final = (
 
 
 class HttpServer:
-    """One gateway's server. Without an `authorizer`, it checks the system's API tokens."""
+    """One gateway's server. It accepts the system's API tokens, and gives all rights to `root_token`."""
 
-    def __init__(
-        self, options: GatewayOptions, settings: Settings, authorizer: Authorizer | None = None
-    ) -> None:
+    def __init__(self, options: GatewayOptions, settings: Settings, root_token: str = "") -> None:
         self._options = options
         self._settings = settings
-        self._authorizer = AllowAllAuthorizer() if options.allows_unauthenticated else authorizer
+        self._root_token = root_token
         self._uvicorn: uvicorn.Server | None = None
         self._is_stop_announced = False
 
@@ -96,7 +94,8 @@ class HttpServer:
             options.region,
             data / "gateways" / str(options.port),
             rate=options.max_requests_per_second,
-            authorizer=self._authorizer,
+            authorizer=AllowAllAuthorizer() if options.allows_unauthenticated else None,
+            root_token=self._root_token,
             is_stopping=lambda: self.state == "draining",
             allow_origins=options.allowed_origins,
         ) as application:

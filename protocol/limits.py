@@ -382,8 +382,14 @@ D1_VALUE_BYTES = 2_000_000
 """Maximum size of one bound value on D1's routes."""
 D1_REQUEST_SECONDS = 30.0
 """Maximum duration of one query or batch on D1's routes."""
-TOKENS = 10_000
+TOKENS = 250_000
 """Maximum number of API tokens."""
+DERIVED_TOKENS = 20
+"""Maximum number of tokens that are derived from one database's token."""
+TOKENS_PER_PAGE = 2000
+"""Maximum number of tokens in one page of a list."""
+TOKEN_DAYS = 2_000_000
+"""Maximum lifetime of a token that expires, in days, so that the year of its expiry has four digits."""
 TOKENS_SECONDS = 2.0
 """Time within which a gateway learns of a new or revoked token."""
 ACCESS_RECHECK_SECONDS = 1.0

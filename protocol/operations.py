@@ -16,11 +16,12 @@ from raylite.protocol import limits
 from raylite.protocol.bookmark import Bookmark
 from raylite.protocol.catalogue import DatabaseInfo, DatabasePage
 from raylite.protocol.database_limits import DatabaseLimits, LimitChanges, change_limits
+from raylite.protocol.errors import ParameterError
 from raylite.protocol.features.usage import Usage
 from raylite.protocol.hosting import PlacementMode
 from raylite.protocol.names import checked_database_name, checked_region_name
 from raylite.protocol.status import Restored, TimeSpan, Verified
-from raylite.protocol.tokens import Rule, Scope
+from raylite.protocol.tokens import Grant, NewToken, Rule, Scope, TokenInfo, checked_token_name
 
 ResultT_co = TypeVar("ResultT_co", covariant=True)
 Durability = Literal["multi-region", "region"]
@@ -48,6 +49,7 @@ class Operation(msgspec.Struct, Generic[ResultT_co], frozen=True, kw_only=True):
         database: The name of the database, or "" if the operation concerns all databases.
         database_id: If it is set, the operation fails if the name now belongs to another database.
         route: The HTTP method, and the path below the database's.
+        collection: The path that takes the place of the database's if `database` is "".
         is_d1: Whether Cloudflare D1 defines the route's JSON. Such an operation has an adapter at each end.
         patches: For a PATCH, the record of which the field `changes` has some values. The body is `changes`.
         seconds: The time that the registry gets to respond.
@@ -59,6 +61,7 @@ class Operation(msgspec.Struct, Generic[ResultT_co], frozen=True, kw_only=True):
     route: ClassVar[str]
     rule: ClassVar[Rule]
     effect: ClassVar[Effect]
+    collection: ClassVar[str] = "/database"
     is_d1: ClassVar[bool] = False
     patches: ClassVar[type[msgspec.Struct] | None] = None
     seconds: ClassVar[float] = limits.ACTOR_START_TIMEOUT_SECONDS
@@ -333,6 +336,80 @@ class SetLimits(Operation[DatabaseLimits], frozen=True):
 
     def __post_init__(self) -> None:
         change_limits(DatabaseLimits(), self.changes)
+
+
+# With `database`, these operations concern that database's tokens, and need their scope only for it.
+
+
+class CreateToken(Operation[NewToken], frozen=True):
+    """Create an API token. See `raylite.create_token` for the fields.
+
+    Attributes:
+        creator_id: The id of the caller's token. The gateway sets it.
+    """
+
+    name: str
+    scope: Scope
+    days: float = 0.0
+    replace: bool = False
+    creator_id: str = ""
+
+    route = "POST /tokens"
+    collection = ""
+    rule = Rule("creating a token", on_all=Scope.ADMIN, audit="create token")
+    effect = Effect.ACTS_ONCE
+
+    def __post_init__(self) -> None:
+        checked_token_name(self.name)
+        if type(self.days) not in (int, float) or not 0 <= self.days <= limits.TOKEN_DAYS:
+            raise ParameterError(
+                f"{self.days!r} days is not a valid token lifetime",
+                "Use a positive number of days, or 0 for a token that never expires.",
+            )
+
+    @property
+    def subject(self) -> str:
+        return f"token {self.name!r}"
+
+
+class ListTokens(Operation[list[TokenInfo]], frozen=True):
+    """List up to `limit` API tokens whose names sort after `after`."""
+
+    after: str = ""
+    limit: int = limits.TOKENS_PER_PAGE
+
+    route = "GET /tokens"
+    collection = ""
+    rule = Rule("listing tokens", on_all=Scope.ADMIN)
+    effect = Effect.READS
+
+
+class RevokeToken(Operation[None], frozen=True):
+    """Revoke an API token, and the tokens derived from it."""
+
+    name: str
+
+    route = "DELETE /tokens/{name}"
+    collection = ""
+    rule = Rule("revoking a token", on_all=Scope.ADMIN, audit="revoke token")
+    effect = Effect.ACTS_ONCE
+
+    def __post_init__(self) -> None:
+        for part in self.name.split("/") if isinstance(self.name, str) else [self.name]:
+            checked_token_name(part)
+
+    @property
+    def subject(self) -> str:
+        return f"token {self.name!r}"
+
+
+class GetAccess(Operation[Grant], frozen=True):
+    """Get the caller's own access. A gateway with a custom authorizer needs `database` to find a tenant's."""
+
+    route = "GET /access"
+    collection = ""
+    rule = Rule("reading the caller's own access")
+    effect = Effect.READS
 
 
 def all_operations() -> list[type[Operation[Any]]]:

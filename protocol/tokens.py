@@ -14,10 +14,12 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from raylite.protocol.errors import ParameterError
+from raylite.protocol.errors import ParameterError, Unauthorized
+from raylite.protocol.json_encoding import make_json_encodable
 
 TOKEN_ID_BYTES: Final = 8
 TOKEN_SECRET_LENGTH_BYTES: Final = 32
+MICROSECONDS_PER_DAY: Final = 86_400_000_000
 
 _BEARER_TOKEN_PATTERN: Final = re.compile(
     rf"raylite_([0-9a-f]{{{2 * TOKEN_ID_BYTES}}})_([0-9a-f]{{{2 * TOKEN_SECRET_LENGTH_BYTES}}})"
@@ -29,9 +31,10 @@ class Scope(enum.StrEnum):
     """The level of access that an API token grants or an HTTP request needs.
 
     Attributes:
-        READ: List, inspect and export databases, and run queries that do not write.
+        READ: Inspect a database, run queries that do not write, and export its rows as SQL or tables.
         WRITE: Everything in `READ`, and queries that change rows or the schema.
-        ADMIN: Everything in `WRITE`, and create, configure, import into, restore, delete and undelete databases.
+        ADMIN: Everything in `WRITE`, and migrate, import into, restore, delete and undelete a database, export its
+            file, and manage its tokens. Creating, forking, moving and limiting need this scope for all databases.
     """
 
     READ = "read"
@@ -51,11 +54,19 @@ class Scope(enum.StrEnum):
         return order.index(self) >= order.index(other)
 
 
-class Token(msgspec.Struct, frozen=True):
+def parse_scope(text: str) -> Scope:
+    """Return the scope with this name, or raise `ParameterError`."""
+    try:
+        return Scope(text)
+    except ValueError:
+        raise ParameterError(f"{text!r} is not a scope", "Use 'read', 'write' or 'admin'.") from None
+
+
+class Token(msgspec.Struct, frozen=True, gc=False):
     """An API token as the catalogue stores it.
 
     Attributes:
-        name: The unique name of the token's owner.
+        name: The unique name. A derived token's name begins with its creator's name and a slash.
         digest: The SHA-256 of the secret.
         database_id: The only database for which the token is valid, or "" for all.
         created_us: The time of creation, as Unix time in microseconds.
@@ -74,6 +85,89 @@ class Token(msgspec.Struct, frozen=True):
         """Return whether the secret is correct and the token has not expired. The comparison takes constant time."""
         same = hmac.compare_digest(self.digest, secret_digest(secret))
         return same and not 0 < self.expires_us <= now_us
+
+    @property
+    def owner(self) -> str:
+        """The name of the first token from which this one is derived, or else its own name."""
+        return self.name.partition("/")[0]
+
+    def derive(self, new: Token) -> Token:
+        """Return the token to store if this token creates `new`. Raise `Unauthorized` if it would have more rights.
+
+        A tenant's tokens get names below its own, so that it can take neither another tenant's name nor a second
+        budget, and so that they are revoked with it.
+        """
+        if self.scope is not Scope.ADMIN or self.database_id not in ("", new.database_id):
+            reason = "creating a token requires the `admin` scope wherever the new token is valid"
+            raise Unauthorized("the gateway", reason, "Use another token.")
+        if self.expires_us and not 0 < new.expires_us <= self.expires_us:
+            days = max(0, self.expires_us - new.created_us) * 1000 // MICROSECONDS_PER_DAY / 1000
+            raise Unauthorized(
+                "the gateway",
+                "a new token must not outlive the token that creates it",
+                f"Give it a lifetime of less than {days:g} days, or use a token that never expires.",
+            )
+        return msgspec.structs.replace(new, name=f"{self.name}/{new.name}") if self.database_id else new
+
+
+TokenCursor = tuple[int, int]
+"""The number of a change and its random stamp. A catalogue that was recovered from an earlier state reuses numbers."""
+
+
+class TokenChanges(msgspec.Struct, frozen=True):
+    """The changes that bring a copy of the tokens up to `cursor`.
+
+    Attributes:
+        changed: Each changed token by id, with None for a removed one. If the changes are no longer known, this is
+            None, and the caller reads all tokens again.
+    """
+
+    cursor: TokenCursor
+    changed: dict[str, Token | None] | None
+
+
+@make_json_encodable
+class TokenInfo(msgspec.Struct, frozen=True):
+    """An API token without its secret, returned by `list_tokens`.
+
+    Attributes:
+        name: The token's unique name.
+        scope: `read`, `write` or `admin`.
+        database: The only database for which the token is valid, or "" for all. A deleted database appears as its id.
+        created: The time of creation, in ISO 8601 format.
+        expires: The time of expiry, in ISO 8601 format, or None for never.
+    """
+
+    name: str
+    scope: Scope
+    database: str
+    created: str
+    expires: str | None
+
+
+@make_json_encodable
+class NewToken(TokenInfo, frozen=True):
+    """A new API token, returned by `create_token`. It also has the attributes of `TokenInfo`.
+
+    Attributes:
+        token: The secret text that a client sends. `repr` leaves it out.
+    """
+
+    token: str
+
+    def __repr__(self) -> str:
+        return f"<new {self.scope} token {self.name!r} for {self.database or 'all databases'}>"
+
+    def __rich_repr__(self) -> None:  # type: ignore[override]
+        """Make rich use `repr`, so that its tracebacks do not show the secret."""
+
+
+@make_json_encodable
+class Grant(msgspec.Struct, frozen=True):
+    """A client's own scope, and the name of the only database for which it has that scope, or "" for all."""
+
+    scope: Scope
+    database: str
 
 
 def format_token(token_id: str, secret: str) -> str:
@@ -94,9 +188,9 @@ def secret_digest(secret: str) -> bytes:
 
 def checked_token_name(text: str) -> str:
     """Return `text` if it is a valid token name. Otherwise raise `ParameterError`."""
-    if _TOKEN_NAME_PATTERN.fullmatch(text) is None:
+    if not isinstance(text, str) or _TOKEN_NAME_PATTERN.fullmatch(text) is None:
         raise ParameterError(
-            f"{text[:80]!r} is not a valid token name",
+            f"{text!r:.82} is not a valid token name",
             "Use 1 to 64 letters, digits, '_', '.', '@' or '-', and start with a letter or digit.",
         )
     return text

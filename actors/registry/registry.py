@@ -92,7 +92,7 @@ from raylite.protocol.status import (
     SystemOverview,
 )
 from raylite.protocol.system import FollowerLocation, PrimaryConfig, Settings
-from raylite.protocol.tokens import Token
+from raylite.protocol.tokens import Token, TokenChanges, TokenCursor
 from raylite.runtime.platform.machine import boottime, token_hex, wall_us
 from raylite.runtime.ports.cluster import ActorEnvironment, Cluster
 from raylite.runtime.stream.handshake import Endpoint
@@ -141,7 +141,7 @@ class Registry:
         self._was_never_rebuilt = rebuilt is None
         spawn = catalogue_primary.spawn
         self._catalogue = catalogue = Catalogue(self._catalogue_id, catalogue_primary.execute)
-        self._token_store = TokenStore(catalogue.run_statement)
+        self._token_store = TokenStore(catalogue)
         self._backups = BackupLog(catalogue.run_statement, settings)
         self._versions = MessageVersionCounter()
         self._databases = databases = DatabaseEntryStore(catalogue, self._on_catalogue_write_in_doubt)
@@ -553,7 +553,8 @@ class Registry:
 
     async def administer(self, operation: ops.Operation[Any]) -> Any:
         """Perform an operation that changes the catalogue, and return its result."""
-        self._check_not_replaced()
+        if not isinstance(operation, ops.RevokeToken):  # a replaced system still serves reads to its tokens
+            self._check_not_replaced()
         name = operation.database
         database_id = operation.database_id
         match operation:
@@ -581,6 +582,9 @@ class Registry:
                 await self.relocate(name, database_id, region or "", durability or "")
             case ops.SetLimits(changes):
                 return await self.set_limits(name, database_id, changes)
+            case ops.RevokeToken():
+                await self.ready()
+                await self._token_store.revoke(operation.name, database_id)
             case _:
                 raise TypeError(f"the registry has no handler for {type(operation).__name__}")
         return None
@@ -962,21 +966,18 @@ class Registry:
 
     # API tokens
 
-    async def add_api_token(self, token: Token) -> None:
-        """Store a new HTTP API token. Raises `NotAllowed` if its name is taken or there are too many tokens."""
+    async def add_api_token(self, token: Token, creator_id: str, replaces: bool) -> Token:
         await self.ready()
         self._check_not_replaced()
-        await self._token_store.add(token)
+        return await self._token_store.add(token, creator_id, replaces)
 
-    async def tokens(self) -> list[Token]:
-        """Return all HTTP API tokens, sorted by name."""
+    async def tokens(self, database_id: str, after: str, limit: int) -> list[tuple[Token, str]]:
         await self.ready()
-        return await self._token_store.list_tokens()
+        return await self._token_store.list_page(database_id, after, limit)
 
-    async def revoke_api_token(self, name: str) -> None:
-        """Delete the HTTP API token with this name. Raises `NotAllowed` if there is none."""
+    async def token_changes(self, cursor: TokenCursor | None) -> TokenChanges:
         await self.ready()
-        await self._token_store.revoke(name)
+        return await self._token_store.changes(cursor)
 
     # Gateways
 

@@ -77,7 +77,7 @@ def refuse_change_meant_for_another_system(context: click.Context) -> None:
     if not url or effect in (Effect.UNRELATED, Effect.READS) or "url" in given or given.get("data_dir"):
         return
     has_url_option = any(one.name == "url" for one in context.command.params)
-    if has_url_option and is_url(given["name"]):
+    if has_url_option and is_url(given[getattr(context.command, "target", "name")]):
         return
     command = f"`raylite {_command_name(context)}`"
     advice = (

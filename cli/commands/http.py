@@ -1,22 +1,19 @@
-"""Commands about the HTTP API: `serve`, and `token create`, `list` and `revoke`."""
+"""The `serve` command."""
 
 from __future__ import annotations
 
 import os
 import secrets
-from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
 
 from raylite.cli.commands.common import UNKNOWN_REGION_HELP, data_dir_option, json_option, open_cli_session
-from raylite.cli.commands.help import Command, Group, argument
+from raylite.cli.commands.help import Command
 from raylite.cli.printing import output
 from raylite.cli.printing.progress import show_progress_spinner
-from raylite.client.moments import format_time_us
 from raylite.protocol import limits
-from raylite.protocol.tokens import Scope, Token
 
 if TYPE_CHECKING:
     from raylite.actors.cluster.gateways import GatewayOptions
@@ -88,8 +85,8 @@ _PEM_FILE_PARAM_TYPE = click.Path(exists=True, dir_okay=False, resolve_path=True
 @click.option(
     "--local",
     is_flag=True,
-    help="Run the databases in this process too, without a Ray cluster, until Ctrl-C. The only token is "
-    "$RAYLITE_TOKEN, or else a random one that the command prints.",
+    help="Run the databases in this process too, without a Ray cluster, until Ctrl-C. $RAYLITE_TOKEN, or "
+    "else a random token that the command prints, has all rights. Create others with `raylite token create --url`.",
 )
 @click.option(
     "--database",
@@ -191,113 +188,3 @@ def start_http_gateways(listen: GatewayOptions, *, every_node: bool = False) -> 
 
     with show_progress_spinner(f"Starting the HTTP API on port {listen.port}"):
         return background.run(gateway.ensure_gateways_running(listen, every_node=every_node))
-
-
-@click.group(
-    cls=Group,
-    examples=["raylite token create app --scope write", "raylite token list", "raylite token revoke app"],
-)
-def token() -> None:
-    """Manage access tokens for the HTTP API.
-
-    An HTTP client sends its token in the header `Authorization: Bearer TOKEN`.
-    """
-
-
-@token.command(
-    help_glossaries={
-        "Scopes": {
-            "read": "List, inspect and export databases, and run queries that do not write.",
-            "write": "Everything in `read`, and run queries that write.",
-            "admin": "Everything in `write`, and create, configure, restore, import into, delete and undelete "
-            "databases.",
-        }
-    },
-    examples=["raylite token create app --scope write --database shop --days 90"],
-)
-@argument("name", "A unique name for the token, such as the name of its user.")
-@click.option(
-    "--scope",
-    type=click.Choice(list(map(str, Scope))),
-    required=True,
-    help="The level of access that the token grants: read, write or admin.",
-)
-@click.option(
-    "--database",
-    default="",
-    metavar="NAME",
-    help="Restrict the token to this database.  [default: all databases]",
-)
-@click.option(
-    "--days",
-    type=click.FloatRange(0),
-    default=0.0,
-    show_default=True,
-    metavar="DAYS",
-    help="The number of days until the token expires. 0 means that the token never expires.",
-)
-@data_dir_option
-@json_option
-def create(name: str, scope: str, database: str, days: float, data_dir: Path | None, as_json: bool) -> None:
-    """Create an access token for the HTTP API and print it.
-
-    Save the printed token. raylite stores only a hash of the token and cannot show it again.
-    """
-    from raylite.gateway import tokens
-    from raylite.router.background import background
-
-    with open_cli_session(data_dir):
-        made, text = background.run(tokens.create(name, Scope(scope), database, days))
-        output.print_key_value_pairs(
-            _token_details_for_display(made, {made.database_id: database}) | {"token": text}, as_json=as_json
-        )
-
-
-@token.command(name="list", examples=["raylite token list"])
-@data_dir_option
-@json_option
-def list_tokens_command(data_dir: Path | None, as_json: bool) -> None:
-    """List the HTTP API's access tokens, without their secrets."""
-    from raylite.gateway import tokens
-    from raylite.router.background import background
-
-    with open_cli_session(data_dir):
-        found = background.run(tokens.list_api_tokens())
-        names = background.run(tokens.token_database_names_by_id(found))
-        output.print_table(
-            [_token_details_for_display(one, names) for one in found],
-            as_json=as_json,
-            empty="There are no tokens.",
-        )
-
-
-@token.command(examples=["raylite token revoke app"])
-@argument("name", "The name of the token, as shown by `raylite token list`.")
-@data_dir_option
-@json_option
-def revoke(name: str, data_dir: Path | None, as_json: bool) -> None:
-    """Revoke an access token for the HTTP API.
-
-    HTTP gateways start to reject a revoked token within about 2 seconds. A gateway that cannot reach the registry (the
-    actor that stores the tokens) keeps accepting the token until the gateway reconnects.
-    """
-    from raylite.gateway import tokens
-    from raylite.router.background import background
-
-    with open_cli_session(data_dir):
-        background.run(tokens.revoke(name))
-        output.print_key_value_pairs({"revoked": name}, as_json=as_json)
-
-
-def _token_details_for_display(one: Token, names: Mapping[str, str]) -> dict[str, object]:
-    """Return an API token's details for printing.
-
-    `names` maps database ids to names. A deleted database is not in it, and is shown by its id.
-    """
-    return {
-        "name": one.name,
-        "scope": str(one.scope),
-        "database": names.get(one.database_id, one.database_id) if one.database_id else "all",
-        "created": format_time_us(one.created_us),
-        "expires": format_time_us(one.expires_us) if one.expires_us else "never",
-    }

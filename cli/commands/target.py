@@ -80,11 +80,15 @@ class DatabaseCommand(Command):
 
     Scripts may set RAYLITE_URL for their application and still mean the local system. The variable therefore applies
     only where the command would otherwise fail: if NAME is omitted, or if this machine has no system.
+
+    Args:
+        target: An option that takes the place of the first argument.
     """
 
-    def __init__(self, *args: Any, **kwargs: Any) -> None:
+    def __init__(self, *args: Any, target: str = "", **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        is_omissible = not self.params[0].required and self.params[0].default != ""
+        self.target = target or str(self.params[0].name)
+        is_omissible = not (target or self.params[0].required or self.params[0].default == "")
         when = f"{'NAME is omitted or ' if is_omissible else ''}this machine has no system"
         default = f"${URL_VARIABLE} if {when}, unless --data is given"
         option = click.Option(["--url"], metavar="URL", help=f"{_URL_HELP}  [default: {default}]")
@@ -92,15 +96,15 @@ class DatabaseCommand(Command):
 
     def invoke(self, ctx: click.Context) -> object:
         """Replace the first argument with the target, and run the command."""
-        argument = str(self.params[0].name)
+        argument = self.target
         name = ctx.params[argument]
         url = ctx.params.pop("url")
         data_dir = ctx.params["data_dir"]
-        is_pattern = argument == "pattern"
+        may_select_all = argument != "name"
         # `status` without NAME concerns the whole system.
-        names_databases = (name or is_pattern) and not is_url(name)
+        names_databases = (name or may_select_all) and not is_url(name)
         if url is not None or name is None or (names_databases and _follows_variable(data_dir)):
-            if is_pattern and not name:
+            if may_select_all and not name:
                 ctx.params[argument] = str(_chosen_url(url, data_dir))
             else:
                 ctx.params[argument] = resolve_target(name or None, url, data_dir)

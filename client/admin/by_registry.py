@@ -7,17 +7,17 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, Self, TypeVar, cast
 
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from raylite.client.admin.primaries import PrimaryCaller, fetch_actor_statuses, wait_while_downloading
 from raylite.client.features.usage.report import fetch_usage
 from raylite.client.handle_router import HandleRouter, attached_router
-from raylite.client.moments import parse_period_us
+from raylite.client.moments import format_time_us, parse_period_us
 from raylite.client.regions import check_region_is_known
 from raylite.client.runtime import Runtime, client_region
 from raylite.policies.placement.location import describe_entry
 from raylite.policies.placement.replication import ReplicationSetting
-from raylite.protocol import limits
+from raylite.protocol import limits, tokens
 from raylite.protocol import operations as ops
 from raylite.protocol.catalogue import DatabaseEntry, DatabaseInfo, DatabasePage, describe_database
 from raylite.protocol.errors import (
@@ -31,7 +31,7 @@ from raylite.protocol.errors import (
 )
 from raylite.protocol.features.usage import Usage, UsageQuery, UsageRows
 from raylite.protocol.names import format_database_uuid
-from raylite.runtime.platform.machine import boottime
+from raylite.runtime.platform.machine import boottime, token_hex, wall_us
 from raylite.runtime.platform.retry import retry
 from raylite.runtime.ports.actors import RegistryMethods
 from raylite.runtime.ports.listing import fetch_database_page
@@ -79,7 +79,7 @@ class RegistryAdmin:
     async def send(self, operation: ops.Operation[ResultT]) -> ResultT:
         return cast("ResultT", await self._perform(await self._get_runtime(), operation))
 
-    async def _perform(self, runtime: Runtime, operation: ops.Operation[Any]) -> object:
+    async def _perform(self, runtime: Runtime, operation: ops.Operation[Any]) -> object:  # noqa: PLR0912 - one case each
         """Handle the operations that involve more than one call. The registry handles all others."""
         match operation:
             case ops.GetStatus():
@@ -101,6 +101,14 @@ class RegistryAdmin:
                 return await (await _primary(runtime, operation)).restore(bookmark)
             case ops.Fork():
                 return await _fork(runtime, operation)
+            case ops.CreateToken():
+                return await _create_token(runtime, operation)
+            case ops.ListTokens():
+                return await _list_tokens(runtime, operation)
+            case ops.RevokeToken() if operation.database:
+                operation = replace(operation, database_id=(await _look_up(runtime, operation)).database_id)
+            case ops.GetAccess():
+                return tokens.Grant(tokens.Scope.ADMIN, "")
             case ops.CreateDatabase():
                 for region in ReplicationSetting.parse(operation.replication).regions:
                     await check_region_is_known(runtime.settings, region)
@@ -218,3 +226,39 @@ async def _fork(runtime: Runtime, operation: ops.Fork) -> ops.Forked:
         await wait_while_downloading(runtime.actor_client.call, entry.route.primary.actor)
     runtime.routing_table_watcher.cache_route_from_registry(entry)
     return ops.Forked(name, format_database_uuid(entry.database_id))
+
+
+async def _create_token(runtime: Runtime, operation: ops.CreateToken) -> tokens.NewToken:
+    """The secret is made here, so that only its digest crosses the cluster's network."""
+    entry = await _look_up(runtime, operation) if operation.database else None
+    secret = token_hex(tokens.TOKEN_SECRET_LENGTH_BYTES)
+    now_us = wall_us()
+    token = tokens.Token(
+        token_hex(tokens.TOKEN_ID_BYTES),
+        operation.name,
+        tokens.secret_digest(secret),
+        tokens.parse_scope(operation.scope),
+        entry.database_id if entry else "",
+        now_us,
+        now_us + round(operation.days * tokens.MICROSECONDS_PER_DAY) if operation.days else 0,
+    )
+    with outcome_unknown_if_unreachable(operation.subject):
+        registry = runtime.actor_client.registry_proxy(operation.seconds)
+        token = await registry.add_api_token(token, operation.creator_id, operation.replace)
+    details = asdict(_describe_token(token, entry.name if entry else ""))
+    return tokens.NewToken(**details, token=tokens.format_token(token.token_id, secret))
+
+
+async def _list_tokens(runtime: Runtime, operation: ops.ListTokens) -> list[tokens.TokenInfo]:
+    database_id = (await _look_up(runtime, operation)).database_id if operation.database else ""
+    page = await ask_registry(
+        runtime, lambda registry: registry.tokens(database_id, operation.after, operation.limit)
+    )
+    return [_describe_token(*one) for one in page]
+
+
+def _describe_token(token: tokens.Token, database: str) -> tokens.TokenInfo:
+    expires = format_time_us(token.expires_us) if token.expires_us else None
+    return tokens.TokenInfo(
+        token.name, token.scope, database or token.database_id, format_time_us(token.created_us), expires
+    )

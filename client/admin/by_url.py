@@ -22,6 +22,7 @@ from raylite.protocol.features.usage import Usage
 from raylite.protocol.names import checked_database_name
 from raylite.protocol.patterns import name_matches_glob
 from raylite.protocol.status import Restored
+from raylite.protocol.tokens import Grant, NewToken
 from raylite.router.remote.gateway import GatewayClient, retry_read
 from raylite.router.remote.transport import GatewayRouter, look_up
 
@@ -74,7 +75,7 @@ class GatewayAdmin:
         return GatewayRouter(self._gateway, name, database_id, self._region, self._config), self
 
     async def send(self, operation: ops.Operation[ResultT]) -> ResultT:
-        if operation.rule.on_database:
+        if operation.rule.on_database or operation.database:
             check_may_name_database(operation.database)
         # The request has the name and not the id, because a custom authorizer may know only names.
         if operation.database_id:
@@ -84,7 +85,7 @@ class GatewayAdmin:
         return cast("ResultT", await self._perform(operation))
 
     async def _perform(self, operation: ops.Operation[Any]) -> object:
-        """Translate the operations whose JSON is D1's. The JSON of all others follows from their classes."""
+        """Translate the operations that have their own endpoints. The JSON of all others follows from their classes."""
         call = partial(self._call, operation)
         match operation:
             case ops.CreateDatabase():
@@ -103,6 +104,14 @@ class GatewayAdmin:
             case ops.Restore(bookmark):
                 restored = await call(_Moment, {"bookmark": bookmark})
                 return Restored(restored.bookmark, restored.previous_bookmark)
+            case ops.CreateToken(name, scope, days, replace):
+                return await call(
+                    NewToken, {}, {"name": name, "scope": scope, "days": days, "replace": replace}
+                )
+            case ops.RevokeToken():
+                return await call(type(None), {})
+            case ops.GetAccess():
+                return await self._call(ops.GetAccess(), Grant, {"database": operation.database})
         arguments = operation.arguments()
         is_get = operation.route.startswith("GET")
         query = {name: value for name, value in arguments.items() if value is not None} if is_get else {}
@@ -117,8 +126,8 @@ class GatewayAdmin:
     ) -> ResultT:
         method, _, path = operation.route.partition(" ")
         path = (
-            (f"/{operation.database}" if operation.database else "")
-            + path
+            (f"/database/{operation.database}" if operation.database else operation.collection)
+            + path.format_map(operation.arguments())
             + (f"?{urlencode(query)}" if query else "")
         )
         seconds = (

@@ -30,6 +30,7 @@ from raylite.gateway.http.operations import register_operations
 from raylite.gateway.http.ports import Authorizer, DatabaseFinder, DatabaseManager
 from raylite.gateway.http.queries import QueryRoutes
 from raylite.gateway.http.time_travel import TimeTravelRoutes
+from raylite.gateway.http.token_routes import TokenRoutes
 from raylite.gateway.http.transfers import ImportExportDirectory
 
 _OPENAPI_DESCRIPTION: Final = (
@@ -138,6 +139,7 @@ class RestApi:
         EventStreamRoutes(databases, lambda: self._is_closed or is_stopping()).register(endpoints)
         TimeTravelRoutes(management).register(endpoints)
         register_operations(endpoints, management)
+        TokenRoutes(management, authorizer).register(endpoints)
         self._export_routes.register(endpoints)
         self._import_routes.register(endpoints)
         GraphqlRoutes(management, guard, authorizer).register(endpoints)

@@ -19,7 +19,8 @@ from raylite.protocol import operations as ops
 from raylite.protocol.tokens import Rule
 
 API_BASE_PATH: Final = "/client/v4"
-DATABASE_LIST_URL_PATH: Final = "/accounts/{account}/d1/database"
+ACCOUNT_URL_PATH: Final = "/accounts/{account}/d1"
+DATABASE_LIST_URL_PATH: Final = ACCOUNT_URL_PATH + "/database"
 DATABASE_URL_PATH: Final = DATABASE_LIST_URL_PATH + "/{database}"
 
 _OPENAPI_BEARER_AUTH_SCHEME: Final = HTTPBearer(

@@ -110,9 +110,7 @@ class EndpointGuard:
         access = Access(request, self._authorizer, database)
         if await access.permits(rule):
             return access
-        if bearer_token(request):
-            raise RejectedRequest(403, _ACCESS_DENIED_MESSAGE)
-        raise RejectedRequest(401, _NO_TOKEN_MESSAGE)
+        raise access_denied(request)
 
     async def _handle_and_audit(
         self, request: Request, rule: Rule, max_body_bytes: int, handler: RequestHandler
@@ -162,6 +160,13 @@ class EndpointGuard:
         body = await read_body(request, max_body_bytes)
         await access.check_again()
         return await handler(BufferedRequest(request.scope, request.receive, body))
+
+
+def access_denied(request: Request) -> RejectedRequest:
+    """Return the error for a request that its token, if it has one, does not permit."""
+    if bearer_token(request):
+        return RejectedRequest(403, _ACCESS_DENIED_MESSAGE)
+    return RejectedRequest(401, _NO_TOKEN_MESSAGE)
 
 
 def access_of(request: Request) -> Access:

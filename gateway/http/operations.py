@@ -23,9 +23,9 @@ ResultT = TypeVar("ResultT")
 
 
 def register_operations(endpoints: EndpointRegistry, manager: DatabaseManager) -> None:
-    """Register an endpoint for each operation that has a route of raylite's own."""
+    """Register an endpoint for each operation on a database that has a route of raylite's own."""
     for kind in all_operations():
-        if kind.route and not kind.is_d1:
+        if kind.rule.on_database and not kind.is_d1:
             endpoints.add_operation(kind, _make_endpoint(kind, manager), Answered[dict[str, Any]])
 
 

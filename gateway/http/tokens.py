@@ -4,36 +4,50 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import hmac
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
+from typing import Final
 
-from raylite.gateway.http.ports import Leave
+from starlette.requests import Request
+
+from raylite.gateway.http.ports import Authorizer, Leave
+from raylite.gateway.http.reading import bearer_token
 from raylite.protocol import limits
 from raylite.protocol.errors import DatabaseNotFound, Error, InvalidName, Overloaded, Unreachable
-from raylite.protocol.tokens import Scope, Token, parse_token
+from raylite.protocol.tokens import Scope, Token, TokenCursor, parse_token
+from raylite.runtime.ports.actors import RegistryMethods
 
-_MIN_TOKEN_FETCH_INTERVAL_SECONDS = 0.2
+_MIN_TOKEN_FETCH_INTERVAL_SECONDS: Final = 0.02
+_POLL_FRACTION: Final = 0.75
+"""The part of `TOKENS_SECONDS` between two fetches. The rest is for the fetch."""
+_ROOT_TOKEN: Final = Token("", "local", b"", Scope.ADMIN, "", 0)
 
 
 class TokenAuthorizer:
-    """Checks tokens against a cached list, which it refreshes periodically and when it sees an unknown token.
+    """Checks tokens against its copy of all tokens. It fetches their changes periodically, and for an unknown token.
 
     If a refresh fails, the cached tokens stay valid. Until the first refresh has succeeded, `check` raises
     the error of the refresh.
 
     Args:
-        fetch: Returns all tokens.
+        registry: Returns a proxy of the registry.
         database_id: Returns the id of the database with a given name or id.
+        root_token: Any text that has all rights without being stored, or "".
     """
 
     def __init__(
-        self, fetch: Callable[[], Awaitable[Sequence[Token]]], database_id: Callable[[str], Awaitable[str]]
+        self,
+        registry: Callable[[], RegistryMethods],
+        database_id: Callable[[str], Awaitable[str]],
+        root_token: str = "",
     ) -> None:
-        self._fetch_tokens = fetch
+        self._registry = registry
         self._look_up_database_id = database_id
+        self._root_token = root_token.encode()
         self._tokens: dict[str, Token] = {}
-        self._has_fetched = False
+        self._cursor: TokenCursor | None = None
         self._fetch_started_at = float("-inf")
         self._fetch_lock = asyncio.Lock()
         self._refresh_waiters: Counter[str] = Counter()
@@ -41,9 +55,13 @@ class TokenAuthorizer:
     async def refresh_tokens_periodically(self) -> None:
         """Refresh the cached tokens periodically until cancelled."""
         while True:
-            with contextlib.suppress(Error):
-                await self._refresh_token_cache()
-            await asyncio.sleep(limits.TOKENS_SECONDS)
+            await self.refresh()
+            await asyncio.sleep(limits.TOKENS_SECONDS * _POLL_FRACTION)
+
+    async def refresh(self) -> None:
+        """Apply the changes up to now, if the registry responds."""
+        with contextlib.suppress(Error):
+            await self._refresh_token_cache()
 
     async def check(self, token: str, scope: Scope, database: str) -> Leave | None:
         """Grant access if the token is valid and has the scope for the database. Return None to deny access."""
@@ -57,18 +75,21 @@ class TokenAuthorizer:
         return None
 
     async def who(self, token: str) -> str:
-        """Return the token's name, or "" if the token is not valid."""
+        """Return the name of the token's owner, or "" if the token is not valid."""
         valid = await self._find_or_fetch_token(token)
-        return valid.name if valid else ""
+        return valid.owner if valid else ""
 
     async def _find_or_fetch_token(self, text: str) -> Token | None:
-        parts = parse_token(text)
-        if parts is not None and parts[0] not in self._tokens:
+        found = self.find_valid_token(text)
+        if found is None and (parts := parse_token(text)) and parts[0] not in self._tokens:
             await self._refresh_token_cache(parts[0])
-        return self.find_valid_token(text)
+            return self.find_valid_token(text)
+        return found
 
     def find_valid_token(self, text: str) -> Token | None:
         """Return the cached token that matches the bearer token `text`, or None if it is unknown, wrong or expired."""
+        if self._root_token and hmac.compare_digest(text.encode(), self._root_token):
+            return _ROOT_TOKEN
         parts = parse_token(text)
         token = self._tokens.get(parts[0]) if parts else None
         return token if parts and token and token.accepts_secret(parts[1], time.time_ns() // 1000) else None
@@ -76,23 +97,25 @@ class TokenAuthorizer:
     async def _resolves_to_database_id(self, database: str, database_id: str) -> bool:
         """Return whether a name or id refers to the database with `database_id`.
 
-        Both are looked up, because an undeleted database has a new id, and its former id also still works.
+        An undeleted database has a new id, and its former id also still works.
         """
         try:
-            return bool(database) and await self._look_up_database_id(
-                database
-            ) == await self._look_up_database_id(database_id)
+            found = database and await self._look_up_database_id(database)
+            return bool(found) and (
+                found == database_id or found == await self._look_up_database_id(database_id)
+            )
         except (DatabaseNotFound, InvalidName):
             return False
 
     async def _refresh_token_cache(self, token_id: str = "") -> None:
-        """Reload the cached API tokens, unless another fetch has started since this call was made.
+        """Update the cached API tokens, unless another fetch has started since this call was made.
 
         Fetches are rate-limited. Raises `Overloaded` if too many distinct tokens wait for a fetch, or if
         waiting requests fill half of the gateway's request slots. Unknown clients therefore cannot take the
         slots of known ones.
         """
-        others = self._refresh_waiters.keys() - {token_id}
+        # Before the first fetch, every tenant is unknown.
+        others = self._refresh_waiters.keys() - {token_id} if self._cursor else ()
         if self._refresh_waiters.total() >= limits.HTTP_REQUESTS // 2 or len(others) >= limits.HTTP_STRANGERS:
             waiting = self._refresh_waiters.total()
             raise Overloaded(
@@ -103,16 +126,41 @@ class TokenAuthorizer:
         try:
             async with self._fetch_lock:
                 if self._fetch_started_at > called_at:
-                    if not self._has_fetched:
+                    if self._cursor is None:
                         raise Unreachable("the registry", "the gateway could not load the list of API tokens")
                     return
                 await asyncio.sleep(self._fetch_started_at + _MIN_TOKEN_FETCH_INTERVAL_SECONDS - called_at)
                 self._fetch_started_at = time.monotonic()
                 try:
-                    self._tokens = {one.token_id: one for one in await self._fetch_tokens()}
-                    self._has_fetched = True
+                    await self._fetch_changes()
                 except Error:
-                    if not self._has_fetched:  # report the outage instead of calling the token invalid
+                    if self._cursor is None:  # report the outage instead of calling the token invalid
                         raise
         finally:
             self._refresh_waiters -= Counter((token_id,))
+
+    async def _fetch_changes(self) -> None:
+        changes = await self._registry().token_changes(self._cursor)
+        if changes.changed is None:
+            # A change between two pages comes after the cursor, so the next fetch applies it.
+            found: dict[str, Token] = {}
+            after = ""
+            while page := await self._registry().tokens("", after, limits.TOKENS_PER_PAGE):
+                found |= {token.token_id: token for token, _ in page}
+                after = page[-1][0].name
+            self._tokens = found
+        for token_id, token in (changes.changed or {}).items():
+            if token is None:
+                self._tokens.pop(token_id, None)
+            else:
+                self._tokens[token_id] = token
+        self._cursor = changes.cursor
+
+
+def token_of(request: Request, authorizer: Authorizer) -> Token | None:
+    """Return a request's valid API token. Return None if it has none, or if the gateway has another authorizer."""
+    return (
+        authorizer.find_valid_token(bearer_token(request))
+        if isinstance(authorizer, TokenAuthorizer)
+        else None
+    )

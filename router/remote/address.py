@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import re
 from typing import Final, NamedTuple
-from urllib.parse import urlsplit
+from urllib.parse import unquote, urlsplit
 
 from raylite.protocol.errors import ParameterError
 
@@ -33,7 +33,9 @@ class DatabaseUrl(NamedTuple):
         """Split a URL. The error does not quote it, because a malformed one may contain a token."""
         found = _URL_PATTERN.fullmatch(text.strip())
         try:
-            if found and (parts := urlsplit(found[1])).hostname and parts.port != 0:
+            parts = urlsplit(found[1] if found else "")
+            # With "..", a tenant's name could turn its database's URL into that of the whole gateway.
+            if found and parts.hostname and parts.port != 0 and ".." not in unquote(parts.path).split("/"):
                 return cls(found[1], found[2] or "")
         except ValueError:
             pass

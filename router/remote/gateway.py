@@ -25,7 +25,7 @@ from raylite.runtime.platform.retry import retry
 
 ResultT = TypeVar("ResultT")
 
-_DATABASES_PATH: Final = "/client/v4/accounts/raylite/d1/database"
+_REST_PATH: Final = "/client/v4/accounts/raylite/d1"
 _LARGE_BODY_BYTES: Final = 1 << 19
 """The size above which aiohttp gets a body as a file, which it sends in parts."""
 _LOOPBACK_HOSTS: Final = ("localhost", "127.0.0.1", "::1")
@@ -87,8 +87,8 @@ class GatewayClient:
     async def rest(
         self, method: str, path: str, kind: type[ResultT], seconds: float, body: object = None
     ) -> ResultT:
-        """Call a REST route below the list of databases, and return its result."""
-        result = (await self._send(method, _DATABASES_PATH + path, body, seconds)).result
+        """Call a REST route below the account's `/d1`, and return its result."""
+        result = (await self._send(method, _REST_PATH + path, body, seconds)).result
         try:
             return msgspec.convert(result, kind)
         except ValueError:

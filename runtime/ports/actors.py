@@ -29,7 +29,7 @@ from raylite.protocol.status import (
     TimeSpan,
     Verified,
 )
-from raylite.protocol.tokens import Token
+from raylite.protocol.tokens import Token, TokenChanges, TokenCursor
 from raylite.runtime.stream.handshake import Endpoint
 
 ResultT = TypeVar("ResultT")
@@ -201,14 +201,14 @@ class RegistryMethods(Protocol):
     async def read_usage(self, queries: Sequence[UsageQuery], /) -> list[UsageRows]:
         """Return the rows of each query of the databases' usage."""
 
-    async def add_api_token(self, token: Token, /) -> None:
-        """Store a token of the HTTP API."""
+    async def add_api_token(self, token: Token, creator_id: str, replaces: bool, /) -> Token:
+        """Store a token of the HTTP API, and return it with its full name. See `operations.CreateToken`."""
 
-    async def tokens(self) -> list[Token]:
-        """Return all tokens of the HTTP API."""
+    async def tokens(self, database_id: str, after: str, limit: int, /) -> list[tuple[Token, str]]:
+        """Return a page of one database's tokens, or of all with "", each with the name of its database."""
 
-    async def revoke_api_token(self, name: str, /) -> None:
-        """Delete a token of the HTTP API."""
+    async def token_changes(self, cursor: TokenCursor | None, /) -> TokenChanges:
+        """Return the tokens that have changed since a cursor."""
 
     async def kept_gateways(self, port: int, /) -> GatewayOptions | None:
         """Return the options of the gateways that every storage node should run on this port, or None."""

@@ -30,7 +30,17 @@ _CHECK_TIMEOUT_SECONDS: Final = 1.0
 _POLL_BACKOFF: Final = Backoff(0.25, 3.0)
 _TAKEOVER_REASON: Final = "the actor did not respond, and the standby has taken over"
 _REPEATABLE_METHODS: Final = frozenset(
-    {"ready", "status", "overview", "lookup", "wake", "tokens", "watch", "publish_routing_table"}
+    {
+        "ready",
+        "status",
+        "overview",
+        "lookup",
+        "wake",
+        "tokens",
+        "token_changes",
+        "watch",
+        "publish_routing_table",
+    }
 )
 """Calls that are sent again after a takeover. Any other call fails, because it may have had an effect."""
 

@@ -73,6 +73,7 @@ if TYPE_CHECKING:
     from raylite.client.system.draining import drain_node, undrain_node
     from raylite.client.system.held_nodes import held_nodes
     from raylite.client.system.routing_policy import set_routing_policy
+    from raylite.client.tokens import create_token, list_tokens, revoke_token
     from raylite.client.usage import usage
     from raylite.files.tables.options import Loaded
     from raylite.files.transfers import Exported, ImportedFile, Step
@@ -86,6 +87,7 @@ if TYPE_CHECKING:
     from raylite.protocol.features.usage import StatementUsage, Usage, UsageCounts, UsageHour
     from raylite.protocol.features.vectors import VectorIndex
     from raylite.protocol.status import DrainStatus, Restored, Survival, TimeSpan, Verified
+    from raylite.protocol.tokens import NewToken, TokenInfo
 
 # These names are imported on first use, so that `import raylite` and `raylite --help` do not pay for importing Ray.
 _LAZY: Final = {
@@ -116,6 +118,8 @@ _LAZY: Final = {
     "client.features.feed.reader": ("Change",),
     "client.features.feed.snapshot": ("AsyncSnapshot", "Snapshot"),
     "client.features.feed.streams": ("AsyncChanges", "Changes"),
+    "client.tokens": ("create_token", "list_tokens", "revoke_token"),
+    "protocol.tokens": ("NewToken", "TokenInfo"),
     "client.usage": ("usage",),
     "protocol.features.usage": ("StatementUsage", "Usage", "UsageCounts", "UsageHour"),
     "client.execution.records": ("Record",),
@@ -175,6 +179,7 @@ __all__ = [
     "Loaded",
     "Meta",
     "MissingExtra",
+    "NewToken",
     "NoQuorum",
     "NoReply",
     "NodeReport",
@@ -202,6 +207,7 @@ __all__ = [
     "Survival",
     "TimeSpan",
     "Timings",
+    "TokenInfo",
     "Transaction",
     "TransactionLost",
     "Unauthorized",
@@ -216,15 +222,18 @@ __all__ = [
     "connect",
     "connect_async",
     "create_database",
+    "create_token",
     "delete_database",
     "drain_node",
     "errors",
     "held_nodes",
     "init",
     "list_databases",
+    "list_tokens",
     "local",
     "query_all",
     "read_sql",
+    "revoke_token",
     "set_routing_policy",
     "shutdown",
     "undelete_database",

@@ -20,7 +20,7 @@ import pytest
 import raylite
 from raylite.actors.cluster import ray_calls
 from raylite.actors.cluster.gateways import GatewayOptions, list_gateway_names
-from raylite.gateway import gateway, tokens
+from raylite.gateway import gateway
 from raylite.protocol.errors import NotAllowed, Unreachable
 from raylite.protocol.tokens import Scope
 from raylite.router.background import background
@@ -74,18 +74,18 @@ def stop(port: int) -> None:
 def served(system: Path) -> Iterator[Served]:
     listen = GatewayOptions("127.0.0.1", free_port(), "weur")
     url = background.run(gateway.ensure_gateways_running(listen))[0]
-    _, token = background.run(tokens.create("gateway-tests", Scope.ADMIN))
+    token = raylite.create_token("gateway-tests", Scope.ADMIN).token
     yield Served(listen, url, token)
     stop(listen.port)
-    background.run(tokens.revoke("gateway-tests"))
+    raylite.revoke_token("gateway-tests")
 
 
 def test_no_token_no_answer_and_a_token_does_only_what_it_may(
     served: Served, database: raylite.Database
 ) -> None:
-    _, mine = background.run(tokens.create("mine", Scope.WRITE, database.name))
+    mine = raylite.create_token("mine", Scope.WRITE, database.name).token
     database_id = database.info().database_id
-    _, reader = background.run(tokens.create("reader", Scope.READ))
+    reader = raylite.create_token("reader", Scope.READ).token
 
     async def status(client: aiohttp.ClientSession, name: str, token: str) -> int:
         return (await served.query(client, name, "SELECT 1", token=token))[0]
@@ -115,13 +115,13 @@ def test_no_token_no_answer_and_a_token_does_only_what_it_may(
             answered, text = await metrics(client, served.token)
             assert answered == 200
             assert f'raylite_queries_total{{actor="primary:{database.name}"' in text
-            await tokens.revoke("mine")
+            await asyncio.to_thread(raylite.revoke_token, "mine")
             async with asyncio.timeout(30):
                 while await status(client, database.name, mine) != 401:
                     await asyncio.sleep(0.1)
 
     background.run(case(), 120)
-    background.run(tokens.revoke("reader"))
+    raylite.revoke_token("reader")
 
 
 def test_a_session_over_http_reads_its_writes_from_the_gateways_region(
@@ -279,4 +279,4 @@ def test_it_is_started_and_ended_by_command(served: Served, system: Path, databa
     assert background.run(case()) == 200
     assert len(command(system, "serve", "--port", str(port), "--stop").ended) == 1
     assert not [one for one in background.run(list_gateway_names()) if one.endswith(f":{port}")]
-    background.run(tokens.revoke("by-command"))
+    raylite.revoke_token("by-command")

@@ -14,9 +14,10 @@ from concurrent.futures import ThreadPoolExecutor
 import aiohttp
 from tests.cluster.test_gateway import free_port
 
+import raylite
 from raylite.actors.cluster import ray_calls
 from raylite.actors.cluster.gateways import GatewayOptions
-from raylite.gateway import gateway, tokens
+from raylite.gateway import gateway
 from raylite.protocol import limits
 from raylite.protocol.tokens import Scope
 from raylite.router.background import background
@@ -71,7 +72,7 @@ def test_event_streams_end_with_their_token_and_with_the_gateway(database):
         base = f"{(await gateway.ensure_gateways_running(listen))[0]}/client/v4/accounts/a/d1/database/{database.name}"
         headers = {}
         for name, scope in (("event-reader", Scope.READ), ("event-writer", Scope.WRITE)):
-            _, token = await tokens.create(name, scope, database.name)
+            token = (await asyncio.to_thread(raylite.create_token, name, scope, database.name)).token
             headers[scope] = {"authorization": f"Bearer {token}", "x-d1-bookmark": "first-primary"}
         async with aiohttp.ClientSession() as client:
             query = {"sql": "SELECT id FROM orders"}
@@ -82,13 +83,13 @@ def test_event_streams_end_with_their_token_and_with_the_gateway(database):
             assert (await next_event(live))[1]["results"] == [{"id": 7}]
             assert (await next_event(feed))[1]["new"] == {"id": 7}
 
-            await tokens.revoke("event-reader")
+            await asyncio.to_thread(raylite.revoke_token, "event-reader")
             assert (await next_event(live))[1]["status"] == 403
             async with asyncio.timeout(limits.HTTP_SHUTDOWN_SECONDS - 5):
                 await gateway.stop_gateways(listen.port)
             assert (await next_event(feed))[1]["status"] == 503
             assert [await one.content.read() for one in (live, feed)] == [b"", b""]
-        await tokens.revoke("event-writer")
+        await asyncio.to_thread(raylite.revoke_token, "event-writer")
 
     background.run(case(), 150)
 

@@ -51,7 +51,7 @@ def test_data_directory_opens_whole(release, fixture, tmp_path):
             assert rows == newest[: len(rows)]
             for past in (await database.at(moment["bookmark"]), await database.at(moment["time"])):
                 assert await past.prepare(READ).raw() == rows_of(moment["sql"])
-        tokens = {one.scope.value: one for one in await world.ask("tokens")}
+        tokens = {one.scope.value: one for one, _ in await world.ask("tokens", "", "", 10)}
         assert tokens.keys() == expected["tokens"].keys()
         assert all(
             tokens[scope].accepts_secret(parse_token(text)[1], 0)

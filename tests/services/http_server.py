@@ -14,7 +14,6 @@ import uvloop
 
 import raylite
 from raylite import http
-from raylite.gateway import tokens
 from raylite.protocol.tokens import Scope
 from raylite.router.background import background
 
@@ -48,8 +47,8 @@ def unassigned_port():
     raise OSError("no port is free")
 
 
-def new_token(name, scope, database=""):
-    return background.run(tokens.create(name, Scope(scope), database))[1]
+def new_token(name, scope, database=None):
+    return raylite.create_token(name, scope, database).token
 
 
 @contextmanager

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raylite.actors.registry.catalogue.tokens import SqlStatementRunner
+from raylite.actors.registry.catalogue.catalogue import SqlStatementRunner
 from raylite.protocol.system import Settings
 
 

@@ -39,6 +39,8 @@ _CLEAR_MEMBERS_SQL = (
 )
 
 CatalogueQueryRunner = Callable[[Query], Awaitable[Answer | Failure]]
+SqlStatementRunner = Callable[..., Awaitable[Sequence[tuple[Value, ...]]]]
+"""Runs one statement with its parameters in the catalogue, and returns its rows. A write is durable on return."""
 
 
 class Tombstone(msgspec.Struct, frozen=True):

@@ -7,7 +7,7 @@ from typing import Final
 
 import msgspec
 
-from raylite.actors.registry.catalogue.tokens import SqlStatementRunner
+from raylite.actors.registry.catalogue.catalogue import SqlStatementRunner
 from raylite.protocol.errors import NotAllowed
 from raylite.protocol.gateways import GatewayOptions
 

@@ -107,6 +107,25 @@ MIGRATIONS: Final[tuple[tuple[str, ...], ...]] = (
     ("CREATE TABLE gateways (port INTEGER PRIMARY KEY, options TEXT NOT NULL) STRICT",),
     # 11: the last verified backup of each cold store.
     ("CREATE TABLE backups (jurisdiction TEXT PRIMARY KEY, time_us INTEGER NOT NULL) STRICT",),
+    # 12: gateways fetch only the tokens that have changed, and tokens end with their database's tombstone.
+    (
+        """CREATE TABLE token_changes (
+          number INTEGER PRIMARY KEY, stamp INTEGER NOT NULL DEFAULT (random()), id TEXT NOT NULL
+        ) STRICT""",
+        "INSERT INTO token_changes VALUES (0, 0, '')",
+        """CREATE TRIGGER token_logged AFTER INSERT ON token_changes BEGIN
+          DELETE FROM token_changes WHERE number <= new.number - 2000; END""",
+        """CREATE TRIGGER token_added AFTER INSERT ON tokens BEGIN
+          INSERT INTO token_changes (id) VALUES (new.id); END""",
+        """CREATE TRIGGER token_replaced AFTER UPDATE ON tokens BEGIN
+          INSERT INTO token_changes (id) VALUES (old.id), (new.id); END""",
+        """CREATE TRIGGER token_removed AFTER DELETE ON tokens BEGIN
+          INSERT INTO token_changes (id) VALUES (old.id); END""",
+        "CREATE INDEX tokens_of_database ON tokens (database_id)",
+        "CREATE INDEX former_ids ON former (became)",
+        """CREATE TRIGGER forgotten AFTER DELETE ON former BEGIN DELETE FROM tokens
+          WHERE database_id IN (SELECT old.id UNION ALL SELECT id FROM former WHERE became = old.id); END""",
+    ),
 )
 
 _CREATE_MIGRATIONS_TABLE: Final = "CREATE TABLE IF NOT EXISTS migrations (number INTEGER PRIMARY KEY) STRICT"

@@ -1,65 +1,163 @@
-"""The catalogue's table of API tokens."""
+"""The catalogue's table of API tokens, and the log of its changes, which triggers keep."""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
+from typing import Final
 
+from msgspec.structs import replace
+
+from raylite.actors.registry.catalogue.catalogue import Catalogue
 from raylite.protocol import limits
-from raylite.protocol.errors import ConstraintError, NotAllowed
-from raylite.protocol.query import Value
-from raylite.protocol.tokens import Scope, Token
+from raylite.protocol.errors import NotAllowed, Unauthorized
+from raylite.protocol.query import Statement, Value
+from raylite.protocol.tokens import Scope, Token, TokenChanges, TokenCursor
 from raylite.runtime.platform import log
 
-SqlStatementRunner = Callable[..., Awaitable[Sequence[tuple[Value, ...]]]]
-"""Runs one statement with its parameters in the catalogue, and returns its rows. A write is durable on return."""
+_COLUMNS: Final = "tokens.id, tokens.name, digest, scope, database_id, tokens.created_us, expires_us"
+_CURRENT_ID: Final = (
+    "coalesce((SELECT nullif(became, '') FROM former WHERE former.id = database_id), database_id)"
+)
+"""A token keeps the id that its database had at the time. An undeleted database has a new one."""
+_DATABASE_NAME: Final = f"(SELECT name FROM databases WHERE databases.id = {_CURRENT_ID})"
+_OF_DATABASE: Final = "database_id IN (SELECT ?1 UNION ALL SELECT id FROM former WHERE became = ?1)"
+
+
+def _created_by(name: str) -> str:
+    """Return the condition for the names that begin with an SQL expression and "/", which sorts just before "0"."""
+    return f"(name > {name} || '/' AND name < {name} || '0')"
+
+
+_OBSTACLE: Final = f"""CASE
+    WHEN EXISTS (SELECT 1 FROM tokens WHERE id = ?1) THEN 'stored'
+    WHEN ?8 != '' AND NOT EXISTS (SELECT 1 FROM tokens WHERE id = ?8) THEN 'revoked'
+    WHEN EXISTS (SELECT 1 FROM tokens WHERE name = ?2) THEN (
+        SELECT CASE
+            WHEN database_id != '' AND {_DATABASE_NAME} IS NULL THEN NULL
+            WHEN {_CURRENT_ID} != ?5 THEN 'taken elsewhere'
+            WHEN NOT ?9 THEN 'taken'
+        END FROM tokens WHERE name = ?2)
+    WHEN (SELECT count(*) FROM tokens WHERE {_created_by("?10")}) >= ?11 THEN 'too many derived'
+    WHEN (SELECT count(*) FROM tokens) >= ?12 THEN 'too many'
+END"""
+"""Why a token is not inserted, or NULL. The insert checks this itself, so that it cannot race with a revocation."""
 
 
 class TokenStore:
     """Reads and writes API tokens. A write is durable when its method returns."""
 
-    def __init__(self, run: SqlStatementRunner) -> None:
-        self._run_statement = run
+    def __init__(self, catalogue: Catalogue) -> None:
+        self._catalogue = catalogue
 
-    async def add(self, token: Token) -> None:
-        """Store a new token. Raises `NotAllowed` if its name is taken, or if there are too many tokens."""
+    async def add(self, token: Token, creator_id: str = "", replaces: bool = False) -> Token:
+        """Store a new token, and return it with its full name. A deleted database's token loses its name to it.
+
+        Args:
+            token: The token, with its database's current id.
+            creator_id: The id of the token that creates it, or "" for a client inside the cluster.
+            replaces: Whether to revoke a token of the same name and database.
+
+        Raises:
+            NotAllowed: The name is taken, or there are too many tokens.
+            Unauthorized: The creator was revoked, or has fewer rights than the new token.
+        """
+        if creator_id:
+            token = (await self._get_creator(creator_id)).derive(token)
         values = (
             token.token_id, token.name, token.digest, token.scope.value, token.database_id, token.created_us,
-            token.expires_us,
+            token.expires_us, creator_id, int(replaces), token.owner, limits.DERIVED_TOKENS, limits.TOKENS,
         )  # fmt: skip
-        insert = (
-            "INSERT INTO tokens SELECT ?1, ?2, ?3, ?4, ?5, ?6, ?7"
-            f" WHERE (SELECT count(*) FROM tokens) < {limits.TOKENS} RETURNING id"
+        ((outcome,),) = await self._catalogue.run_statements(
+            Statement(
+                f"INSERT INTO tokens SELECT ?1, ?2, ?3, ?4, ?5, ?6, ?7 WHERE {_OBSTACLE} IS NULL"
+                " ON CONFLICT (name) DO UPDATE"
+                " SET id = ?1, digest = ?3, scope = ?4, database_id = ?5, created_us = ?6, expires_us = ?7",
+                values,
+            ),
+            Statement(
+                f"DELETE FROM tokens WHERE {_created_by('?2')} AND EXISTS (SELECT 1 FROM tokens WHERE id = ?1)",
+                values[:2],
+            ),
+            Statement(f"SELECT {_OBSTACLE}", values),
         )
-        try:
-            inserted = await self._run_statement(insert, *values)
-        except ConstraintError:
-            raise NotAllowed(
-                f"creating a second token named {token.name!r}",
-                "Choose another name, or revoke the existing token.",
-            ) from None
-        if not inserted:
-            raise NotAllowed(f"creating more than {limits.TOKENS:,} tokens", "Revoke unused tokens first.")
+        second = f"creating a second token named {token.name!r}"
+        match outcome:
+            case "revoked":
+                raise _creator_revoked()
+            case "taken":
+                raise NotAllowed(second, "Choose another name, or replace or revoke the existing token.")
+            case "taken elsewhere":
+                raise NotAllowed(
+                    second, "Choose another name. The existing token is not for the same database."
+                )
+            case "too many derived":
+                what = f"creating more than {limits.DERIVED_TOKENS:,} tokens from {token.owner!r}"
+                raise NotAllowed(what, "Revoke unused tokens first.")
+            case "too many":
+                raise NotAllowed(
+                    f"creating more than {limits.TOKENS:,} tokens", "Revoke unused tokens first."
+                )
         log.write_audit_record(log.AuditRecord("", "create token", token.name, log.AUDIT_OUTCOME_SUCCEEDED))
+        return token
 
-    async def list_tokens(self) -> list[Token]:
-        """Return all tokens, sorted by name."""
-        columns = "id, name, digest, scope, database_id, created_us, expires_us"
-        return [
-            _decode_token(row)
-            for row in await self._run_statement(f"SELECT {columns} FROM tokens ORDER BY name")
-        ]
+    async def _get_creator(self, token_id: str) -> Token:
+        select = f"SELECT {_COLUMNS}, {_CURRENT_ID} FROM tokens WHERE id = ?"
+        for row in await self._catalogue.run_statement(select, token_id):
+            return replace(_decode_token(row), database_id=str(row[-1]))
+        raise _creator_revoked()
 
-    async def revoke(self, name: str) -> None:
-        """Delete the token with this name. Raises `NotAllowed` if there is none."""
-        if not await self._run_statement("DELETE FROM tokens WHERE name = ? RETURNING id", name):
+    async def list_page(self, database_id: str, after: str, limit: int) -> list[tuple[Token, str]]:
+        """Return the tokens that sort after a name, each with its database's name, or with "" if it has none.
+
+        `database_id` selects the tokens that are restricted to one database, and "" selects all tokens.
+        """
+        rows = await self._catalogue.run_statement(
+            f"SELECT {_COLUMNS}, {_DATABASE_NAME} FROM tokens"
+            f" WHERE {f'{_OF_DATABASE} AND +name' if database_id else 'name'} > ?2 ORDER BY name LIMIT ?3",
+            database_id,
+            after,
+            limit,
+        )
+        return [(_decode_token(row), str(row[-1] or "")) for row in rows]
+
+    async def changes(self, cursor: TokenCursor | None) -> TokenChanges:
+        """Return the tokens that have changed since a cursor."""
+        rows = await self._catalogue.run_statement(
+            f"SELECT number, stamp, token_changes.id, {_COLUMNS} FROM token_changes LEFT JOIN tokens USING (id)"
+            " WHERE number >= coalesce((SELECT number FROM token_changes WHERE number = ? AND stamp = ?),"
+            " (SELECT max(number) FROM token_changes)) ORDER BY number",
+            *(cursor or (None, None)),
+        )
+        number, stamp, *_ = rows[-1]
+        assert isinstance(number, int), "the table is STRICT"
+        assert isinstance(stamp, int), "the table is STRICT"
+        if cursor is None or tuple(rows[0][:2]) != tuple(cursor):
+            return TokenChanges((number, stamp), None)
+        changed = {str(row[2]): _decode_token(row[3:]) if row[3] else None for row in rows[1:]}
+        return TokenChanges((number, stamp), changed)
+
+    async def revoke(self, name: str, database_id: str = "") -> None:
+        """Delete a token and those derived from it. Raises `NotAllowed` if there is none, or none for `database_id`."""
+        deleted = await self._catalogue.run_statement(
+            f"DELETE FROM tokens WHERE (name = ?2 OR {_created_by('?2')}) AND (?1 = '' OR {_OF_DATABASE})"
+            " RETURNING name",
+            database_id,
+            name,
+        )
+        if not deleted:
             raise NotAllowed(
-                f"revoking the unknown token {name!r}", "`raylite token list` shows the existing tokens."
+                f"revoking the unknown token {name!r}", "List the tokens to see their full names."
             )
-        log.write_audit_record(log.AuditRecord("", "revoke token", name, log.AUDIT_OUTCOME_SUCCEEDED))
+        for (one,) in deleted:
+            log.write_audit_record(log.AuditRecord("", "revoke token", str(one), log.AUDIT_OUTCOME_SUCCEEDED))
 
 
-def _decode_token(row: tuple[Value, ...]) -> Token:
-    token_id, name, digest, scope, database_id, created_us, expires_us = row
+def _creator_revoked() -> Unauthorized:
+    return Unauthorized("the gateway", "the token was revoked", "Use another token.")
+
+
+def _decode_token(row: Sequence[Value]) -> Token:
+    token_id, name, digest, scope, database_id, created_us, expires_us = row[:7]
     assert isinstance(digest, bytes), "the table is STRICT"
     assert isinstance(created_us, int), "the table is STRICT"
     assert isinstance(expires_us, int), "the table is STRICT"

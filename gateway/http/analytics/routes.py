@@ -19,8 +19,7 @@ from raylite.gateway.http.envelope import replace_unicode_surrogates
 from raylite.gateway.http.guard import EndpointGuard
 from raylite.gateway.http.models import GraphqlAnswer, GraphqlBody
 from raylite.gateway.http.ports import Authorizer, DatabaseManager
-from raylite.gateway.http.reading import bearer_token
-from raylite.gateway.http.tokens import TokenAuthorizer
+from raylite.gateway.http.tokens import token_of
 from raylite.protocol import limits
 from raylite.protocol import operations as ops
 from raylite.protocol.errors import DatabaseNotFound, Overloaded, ParameterError
@@ -100,11 +99,7 @@ class GraphqlRoutes:
         return rows
 
     def _own_database(self, request: Request) -> str:
-        token = (
-            self._authorizer.find_valid_token(bearer_token(request))
-            if isinstance(self._authorizer, TokenAuthorizer)
-            else None
-        )
+        token = token_of(request, self._authorizer)
         return token.database_id if token else ""
 
     async def _permitted_id(self, request: Request, name: str) -> str:

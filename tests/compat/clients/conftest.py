@@ -18,7 +18,7 @@ import pytest
 
 import raylite
 from raylite.actors.cluster.gateways import GatewayOptions
-from raylite.gateway import gateway, tokens
+from raylite.gateway import gateway
 from raylite.protocol.tokens import Scope
 from raylite.router.background import background
 
@@ -72,7 +72,7 @@ def gateways(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Gateways]:
         ports = {region: free_port() for region in REGIONS}
         for region, port in ports.items():
             background.run(gateway.ensure_gateways_running(GatewayOptions("127.0.0.1", port, region)))
-        _, token = background.run(tokens.create("clients", Scope.ADMIN))
+        token = raylite.create_token("clients", Scope.ADMIN).token
         raylite.connect("shop", create=True).exec("SELECT 1")
         yield Gateways(ports, token, "shop", directory)
 

@@ -20,9 +20,7 @@ import pytest
 import raylite
 from raylite import http
 from raylite.actors.cluster import nodes
-from raylite.gateway import tokens
 from raylite.protocol.tokens import Scope
-from raylite.router.background import background
 
 EXAMPLES = Path(__file__).parents[3] / "examples"
 pytestmark = pytest.mark.filterwarnings("ignore")  # Serve's
@@ -51,7 +49,7 @@ def test_d1s_protocols_as_a_deployment(serve: Any, url: str, database: raylite.D
 
     ingress = serve.ingress(http.application())(D1)
     deployment = serve.deployment(ray_actor_options={"num_cpus": 0})(ingress)
-    _, token = background.run(tokens.create("serve", Scope.WRITE, database.name))
+    token = raylite.create_token("serve", Scope.WRITE, database.name).token
     serve.run(deployment.bind(), name="d1", route_prefix="/")
     try:
         query = f"{url}/d1/{database.name}/query"
@@ -61,7 +59,7 @@ def test_d1s_protocols_as_a_deployment(serve: Any, url: str, database: raylite.D
             post(query, {"sql": "SELECT 1"}, "nothing")
     finally:
         serve.delete("d1")
-        background.run(tokens.revoke("serve"))
+        raylite.revoke_token("serve")
 
 
 def test_the_example_counts(serve: Any, url: str, system: Path, database: raylite.Database) -> None:

@@ -65,6 +65,20 @@ def test_reports(remote):
     assert "CREATE INDEX" in str(remote("insights", "shop"))
 
 
+def test_tokens(remote, url, monkeypatch):
+    assert remote("token", "create", "all", "--scope", "read")["database"] == "all"
+    for _ in range(2):
+        created = remote("token", "create", "owner", "--scope", "admin", "--database", "shop", "--replace")
+    assert remote("token", "list") == json.loads(cli("token", "list", "--json").stdout)
+    assert remote("token", "revoke", "all") == {"revoked": "all"}
+    monkeypatch.setenv("RAYLITE_TOKEN", created["token"])
+    monkeypatch.setenv("RAYLITE_URL", "http://127.0.0.1:1")  # --url takes precedence
+    cli("token", "create", "ci", "--scope", "read", "--url", f"{url}/db/shop")
+    assert [one["name"] for one in remote("token", "list", "--database", "shop")] == ["owner", "owner/ci"]
+    cli("token", "revoke", "owner", "--url", f"{url}/db/shop")
+    assert raylite.list_tokens("shop") == []
+
+
 def test_tail(remote):
     raylite.connect("feed", create=True).exec("CREATE TABLE t (id INTEGER PRIMARY KEY)")
     raylite.connect("feed").enable_changes("t")

@@ -194,6 +194,35 @@ def set_limits(send, db):
     assert changed == db.info().limits == raylite.DatabaseLimits(None, True, True)
 
 
+@checks(ops.CreateToken)
+def create_token(send, db):
+    created = send(ops.CreateToken(db.name, "read", 1, database=db.name))
+    assert (created.name, created.scope, created.database) == (db.name, "read", db.name)
+    assert raylite.list_tokens(db.name)[0].expires == created.expires > created.created
+
+
+@checks(ops.ListTokens)
+def list_tokens(send, db):
+    c, a, b = (raylite.create_token(f"{db.name}-{letter}", "read", db.name).name for letter in "cab")
+    assert [one.name for one in send(ops.ListTokens(database=db.name))] == [a, b, c]
+    assert [one.name for one in send(ops.ListTokens(a, 1))] == [b]
+
+
+@checks(ops.RevokeToken)
+def revoke_token(send, db):
+    raylite.create_token(db.name, "read")
+    with pytest.raises(raylite.NotAllowed, match="unknown token"):
+        send(ops.RevokeToken(db.name, database=db.name))
+    assert send(ops.RevokeToken(db.name)) is None
+    assert db.name not in [one.name for one in raylite.list_tokens()]
+
+
+@checks(ops.GetAccess)
+def get_access(send, db):
+    for grant in (send(ops.GetAccess()), send(ops.GetAccess(database=db.name))):
+        assert (grant.scope, grant.database) == ("admin", "")
+
+
 @pytest.mark.parametrize("kind", ops.all_operations(), ids=lambda kind: kind.__name__)
 def test_operation(kind, send, db):
     CHECKS[kind](send, db)

@@ -16,16 +16,16 @@ from tests.services.http_server import call, local_gateway, new_token, send, ser
 
 import raylite
 from raylite import http
-from raylite.gateway import tokens as api_tokens
 from raylite.protocol import limits
 from raylite.protocol.hrana.extension import TRANSFER_MESSAGES
 from raylite.protocol.tokens import Scope
-from raylite.router.background import background
 
 pytestmark = pytest.mark.xdist_group("access")
 
 LIST = "/client/v4/accounts/raylite/d1/database"
-REST = "/client/v4/accounts/*/d1/database"
+ACCOUNT = "/client/v4/accounts/*/d1"
+REST = f"{ACCOUNT}/database"
+TOKEN_ROUTES = ("GET {}/tokens", "POST {}/tokens", "DELETE {}/tokens/*")
 CLOSE = {"type": "close"}
 PUBLIC, SIGNED, ANY_TOKEN = "public", "signed", "any token"
 HRANA = ("v2/pipeline", "v3/pipeline", "v3/cursor")
@@ -39,7 +39,7 @@ ROUTES_BY_RULE = {
         *(f"POST /db/{path}" for path in HRANA),  # these only explain a wrong URL
     ],
     SIGNED: ["GET /client/v4/d1-exports/*", "PUT /client/v4/d1-uploads/*"],
-    ANY_TOKEN: ["POST /client/v4/graphql"],
+    ANY_TOKEN: ["POST /client/v4/graphql", f"GET {ACCOUNT}/access"],
     "read": [
         *(f"POST /db/*{slash}{path}" for path in HRANA for slash in ("/", "//")),
         *(f"POST {path}" for path in ("/d1/*/*", "/d1/*", "/query", "/execute", "/dump")),
@@ -49,6 +49,7 @@ ROUTES_BY_RULE = {
     ],
     "read all": [f"GET {REST}", "GET /metrics"],
     "admin all": [
+        *(one.format(ACCOUNT) for one in TOKEN_ROUTES),
         f"POST {REST}",
         f"POST {REST}/*/fork",
         f"PUT {REST}/*/placement",
@@ -56,6 +57,7 @@ ROUTES_BY_RULE = {
         f"PATCH {REST}/*/limits",
     ],
     "admin": [
+        *(one.format(f"{REST}/*") for one in TOKEN_ROUTES),
         *(f"POST {REST}/*/{path}" for path in ("import", "verify", "time_travel/restore", "undelete")),
         *(f"{method} {REST}/*" for method in ("PUT", "PATCH", "DELETE")),
     ],
@@ -83,7 +85,7 @@ def create(name):
 
 
 def revoke(name):
-    background.run(api_tokens.revoke(name))
+    raylite.revoke_token(name)
 
 
 @pytest.fixture(scope="module")
@@ -130,7 +132,7 @@ def test_every_route_with_every_token_and_name(gateway):
 
     # A deletion changes what a name means, so each token deletes only the database that its id names.
     for route, token, name in walk:
-        is_deletion = route.startswith("DELETE") and name not in (deleted, "unused")
+        is_deletion = route == f"DELETE {REST}/*" and name not in (deleted, "unused")
         if token.permits(RULES[route], name) and not is_deletion:
             assert request(route, token, name) not in (401, 403, 424, 500), (route, token, name)
     assert request(f"DELETE {REST}/*", tokens[-2], "own") == 200

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import secrets
 import time
-from collections.abc import Awaitable, Callable, Iterator
-from pathlib import Path
+from collections.abc import Awaitable, Callable
+from types import SimpleNamespace
 
 import pytest
 from tests.unit.catalogue_database import CatalogueDatabase
@@ -15,8 +15,23 @@ from raylite.actors.registry.catalogue.tokens import TokenStore
 from raylite.gateway.http.ports import Leave
 from raylite.gateway.http.tokens import TokenAuthorizer
 from raylite.protocol import limits
-from raylite.protocol.errors import DatabaseNotFound, NotAllowed, Overloaded, ParameterError, Unreachable
-from raylite.protocol.tokens import Scope, Token, checked_token_name, format_token, parse_token, secret_digest
+from raylite.protocol.errors import (
+    DatabaseNotFound,
+    NotAllowed,
+    Overloaded,
+    ParameterError,
+    Unauthorized,
+    Unreachable,
+)
+from raylite.protocol.tokens import (
+    Scope,
+    Token,
+    TokenChanges,
+    checked_token_name,
+    format_token,
+    parse_token,
+    secret_digest,
+)
 
 SHOP = "5" * 32
 DELETED_SHOP = "4" * 32  # its id before it was deleted and brought back
@@ -32,17 +47,21 @@ def made(
 
 
 class System:
-    """What a gateway asks about tokens. away: whether the registry answers nothing."""
+    """A registry that keeps no changes, so that each fetch reads all tokens. While `away`, it does not respond."""
 
     def __init__(self, *tokens: Token) -> None:
         self.tokens, self.away, self.fetched = list(tokens), False, 0
-        self.authorizer = TokenAuthorizer(self._fetch, self._database_id)
+        registry = SimpleNamespace(token_changes=self._changes, tokens=self._page)
+        self.authorizer = TokenAuthorizer(lambda: registry, self._database_id)
 
-    async def _fetch(self) -> list[Token]:
+    async def _changes(self, cursor):
         self.fetched += 1
         if self.away:
             raise Unreachable("registry", "it is away")
-        return list(self.tokens)
+        return TokenChanges((0, 0), None)
+
+    async def _page(self, database_id, after, limit):
+        return [] if after else [(one, "") for one in self.tokens]
 
     async def _database_id(self, name: str) -> str:
         if name not in ("shop", SHOP, DELETED_SHOP):
@@ -174,11 +193,20 @@ def test_a_revoked_token_ends_soon_and_others_stay_while_the_registry_is_away(so
 
 
 @pytest.fixture
-def book(tmp_path: Path) -> Iterator[TokenStore]:
+def catalogue(tmp_path):
     database = CatalogueDatabase(tmp_path / "catalogue")
     asyncio.run(database.catalogue.migrate())
-    yield TokenStore(database.catalogue.run_statement)
+    yield database.catalogue
     database.engine.close()
+
+
+@pytest.fixture
+def book(catalogue):
+    return TokenStore(catalogue)
+
+
+async def stored(book):
+    return [one for one, _ in await book.list_page("", "", 100)]
 
 
 def test_tokens_are_stored_listed_and_revoked(book: TokenStore) -> None:
@@ -186,11 +214,11 @@ def test_tokens_are_stored_listed_and_revoked(book: TokenStore) -> None:
         first, second = made("b", Scope.ADMIN, SHOP, expires_us=7)[0], made("a")[0]
         for one in (first, second):
             await book.add(one)
-        assert await book.list_tokens() == [second, first]
+        assert await stored(book) == [second, first]
         with pytest.raises(NotAllowed, match="second token named 'a'"):
             await book.add(made("a")[0])
         await book.revoke("a")
-        assert await book.list_tokens() == [first]
+        assert await stored(book) == [first]
         with pytest.raises(NotAllowed, match="revoking the unknown token"):
             await book.revoke("a")
 
@@ -213,3 +241,112 @@ def test_names_of_tokens_have_few_characters(name: str) -> None:
     assert checked_token_name("ci@shop-1.eu") == "ci@shop-1.eu"
     with pytest.raises(ParameterError, match="not a valid token name"):
         checked_token_name(name)
+
+
+FILL = (
+    "WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT ?)"
+    " INSERT INTO tokens SELECT format('%016x', i), 'tenant-' || i, ?, 'write', '', 1, 0 FROM n"
+)
+SECRET = "0" * 64
+
+
+class Gateway:
+    """An authorizer on a real store, with a count of the tokens that it has fetched."""
+
+    def __init__(self, book):
+        self.book, self.fetched = book, 0
+        self.authorizer = TokenAuthorizer(lambda: self, None)
+
+    async def token_changes(self, cursor):
+        changes = await self.book.changes(cursor)
+        self.fetched += len(changes.changed or ())
+        return changes
+
+    async def tokens(self, *arguments):
+        page = await self.book.list_page(*arguments)
+        self.fetched += len(page)
+        return page
+
+    async def accepts(self, text):
+        await self.authorizer.refresh()
+        return self.authorizer.find_valid_token(text) is not None
+
+
+def test_gateway_fetches_only_the_changes_of_50000_tokens(catalogue, book):
+    async def case():
+        await catalogue.run_statement(FILL, 50_000, secret_digest(SECRET))
+        gateway = Gateway(book)
+        texts = [format_token(f"{number:016x}", SECRET) for number in range(1, 101)]
+        assert all(await asyncio.gather(*map(gateway.authorizer.who, texts)))
+        assert gateway.fetched == 50_000
+        token, text = made("tenant-2")
+        await book.revoke("tenant-1")
+        await book.add(token, replaces=True)
+        await book.add(made("one-more")[0])
+        assert [await gateway.accepts(one) for one in (*texts[:3], text)] == [False, False, True, True]
+        assert gateway.fetched == 50_004
+
+    run(case)
+
+
+def test_gateway_that_missed_trimmed_changes_reads_all_tokens_again(catalogue, book):
+    async def case():
+        gateway, (token, text) = Gateway(book), made("leaver")
+        await book.add(token)
+        assert await gateway.accepts(text)
+        await book.revoke("leaver")
+        await catalogue.run_statement(FILL, 2500, secret_digest(SECRET))
+        assert await catalogue.run_statement("SELECT count(*) FROM token_changes") == [(2000,)]
+        assert not await gateway.accepts(text)
+        assert await gateway.accepts(format_token(f"{1:016x}", SECRET))
+
+    run(case)
+
+
+def test_gateway_notices_a_catalogue_with_another_history(book, tmp_path):
+    async def case():
+        gateway, (lost, lost_text), (new, new_text) = Gateway(book), made("lost"), made("new")
+        await book.add(lost)
+        assert await gateway.accepts(lost_text)
+        recovered = CatalogueDatabase(tmp_path / "recovered")
+        await recovered.catalogue.migrate()
+        gateway.book = TokenStore(recovered.catalogue)
+        await gateway.book.add(new)
+        assert [await gateway.accepts(one) for one in (lost_text, new_text)] == [False, True]
+        recovered.engine.close()
+
+    run(case)
+
+
+def test_creator_that_is_revoked_during_the_request_creates_nothing(book, monkeypatch):
+    creator, get_creator = made("owner", Scope.ADMIN)[0], book._get_creator
+
+    async def get_then_revoke(token_id):
+        found = await get_creator(token_id)
+        await book.revoke("owner")
+        return found
+
+    async def case():
+        await book.add(creator)
+        monkeypatch.setattr(book, "_get_creator", get_then_revoke)
+        for _ in range(2):
+            with pytest.raises(Unauthorized, match="revoked"):
+                await book.add(made("heir")[0], creator.token_id)
+        assert await stored(book) == []
+
+    run(case)
+
+
+def test_tokens_end_with_their_databases_tombstone(catalogue, book):
+    async def case():
+        former = "INSERT INTO former (id, name, region, replication, became) VALUES (?, 'shop', '', '', ?)"
+        for database_id, became in ((DELETED_SHOP, SHOP), (SHOP, "")):
+            await catalogue.run_statement(former, database_id, became)
+            await book.add(made(database_id, database_id=database_id)[0])
+        await book.add(kept := made("kept")[0])
+        await catalogue.remove_tombstone(DELETED_SHOP)
+        assert len(await stored(book)) == 3
+        await catalogue.remove_tombstone(SHOP)
+        assert await stored(book) == [kept]
+
+    run(case)

@@ -1,0 +1,130 @@
+"""The commands `token create`, `token list` and `token revoke`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import click
+
+from raylite.cli.commands.common import data_dir_option, json_option
+from raylite.cli.commands.help import Group, argument
+from raylite.cli.commands.target import DatabaseCommand, open_target
+from raylite.cli.printing import output
+from raylite.protocol.tokens import Scope, TokenInfo
+
+
+@click.group(
+    cls=Group,
+    examples=["raylite token create app --scope write", "raylite token list", "raylite token revoke app"],
+)
+def token() -> None:
+    """Manage access tokens for the HTTP API.
+
+    An HTTP client sends its token in the header `Authorization: Bearer TOKEN`.
+    """
+
+
+@token.command(
+    cls=DatabaseCommand,
+    target="database",
+    help_glossaries={
+        "Scopes": {
+            "read": "Inspect a database, run queries that do not write, and export its rows as SQL or tables.",
+            "write": "Everything in `read`, and run queries that write.",
+            "admin": "Everything in `write`, and migrate, import into, restore, delete and undelete a database, export "
+            "its file, and manage its tokens. For all databases, also create, fork, move and limit them.",
+        }
+    },
+    examples=["raylite token create app --scope write --database shop --days 90"],
+)
+@argument("name", "A unique name for the token, such as the name of its user.")
+@click.option(
+    "--scope",
+    type=click.Choice(list(map(str, Scope))),
+    required=True,
+    help="The level of access that the token grants: read, write or admin.",
+)
+@click.option(
+    "--database",
+    default="",
+    metavar="NAME",
+    help="Restrict the token to this database.  [default: the database in the URL, or else all databases]",
+)
+@click.option(
+    "--days",
+    type=click.FloatRange(0),
+    default=0.0,
+    show_default=True,
+    metavar="DAYS",
+    help="The number of days until the token expires. 0 means that the token never expires.",
+)
+@click.option(
+    "--replace",
+    is_flag=True,
+    help="Revoke an existing token of this name and database in the same transaction.",
+)
+@data_dir_option
+@json_option
+def create(
+    name: str, scope: str, database: str, days: float, replace: bool, data_dir: Path | None, as_json: bool
+) -> None:
+    """Create an access token for the HTTP API and print it.
+
+    Save the printed token. raylite stores only a hash of the token and cannot show it again.
+    """
+    from raylite.client.tokens import create_token
+
+    with open_target(database, data_dir):
+        created = create_token(name, scope, database or None, days=days, replace=replace)
+        output.print_key_value_pairs(_details(created) | {"token": created.token}, as_json=as_json)
+
+
+@token.command(name="list", cls=DatabaseCommand, target="database", examples=["raylite token list"])
+@click.option(
+    "--database",
+    default="",
+    metavar="NAME",
+    help="List only this database's tokens.  [default: the database in the URL, or else all tokens]",
+)
+@data_dir_option
+@json_option
+def list_tokens_command(database: str, data_dir: Path | None, as_json: bool) -> None:
+    """List the HTTP API's access tokens, without their secrets."""
+    from raylite.client.tokens import list_tokens
+
+    with open_target(database, data_dir):
+        found = list_tokens(database or None)
+        output.print_table([*map(_details, found)], as_json=as_json, empty="There are no tokens.")
+
+
+@token.command(cls=DatabaseCommand, target="database", examples=["raylite token revoke app"])
+@argument("name", "The name of the token, as shown by `raylite token list`.")
+@click.option(
+    "--database",
+    default="",
+    metavar="NAME",
+    help="Look only among this database's tokens.  [default: the database in the URL, or else all tokens]",
+)
+@data_dir_option
+@json_option
+def revoke(name: str, database: str, data_dir: Path | None, as_json: bool) -> None:
+    """Revoke an access token for the HTTP API.
+
+    HTTP gateways start to reject a revoked token within 2 seconds. A gateway that cannot reach the registry (the
+    actor that stores the tokens) keeps accepting the token until the gateway reconnects.
+    """
+    from raylite.client.tokens import revoke_token
+
+    with open_target(database, data_dir):
+        revoke_token(name, database or None)
+        output.print_key_value_pairs({"revoked": name}, as_json=as_json)
+
+
+def _details(one: TokenInfo) -> dict[str, object]:
+    return {
+        "name": one.name,
+        "scope": str(one.scope),
+        "database": one.database or "all",
+        "created": one.created,
+        "expires": one.expires or "never",
+    }

@@ -1,0 +1,175 @@
+"""Tokens that are created, listed and revoked by URL."""
+
+import time
+
+import pytest
+from tests.services.http_server import call, serving
+
+import raylite
+from raylite import http
+from raylite.client.catalogue import choose_admin
+from raylite.protocol import limits
+from raylite.protocol import operations as ops
+from raylite.protocol.tokens import Grant
+from raylite.router.background import background
+
+ACCOUNT = "/client/v4/accounts/a/d1"
+
+
+def works(url, token):
+    status = call(f"{url}/v3/pipeline", token, {"requests": [{"type": "close"}]})[0]
+    assert status in (200, 401, 403)
+    return status == 200
+
+
+def names(url, token):
+    return [one.name for one in raylite.list_tokens(url, token=token)]
+
+
+@pytest.fixture
+def root(tokens):
+    return tokens["admin"]
+
+
+@pytest.fixture
+def tenant(url, direct, root):
+    """An `admin` token for one database, with that database's name."""
+    return raylite.create_token(direct.name, "admin", url, token=root)
+
+
+def test_revocation_is_immediate_at_its_gateway_and_reaches_the_others(url, direct, root, tenant):
+    with serving(http.application()) as other:
+        assert works(f"{other}/db/{direct.name}", tenant.token)
+        raylite.revoke_token(tenant.name, url, token=root)
+        assert not works(url, tenant.token)
+        deadline = time.monotonic() + 30
+        while works(f"{other}/db/{direct.name}", tenant.token):
+            assert time.monotonic() < deadline
+            time.sleep(0.05)
+
+
+def test_replace_ends_the_old_token_and_spares_other_databases(url, root, tenant):
+    derived = raylite.create_token("ci", "read", url, token=tenant.token)
+    with pytest.raises(raylite.NotAllowed, match="second token"):
+        raylite.create_token(tenant.name, "write", url, token=root)
+    assert works(url, derived.token)
+    new = raylite.create_token(tenant.name, "write", url, replace=True, token=root)
+    assert [works(url, one.token) for one in (tenant, derived, new)] == [False, False, True]
+    with pytest.raises(raylite.NotAllowed, match="not for the same database"):
+        raylite.create_token("admin", "write", url, replace=True, token=root)
+    assert works(url, root)
+    assert new.token not in repr(new)
+
+
+def test_token_rotates_itself_and_its_tenants_tokens_stay(gateway, url, direct, root):
+    old = raylite.create_token("service", "admin", gateway[0], token=root)
+    tenant = raylite.create_token(direct.name, "write", url, token=old.token)
+    new = raylite.create_token("service", "admin", gateway[0], replace=True, token=old.token)
+    assert [works(url, one.token) for one in (old, new, tenant)] == [False, True, True]
+
+
+def test_tenant_manages_only_its_own_tokens(gateway, url, root, tenant):
+    other = f"{gateway[0]}/db/{raylite.create_database(f'{tenant.name}-other').name}"
+    for target in (gateway[0], other):
+        with pytest.raises(raylite.Unauthorized):
+            raylite.create_token("wider", "read", target, token=tenant.token)
+    with pytest.raises(raylite.NotAllowed, match="unknown token"):
+        raylite.revoke_token("admin", url, token=tenant.token)
+    derived = raylite.create_token("admin", "write", url, replace=True, token=tenant.token)
+    assert names(url, tenant.token) == [tenant.name, f"{tenant.name}/admin"]
+    assert (works(url, root), works(url, derived.token), works(other, derived.token)) == (True, True, False)
+    access = background.run(choose_admin(gateway[0], derived.token)[0].send(ops.GetAccess()))
+    assert access == Grant("write", tenant.database)
+    raylite.revoke_token(derived.name, url, token=tenant.token)
+    assert names(url, tenant.token) == [tenant.name]
+
+
+def test_derived_tokens_are_few_and_end_with_their_creator(url, root, tenant, monkeypatch):
+    monkeypatch.setattr(limits, "DERIVED_TOKENS", 2)
+    child = raylite.create_token("a", "admin", url, token=tenant.token)
+    grandchild = raylite.create_token("b", "admin", url, token=child.token)
+    with pytest.raises(raylite.NotAllowed, match="more than 2"):
+        raylite.create_token("c", "read", url, token=grandchild.token)
+    similar = [raylite.create_token(tenant.name + end, "read", url, token=root).name for end in ".0"]
+    raylite.revoke_token(tenant.name, url, token=root)
+    assert (names(url, root), works(url, grandchild.token)) == (similar, False)
+
+
+def test_derived_token_shares_its_creators_rate(url, direct, tenant):
+    derived = raylite.create_token("second", "read", url, token=tenant.token)
+    with serving(http.application(rate=0.001)) as base:
+        statuses = [call(f"{base}{ACCOUNT}/access", one.token, method="GET")[0] for one in (tenant, derived)]
+    assert statuses == [200, 429]
+
+
+@pytest.mark.parametrize("for_all", [False, True])
+def test_token_does_not_outlive_its_creator(gateway, url, direct, root, for_all):
+    target = gateway[0] if for_all else url
+    creator = raylite.create_token(direct.name, "admin", target, days=2, token=root)
+    for days in (0, 3):
+        with pytest.raises(raylite.Unauthorized, match=r"less than 1\.99"):
+            raylite.create_token(direct.name, "read", target, days=days, replace=True, token=creator.token)
+    assert raylite.create_token(f"{direct.name}-1", "read", url, days=1, token=creator.token).expires
+
+
+def test_deleted_databases_token_neither_blocks_its_name_nor_opens_the_successor(url, direct, root, tenant):
+    derived = raylite.create_token("ci", "write", url, token=tenant.token)
+    assert works(url, tenant.token)
+    raylite.delete_database(url, token=root)
+    assert not works(url, tenant.token)
+    raylite.create_database(url, token=root)
+    assert (works(url, tenant.token), works(url, derived.token), names(url, root)) == (False, False, [])
+    new = raylite.create_token(tenant.name, "write", url, token=root)
+    assert [works(url, one.token) for one in (tenant, derived, new)] == [False, False, True]
+    assert derived.name not in [one.name for one in raylite.list_tokens()]
+
+
+def test_tokens_return_with_an_undeleted_database_and_do_not_open_its_fork(url, direct, root, tenant):
+    for _ in range(2):
+        raylite.delete_database(url, token=root)
+        raylite.undelete_database(url, token=root)
+    assert [one.database for one in raylite.list_tokens(url, token=tenant.token)] == [direct.name]
+    assert works(url, raylite.create_token("ci", "read", url, token=tenant.token).token)
+    with pytest.raises(raylite.NotAllowed, match="second token"):
+        raylite.create_token(tenant.name, "read")
+    raylite.connect(direct.name).fork(f"{direct.name}-fork")
+    assert not works(f"{url}-fork", tenant.token)
+    raylite.revoke_token(tenant.name, url, token=root)
+    assert names(url, root) == []
+
+
+def test_bad_input_creates_nothing(gateway, url, root):
+    before = raylite.list_tokens()
+    good = {"name": "x", "scope": "read"}
+    for bad in (
+        *({"name": one} for one in ("", "a/b", "x" * 65, 7, None, "\ud800")),
+        *({"scope": one} for one in ("root", "", None)),
+        *({"days": one} for one in (-1, 1e300, float("nan"), "7", True)),
+    ):
+        assert call(f"{gateway[0]}{ACCOUNT}/tokens", root, good | bad)[0] == 400
+        with pytest.raises(raylite.ParameterError):
+            raylite.create_token(**good | bad, database=url, token=root)
+    assert call(f"{gateway[0]}{ACCOUNT}/tokens", root, good | {"database": "shop"})[0] == 400
+    for name in ("missing", "", " ", "..", "../", "a/../..", "%2e%2e/", "*"):
+        with pytest.raises(raylite.Invalid):
+            raylite.create_token(**good, database=f"{gateway[0]}/db/{name}", token=root)
+    with pytest.raises(raylite.DatabaseNotFound):
+        raylite.create_token(**good, database="")
+    with pytest.raises(raylite.ParameterError):
+        raylite.revoke_token("../database/shop", gateway[0], token=root)
+    assert raylite.list_tokens() == before
+
+
+def test_custom_authorizer_creates_no_token(direct):
+    class OneDatabase:
+        async def check(self, token, scope, database):
+            return database == direct.name
+
+        async def who(self, token):
+            return "ada"
+
+    with serving(http.application(authorizer=OneDatabase())) as base:
+        with pytest.raises(raylite.NotAllowed, match="custom authorizer"):
+            raylite.create_token("ada", "read", f"{base}/db/{direct.name}")
+        access = background.run(choose_admin(base)[0].send(ops.GetAccess(database=direct.name)))
+        assert access == Grant("admin", direct.name)
