@@ -12,6 +12,7 @@ from raylite.client.handles import database_on
 from raylite.policies.placement.location import REGIONAL, LocationRequest
 from raylite.protocol import operations as ops
 from raylite.protocol.config import DEFAULT_CONFIG, config_with_overrides
+from raylite.protocol.database_limits import LimitChanges
 from raylite.protocol.errors import DatabaseExists, DatabaseNotFound, ParameterError, Unavailable
 from raylite.protocol.hosting import PlacementMode
 from raylite.protocol.hrana.extension import CLIENT_SETTINGS
@@ -31,6 +32,7 @@ async def connect(
     location_hint: str,
     placement: PlacementMode,
     where: LocationRequest,
+    limits: LimitChanges | None,
 ) -> AsyncDatabase:
     """Return a handle. Only the creation of a missing database needs an `admin` token."""
     base, name = DatabaseUrl.parse_with_name(url)
@@ -54,6 +56,7 @@ async def connect(
                 where.durability,
                 where.allowed_regions,
                 where.jurisdiction,
+                limits=limits,
             )
         )
         if created.allowed_regions or REGIONAL in (created.durability, where.durability):

@@ -13,6 +13,7 @@ from raylite.client.runtime import Runtime
 from raylite.policies.placement.location import LocationRequest
 from raylite.protocol import operations as ops
 from raylite.protocol.catalogue import DatabaseInfo, PageOfDatabaseEntries
+from raylite.protocol.database_limits import DatabaseLimits, limits_of_new_database
 from raylite.protocol.errors import DatabaseNotFound, ParameterError
 from raylite.protocol.hosting import PlacementMode
 from raylite.protocol.names import checked_database_name
@@ -64,6 +65,7 @@ def create_database(
     durability: str | None = None,
     allowed_regions: Iterable[str] | None = None,
     jurisdiction: str | None = None,
+    limits: DatabaseLimits | None = None,
     token: str | None = None,
 ) -> DatabaseInfo:
     """Create an empty database. Unlike `connect` with `create=True`, this fails if the name is in use.
@@ -100,6 +102,7 @@ def create_database(
         where.durability,
         where.allowed_regions,
         where.jurisdiction,
+        limits=limits_of_new_database(limits),
     )
     return background.run(admin.send(operation))
 

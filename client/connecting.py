@@ -17,6 +17,7 @@ from raylite.client.runtime import client_region
 from raylite.client.sync import Database
 from raylite.policies.placement.location import REGIONAL, LocationRequest, jurisdiction_name
 from raylite.protocol.catalogue import DatabaseEntry, DatabaseState
+from raylite.protocol.database_limits import DatabaseLimits, limits_of_new_database
 from raylite.protocol.errors import NotAllowed, ParameterError
 from raylite.protocol.hosting import PlacementMode
 from raylite.router.background import background
@@ -34,6 +35,7 @@ def connect(
     durability: str | None = None,
     allowed_regions: Iterable[str] | None = None,
     jurisdiction: str | None = None,
+    limits: DatabaseLimits | None = None,
 ) -> Database:
     """Connect to a database by name or by URL.
 
@@ -53,6 +55,7 @@ def connect(
         durability: `"region"` or `"multi-region"` for a new database. The default is the system's setting.
         allowed_regions: The only regions that may [store](../operations/regions.md) a new database.
         jurisdiction: The name of a jurisdiction, whose regions are then the allowed ones.
+        limits: The `DatabaseLimits` of a new database, which never exists without them.
 
     Returns:
         A handle for the database.
@@ -85,6 +88,7 @@ def connect(
         durability=durability,
         allowed_regions=allowed_regions,
         jurisdiction=jurisdiction,
+        limits=limits,
     )
     return Database(background.run(work))
 
@@ -100,6 +104,7 @@ async def connect_async(
     durability: str | None = None,
     allowed_regions: Iterable[str] | None = None,
     jurisdiction: str | None = None,
+    limits: DatabaseLimits | None = None,
 ) -> AsyncDatabase:
     """Connect to a database from asyncio code. Use the returned handle on one event loop at a time.
 
@@ -123,6 +128,7 @@ async def connect_async(
     check_is_string(name, "the database's name")
     mode = PlacementMode.parse(placement)
     where = LocationRequest.parse(durability, allowed_regions, jurisdiction)
+    changes = limits_of_new_database(limits)
     if uses_gateway(name, token):
         from raylite.client import by_url  # noqa: PLC0415 - it imports the HTTP library
 
@@ -131,7 +137,13 @@ async def connect_async(
                 "`region` does not apply to a URL", "Use the URL of a gateway in that region."
             )
         return await by_url.connect(
-            name, token, create=create, location_hint=location_hint or "", placement=mode, where=where
+            name,
+            token,
+            create=create,
+            location_hint=location_hint or "",
+            placement=mode,
+            where=where,
+            limits=changes,
         )
     joined = await system_settings_async()
     here = region or client_region(joined)
@@ -141,7 +153,7 @@ async def connect_async(
     entry = await ask_registry(
         runtime,
         lambda registry: (
-            registry.get_or_create_database(name, location_hint or "", here, mode.value, where)
+            registry.get_or_create_database(name, location_hint or "", here, mode.value, where, changes)
             if create
             else registry.lookup(name)
         ),

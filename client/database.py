@@ -40,7 +40,7 @@ from raylite.protocol import limits
 from raylite.protocol import operations as ops
 from raylite.protocol.catalogue import DatabaseInfo
 from raylite.protocol.config import check_setting
-from raylite.protocol.database_limits import DatabaseLimits
+from raylite.protocol.database_limits import DatabaseLimits, limits_of_new_database
 from raylite.protocol.errors import OutcomeUnknown, ParameterError, Unavailable
 from raylite.protocol.features.feed import FeedSettingsChange
 from raylite.protocol.features.transfer import ImportCommittedReply, TransferFormat
@@ -179,12 +179,18 @@ class AsyncDatabase(AsyncDatabaseOrSession):
         return await self._send(ops.Restore(await self._resolve_to_bookmark(moment)))
 
     async def fork(
-        self, name: str, moment: Moment | None = None, *, placement: str = "auto"
+        self,
+        name: str,
+        moment: Moment | None = None,
+        *,
+        placement: str = "auto",
+        limits: DatabaseLimits | None = None,
     ) -> AsyncDatabase:
         """Create an independent copy of the database's current or earlier state. See `Database.fork`."""
         mode = PlacementMode.parse(placement)
         bookmark = "" if moment is None else await self._resolve_to_bookmark(moment)
-        database_id = (await self._send(ops.Fork(name, bookmark, mode))).uuid.replace("-", "")
+        forked = await self._send(ops.Fork(name, bookmark, mode, limits_of_new_database(limits)))
+        database_id = forked.uuid.replace("-", "")
         router, admin = await self._admin.open(name, database_id)
         return AsyncDatabase(router, database_id, admin)
 

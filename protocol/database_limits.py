@@ -25,7 +25,7 @@ LimitChanges = Mapping[str, object]
 
 @make_json_encodable
 class DatabaseLimits(msgspec.Struct, frozen=True):
-    """The limits of one database, set with `Database.set_limits`.
+    """The limits of one database, given at its creation or set with `Database.set_limits`.
 
     Attributes:
         max_bytes: The size beyond which the database does not grow, or None.
@@ -54,6 +54,9 @@ NO_LIMITS: Final = VersionedLimits()
 
 def change_limits(current: DatabaseLimits, changes: LimitChanges) -> DatabaseLimits:
     """Return a record with some new values. Raise `ParameterError` for an invalid one."""
+    if unknown := sorted(changes.keys() - DatabaseLimits.__struct_fields__):
+        known = ", ".join(DatabaseLimits.__struct_fields__)
+        raise ParameterError(f"{unknown[0]!r:.80} is not a limit", f"The limits are {known}.")
     size = changes.get("max_bytes")
     if size is not None and not (type(size) is int and MIN_MAX_BYTES <= size <= limits.DATABASE_BYTES):
         raise ParameterError(
@@ -67,6 +70,18 @@ def change_limits(current: DatabaseLimits, changes: LimitChanges) -> DatabaseLim
             wanted = "True or False" if field.type is bool else f"valid ({error})"
             raise ParameterError(f"{field.name} must be {wanted}, not {changes[field.name]!r}") from None
     return msgspec.structs.replace(current, **changes)
+
+
+def limits_of_new_database(given: DatabaseLimits | None) -> LimitChanges | None:
+    """Check a user's argument `limits`, and return its fields, or None if it limits nothing."""
+    if not isinstance(given, DatabaseLimits | None):
+        raise ParameterError(f"limits must be a raylite.DatabaseLimits, not {type(given).__name__}")
+    return None if given is None or given == DatabaseLimits() else msgspec.structs.asdict(given)
+
+
+def first_limits(changes: LimitChanges | None) -> VersionedLimits:
+    """Return the stored limits of a new database. Raise `ParameterError` for an invalid one."""
+    return NO_LIMITS.changed(changes) if changes else NO_LIMITS
 
 
 def check_not_protected(name: str, current: VersionedLimits, action: str) -> None:

@@ -15,7 +15,7 @@ import msgspec
 from raylite.protocol import limits
 from raylite.protocol.bookmark import Bookmark
 from raylite.protocol.catalogue import DatabaseInfo, DatabasePage
-from raylite.protocol.database_limits import DatabaseLimits, LimitChanges, change_limits
+from raylite.protocol.database_limits import DatabaseLimits, LimitChanges, change_limits, first_limits
 from raylite.protocol.errors import ParameterError
 from raylite.protocol.features.usage import Usage
 from raylite.protocol.hosting import PlacementMode
@@ -110,11 +110,15 @@ class CreateDatabase(Operation[DatabaseInfo], frozen=True):
     allowed_regions: tuple[str, ...] = ()
     jurisdiction: str = ""
     near: str = ""
+    limits: LimitChanges | None = None
 
     route = "POST"
     rule = Rule("creating a database", on_all=Scope.ADMIN, audit="create")
     effect = Effect.ACTS_ONCE
     is_d1 = True
+
+    def __post_init__(self) -> None:
+        first_limits(self.limits)
 
     @property
     def subject(self) -> str:
@@ -249,21 +253,23 @@ class ListUsage(Operation[list[Usage]], frozen=True):
 
 
 class Forked(msgspec.Struct, frozen=True):
-    """The name of a fork, and its id as a UUID."""
+    """The name of a fork, its id as a UUID, and its limits."""
 
     name: str
     uuid: str
+    limits: DatabaseLimits = DatabaseLimits()
 
 
 class Fork(Operation[Forked], frozen=True):
     """Create an independent copy of a database, from its current state or from `bookmark`.
 
-    The result has the fork's `name` and `uuid`.
+    `limits` has the fields of the `limits` route. The result has the fork's `name`, `uuid` and `limits`.
     """
 
     name: str
     bookmark: str = ""
     placement: PlacementMode = PlacementMode.AUTO
+    limits: LimitChanges | None = None
 
     route = "POST /fork"
     rule = Rule("a fork", _ADMIN, Scope.ADMIN, "fork")
@@ -271,6 +277,7 @@ class Fork(Operation[Forked], frozen=True):
 
     def __post_init__(self) -> None:
         checked_database_name(self.name)
+        first_limits(self.limits)
         if self.bookmark:
             Bookmark.parse(self.bookmark)
 

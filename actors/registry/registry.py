@@ -62,7 +62,13 @@ from raylite.protocol import limits
 from raylite.protocol import operations as ops
 from raylite.protocol.catalogue import DatabaseEntry, DatabaseState, Fork, PageOfDatabaseEntries
 from raylite.protocol.config import lease_seconds_above_default
-from raylite.protocol.database_limits import NO_LIMITS, DatabaseLimits, LimitChanges, VersionedLimits
+from raylite.protocol.database_limits import (
+    NO_LIMITS,
+    DatabaseLimits,
+    LimitChanges,
+    VersionedLimits,
+    first_limits,
+)
 from raylite.protocol.errors import (
     DatabaseExists,
     DatabaseNotFound,
@@ -568,6 +574,7 @@ class Registry:
                     where=LocationRequest(
                         operation.durability, operation.allowed_regions, operation.jurisdiction
                     ),
+                    initial_limits=first_limits(operation.limits),
                 )
                 return location.describe_entry(entry, self._settings)
             case ops.DeleteDatabase():
@@ -600,7 +607,7 @@ class Registry:
         former: str = "",
         placement: str = "auto",
         where: LocationRequest = ANYWHERE,
-        former_limits: VersionedLimits = NO_LIMITS,
+        initial_limits: VersionedLimits = NO_LIMITS,
     ) -> DatabaseEntry:
         """Create a database, which its first query wakes. A fork is woken at once.
 
@@ -616,7 +623,7 @@ class Registry:
             former: The id of the deleted database that this one restores.
             placement: A `PlacementMode`.
             where: The durability and residency. A fork has those of its parent.
-            former_limits: The limits of the deleted database.
+            initial_limits: The limits, which are stored together with the name.
 
         Raises:
             DatabaseExists: The name is taken.
@@ -650,7 +657,7 @@ class Registry:
             database_id or with_id_suffix(token_hex(16), id_suffix), name, None, region, replicas, replication,
             wall_us(), fork, is_hibernating=True, placement_mode=mode.value, state=DatabaseState.CREATING,
             durability=where.durability or self._settings.config.durability, allowed_regions=allowed,
-            limits=former_limits,
+            limits=initial_limits,
         )  # fmt: skip
         async with self._databases.lock_database_name(name):
             if await self._catalogue.find_by_name(name):  # before followers create logs for it
@@ -671,7 +678,13 @@ class Registry:
         return entry
 
     async def create_fork(
-        self, name: str, parent_id: str, fork_id: str, fork: Fork, placement: str
+        self,
+        name: str,
+        parent_id: str,
+        fork_id: str,
+        fork: Fork,
+        placement: str,
+        changes: LimitChanges | None,
     ) -> DatabaseEntry:
         """Record a fork that its parent's primary has written, and start it on the node that has its cloned file."""
         parent = await self.lookup(parent_id)
@@ -683,7 +696,9 @@ class Registry:
                 await self._cluster.actor_process_state(primary.host_actor or primary.actor)
             ).node
         try:
-            return await self.create(name, "", parent.region, "auto", fork_id, fork, "", placement, where)
+            return await self.create(
+                name, "", parent.region, "auto", fork_id, fork, "", placement, where, first_limits(changes)
+            )
         finally:
             nodes.pop(fork_id, None)
 
@@ -694,12 +709,21 @@ class Registry:
         near: str,
         placement: str = "auto",
         where: LocationRequest = ANYWHERE,
+        changes: LimitChanges | None = None,
     ) -> DatabaseEntry:
         """Return a database's entry. First create the database, or finish its creation, if needed. Safe to repeat."""
         with contextlib.suppress(DatabaseNotFound):
             return await self.lookup(name)
         with contextlib.suppress(DatabaseExists):
-            return await self.create(name, location_hint, near, "auto", placement=placement, where=where)
+            return await self.create(
+                name,
+                location_hint,
+                near,
+                "auto",
+                placement=placement,
+                where=where,
+                initial_limits=first_limits(changes),
+            )
         return await self.lookup(name)
 
     async def wake(self, name: str) -> DatabaseEntry:

@@ -16,12 +16,14 @@ from raylite.cli.commands.common import (
     yes_option,
 )
 from raylite.cli.commands.help import argument
+from raylite.cli.commands.limits import new_database_limit_options
 from raylite.cli.commands.target import DatabaseCommand, open_target, target_argument
 from raylite.cli.printing import output
 from raylite.client.monitoring.wording import ACTOR_TABLE_COLUMN_HELP, describe_primary_placement
 from raylite.policies.placement.replication import ReplicationSetting
 from raylite.protocol import limits
 from raylite.protocol.config import DURABILITY_NAMES, PLACEMENT_MODE_NAMES
+from raylite.protocol.database_limits import DatabaseLimits
 from raylite.protocol.errors import DatabaseNotFound
 from raylite.router.remote.address import database_name
 
@@ -80,6 +82,7 @@ DEFAULT_LIST_LIMIT: Final = 100
     metavar="REGIONS",
     help="Store the database only in these comma-separated regions. This cannot change later.",
 )
+@new_database_limit_options
 @data_dir_option
 @json_option
 def create(
@@ -90,6 +93,9 @@ def create(
     durability: str | None,
     jurisdiction: str | None,
     allowed_regions: str | None,
+    max_bytes: int | None,
+    read_only: bool,
+    protected: bool,
     data_dir: Path | None,
     as_json: bool,
 ) -> None:
@@ -106,6 +112,7 @@ def create(
             durability=durability,
             allowed_regions=allowed_regions,
             jurisdiction=jurisdiction,
+            limits=DatabaseLimits(max_bytes, read_only, protected),
         )
         reports.print_databases([created], as_json=as_json)
         if warning := api.connect(name).info().warning:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from pathlib import Path
 from types import EllipsisType
 
@@ -24,6 +25,25 @@ def _parse_max_size(_: click.Context, __: click.Parameter, text: str | None) -> 
     if size is None and text.lower() != "none":
         raise click.BadParameter(f"{text!r} is not a size. Write, for example, 100MB, 2GiB or none.")
     return size
+
+
+def new_database_limit_options(command: Callable[..., None]) -> Callable[..., None]:
+    """Add an option for each field of `DatabaseLimits` to a command that creates a database."""
+    for option in (
+        click.option("--protected", is_flag=True, help="Reject deleting and restoring the new database."),
+        click.option("--read-only", is_flag=True, help="Reject every write to the new database."),
+        click.option(
+            "--max-size",
+            "max_bytes",
+            callback=_parse_max_size,
+            default="none",
+            show_default=True,
+            metavar="SIZE|none",
+            help="The size beyond which the new database cannot grow, as in 100MB or 2GiB.",
+        ),
+    ):
+        command = option(command)
+    return command
 
 
 @click.command(

@@ -21,11 +21,13 @@ from raylite.cli.commands.common import (
     yes_option,
 )
 from raylite.cli.commands.help import Command, Group, argument
+from raylite.cli.commands.limits import new_database_limit_options
 from raylite.cli.commands.target import DatabaseCommand, open_target, target_argument
 from raylite.cli.exit_status import EXIT_FAILED
 from raylite.cli.lifecycle.settings import parse_setting_overrides
 from raylite.cli.printing import output
 from raylite.client.moments import format_time_us, parse_bookmark_or_none, parse_past_time_us
+from raylite.protocol.database_limits import DatabaseLimits
 from raylite.protocol.errors.name_rules import violated_name_rule
 from raylite.router.remote.address import beside
 
@@ -145,10 +147,19 @@ def time_travel_restore(
 @argument("new", "The name of the new database.")
 @timestamp_option
 @bookmark_option
+@new_database_limit_options
 @data_dir_option
 @json_option
 def fork(
-    name: str, new: str, timestamp: str | None, bookmark: str | None, data_dir: Path | None, as_json: bool
+    name: str,
+    new: str,
+    timestamp: str | None,
+    bookmark: str | None,
+    max_bytes: int | None,
+    read_only: bool,
+    protected: bool,
+    data_dir: Path | None,
+    as_json: bool,
 ) -> None:
     """Copy a database, as it is now or as it was earlier.
 
@@ -163,7 +174,8 @@ def fork(
 
     moment = _timestamp_or_bookmark(timestamp, bookmark)
     with open_target(name, data_dir):
-        run_with_progress("Forking", name, lambda database: database.fork(new, moment))
+        wanted = DatabaseLimits(max_bytes, read_only, protected)
+        run_with_progress("Forking", name, lambda database: database.fork(new, moment, limits=wanted))
         made = api.connect(beside(name, new))
         made.prepare("SELECT 1").all()  # fail if the new database serves no queries
         found = made.info()

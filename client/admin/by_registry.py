@@ -221,11 +221,13 @@ async def _fork(runtime: Runtime, operation: ops.Fork) -> ops.Forked:
     fork_id, origin = await PrimaryCaller(runtime, parent, parent_id).fork(operation.bookmark)
     with outcome_unknown_if_unreachable(operation.subject):
         registry = runtime.actor_client.registry_proxy(operation.seconds)
-        entry = await registry.create_fork(name, parent_id, fork_id, origin, operation.placement)
+        entry = await registry.create_fork(
+            name, parent_id, fork_id, origin, operation.placement, operation.limits
+        )
     with suppress(Error):  # the fork exists, and its first query reports any problem
         await wait_while_downloading(runtime.actor_client.call, entry.route.primary.actor)
     runtime.routing_table_watcher.cache_route_from_registry(entry)
-    return ops.Forked(name, format_database_uuid(entry.database_id))
+    return ops.Forked(name, format_database_uuid(entry.database_id), entry.limits.values)
 
 
 async def _create_token(runtime: Runtime, operation: ops.CreateToken) -> tokens.NewToken:

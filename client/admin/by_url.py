@@ -16,6 +16,7 @@ from raylite.protocol import limits
 from raylite.protocol import operations as ops
 from raylite.protocol.catalogue import DatabaseInfo, DatabasePage
 from raylite.protocol.config import DEFAULT_CONFIG, Config
+from raylite.protocol.database_limits import DatabaseLimits, first_limits
 from raylite.protocol.errors import DatabaseNotFound
 from raylite.protocol.errors.name_rules import is_database_id, violated_name_rule
 from raylite.protocol.features.usage import Usage
@@ -90,6 +91,10 @@ class GatewayAdmin:
         match operation:
             case ops.CreateDatabase():
                 return await self._create(operation)
+            case ops.Fork():
+                forked = await call(ops.Forked, {}, operation.arguments())
+                await self._set_ignored_limits(operation, forked.limits)
+                return forked
             case ops.ListDatabases():
                 return await self._list(operation)
             case ops.ListUsage():
@@ -143,7 +148,15 @@ class GatewayAdmin:
         created = (await self._call(operation, _Summary, _DETAILS, body)).to_info()
         if created.placement != operation.placement:  # a gateway of raylite 0.3 has ignored the field
             await self.send(ops.SetPlacement(operation.placement, database=operation.name))
+        await self._set_ignored_limits(operation, created.limits)
         return created
+
+    async def _set_ignored_limits(
+        self, operation: ops.CreateDatabase | ops.Fork, found: DatabaseLimits
+    ) -> None:
+        """A gateway of raylite 0.3 creates the database without them."""
+        if operation.limits and found != first_limits(operation.limits).values:
+            await self.send(ops.SetLimits(operation.limits, database=operation.name))
 
     async def _list(self, operation: ops.ListDatabases) -> DatabasePage:
         """D1's route selects only by a part of the name, so the client applies the other conditions."""

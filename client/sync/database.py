@@ -32,6 +32,7 @@ from raylite.protocol.errors import TransactionLost
 from raylite.protocol.features.feed import FeedSettingsChange
 from raylite.protocol.features.usage import Usage
 from raylite.protocol.features.vectors import VectorIndex
+from raylite.protocol.limits import LONG_OPERATION_SECONDS
 from raylite.protocol.query import Mode
 from raylite.protocol.status import Restored, TimeSpan, Verified
 from raylite.router.background import background, run_read_only_coroutine
@@ -310,9 +311,16 @@ class Database(DatabaseOrSession):
             print("To undo the restore, restore to", restored.undo)
             ```
         """
-        return background.run(self._inner.restore(moment), limits.LONG_OPERATION_SECONDS)
+        return background.run(self._inner.restore(moment), LONG_OPERATION_SECONDS)
 
-    def fork(self, name: str, moment: Moment | None = None, *, placement: str = "auto") -> Database:
+    def fork(
+        self,
+        name: str,
+        moment: Moment | None = None,
+        *,
+        placement: str = "auto",
+        limits: DatabaseLimits | None = None,
+    ) -> Database:
         """Create an independent copy of the database, from its current state or from an earlier state.
 
         Forking needs cold storage. The fork reuses this database's snapshots and logs in cold storage instead of
@@ -322,6 +330,7 @@ class Database(DatabaseOrSession):
             name: The name of the new database.
             moment: A bookmark or a time, as for `Database.at`. The default is the current state.
             placement: Where the new database runs. See `Database.set_placement`.
+            limits: The `DatabaseLimits` of the new database. It does not inherit those of this one.
 
         Returns:
             A handle for the new database. The handle's region is the region of this database's primary.
@@ -329,7 +338,7 @@ class Database(DatabaseOrSession):
         Raises:
             DatabaseExists: A database named `name` already exists.
             InvalidName: `name` is not a valid database name.
-            ParameterError: `placement` is invalid.
+            ParameterError: `placement` or a limit is invalid.
             BookmarkError: The bookmark is not in the retained history.
             OutcomeUnknown: The fork may or may not have been created.
             Error: The past state could not be read. See `Database.at`.
@@ -341,8 +350,8 @@ class Database(DatabaseOrSession):
             assert db.prepare("SELECT count(*) AS n FROM orders").first("n") == 2
             ```
         """
-        seconds = limits.LONG_OPERATION_SECONDS
-        return Database(background.run(self._inner.fork(name, moment, placement=placement), seconds))
+        forking = self._inner.fork(name, moment, placement=placement, limits=limits)
+        return Database(background.run(forking, LONG_OPERATION_SECONDS))
 
     def verify(self) -> Verified:
         """Rebuild the database from cold storage in a temporary file, and compare that file with the live database.
@@ -360,7 +369,7 @@ class Database(DatabaseOrSession):
             assert not db.verify().problems
             ```
         """
-        return run_read_only_coroutine(self._inner.verify(), limits.LONG_OPERATION_SECONDS)
+        return run_read_only_coroutine(self._inner.verify(), LONG_OPERATION_SECONDS)
 
     def span(self) -> TimeSpan:
         """Return the earliest and latest points in the database's history that `at`, `restore` and `fork` can use.
@@ -791,7 +800,7 @@ class Database(DatabaseOrSession):
             NotAllowed: The database is restricted to other regions.
             OutcomeUnknown: The move is not confirmed, or has been blocked for two minutes. It is safe to repeat.
         """
-        background.run(self._inner.move(region), limits.LONG_OPERATION_SECONDS)
+        background.run(self._inner.move(region), LONG_OPERATION_SECONDS)
 
     def set_durability(self, durability: str) -> None:
         """Choose where the followers run, and wait until they are there. Queries continue meanwhile.
@@ -804,4 +813,4 @@ class Database(DatabaseOrSession):
             ParameterError: `durability` is neither value.
             OutcomeUnknown: The change is not confirmed, or has been blocked for two minutes. It is safe to repeat.
         """
-        background.run(self._inner.set_durability(durability), limits.LONG_OPERATION_SECONDS)
+        background.run(self._inner.set_durability(durability), LONG_OPERATION_SECONDS)

@@ -120,6 +120,7 @@ class DatabaseRoutes:
             where.durability,
             where.allowed_regions,
             where.jurisdiction,
+            limits=body.limits,
         )
         created = await self._manager.admin.send(operation)
         result = {**_summary(created, details), "created_in_region": created.region.upper()}

@@ -94,8 +94,9 @@ class NewDatabase(BaseModel):
     """A request to create a database.
 
     `primary_location_hint` names the region for the primary. `jurisdiction` names a set of regions that the operator
-    has defined, and takes precedence over the hint. `allowed_regions`, `durability`, `placement` and `replication` are
-    raylite's own. `replication` can list regions, and `read_replication` takes precedence over it.
+    has defined, and takes precedence over the hint. `allowed_regions`, `durability`, `placement`, `replication` and
+    `limits` are raylite's own. `replication` can list regions, and `read_replication` takes precedence over it.
+    `limits` has the fields of the `limits` route.
     """
 
     name: str
@@ -106,6 +107,7 @@ class NewDatabase(BaseModel):
     placement: Literal["auto", "dedicated", "shared"] = "auto"
     replication: Annotated[str, Field(max_length=1000)] = "auto"
     read_replication: ReadReplication | None = None
+    limits: dict[str, object] | None = None
 
 
 class Update(BaseModel):

@@ -11,7 +11,7 @@ from typing import Protocol, TypeVar
 
 from raylite.policies.placement.location import ANYWHERE, LocationRequest
 from raylite.protocol.catalogue import DatabaseEntry, Fork, PageOfDatabaseEntries
-from raylite.protocol.database_limits import VersionedLimits
+from raylite.protocol.database_limits import LimitChanges, VersionedLimits
 from raylite.protocol.features.usage import ReportId, UsageQuery, UsageReport, UsageRows
 from raylite.protocol.gateways import GatewayOptions
 from raylite.protocol.hosting import HostedActorBookmarkChanges
@@ -177,12 +177,20 @@ class RegistryMethods(Protocol):
         client_region: str,
         placement: str = "auto",
         where: LocationRequest = ANYWHERE,
+        limits: LimitChanges | None = None,
         /,
     ) -> DatabaseEntry:
         """Return the catalogue entry of the named database. First create the database if it does not exist."""
 
     async def create_fork(
-        self, name: str, parent_id: str, fork_id: str, fork: Fork, placement: str, /
+        self,
+        name: str,
+        parent_id: str,
+        fork_id: str,
+        fork: Fork,
+        placement: str,
+        limits: LimitChanges | None,
+        /,
     ) -> DatabaseEntry:
         """Record a fork that its parent's primary has written to cold storage."""
 

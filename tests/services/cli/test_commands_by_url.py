@@ -79,6 +79,16 @@ def test_tokens(remote, url, monkeypatch):
     assert raylite.list_tokens("shop") == []
 
 
+def test_new_databases_take_limits(remote):
+    remote("create", "limited", "--max-size", "1MB", "--protected")
+    remote("fork", "limited", "limited-fork", "--read-only")
+    found = [raylite.connect(one).info().limits for one in ("limited", "limited-fork")]
+    assert found == [
+        raylite.DatabaseLimits(1_000_000, protected=True),
+        raylite.DatabaseLimits(read_only=True),
+    ]
+
+
 def test_tail(remote):
     raylite.connect("feed", create=True).exec("CREATE TABLE t (id INTEGER PRIMARY KEY)")
     raylite.connect("feed").enable_changes("t")

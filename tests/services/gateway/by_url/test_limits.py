@@ -7,11 +7,12 @@ from types import SimpleNamespace
 import numpy as np
 import pyarrow as pa
 import pytest
-from tests.services.http_server import new_token
+from tests.services.http_server import call, new_token
 
 import raylite
 import raylite.dbapi
 from raylite.actors.features.limits import size_limit
+from raylite.actors.registry.registry import Registry
 from raylite.actors.sqlite.trace import QueryTracer
 
 LIMIT = 200_000
@@ -269,3 +270,40 @@ def test_dbapi_raises_what_sqlite3_raises(direct):
 def test_invalid_limit_is_rejected(direct, changes):
     with pytest.raises(raylite.ParameterError):
         direct.set_limits(**changes)
+
+
+CREATIONS = {
+    "create": lambda target, token, limits: raylite.create_database(
+        f"{target}-new", limits=limits, token=token
+    ),
+    "connect": lambda target, token, limits: raylite.connect(
+        f"{target}-new", create=True, limits=limits, token=token
+    ),
+    "fork": lambda target, token, limits: (db := raylite.connect(target, token=token)).fork(
+        f"{db.name}-new", limits=limits
+    ),
+}
+
+
+@pytest.mark.parametrize("by_url", [False, True])
+@pytest.mark.parametrize("creation", CREATIONS)
+def test_database_is_created_with_its_limits_or_not_at_all(
+    direct, url, tokens, monkeypatch, creation, by_url
+):
+    monkeypatch.delattr(Registry, "set_limits")  # a second step could be skipped by a crash
+    where, name = (url, tokens["admin"]) if by_url else (direct.name, None), f"{direct.name}-new"
+    for bad in (raylite.DatabaseLimits(1), raylite.DatabaseLimits(protected="yes"), LIMIT):
+        with pytest.raises(raylite.ParameterError):
+            CREATIONS[creation](*where, bad)
+    assert raylite.list_databases(name) == []
+    CREATIONS[creation](*where, raylite.DatabaseLimits(LIMIT))
+    with pytest.raises(raylite.StatementError, match="size limit of 200,000"):
+        raylite.connect(name).execute("CREATE TABLE large AS SELECT zeroblob(300000)")
+
+
+@pytest.mark.parametrize("bad", [{"max_size": LIMIT}, {"max_bytes": "1MB"}, {"read_only": 1}, [LIMIT]])
+def test_routes_refuse_to_create_with_a_bad_limit(gateway, direct, tokens, bad):
+    base = f"{gateway[0]}/client/v4/accounts/a/d1/database"
+    for route in (base, f"{base}/{direct.name}/fork"):
+        assert call(route, tokens["admin"], {"name": "never", "limits": bad})[0] == 400
+    assert raylite.list_databases("never") == []
