@@ -5,6 +5,7 @@ As a function, it is routed like any read, and sees the uncommitted schema of a 
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -24,14 +25,14 @@ _SETTINGS: Final = [
 ]
 
 
-def register_describe_function(connection: Connection) -> None:
-    """Register the function, which returns a `Description` as JSON."""
+def register_describe_function(connection: Connection, translate: Callable[[str], str]) -> None:
+    """Register the function, which returns a `Description` as JSON. `translate` converts other dialects."""
     connection.create_scalar_function(
-        DESCRIBE_FUNCTION, partial(_describe, connection), 1, flags=apsw.SQLITE_DIRECTONLY
+        DESCRIBE_FUNCTION, partial(_describe, connection, translate), 1, flags=apsw.SQLITE_DIRECTONLY
     )
 
 
-def _describe(connection: Connection, sql: object) -> str:
+def _describe(connection: Connection, translate: Callable[[str], str], sql: object) -> str:
     if not isinstance(sql, str) or "\0" in sql or len(sql) > limits.SQL_BYTES:
         raise StatementError(f"{DESCRIBE_FUNCTION}() needs the text of one statement")
     found = Description()
@@ -46,5 +47,5 @@ def _describe(connection: Connection, sql: object) -> str:
         cursor = connection.cursor()
         cursor.set_exec_trace(inspect)
         with suppress(apsw.ExecTraceAbort):
-            cursor.execute(sql, (None,) * len(parameter_names(sql)), can_cache=False)
+            cursor.execute(translate(sql), (None,) * len(parameter_names(sql)), can_cache=False)
     return msgspec.json.encode(found).decode()

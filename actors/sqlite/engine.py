@@ -191,7 +191,7 @@ class Engine:
             )
             if not in_process:  # an in-process reader forwards queries that need them to its replica
                 register_sql_functions(self.connection)
-                register_describe_function(self.connection)
+                register_describe_function(self.connection, self._translate_statement)
                 self.connection.create_scalar_function("changes", self.query_tracer.sql_changes_function, 0)
             if on_primary:
                 self.connection.create_scalar_function(
@@ -560,13 +560,15 @@ class Engine:
     def run_statement(self, sql: str) -> None:
         """Run one client-supplied statement inside `call_in_write_transaction`, with all the checks of a query."""
         with self.extension_hooks_for_statement(sql):
-            self._run_sql_without_parameters(sql)
+            self._run_sql_without_parameters(self._translate_statement(sql))
 
     def extension_hooks_for_statement(self, sql: str) -> AbstractContextManager[None]:
         """Return a context manager that lets extensions, such as the change feed, act before and after `sql` runs.
 
         A function that is passed to `call_in_write_transaction` must run its own schema changes inside it.
         """
+        if self._is_read_only or first_word(sql) not in DDL_KEYWORDS:
+            return _NO_OP_CONTEXT_MANAGER
         watchers = [one for one in self._extensions if one.should_wrap_statement(sql)]
         return self._wrap_in_extension_hooks(watchers, sql) if watchers else _NO_OP_CONTEXT_MANAGER
 
@@ -1121,13 +1123,19 @@ class Engine:
                 self._compile_and_run(statement)
             self._table_rebuilds.record_foreign_keys_pragma(self.authorizer.foreign_keys_pragma_value)
 
+    def _translate_statement(self, sql: str) -> str:
+        if not (may_use_statement_cache(sql) or self.authorizer.applies_d1_rules):
+            for extension in self._extensions:
+                sql = extension.translate_statement(sql)
+        return sql
+
     def _compile_and_run(self, statement: Statement) -> None:
-        sql = statement.sql
+        compiled = may_use_statement_cache(statement.sql)
+        sql = statement.sql if compiled else self._translate_statement(statement.sql)
         params = statement.params
         # A schema change is never a cached statement.
         self._point_statements.is_schema_version_current = False
         self.query_tracer.set_next_sql_text(sql)
-        compiled = may_use_statement_cache(sql)
         if self._is_read_only and not compiled:  # a PRAGMA, maybe
             self.internal_sql_runner.reload_schema_if_changed()
         kept = compiled and params_fit_statement_cache(params)
@@ -1176,7 +1184,9 @@ class Engine:
                 self._ensure_transaction(sql) if is_recorded else _NO_OP_CONTEXT_MANAGER,
                 self.extension_hooks_for_statement(sql),
             ):
-                self._run_on_traced_cursor(sql)
+                translated = self._translate_statement(sql)
+                self.query_tracer.consumed_sql_characters += len(sql) - len(translated)
+                self._run_on_traced_cursor(translated)
 
     def _run_sql_without_parameters(self, sql: str) -> None:
         self._point_statements.is_schema_version_current = False

@@ -60,10 +60,21 @@ class EngineExtension:
         """Return whether the statements ask this extension to free space, so that a full database must accept them."""
         return False
 
+    def translate_statement(self, sql: str) -> str:
+        """Return the SQL that SQLite runs in place of a statement in another dialect, or else `sql` itself.
+
+        The result passes every check of a client's SQL, so it must need the rights that the original would. The other
+        hooks that precede compilation receive the original, and `wrap_statement` can complete the work.
+
+        The engine does not call this for a SELECT or a row change, or under D1's rules. In a script, it calls this only
+        if `should_wrap_script_statements` returned True.
+        """
+        return sql
+
     def should_wrap_statement(self, sql: str) -> bool:
         """Return whether the extension must act before and after this statement, through `wrap_statement`.
 
-        The engine never calls this for a cached statement.
+        The engine calls this only for CREATE, ALTER and DROP, on the write connection.
         """
         return False
 
@@ -81,6 +92,10 @@ class EngineExtension:
 
         If it raises, the statement is rolled back.
         """
+        return nullcontext()
+
+    def ignore_row_changes(self) -> AbstractContextManager[None]:
+        """Return a context manager in which another extension stores rows again, without changing their values."""
         return nullcontext()
 
     def after_write(self) -> None:

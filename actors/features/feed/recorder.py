@@ -16,7 +16,6 @@ from raylite.actors.features.feed.rows import PreupdateRowCorrector
 from raylite.actors.features.feed.store import ChangeFeedStore
 from raylite.actors.features.feed.tables import FeedSettingsPlanner, TableRename
 from raylite.actors.sqlite.apsw_types import Row
-from raylite.actors.sqlite.authorizer import DDL_KEYWORDS
 from raylite.actors.sqlite.engine import Engine, WriteTransactionBody
 from raylite.actors.sqlite.extension import EngineExtension
 from raylite.actors.sqlite.internal_sql import SCHEMA_VERSION_SQL
@@ -112,7 +111,7 @@ class ChangeFeedRecorder(EngineExtension):
 
     def should_wrap_statement(self, sql: str) -> bool:
         """Return whether the statement must run inside `wrap_statement`: a schema change while the feed is on."""
-        return self.needs_write_hooks and first_word(sql) in DDL_KEYWORDS
+        return self.needs_write_hooks
 
     @contextlib.contextmanager
     def wrap_statement(self, sql: str) -> Generator[None]:
@@ -134,6 +133,14 @@ class ChangeFeedRecorder(EngineExtension):
             self._buffer.add(entry)
             if entry.old is None and entry.new is not None:
                 self._record_existing_rows(entry.new)
+
+    @contextlib.contextmanager
+    def ignore_row_changes(self) -> Generator[None]:
+        correctors, self._correctors = self._correctors, {}
+        try:
+            yield
+        finally:
+            self._correctors = correctors
 
     def _create_settings_change_job(self, statement: Statement) -> WriteTransactionBody:
         return partial(self._change_feed_settings, _decode_settings_change(statement))
