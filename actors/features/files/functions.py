@@ -5,6 +5,7 @@ from __future__ import annotations
 import apsw
 
 from raylite.actors.features.vectors import vec1
+from raylite.actors.features.vectors.libsql.functions import register_libsql_functions
 from raylite.actors.sqlite.apsw_types import cast_to_typed_connection
 from raylite.actors.sqlite.connection import load_regexp_extension
 from raylite.actors.sqlite.functions import register_sql_functions
@@ -19,3 +20,4 @@ def register_functions_used_in_schemas(connection: apsw.Connection) -> None:
     register_sql_functions(cast_to_typed_connection(connection))
     load_regexp_extension(connection)
     vec1.add_scalar_functions(connection)
+    register_libsql_functions(cast_to_typed_connection(connection))

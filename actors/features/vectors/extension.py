@@ -60,6 +60,17 @@ class VectorExtension(EngineExtension):
             self.has_indexing_work, self._may_have_indexes = state
         return execution
 
+    @contextlib.contextmanager
+    def use_indexer(self) -> Generator[VectorIndexer]:
+        """Return a context manager in which a client's statement creates or drops an index in its own transaction."""
+        row_id = self._engine.connection.last_insert_rowid()
+        self._may_have_indexes = self.has_indexing_work = True
+        try:
+            with self._bypass_authorizer():
+                yield self._indexer
+        finally:
+            self._engine.connection.set_last_insert_rowid(row_id)
+
     def on_database_opened(self) -> None:
         """Schedule the indexer if the database has vector indexes, because a build may be incomplete."""
         self._indexer = VectorIndexer(self._engine.connection)

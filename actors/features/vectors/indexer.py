@@ -107,6 +107,23 @@ class VectorIndexer:
             return False
         return True
 
+    def is_indexable(self, table: str, column: str) -> bool:
+        """Return whether the column belongs to an ordinary table whose rowids can be selected."""
+        return bool(self._execute_sql(_INDEXABLE_COLUMN_SQL, table, column))
+
+    def apply_untrained_request(self, request: VectorIndexRequest) -> None:
+        """Replace or drop a column's index at once, and discard a queued request for it.
+
+        Without a model, this gives vec1 nothing to write, so it is safe inside a client's transaction.
+        """
+        if catalog.has_table(self._connection, INDEX_DDL_REQUESTS_TABLE):
+            delete = f"DELETE FROM {INDEX_DDL_REQUESTS_TABLE} WHERE table_name = ? AND column_name = ?"
+            self._execute_sql(delete, request.table, request.column)
+        drop = VectorIndexRequest(request.table, request.column)
+        self._apply_index_request(drop, catalog.read_index_builds(self._connection))
+        if request.dimensions:
+            self._create_index_build(request.as_untrained_request())
+
     def read_columns_awaiting_index(self) -> dict[int, RenameProofColumnId]:
         """Return the column that each queued index request refers to, keyed by the request's rowid.
 

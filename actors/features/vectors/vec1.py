@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import struct
 from array import array
+from collections.abc import Callable
 from contextlib import closing, suppress
 from functools import cache, partial
 from typing import Final, NoReturn
@@ -64,10 +65,8 @@ def load_extension_for_user_sql(connection: Connection) -> None:
             connection.create_scalar_function(name, partial(_raise_function_not_allowed, name), arguments)
 
 
-def add_scalar_functions(connection: apsw.Connection) -> None:
-    """Register vec1's scalar functions without loading the extension, as a connection to an untrusted file needs."""
-    if EXTENSION_PATH is None:
-        return
+def create_evaluator() -> Callable[..., apsw.SQLiteValue]:
+    """Return a function that selects one value, given SQL and its parameters, on a private connection with vec1."""
 
     @cache
     def scratch() -> apsw.Connection:
@@ -79,6 +78,14 @@ def add_scalar_functions(connection: apsw.Connection) -> None:
         result: apsw.SQLiteValue = scratch().execute(sql, values).get
         return result
 
+    return call
+
+
+def add_scalar_functions(connection: apsw.Connection) -> None:
+    """Register vec1's scalar functions without loading the extension, as a connection to an untrusted file needs."""
+    if EXTENSION_PATH is None:
+        return
+    call = create_evaluator()
     for name, count in _ARGUMENT_COUNTS_BY_FUNCTION.items():
         sql = f"SELECT {name}({', '.join('?' * count)})"
         connection.create_scalar_function(name, partial(call, sql), count, flags=apsw.SQLITE_INNOCUOUS)

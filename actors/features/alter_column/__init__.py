@@ -1,0 +1,1 @@
+"""libSQL's `ALTER TABLE ... ALTER COLUMN ... TO ...` (docs/internals/libsql-dialect.md)."""
