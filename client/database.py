@@ -256,15 +256,21 @@ class AsyncDatabase(AsyncDatabaseOrSession):
         name: str | None = None,
         progress: ProgressCallback | None = None,
         timeout: float | None = None,
+        ignore_size_limit: bool = False,
     ) -> ImportedFile:
         """Import an SQL dump or a SQLite file in one transaction. See `Database.import_file`."""
-        return await self._create_file_importer(progress, timeout).run(Path(fspath(path)), name)
+        importer = self._create_file_importer(progress, timeout, bool(ignore_size_limit))
+        return await importer.run(Path(fspath(path)), name)
 
-    def _create_file_importer(self, progress: ProgressCallback | None, timeout: float | None) -> Importer:
+    def _create_file_importer(
+        self, progress: ProgressCallback | None, timeout: float | None, ignores_size_limit: bool = False
+    ) -> Importer:
         stop = CancellationToken(
             resolve_timeout_seconds(timeout, self._router.config.max_query_seconds, self._router.config)
         )
-        return Importer(self._router, self._executor.database_id, stop, progress or _ignore_progress)
+        return Importer(
+            self._router, self._executor.database_id, stop, progress or _ignore_progress, ignores_size_limit
+        )
 
     async def load(
         self,

@@ -449,6 +449,7 @@ class Database(DatabaseOrSession):
         name: str | None = None,
         progress: ProgressCallback | None = None,
         timeout: float | None = None,
+        ignore_size_limit: bool = False,
     ) -> ImportedFile:
         """Import an SQL dump or a SQLite file in one transaction. If any part fails, nothing is applied.
 
@@ -463,6 +464,8 @@ class Database(DatabaseOrSession):
             name: What error messages call the file. The default is its path.
             progress: A function that is called periodically with a `Step`, from any thread. It must not block.
             timeout: The time limit for the import, in seconds. The default is 3,600.
+            ignore_size_limit: Whether the database may grow beyond its `max_bytes`, as it may in a migration. By URL,
+                this has an effect only with an `admin` token for all databases.
 
         Returns:
             The bookmark after the import, and the numbers of statements and changed rows.
@@ -483,7 +486,9 @@ class Database(DatabaseOrSession):
         seconds = resolve_timeout_seconds(
             timeout, self._executor.config.max_query_seconds, self._executor.config
         )
-        work = self._inner.import_file(path, name=name, progress=progress, timeout=seconds)
+        work = self._inner.import_file(
+            path, name=name, progress=progress, timeout=seconds, ignore_size_limit=ignore_size_limit
+        )
         return background.run(work, seconds + limits.SYNC_CALL_WAIT_PAST_TIMEOUT_SECONDS)
 
     def close(self) -> None:

@@ -23,6 +23,7 @@ from raylite.protocol.cursor import CursorBatch, CursorRequest
 from raylite.protocol.errors import DatabaseNotFound, NotAllowed, ParameterError, Unreachable
 from raylite.protocol.features import transfer as t
 from raylite.protocol.hrana import extension as x
+from raylite.protocol.operations import SetLimits
 from raylite.protocol.query import (
     IDEMPOTENCY_KEY_BYTES,
     RESEND_AS_WRITE_RESPONSE,
@@ -135,6 +136,8 @@ class Forwarder:
             if isinstance(request, t.StartExportRequest | t.StartImportUploadRequest):
                 self._check_database(request.database_id)
             await self.access.require(_transfer_rule(request))
+            if isinstance(request, t.RunImportRequest) and request.ignores_size_limit:
+                request = replace(request, ignores_size_limit=await self.access.permits(SetLimits.rule))
             if message.actor not in (await self._locate())[1]:
                 raise Unreachable(message.actor, "this actor does not serve the database now")
             seconds = min(message.seconds, config.max_query_seconds + limits.TRANSFER_PART_TIMEOUT_SECONDS)

@@ -124,7 +124,7 @@ def list_migration_files(folder: Path) -> list[Migration]:
     if not folder.is_dir():
         raise ParameterError(
             f"the migrations folder {folder} does not exist",
-            "Choose another folder with --folder, or run `raylite migrations create`.",
+            "Choose another folder, or run `raylite migrations create`.",
         )
     found = [Migration(path.relative_to(folder).as_posix(), path) for path in _walk_sql_files(folder)]
     return sorted(found, key=lambda one: _natural_sort_key(one.name))
@@ -276,8 +276,10 @@ async def apply_staged_migration(
     """Apply a migration whose file already starts with the SQL that records it as applied.
 
     If possible, send it as a batch, which takes one round trip where a file import takes four. A failed
-    batch is retried as an import, which has a longer timeout and reports the line of an error. The unique
-    index of the migrations table lets only one attempt take effect. See `apply_migration` for the result and errors.
+    batch is retried as an import, which has a longer timeout, may exceed the size limit, and reports the line of an
+    error. The unique index of the migrations table lets only one attempt take effect.
+
+    See `apply_migration` for the result and errors.
     """
     # Not checked by `stage_migration_files`, because a blank file that is already applied does no harm.
     if migration.has_no_statements:
@@ -305,7 +307,9 @@ async def _apply_through_sql_file_import(
     database: AsyncDatabase, migration: Migration, progress: ProgressCallback | None
 ) -> bool:
     try:
-        await database.import_file(migration.path, name=migration.name, progress=progress)
+        await database.import_file(
+            migration.path, name=migration.name, progress=progress, ignore_size_limit=True
+        )
     except (OutcomeUnknown, StatementError) as error:
         try:
             is_there = migration.name in await _fetch_applied_names(database)

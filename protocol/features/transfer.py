@@ -77,6 +77,7 @@ class RunImportRequest(_TransferMessageBase, frozen=True):
 
     The file's hash must equal `file_digest`. `file_display_name` is the file name that error messages show. The
     response is `ImportCommittedReply`, which includes the statements' results if `returns_statement_results` is set.
+    A gateway clears `ignores_size_limit` unless its client may set limits.
     """
 
     transfer_id: str
@@ -84,6 +85,7 @@ class RunImportRequest(_TransferMessageBase, frozen=True):
     seconds: float
     file_display_name: str = UNNAMED_IMPORT_FILE_DISPLAY_NAME
     returns_statement_results: bool = False
+    ignores_size_limit: bool = False
 
 
 class ImportProgressRequest(_TransferMessageBase, frozen=True):

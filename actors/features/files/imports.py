@@ -84,6 +84,7 @@ class FileImport:
             self.cancellation_token.raise_if_cancelled_or_expired,
             request.file_display_name,
             request.returns_statement_results,
+            request.ignores_size_limit,
         )
 
     async def write_uploaded_part(self, request: UploadImportPartRequest) -> None:

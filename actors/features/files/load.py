@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -13,6 +14,7 @@ from raylite.actors.features.files.load_state import FileLoadState
 from raylite.actors.features.files.sqlite_file import import_sqlite_file
 from raylite.actors.features.files.table_load import TableLoader
 from raylite.actors.features.files.transaction import SqlFileTransaction
+from raylite.actors.features.limits.size_limit import without_size_limit
 from raylite.actors.sqlite.authorizer import USE_SAVEPOINT_ADVICE, USE_TRANSACTION_ADVICE
 from raylite.actors.sqlite.connection import immutable_uri_and_flags
 from raylite.actors.sqlite.engine import Engine, WriteTransactionBody
@@ -41,14 +43,17 @@ def apply_uploaded_file(
     """
     if engine.has_undelivered_commit:
         return ExecutionResult([], False, engine.undelivered_commit_error())
-    if refusal is not None:
-        error: Error | None = refusal
-    elif load.file_format is TransferFormat.SQLITE:
-        error = _load_sqlite_file(engine, load)
-    elif load.file_format is TransferFormat.ROWS:
-        error = _run_load_job(engine, load, partial(TableLoader(engine).insert_rows_from_file, load), seconds)
-    else:
-        error = _load_sql_file(engine, load, seconds)
+    with without_size_limit(engine) if load.ignores_size_limit else nullcontext():
+        if refusal is not None:
+            error: Error | None = refusal
+        elif load.file_format is TransferFormat.SQLITE:
+            error = _load_sqlite_file(engine, load)
+        elif load.file_format is TransferFormat.ROWS:
+            error = _run_load_job(
+                engine, load, partial(TableLoader(engine).insert_rows_from_file, load), seconds
+            )
+        else:
+            error = _load_sql_file(engine, load, seconds)
     if error is None:
         load.final_database_bytes = engine.last_known_database_bytes
     return ExecutionResult([], True, error)

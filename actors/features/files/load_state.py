@@ -20,6 +20,7 @@ class FileLoadState:
         raise_if_aborted: Polled while the file is applied. It raises to abort the load.
         file_name_in_errors: What error messages call the file.
         collects_statement_results: Whether to collect `results`.
+        ignores_size_limit: Whether the database may grow beyond its `max_bytes`.
         applied_bytes: The bytes of the file that have been applied.
         statement_count: The SQL statements that have run.
         changed_row_count, rows_read: The rows that were changed and read. Both are 0 for a SQLite file.
@@ -33,6 +34,7 @@ class FileLoadState:
     raise_if_aborted: Callable[[], None]
     file_name_in_errors: str = UNNAMED_IMPORT_FILE_DISPLAY_NAME
     collects_statement_results: bool = False
+    ignores_size_limit: bool = False
     applied_bytes: int = 0
     statement_count: int = 0
     changed_row_count: int = 0

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import shutil
-from contextlib import suppress
+from collections.abc import Generator
+from contextlib import contextmanager, suppress
 from typing import Final
 
 import apsw
@@ -29,6 +30,7 @@ class SizeLimit(EngineExtension):
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
+        self.is_suspended = False
         self._max_pages: int | None = None  # None until this extension first changes the engine's cap
 
     def apply_limits(self, current: DatabaseLimits, work: Query | str | None) -> bool:
@@ -36,7 +38,9 @@ class SizeLimit(EngineExtension):
         if limit is None and self._max_pages is None:
             return False
         allowed = limit or limits.DATABASE_BYTES
-        if limit is not None and self._frees_space(work):
+        if self.is_suspended:
+            allowed = limits.DATABASE_BYTES
+        elif limit is not None and self._frees_space(work):
             allowed = min(2 * limit + _HEADROOM_BYTES, limits.DATABASE_BYTES)
         pages = allowed // self._engine.page_size_bytes
         # SQLite raises the value to the file's size, so an oversized file is set again until it has shrunk.
@@ -47,7 +51,8 @@ class SizeLimit(EngineExtension):
 
     def explain_error(self, caught: Exception) -> Error | None:
         """Blame the limit only if the disk has room, because SQLite reports a full disk with the same code."""
-        if isinstance(caught, apsw.FullError) and (limit := self._engine.limits.max_bytes) is not None:
+        limit = self._engine.limits.max_bytes
+        if isinstance(caught, apsw.FullError) and limit is not None and not self.is_suspended:
             with suppress(OSError):
                 if shutil.disk_usage(self._engine.path).free > _HEADROOM_BYTES:
                     return database_full_error(limit)
@@ -62,3 +67,14 @@ class SizeLimit(EngineExtension):
         if all(first_word(one.sql) in _SHRINKING_KEYWORDS for one in work.statements):
             return True
         return any(one.is_deletion(work.statements) for one in self._engine.query_tracer.extensions)
+
+
+@contextmanager
+def without_size_limit(engine: Engine) -> Generator[None]:
+    """Let the work that starts in the block grow the database beyond its `max_bytes`."""
+    (limit,) = (one for one in engine.query_tracer.extensions if isinstance(one, SizeLimit))
+    limit.is_suspended = True
+    try:
+        yield
+    finally:
+        limit.is_suspended = False

@@ -47,12 +47,18 @@ class Importer:
     """
 
     def __init__(
-        self, router: Router, database_id: str, stop: CancellationToken, progress: ProgressCallback
+        self,
+        router: Router,
+        database_id: str,
+        stop: CancellationToken,
+        progress: ProgressCallback,
+        ignores_size_limit: bool = False,
     ) -> None:
         self._router = router
         self._database_id = database_id
         self._stop = stop
         self._on_progress = progress
+        self._ignores_size_limit = ignores_size_limit
 
     async def run(self, path: Path, name: str | None = None) -> ImportedFile:
         """Import a SQL or SQLite file. Error messages call it `name`, which defaults to its path.
@@ -119,7 +125,12 @@ class Importer:
             async with close_transfer_on_exit(peer, opened.transfer_id):
                 await self._upload_file_parts(peer, opened, path)
                 request = RunImportRequest(
-                    opened.transfer_id, digest, self._stop.seconds_left, name, keeps_results
+                    opened.transfer_id,
+                    digest,
+                    self._stop.seconds_left,
+                    name,
+                    keeps_results,
+                    self._ignores_size_limit,
                 )
                 return await self._apply_uploaded_file(peer, request, size)
 
