@@ -7,19 +7,19 @@ from collections.abc import Iterable, Sequence
 from contextlib import closing
 from operator import attrgetter
 from pathlib import Path
-from typing import Final
+from typing import Any
 
+import msgspec
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
-from raylite.cli.migrations.rollout import MigrationOutcome, roll_out_migrations
 from raylite.cli.printing import output
 from raylite.cli.printing.progress import console, stderr_console
 from raylite.client.matching import count_matching_databases, iterate_async_generator_blocking
 from raylite.integrations.migrations import migrations
+from raylite.integrations.migrations.report import build_report, changed_file_warnings
+from raylite.integrations.migrations.rollout import MigrationOutcome, roll_out_migrations
 from raylite.protocol.wording import count_with_noun
 from raylite.router.background import background
-
-_MAX_DATABASES_IN_WARNING: Final = 5
 
 
 def run_rollout_and_report(pattern: str, folder: Path, parallel: int, *, apply: bool, as_json: bool) -> None:
@@ -38,7 +38,8 @@ def run_rollout_and_report(pattern: str, folder: Path, parallel: int, *, apply: 
             outcomes = sorted(
                 _collect_migration_outcomes(results, total, apply=apply), key=attrgetter("database")
             )
-    _warn_of_changed_files(outcomes)
+    for warning in changed_file_warnings(outcomes):
+        output.print_note(warning)
     if as_json:
         output.print_key_value_pairs(_build_json_report(outcomes, apply=apply), as_json=True)
     else:
@@ -86,19 +87,6 @@ def _collect_migration_outcomes(
     return outcomes
 
 
-def _warn_of_changed_files(outcomes: Sequence[MigrationOutcome]) -> None:
-    """Print one warning for each migration file that changed after it was applied, however many databases have it."""
-    databases_of: dict[str, list[str]] = {}
-    for outcome in outcomes:
-        for name in outcome.files_changed_since_applied:
-            databases_of.setdefault(name, []).append(outcome.database)
-    for name, databases in databases_of.items():
-        named = databases[:_MAX_DATABASES_IN_WARNING]
-        more = databases[_MAX_DATABASES_IN_WARNING:]
-        text = ", ".join(named) + (f" and {len(more):,} more" if more else "")
-        output.print_note(migrations.changed_file_warning(name, text))
-
-
 def _describe_outcome(outcome: MigrationOutcome) -> str:
     if outcome.was_database_deleted:
         return "skipped, because the database was deleted"
@@ -133,20 +121,11 @@ def _print_summary(outcomes: Sequence[MigrationOutcome], *, apply: bool) -> None
 
 
 def _build_json_report(outcomes: Sequence[MigrationOutcome], *, apply: bool) -> dict[str, object]:
+    report: dict[str, Any] = msgspec.to_builtins(build_report(outcomes))
+    if apply:
+        return report
+    checked = report.pop("applied")
     return {
-        "applied" if apply else "pending": {
-            one.database: one.applied_migrations if apply else one.pending_migrations
-            for one in outcomes
-            if one.applied_migrations or not (one.error or one.was_database_deleted)
-        },
-        "failed": {
-            one.database: {
-                "migration": one.pending_migrations[0] if one.pending_migrations else None,
-                "error": type(one.error).__name__,
-                "message": str(one.error),
-            }
-            for one in outcomes
-            if one.error
-        },
-        "deleted": [one.database for one in outcomes if one.was_database_deleted],
+        "pending": {one.database: one.pending_migrations for one in outcomes if one.database in checked},
+        **report,
     }

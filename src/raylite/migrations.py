@@ -1,5 +1,22 @@
 """Apply the files of `raylite migrations` from Python, for example when an application starts or creates a tenant."""
 
-from raylite.integrations.migrations.api import apply, apply_async, pending, pending_async
+from raylite.integrations.migrations.api import (
+    apply,
+    apply_all,
+    apply_all_async,
+    apply_async,
+    pending,
+    pending_async,
+)
+from raylite.integrations.migrations.report import MigrationFailure, MigrationReport
 
-__all__ = ["apply", "apply_async", "pending", "pending_async"]
+__all__ = [
+    "MigrationFailure",
+    "MigrationReport",
+    "apply",
+    "apply_all",
+    "apply_all_async",
+    "apply_async",
+    "pending",
+    "pending_async",
+]

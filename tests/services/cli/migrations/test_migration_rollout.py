@@ -9,10 +9,10 @@ from tests.services.local_cli import cli, refusal
 
 import raylite
 from raylite.cli.migrations import report
-from raylite.cli.migrations.rollout import roll_out_migrations
 from raylite.client import api, matching
 from raylite.client.database import AsyncDatabase
 from raylite.integrations.migrations import migrations
+from raylite.integrations.migrations.rollout import roll_out_migrations
 from raylite.policies.backoff import Backoff
 from raylite.protocol.errors import OutcomeUnknown, Overloaded
 from raylite.router.background import background

@@ -45,20 +45,22 @@ class MigrationOutcome:
 
 
 def roll_out_migrations(
-    pattern: str, staged: Sequence[Migration], parallel: int, *, apply: bool
+    pattern: str, staged: Sequence[Migration], parallel: int, *, apply: bool, token: str | None = None
 ) -> AsyncGenerator[MigrationOutcome]:
     """Apply the pending migrations to each database that matches `pattern`, and yield each database's result.
 
     Without `apply`, only find the pending migrations.
     """
     return map_databases_concurrently(
-        _matching_databases(pattern), partial(_migrate_database, staged=staged, apply=apply), parallel
+        _matching_databases(pattern, token),
+        partial(_migrate_database, staged=staged, apply=apply, token=token),
+        parallel,
     )
 
 
-async def _matching_databases(pattern: str) -> AsyncGenerator[DatabaseEntry | DatabaseUrl]:
+async def _matching_databases(pattern: str, token: str | None) -> AsyncGenerator[DatabaseEntry | DatabaseUrl]:
     if is_url(pattern):
-        for name in await asyncio.to_thread(api.list_databases, pattern):
+        for name in await asyncio.to_thread(api.list_databases, pattern, token=token):
             yield DatabaseUrl(DatabaseUrl.parse(pattern).gateway, name)
     else:
         async for entry in iterate_databases_matching_glob(pattern):
@@ -66,12 +68,12 @@ async def _matching_databases(pattern: str) -> AsyncGenerator[DatabaseEntry | Da
 
 
 async def _migrate_database(
-    entry: DatabaseEntry | DatabaseUrl, staged: Sequence[Migration], *, apply: bool
+    entry: DatabaseEntry | DatabaseUrl, staged: Sequence[Migration], *, apply: bool, token: str | None
 ) -> MigrationOutcome:
     outcome = MigrationOutcome(entry.name)
     try:
         database = await (
-            api.connect_async(str(entry))
+            with_retries(partial(api.connect_async, str(entry), token=token))
             if isinstance(entry, DatabaseUrl)
             else api.open_database_from_entry(entry)
         )
