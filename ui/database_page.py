@@ -18,7 +18,7 @@ from raylite.ui.downloads import PendingDownloads
 from raylite.ui.location import TAB_TITLES, TABS_WITH_A_TABLE, Location
 from raylite.ui.monitor import SystemMonitor
 from raylite.ui.overview_tab import OverviewTab
-from raylite.ui.parts import add_page_header_and_layout
+from raylite.ui.parts import add_page_header_and_layout, clear_error
 from raylite.ui.queries_tab import QueriesTab
 from raylite.ui.schema_tab import SchemaTab
 from raylite.ui.sidebar import TableSidebar
@@ -27,7 +27,7 @@ from raylite.ui.table_sql import list_tables
 from raylite.ui.tables_tab import TablesTab
 from raylite.ui.time_travel_tab import TimeTravelTab
 
-# Links within the page, and the Back button, do not reload it. A reload would lose the text of the SQL editor.
+# Links within the page, and the Back button, do not reload it. A reload would lose unsaved edits.
 _NAVIGATION_SCRIPT: Final = """<script>
 addEventListener("popstate", () => emitEvent("history_moved", location.search));
 addEventListener("click", (event) => {
@@ -102,6 +102,7 @@ class DatabasePage:
         self._location = location
         tab = self._open_tab(location.tab)
         with self._panels[location.tab]:
+            clear_error()
             if location.tab in TABS_WITH_A_TABLE:
                 if listed := await self._list_tables(location):
                     await tab.show(listed)

@@ -14,15 +14,17 @@ from raylite.client import api
 from raylite.protocol.errors import Error
 from raylite.protocol.names import checked_database_name
 from raylite.protocol.query import Value
-from raylite.ui.parts import INPUT_FIELD_STYLE_PROPS, add_heading, show_error_messages
+from raylite.ui.parts import INPUT_FIELD_STYLE_PROPS, add_heading, add_warning, show_error_messages
 from raylite.ui.table_sql import Table
 from raylite.ui.values import CELL_INPUT_HINT, parse_cell_input
 
 
-async def confirm(question: str, verb: str) -> bool:
+async def confirm(question: str, verb: str, warnings: Sequence[str] = ()) -> bool:
     """Return whether the user confirms a destructive action."""
     with ui.dialog() as dialog, ui.card():
         ui.label(question).classes("[overflow-wrap:anywhere]")
+        for one in warnings:
+            add_warning(one)
         _add_cancel_and_submit_buttons(dialog, verb, lambda: dialog.submit(True), "negative")
     return bool(await _await_answer(dialog))
 

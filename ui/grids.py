@@ -6,28 +6,37 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Any, Final
+from typing import Final
 
 from nicegui import ui
 
 from raylite.protocol.query import Value
 from raylite.ui.constraints import ForeignKey
+from raylite.ui.edits import PendingEdits
 from raylite.ui.parts import LOADING_TEXT
 from raylite.ui.table_sql import Column, SortOrder
-from raylite.ui.values import format_value_for_editing, format_value_for_grid, value_type_name
+from raylite.ui.values import (
+    format_value_for_editing,
+    format_value_for_grid,
+    mark_line_breaks,
+    value_type_name,
+)
 
 ROWS_PER_PAGE: Final = 100
+_MAX_VISIBLE_CHARACTERS: Final = 60
 _CURRENT_CELL_JS_EXPRESSION: Final = "p.data.cells[p.colDef.colId]"
 _AG_GRID_SQLITE_COLUMN_OPTIONS: Final = {
     ":comparator": "() => 0",  # the rows arrive in order
     ":valueGetter": f"p => {_CURRENT_CELL_JS_EXPRESSION}.edit ?? {_CURRENT_CELL_JS_EXPRESSION}.text",
     ":valueFormatter": f"p => {_CURRENT_CELL_JS_EXPRESSION}.text",
+    ":tooltipValueGetter": f"p => {_CURRENT_CELL_JS_EXPRESSION}.tooltip",
     ":equals": "() => false",  # NULL and the text NULL can have the same value
     ":editable": f"p => {_CURRENT_CELL_JS_EXPRESSION}.edit !== null",
     "cellClassRules": {
         f":cell-{kind}": f"p => {_CURRENT_CELL_JS_EXPRESSION}.kind === '{kind}'"
         for kind in ("null", "number", "text", "blob")
-    },
+    }
+    | {":cell-edited": "p => p.data.edited.includes(p.colDef.colId)"},
     ":cellEditorSelector": f"""p => {_CURRENT_CELL_JS_EXPRESSION}.edit.includes('\\n')
         ? {{component: 'agLargeTextCellEditor', popup: true, params: {{maxLength: 1e6}}}}
         : {{component: 'agTextCellEditor'}}""",
@@ -88,6 +97,15 @@ class Grid:
         self.ag_grid_element = ui.aggrid(defaults | options, auto_size_columns=False)
         self.ag_grid_element.classes("w-full flex-1 h-auto min-h-[14rem]")
         self.ag_grid_element.on("gridReady", self._send_rows_to_browser, [])
+        self._api_js = f"getElement({self.ag_grid_element.id}).api"
+
+    def on_sort(self, handler: Callable[[str, bool], Awaitable[None]]) -> None:
+        """Call the handler with the id of the sorted column, or "" for none, and whether the order descends."""
+        self.ag_grid_element.on(
+            "sortChanged",
+            lambda event: handler(event.args.get("colId", ""), event.args.get("sort") == "desc"),
+            js_handler=f"() => emit({self._api_js}.getColumnState().find(one => one.sort) ?? {{}})",
+        )
 
     def set_rows(self, rows: Sequence[Mapping[str, object]]) -> None:
         """Replace the grid's rows, and send them to the browser."""
@@ -108,33 +126,41 @@ class Grid:
 class SqliteRowsGrid(Grid):
     """A grid of SQLite values that never sorts its rows itself. A click on a column header calls `on_sort` instead."""
 
-    def __init__(self, on_sort: Callable[[SortOrder | None], Awaitable[None]]) -> None:
+    def __init__(
+        self, on_sort: Callable[[SortOrder | None], Awaitable[None]], edits: PendingEdits | None = None
+    ) -> None:
         super().__init__(
             (),
             "",
             defaultColDef={"cellDataType": False, **_AG_GRID_SQLITE_COLUMN_OPTIONS},
             suppressMultiSort=True,
+            tooltipShowDelay=500,
             readOnlyEdit=True,
             stopEditingWhenCellsLoseFocus=True,
             **{":getRowId": "p => p.data.id"},
         )
+        self._edits = edits
         self._columns: Sequence[Column] = ()
         self._foreign_keys: Sequence[ForeignKey] = ()
         self._is_editable = False
         self._moment = ""
-        self._api_js = f"getElement({self.ag_grid_element.id}).api"
-
-        def sort(event: Any) -> Awaitable[None]:
-            column = event.args["column"]
-            return on_sort(SortOrder(int(column["colId"]), column["sort"] == "desc") if column else None)
-
-        sorted_column = f"{self._api_js}.getColumnState().find(one => one.sort) ?? null"
-        self.ag_grid_element.on("sortChanged", sort, js_handler=f"() => emit({{column: {sorted_column}}})")
+        self.on_sort(
+            lambda column, descending: on_sort(SortOrder(int(column), descending) if column else None)
+        )
 
     def on_row_selection_change(self, handler: Callable[[list[str]], object]) -> None:
         """Call the handler with the ids of the selected rows whenever they change."""
         ids = f"() => emit({{ids: {self._api_js}.getSelectedRows().map(row => row.id)}})"
         self.ag_grid_element.on("selectionChanged", lambda event: handler(event.args["ids"]), js_handler=ids)
+
+    def on_click_after_edit(self, button: ui.button, handler: Callable[[], object]) -> None:
+        """Make a button end the open cell's edit, and call the handler after the grid has reported that edit."""
+        # AG Grid sends its events from a timer.
+        button.on(
+            "click",
+            handler,
+            js_handler=f"() => {{ {self._api_js}.stopEditing(); setTimeout(() => emit()); }}",
+        )
 
     def show_note(self, text: str) -> None:
         """Replace the grid's columns and rows with a text."""
@@ -188,7 +214,13 @@ class SqliteRowsGrid(Grid):
             self.ag_grid_element.run_grid_method("ensureIndexVisible", 0)
 
     def _encode_rows_for_browser(self, rows: Mapping[str, Sequence[Value]]) -> list[dict[str, object]]:
-        return [{"id": key, "cells": self._encode_cells_for_browser(row)} for key, row in rows.items()]
+        encoded: list[dict[str, object]] = []
+        for key, row in rows.items():
+            new = self._edits.new_values(key) if self._edits and self._is_editable else {}
+            values = [new.get(one.name, value) for one, value in zip(self._columns, row, strict=True)]
+            edited = [str(index) for index, one in enumerate(self._columns) if one.name in new]
+            encoded.append({"id": key, "cells": self._encode_cells_for_browser(values), "edited": edited})
+        return encoded
 
     def _encode_cells_for_browser(self, row: Sequence[Value]) -> list[dict[str, object]]:
         cells = [*zip(self._columns, row, strict=True)]
@@ -208,7 +240,10 @@ class SqliteRowsGrid(Grid):
     def _encode_cell_for_browser(self, column: Column, value: Value) -> dict[str, str | None]:
         is_editable = self._is_editable and not column.is_generated
         edit = format_value_for_editing(value, is_text=column.has_text_affinity) if is_editable else None
-        return {"text": format_value_for_grid(value), "kind": value_type_name(value), "edit": edit}
+        text = format_value_for_grid(value)
+        line = mark_line_breaks(text)
+        tooltip = text if line != text or len(text) > _MAX_VISIBLE_CHARACTERS else None
+        return {"text": line, "tooltip": tooltip, "kind": value_type_name(value), "edit": edit}
 
 
 def _describe_column(column: Column, foreign_keys: Sequence[ForeignKey]) -> str:

@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import Final, TypeVar
 
-from nicegui import ui
+from nicegui import app, ui
 
 from raylite.protocol.errors import Error
 
@@ -32,6 +32,10 @@ def add_page_header_and_layout(name: str) -> ui.header:
     with ui.header().classes("items-center gap-x-4 gap-y-0 px-3 py-0 min-h-12") as header:
         ui.link("raylite", "/").classes("text-lg font-bold text-white no-underline")
         ui.label(name).classes("text-lg py-2 truncate max-w-[45vw]")
+    banner = app.storage.client["error"] = ui.column().classes(
+        "w-full empty:hidden sticky top-24 sm:top-14 z-10"
+    )
+    banner.move(target_index=0)
     return header
 
 
@@ -51,6 +55,13 @@ def add_heading(text: str = "") -> ui.label:
         ui.label(text)
         .props("role=heading aria-level=2")
         .classes("text-lg font-medium truncate max-w-full pr-2 empty:hidden")
+    )
+
+
+def add_warning(text: str) -> ui.label:
+    """Add a text on a warning colour."""
+    return ui.label(text).classes(
+        "notice-warning w-full rounded px-3 py-2 empty:hidden [overflow-wrap:anywhere]"
     )
 
 
@@ -77,11 +88,25 @@ def show_error_messages(place: ui.column, problems: Sequence[str]) -> None:
             ui.label(one).classes("w-full rounded px-3 py-1 bg-negative text-white [overflow-wrap:anywhere]")
 
 
+def clear_error() -> None:
+    """Remove the error that `run_or_show_error` has shown."""
+    app.storage.client["error"].clear()
+
+
 async def run_or_show_error(work: Callable[[], ResultT]) -> ResultT | None:
-    """Run a function on another thread and return its result. After an error, show the error and return None."""
+    """Run a function on another thread and return its result.
+
+    After an error, return None. The error stays at the top of the page until the user's next action.
+    """
+    banner = app.storage.client["error"]
+    banner.clear()
     try:
         return await asyncio.to_thread(work)
     except (Error, OSError) as error:
-        close = {"label": "Close", "color": "white"}
-        ui.notify(str(error), type="negative", actions=[close], timeout=0, multi_line=True)
+        with (
+            banner,
+            ui.row(wrap=False).classes("w-full items-center rounded px-3 py-1 bg-negative text-white"),
+        ):
+            ui.label(str(error)).props("role=alert").classes("flex-1 [overflow-wrap:anywhere]")
+            ui.button("Close", color="white", on_click=banner.clear).props("flat dense no-caps")
         return None

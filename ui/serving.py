@@ -28,7 +28,7 @@ from raylite.ui.pages import WebPages
 
 ACCESS_KEY_COOKIE_NAME: Final = "raylite-ui"
 BROWSER_RECONNECT_TIMEOUT_SECONDS: Final = 60.0
-"""How long a browser may stay disconnected. After that it reloads the page, and loses its sorting and SQL text."""
+"""How long a browser may stay disconnected. After that it reloads the page, and loses its sorting and unsaved edits."""
 
 
 class AccessKeyMiddleware:

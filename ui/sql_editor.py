@@ -19,8 +19,8 @@ MAX_COMPLETED_COLUMNS: Final = 10_000
 # Views are left out, because one view of a dropped table would fail the whole query.
 _COLUMNS_SQL: Final = """SELECT j.value, c.name FROM json_each(?) AS j
 CROSS JOIN pragma_table_xinfo(j.value) AS c LIMIT ?"""
-_SET_UP_JS: Final = r"""async (id) => {
-  const {EditorState, StateEffect, syntaxTree} = await import("nicegui-codemirror");
+_SET_UP_JS: Final = r"""async (id, storageKey) => {
+  const {EditorState, EditorView, Prec, StateEffect, keymap, syntaxTree} = await import("nicegui-codemirror");
   const element = getElement(id), editor = await element.editorPromise;
   const dark = matchMedia("(prefers-color-scheme: dark)");
   dark.onchange = () => element.setTheme(dark.matches ? "githubDark" : "githubLight");
@@ -34,17 +34,43 @@ _SET_UP_JS: Final = r"""async (id) => {
       (one) => one.type === "table" || (!wantsTable && text.includes(one.detail.toLowerCase())));
     return {from: word.from, options};
   };
-  editor.dispatch({effects: StateEffect.appendConfig.of(EditorState.languageData.of(() => [{autocomplete}]))});
+  // Each browser tab keeps its own text, and a new tab starts with the latest one.
+  try {
+    const kept = sessionStorage.getItem(storageKey) ?? localStorage.getItem(storageKey);
+    if (kept !== null) editor.dispatch({changes: {from: 0, to: editor.state.doc.length, insert: kept}});
+  } catch {}
+  const keep = (update) => {
+    if (!update.docChanged) return;
+    try {
+      for (const storage of [sessionStorage, localStorage]) storage.setItem(storageKey, update.state.doc.toString());
+    } catch {}  // the storage is full or turned off
+  };
+  window.chosenSql = () => {
+    const {state} = editor, selected = state.selection.ranges.filter((range) => !range.empty);
+    return selected.length ? selected.map(({from, to}) => state.sliceDoc(from, to)).join("\n") : state.doc.toString();
+  };
+  const run = () => (element.$emit("sql-submitted", chosenSql()), true);
+  editor.dispatch({effects: StateEffect.appendConfig.of([
+    EditorState.languageData.of(() => [{autocomplete}]),
+    EditorView.updateListener.of(keep),
+    Prec.highest(keymap.of([{key: "Mod-Enter", run}, {key: "Ctrl-Enter", run}])),
+  ])});
+  editor.dom.style.visibility = "visible";
 }"""
 
 
-def add_sql_editor(text: str, run: Callable[[], object]) -> ui.codemirror:
-    """Add an editor in which Ctrl+Enter calls `run`."""
-    editor = ui.codemirror(
-        text, language="SQLite", theme="githubLight", line_wrapping=True, keymap={"Mod-Enter": run}
+def add_sql_editor(text: str, database_id: str, run: Callable[[str], object]) -> None:
+    """Add an editor whose text the browser keeps. Ctrl+Enter calls `run` with the selection, or else all text."""
+    editor = ui.codemirror(text, language="SQLite", theme="githubLight", line_wrapping=True)
+    editor.classes("w-full h-40 shrink-0").on("sql-submitted", lambda event: run(event.args))
+    ui.run_javascript(f"({_SET_UP_JS})({editor.id}, {json.dumps(f'raylite-sql:{database_id}')})")
+
+
+def pass_sql_on_click(button: ui.button, run: Callable[[str], object]) -> None:
+    """Make a button call `run` with the editor's selection, or else all of its text."""
+    button.on(
+        "click", lambda event: run(event.args), js_handler="() => window.chosenSql && emit(chosenSql())"
     )
-    ui.run_javascript(f"({_SET_UP_JS})({editor.id})")
-    return editor.classes("w-full h-40 shrink-0")
 
 
 def read_completions(source: DatabaseOrPastState) -> list[dict[str, object]]:

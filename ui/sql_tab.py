@@ -14,55 +14,39 @@ from nicegui import ui
 
 from raylite.client.execution.results import Result
 from raylite.client.sync import Database
-from raylite.policies.session import FIRST_PRIMARY
-from raylite.protocol.errors import Error, ParameterError
-from raylite.protocol.sql.splitting import split_sql_statements
+from raylite.protocol.errors import Error
 from raylite.protocol.wording import count_with_noun
 from raylite.ui.downloads import PendingDownloads
 from raylite.ui.location import Location, Navigator
 from raylite.ui.parts import add_toolbar, add_toolbar_button, show_error_messages
 from raylite.ui.result_view import ResultView
-from raylite.ui.sql_editor import add_sql_editor, offer_completions, read_completions
+from raylite.ui.scripts import has_rollback, run_sql
+from raylite.ui.sql_editor import add_sql_editor, offer_completions, pass_sql_on_click, read_completions
 
 _INITIAL_EDITOR_SQL: Final = "SELECT name, sql FROM sqlite_schema"
-
-
-def run_sql(database: Database, sql: str, *, explain: bool = False) -> tuple[list[Result], str]:
-    """Run SQL on the primary, as `raylite execute` does.
-
-    Return the statements' results, and the bookmark of a database state that includes their writes.
-    """
-    texts = [*split_sql_statements(sql)]
-    session = database.with_session(FIRST_PRIMARY)
-    if not texts:
-        return [], ""
-    if len(texts) == 1:
-        return [session.execute(f"EXPLAIN QUERY PLAN {texts[0]}" if explain else texts[0])], session.bookmark
-    if explain:
-        raise ParameterError("a query plan needs exactly one statement", "Remove the other statements.")
-    results = database.exec(sql)
-    session.execute("SELECT 1")
-    return results, session.bookmark
+_HINT: Final = (
+    "Ctrl+Enter runs the selection, or else everything. Outside BEGIN and COMMIT, each statement commits."
+)
 
 
 class SqlTab:
-    """The tab with a SQL editor and its results. Each statement commits separately."""
+    """The tab with a SQL editor and its results."""
 
     def __init__(self, database: Database, downloads: PendingDownloads, navigator: Navigator) -> None:
         self._database = database
         self._navigator = navigator
         self._results: list[Result] = []
-        self._editor = add_sql_editor(_INITIAL_EDITOR_SQL, self._run_editor_sql)
+        add_sql_editor(_INITIAL_EDITOR_SQL, database.inner.executor.database_id, self._run_editor_sql)
         with add_toolbar():
-            self._run_button = ui.button("Run", icon="play_arrow", on_click=self._run_editor_sql).props(
-                "no-caps"
-            )
-            add_toolbar_button("Show query plan", "account_tree", partial(self._run_editor_sql, explain=True))
+            self._run_button = ui.button("Run", icon="play_arrow").props("no-caps")
+            plan_button = add_toolbar_button("Show query plan", "account_tree", None)
+            pass_sql_on_click(self._run_button, self._run_editor_sql)
+            pass_sql_on_click(plan_button, partial(self._run_editor_sql, explain=True))
             self._result_dropdown = ui.select({}, on_change=self._show_selected_result).props(
                 "dense outlined options-dense"
             )
             ui.space()
-            ui.label("Ctrl+Enter runs all statements. Each one commits separately.").classes("muted text-xs")
+            ui.label(_HINT).classes("muted text-xs")
         self._error_panel = ui.column().classes("w-full empty:hidden")
         self._summary_label = ui.label().classes("text-sm [overflow-wrap:anywhere] empty:hidden")
         self._result_view = ResultView(downloads, "result", "Run a statement to see its rows here.")
@@ -73,7 +57,7 @@ class SqlTab:
         with suppress(Error):  # the editor works without completions
             offer_completions(await asyncio.to_thread(read_completions, self._database))
 
-    async def _run_editor_sql(self, *, explain: bool = False) -> None:
+    async def _run_editor_sql(self, sql: str, *, explain: bool = False) -> None:
         if not self._run_button.enabled:
             return
         self._run_button.enabled = False
@@ -81,9 +65,11 @@ class SqlTab:
         self._result_view.show_note("Running…")
         show_error_messages(self._error_panel, [])
         try:
-            self._set_results(
-                *await asyncio.to_thread(run_sql, self._database, self._editor.value, explain=explain)
-            )
+            self._set_results(*await asyncio.to_thread(run_sql, self._database, sql, explain=explain))
+            if has_rollback(sql):
+                self._summary_label.text = (
+                    f"Includes changes that were rolled back. {self._summary_label.text}"
+                )
         except Error as error:
             show_error_messages(self._error_panel, [str(error)])
         finally:

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from raylite.client.sync import Database, Past
+from raylite.client.sync import Database, Past, Statement, Transaction
 from raylite.protocol.errors import StatementError
 from raylite.protocol.features.vectors import EXCLUDE_VECTOR_OBJECTS_SQL
 from raylite.protocol.query import RayliteGeneratedSql, Value
@@ -151,18 +151,31 @@ class Table:
         row = f"({names}) VALUES ({marks})" if values else "DEFAULT VALUES"
         return BoundSql(f"INSERT INTO {quote_identifier(self.name)} {row}", tuple(values.values()))
 
-    def update_sql(self, row: KeyAndCellValues, column: str, value: Value) -> BoundSql:
-        """Build the UPDATE of one value in one row."""
-        where, params = self._same_row_condition(row)
-        assignment = f"{quote_identifier(column)} = ?{len(params) + 1}"
-        return BoundSql(
-            f"UPDATE {quote_identifier(self.name)} AS t SET {assignment} WHERE {where}", (*params, value)
+    def update_sql(self, row: KeyAndCellValues, values: Mapping[str, Value]) -> BoundSql:
+        """Build the UPDATE of one row. It changes nothing if one of the replaced values has changed."""
+        params = [*values.values()]
+        assignments = ", ".join(
+            f"{quote_identifier(name)} = ?{number}" for number, name in enumerate(values, 1)
         )
+        where = self._same_row_condition(row, params, values)
+        return BoundSql(f"UPDATE {quote_identifier(self.name)} AS t SET {assignments} WHERE {where}", params)
 
     def delete_sql(self, row: KeyAndCellValues) -> BoundSql:
         """Build the DELETE of one row."""
-        where, params = self._same_row_condition(row)
+        params: list[Value] = []
+        where = self._same_row_condition(row, params)
         return BoundSql(f"DELETE FROM {quote_identifier(self.name)} AS t WHERE {where}", params)
+
+    def find_row_sql(self, row: KeyAndCellValues) -> BoundSql:
+        """Build a query that returns a row if `delete_sql` would delete one."""
+        params: list[Value] = []
+        where = self._same_row_condition(row, params)
+        return BoundSql(f"SELECT 1 FROM {quote_identifier(self.name)} AS t WHERE {where}", params)
+
+    def any_key_condition(self, rows: Sequence[KeyAndCellValues]) -> BoundSql:
+        """Build the condition that a row of the table `t` has the key of one of these rows."""
+        params: list[Value] = []
+        return BoundSql(" OR ".join([self._key_equals_condition(row, params) for row in rows]), params)
 
     def _select_sql(
         self, expressions: Sequence[str], filters: Sequence[RowFilter], sort: SortOrder | None
@@ -182,15 +195,19 @@ class Table:
         params = tuple(value for one in filters for value in one.params)
         return BoundSql(f"FROM {quote_identifier(self.name)} AS t{where and f' WHERE {where}'}", params)
 
-    def _same_row_condition(self, row: KeyAndCellValues) -> BoundSql:
+    def _same_row_condition(
+        self, row: KeyAndCellValues, params: list[Value], unchanged: Collection[str] = ()
+    ) -> str:
         """Return a WHERE condition that matches this row, but not another row that has since been given its rowid.
 
         SQLite reuses the rowid of a deleted row, and VACUUM renumbers rows. So the primary key must match too, or
-        all values if the table has no primary key.
+        all values if the table has no primary key. The columns in `unchanged` must also match. The condition's
+        parameters are appended to `params`.
         """
-        params = [*row[: len(self.key_columns)]]
+        has_key = self._key_equals_condition(row, params)
         cells = [*zip(self.columns, row[len(self.key_columns) :], strict=True)]
         compared = [cell for cell in cells if cell[0].primary_key_position] or cells
+        compared = [cell for cell in cells if cell in compared or cell[0].name in unchanged]
         marks: list[str] = []
         for _, value in compared:
             mark = f"?{len(params) + 1}"
@@ -201,14 +218,16 @@ class Table:
                 marks.append(mark)
                 params.append(value)
         shown = ", ".join(_displayed_value_sql(column) for column, _ in compared)
-        return BoundSql(f"{self._key_equals_condition()} AND ({shown}) IS ({', '.join(marks)})", params)
+        return f"{has_key} AND ({shown}) IS ({', '.join(marks)})"
 
-    def _key_equals_condition(self) -> str:
+    def _key_equals_condition(self, row: KeyAndCellValues, params: list[Value]) -> str:
         # A primary key can distinguish texts that its column's collation does not. The first test uses the index.
         assert self.key_columns, "only rows with a key can be changed"
+        first = len(params) + 1
+        params += row[: len(self.key_columns)]
         return " AND ".join(
             f"{name} = ?{number} AND {name} = ?{number} COLLATE BINARY"
-            for number, name in enumerate(map(_qualify_column, self.key_columns), 1)
+            for number, name in enumerate(map(_qualify_column, self.key_columns), first)
         )
 
 
@@ -260,8 +279,9 @@ def describe_table(source: DatabaseOrPastState, name: str) -> Table:
 
 def fetch_rows(source: DatabaseOrPastState, sql: BoundSql, timeout: float | None = None) -> list[list[Value]]:
     """Run a statement and return its rows."""
-    return (
-        source.prepare(RayliteGeneratedSql(UI_QUERY_MARKER_COMMENT + sql.text))
-        .bind(*sql.params)
-        .raw(timeout=timeout)
-    )
+    return prepare(source, sql).raw(timeout=timeout)
+
+
+def prepare(source: DatabaseOrPastState | Transaction, sql: BoundSql) -> Statement:
+    """Return a bound statement that is marked as the web UI's own."""
+    return source.prepare(RayliteGeneratedSql(UI_QUERY_MARKER_COMMENT + sql.text)).bind(*sql.params)

@@ -18,9 +18,10 @@ from nicegui import ui
 
 from raylite.client.sync import Database, Past
 from raylite.protocol.errors import Error
-from raylite.protocol.query import RayliteGeneratedSql, Value
+from raylite.protocol.query import Value
 from raylite.protocol.wording import count_with_noun
 from raylite.ui.constraints import ForeignKey, read_foreign_keys
+from raylite.ui.deletion import DeletionEffect, delete_rows
 from raylite.ui.dialogs import ask_for_new_row_and_insert, confirm
 from raylite.ui.downloads import (
     SUFFIXES_BY_DOWNLOAD_FORMAT,
@@ -28,6 +29,7 @@ from raylite.ui.downloads import (
     add_download_button,
     write_rows_to_file,
 )
+from raylite.ui.edits import PendingEdits
 from raylite.ui.filter_bar import FilterBar
 from raylite.ui.grids import ROWS_PER_PAGE, Pager, SqliteRowsGrid
 from raylite.ui.location import Location, Navigator
@@ -41,7 +43,6 @@ from raylite.ui.parts import (
     show_error_messages,
 )
 from raylite.ui.table_sql import (
-    UI_QUERY_MARKER_COMMENT,
     BoundSql,
     DatabaseOrPastState,
     SortOrder,
@@ -49,11 +50,15 @@ from raylite.ui.table_sql import (
     describe_table,
     fetch_rows,
     list_tables,
+    prepare,
 )
-from raylite.ui.values import CELL_INPUT_HINT, format_value_for_editing, parse_cell_input
+from raylite.ui.values import CELL_INPUT_HINT, parse_cell_input
 
 ROW_COUNT_TIMEOUT_SECONDS: Final = 5.0
 """The timeout for counting the rows that match the table browser's filters. After it, the page shows no total."""
+_WARN_BEFORE_LEAVING_JS: Final = """addEventListener("beforeunload", (event) => {
+  if (document.querySelector(".unsaved-edits")?.textContent) event.preventDefault();
+})"""
 
 
 class TablesTab:
@@ -72,6 +77,7 @@ class TablesTab:
         self._total_row_count: int | None = None
         self._selected_row_ids: list[str] = []
         self._has_columns = False
+        self._edits = PendingEdits()
         self._user_action_lock = asyncio.Lock()  # requests take effect in the order of the clicks
         with add_toolbar():
             self._heading = add_heading()
@@ -92,9 +98,18 @@ class TablesTab:
         )
         filter_button.on_click(self._filter_bar.toggle_form)
         self._error_panel = ui.column().classes("w-full empty:hidden")
-        self._grid = SqliteRowsGrid(self._set_sort_order)
+        self._grid = SqliteRowsGrid(self._set_sort_order, self._edits)
         self._grid.on_row_selection_change(self._on_rows_selected)
         self._grid.ag_grid_element.on("cellEditRequest", self._on_cell_edited, ["rowId", "colId", "newValue"])
+        # The bar is below the grid, so that no row moves under the pointer when it appears.
+        with add_toolbar().classes("notice-warning rounded px-3 py-1") as save_bar:
+            self._unsaved_label = (
+                ui.label().props("role=status").classes("unsaved-edits flex-1 [overflow-wrap:anywhere]")
+            )
+            self._grid.on_click_after_edit(ui.button("Discard").props("flat no-caps"), self._discard_edits)
+            self._grid.on_click_after_edit(ui.button("Save").props("unelevated no-caps"), self._save_edits)
+        save_bar.bind_visibility_from(self._unsaved_label, "text", bool)
+        ui.run_javascript(_WARN_BEFORE_LEAVING_JS)
         with add_toolbar():
             self._pager = Pager(self._show_current_page)
             ui.space()
@@ -156,7 +171,7 @@ class TablesTab:
         self._download_button.enabled = table is not None
         self._on_rows_selected(self._selected_row_ids)
         if self._is_editable:
-            self._hint_label.text = f"Double-click a cell to edit it. {CELL_INPUT_HINT}"
+            self._hint_label.text = f"Double-click a cell to edit it, then save. {CELL_INPUT_HINT}"
         elif isinstance(source, Past):
             self._hint_label.text = f"Read-only state at bookmark {source.bookmark}"
         else:
@@ -216,7 +231,11 @@ class TablesTab:
             _grid_row_id(table.name, row[:split] or number): row
             for number, row in enumerate(found[:ROWS_PER_PAGE], offset)
         }
-        cells = {key: row[split:] for key, row in self._rows_by_id.items()}
+        self._draw_rows(table)
+        self._pager.show_row_range(len(self._rows_by_id), self._total_row_count, has_more=has_more)
+
+    def _draw_rows(self, table: Table) -> None:
+        cells = {key: row[len(table.key_columns) :] for key, row in self._rows_by_id.items()}
         if self._has_columns:
             self._grid.replace_displayed_rows(cells)
         else:
@@ -228,7 +247,6 @@ class TablesTab:
                 at=self._location.at,
             )
         self._has_columns = True
-        self._pager.show_row_range(len(cells), self._total_row_count, has_more=has_more)
 
     async def _count_matching_rows(self) -> None:
         """Count the table's rows that pass the filters, and show the total.
@@ -259,33 +277,39 @@ class TablesTab:
 
     async def _on_cell_edited(self, event: Any) -> None:
         table = self._selected_table
-        row = self._rows_by_id.get(event.args["rowId"])
-        text = event.args.get("newValue") or ""
+        row_id = event.args["rowId"]
+        row = self._rows_by_id.get(row_id)
         if table is None or row is None or not self._is_editable:
-            ui.notify("Not saved: the row is no longer on this page.", type="warning")
+            ui.notify("Not changed: the row is no longer on this page.", type="warning")
             return
-        index = int(event.args["colId"])
-        split = len(table.key_columns)
-        column = table.columns[index]
-        if text == format_value_for_editing(row[split + index], is_text=column.has_text_affinity):
-            return
-        changes = await self._write_or_show_error(
-            [table.update_sql(row, column.name, parse_cell_input(text, is_text=column.has_text_affinity))]
-        )
-        if changes is not None:
-            ui.notify(
-                "Saved"
-                if changes
-                else "Not saved: the row was changed or deleted, or the table ignored the change."
-            )
-        await self.show(self._location)
+        column = table.columns[int(event.args["colId"])]
+        value = parse_cell_input(event.args.get("newValue") or "", is_text=column.has_text_affinity)
+        async with self._user_action_lock:
+            self._edits.stage(table, row_id, row, column.name, value)
+            self._unsaved_label.text = self._edits.summary
+            if table == self._selected_table:
+                self._draw_rows(table)
+
+    async def _save_edits(self) -> None:
+        async with self._user_action_lock:
+            saved = await run_or_show_error(partial(self._edits.save, self._database))
+            self._unsaved_label.text = self._edits.summary
+        if saved:
+            ui.notify(f"Saved {count_with_noun(saved, 'change')}")
+            await self._navigator.reload()
+
+    async def _discard_edits(self) -> None:
+        async with self._user_action_lock:
+            self._edits.discard()
+            self._unsaved_label.text = ""
+        await self._navigator.reload()
 
     async def _add_row(self) -> None:
         if (table := self._selected_table) is None:
             return
 
         changes = await ask_for_new_row_and_insert(
-            table, lambda values: self._run_in_transaction([table.insert_sql(values)])
+            table, lambda values: self._database.execute(*table.insert_sql(values)).meta.changes
         )
         if changes is not None:
             ui.notify("Added 1 row" if changes else "Not added: the table ignored the row.")
@@ -294,26 +318,36 @@ class TablesTab:
     async def _delete_selected_rows(self) -> None:
         if (table := self._selected_table) is None:
             return
-        rows = [self._rows_by_id[one] for one in self._selected_row_ids if one in self._rows_by_id]
-        if rows and await confirm(f"Delete {count_with_noun(len(rows), 'row')} from {table.name}?", "Delete"):
-            if (
-                changes := await self._write_or_show_error([table.delete_sql(row) for row in rows])
-            ) is not None:
-                others = (
-                    " This includes the effects of foreign keys and triggers." if changes > len(rows) else ""
-                )
-                ui.notify(f"{count_with_noun(changes, 'row')} affected.{others}")
+        rows = {one: self._rows_by_id[one] for one in self._selected_row_ids if one in self._rows_by_id}
+        if not rows or not self._delete_button.enabled:  # a double click
+            return
+        self._delete_button.props("loading").disable()
+        try:
+            effect = await self._confirm_and_delete(table, [*rows.values()])
+        finally:
+            self._delete_button.props(remove="loading")
+            self._on_rows_selected(self._selected_row_ids)
+        if effect is not None:
+            async with self._user_action_lock:
+                self._edits.discard(rows)
+                self._unsaved_label.text = self._edits.summary
+            ui.notify(f"{count_with_noun(effect.changes, 'row')} affected.")
             await self._navigator.reload()
 
-    async def _write_or_show_error(self, statements: Sequence[BoundSql]) -> int | None:
-        """Run statements in one transaction. Return the number of changes, or None after showing an error."""
-        async with self._user_action_lock:
-            return await run_or_show_error(partial(self._run_in_transaction, statements))
-
-    def _run_in_transaction(self, statements: Sequence[BoundSql]) -> int:
-        """Run statements in one transaction, and return the number of changes."""
-        bound = [self._database.prepare(text).bind(*params) for text, params in statements]
-        return sum(one.meta.changes for one in self._database.batch(bound))
+    async def _confirm_and_delete(
+        self, table: Table, rows: Sequence[Sequence[Value]]
+    ) -> DeletionEffect | None:
+        """Ask until the deletion has the effect that the user has accepted. Return None on cancel or error."""
+        question = f"Delete {count_with_noun(len(rows), 'row')} from {table.name}?"
+        accepted = None
+        while True:
+            effect = await run_or_show_error(partial(delete_rows, self._database, table, rows, accepted))
+            if effect is None or effect == accepted:
+                return effect
+            changed = ["Nothing was deleted, because the data has changed."] if accepted else []
+            if not await confirm(question, "Delete", changed + effect.warnings):
+                return None
+            accepted = effect
 
     async def _download_rows(self, form: str) -> None:
         if (table := self._selected_table) is not None:
@@ -332,11 +366,7 @@ class TablesTab:
 def _write_table_to_file(
     source: DatabaseOrPastState, table: Table, sql: BoundSql, form: str, path: Path
 ) -> None:
-    with (
-        source.prepare(RayliteGeneratedSql(UI_QUERY_MARKER_COMMENT + sql.text))
-        .bind(*sql.params)
-        .stream() as stream
-    ):
+    with prepare(source, sql).stream() as stream:
         write_rows_to_file(path, form, [column.name for column in table.columns], stream)
 
 

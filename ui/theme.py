@@ -47,6 +47,10 @@ body, .bg-primary, .q-header { --q-primary: #1a5599 !important; --q-negative: #b
 .ag-cell.cell-null, .ag-cell.cell-blob { color: var(--muted); font-style: italic }
 .ag-cell.cell-number { text-align: right; font-variant-numeric: tabular-nums }
 .ag-cell.cell-text { white-space: pre }
+.ag-cell.cell-edited { color: var(--warning-text); background: var(--warning-surface); font-weight: 500 }
+.nicegui-aggrid .ag-tooltip {
+  white-space: pre-wrap; overflow-wrap: anywhere; max-width: min(40rem, 90vw); max-height: 50vh; overflow: hidden;
+}
 .ag-cell.cell-wrapped { line-height: 20px; padding-block: 4px; word-break: normal; overflow-wrap: anywhere }
 .ag-cell.cell-wrapped .ag-cell-value { max-height: 110px; overflow-y: auto }
 .ag-cell a.reference { padding: 4px 6px; text-decoration: none; font-size: 16px; vertical-align: middle }
@@ -54,6 +58,7 @@ body, .bg-primary, .q-header { --q-primary: #1a5599 !important; --q-negative: #b
 .column-header .ag-header-cell-text::first-line { font-size: 14px; font-weight: 500; color: var(--ag-text-color) }
 
 .nicegui-codemirror { border: 1px solid var(--line); border-radius: 8px; padding: 3px }
+.nicegui-codemirror .cm-editor { visibility: hidden } /* until it has the text that the browser kept */
 .nicegui-codemirror :is(.cm-editor, .cm-gutters) { background: var(--surface) !important }
 .nicegui-codemirror :is(.cm-activeLine, .cm-activeLineGutter) { background: none !important }
 .nicegui-codemirror .cm-completionIcon { display: none !important }

@@ -53,6 +53,11 @@ def format_value_for_grid(value: Value) -> str:
     return repr(value).title() if math.isinf(value) else repr(value)
 
 
+def mark_line_breaks(text: str) -> str:
+    """Return a text as one line, with a sign for each line break."""
+    return re.sub(r"\r\n|[\n\r\v\f\x85\u2028\u2029]", "↵", text)
+
+
 def format_value_for_editing(value: Value, *, is_text: bool) -> str | None:
     """Return the text for editing a value in a grid cell, or None if a text field cannot hold the value.
 

@@ -152,6 +152,16 @@ def edit(page, old, new):
     page.keyboard.press("Enter")
 
 
+def save(page):
+    click(page, "Save")
+    expect(shown(page, "unsaved change")).to_be_hidden()
+    expect(page.locator(".cell-edited")).to_have_count(0)
+
+
+def select_row(page, text):
+    page.get_by_role("row").filter(has=cell(page, text)).get_by_role("checkbox").click()
+
+
 def download(page, choice):
     page.locator(".q-btn-dropdown:visible").click()
     with page.expect_download() as started:
@@ -161,7 +171,7 @@ def download(page, choice):
 
 def write_sql(page, sql):
     # `fill` selects through the DOM, and the editor drops that selection when its language has loaded.
-    page.locator(".cm-content").press("Control+a")
+    page.locator(".cm-content:visible").press("Control+a")
     page.keyboard.press("Delete")
     page.keyboard.insert_text(sql)
     expect(page.locator(".cm-content")).to_have_text(sql)
@@ -217,6 +227,7 @@ def test_rows_are_edited_added_and_deleted(page, shop, screenshot):
     expect(cell(page, str(BIG))).to_be_visible()
     edit(page, "odd", "NULL")
     expect(cell(page, "NULL")).to_have_class(re.compile("cell-null"))
+    save(page)
     click(page, "Add row")
     page.get_by_label("k INTEGER").fill("4")
     page.get_by_label("v", exact=True).fill("two")
@@ -240,6 +251,109 @@ def test_rows_are_edited_added_and_deleted(page, shop, screenshot):
         [BIG - 1, "even"],
         [BIG, None],
     ]
+
+
+@pytest.fixture
+def people(request, page, shop, address):
+    """Open a table of a new database."""
+    db = raylite.connect(request.node.name.replace("_", "-")[5:35].strip("-"), create=True)
+    db.exec("""CREATE TABLE people (id INTEGER PRIMARY KEY, name TEXT UNIQUE, note TEXT);
+        INSERT INTO people VALUES (1, 'Ada', 'one'), (2, 'Barbara', 'two'), (3, 'Grace', 'Hello,\n<b>you</b>\n\nBye');
+        CREATE TABLE posts (author REFERENCES people ON DELETE CASCADE, title);
+        INSERT INTO posts VALUES (1, 'first'), (2, 'second'), (2, 'third')""")
+    page.goto(f"{address}/database/{db.name}?tab=tables")
+    expect(cell(page, "Barbara")).to_be_visible()
+    return db
+
+
+def names(db):
+    return [name for (name,) in db.execute("SELECT name FROM people ORDER BY id").rows]
+
+
+def test_edits_wait_for_save_and_commit_together(page, people, screenshot):
+    cell(page, "Barbara").click()
+    page.keyboard.type("z")
+    cell(page, "one").click()
+    expect(cell(page, "z")).to_have_class(re.compile("cell-edited"))
+    assert names(people) == ["Ada", "Barbara", "Grace"]
+    click(page, "Discard")
+    edit(page, "Barbara", "Liskov")
+    edit(page, "Ada", "Grace")
+    open_table(page, "posts")
+    edit(page, "first", "renamed")
+    open_table(page, "people")
+    expect(shown(page, "3 unsaved changes in people, posts")).to_be_visible()
+    click(page, "Save")
+    expect(shown(page, "Nothing was applied")).to_be_visible()
+    screenshot("unsaved")
+    assert names(people) == ["Ada", "Barbara", "Grace"]
+    page.once("dialog", lambda dialog: dialog.dismiss())
+    with page.expect_event("dialog") as leaving:
+        page.evaluate("setTimeout(() => location.reload())")
+    assert leaving.value.type == "beforeunload"
+    cell(page, "Grace").first.dblclick()
+    page.keyboard.type("Lovelace")
+    page.keyboard.press("Tab")
+    page.keyboard.type("still ")
+    expect(cell(page, "Lovelace")).to_be_visible()
+    page.keyboard.type("open")
+    save(page)
+    expect(shown(page, "Nothing was applied")).to_be_hidden()
+    assert names(people) == ["Lovelace", "Liskov", "Grace"]
+    joined = "SELECT note, title FROM people JOIN posts ON author = id WHERE id = 1"
+    assert people.execute(joined).rows == [("still open", "renamed")]
+
+
+def test_delete_says_what_cascades_and_asks_again_if_that_changes(page, people, screenshot):
+    select_row(page, "Barbara")
+    click(page, "Delete rows")
+    expect(shown(page, "This also deletes 2 rows by cascade: 2 in posts.")).to_be_visible()
+    people.execute("INSERT INTO posts VALUES (2, 'late')")
+    click(page, "Delete")
+    expect(shown(page, "This also deletes 3 rows")).to_be_visible()
+    screenshot("cascade")
+    click(page, "Cancel")
+    assert "Barbara" in names(people)
+    click(page, "Delete rows")
+    click(page, "Delete")
+    expect(table_link(page, "posts")).to_have_text("posts1")
+    assert names(people) == ["Ada", "Grace"]
+
+
+def test_line_breaks_are_marked_and_survive_an_edit(page, people, screenshot):
+    marked = cell(page, "Hello,↵<b>you</b>↵↵Bye")
+    assert marked.evaluate("cell => cell.scrollHeight") <= 30
+    marked.hover()
+    assert page.locator(".ag-tooltip").inner_text() == "Hello,\n<b>you</b>\n\nBye"
+    screenshot("line-breaks")
+    marked.dblclick()
+    page.locator("textarea").press("Control+End")
+    for key in ("Shift+Enter", "!", "Enter"):
+        page.keyboard.press(key)
+    save(page)
+    assert people.execute("SELECT note FROM people WHERE id = 3").rows == [("Hello,\n<b>you</b>\n\nBye\n!",)]
+
+
+def test_editor_runs_the_selection_and_keeps_its_text(page, people, address, screenshot):
+    script = "DELETE FROM people /* 😀 */; SELECT 41 + 1;"
+    open_tab(page, "SQL")
+    write_sql(page, script)
+    for _ in "SELECT 41 + 1;":
+        page.keyboard.press("Shift+ArrowLeft")
+    page.keyboard.press("Control+Enter")
+    expect(cell(page, "42")).to_be_visible()
+    screenshot("selection")
+    click(page, "Show query plan")
+    expect(cell(page, "SCAN CONSTANT ROW")).to_be_visible()
+    click(page, "Run")
+    expect(cell(page, "42")).to_be_visible()
+    page.reload()
+    expect(page.locator(".cm-content")).to_have_text(script)
+    run_sql(page, "BEGIN; UPDATE people SET name = upper(name); COMMIT; SELECT name FROM people")
+    expect(cell(page, "ADA")).to_be_visible()
+    assert names(people) == ["ADA", "BARBARA", "GRACE"]
+    page.goto(f"{address}/database/shop?tab=sql")
+    expect(page.locator(".cm-content:visible")).to_contain_text("sqlite_schema")
 
 
 def test_sql_schema_and_queries(page, shop, screenshot):
@@ -363,6 +477,7 @@ def test_foreign_key_links_to_its_parent_row(page, shop):
     expect(page.get_by_role("columnheader", name="id INTEGER · PK")).to_be_visible()
     expect(page.get_by_role("columnheader", name="customer INTEGER · FK customers")).to_be_visible()
     edit(page, re.compile("^2500"), "2600")
+    save(page)
     cell(page, re.compile("^2600")).get_by_role("link", name="Open the row in customers").click()
     expect_first_row(page, 1, "customer 2599")
     expect(shown(page, "id = 2600")).to_be_visible()
@@ -478,6 +593,7 @@ def test_overview_shows_size_limits_and_usage(page, shop, address, screenshot):
     screenshot("limits")
     open_table(page, "t")
     edit(page, "7", "-7")
+    click(page, "Save")
     expect(page.get_by_role("alert")).to_contain_text("read-only")
     assert tenant.prepare("SELECT min(a) FROM t").raw() == [[0]]
 

@@ -106,6 +106,7 @@ def test_all_that_the_page_does(request: pytest.FixtureRequest, page: Page, addr
     page.get_by_role("tab", name="Tables").click()
     expect(page.get_by_role("gridcell", name="Qarchak")).to_be_visible()
     page.get_by_role("tab", name="SQL").click()
+    expect(page.locator(".cm-content")).to_be_visible()
     page.get_by_role("button", name="Run").click()
     expect(page.get_by_text("1 statement on primary:world: 5 rows returned")).to_be_visible()
     page.get_by_role("tab", name="Time travel").click()

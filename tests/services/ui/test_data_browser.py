@@ -5,7 +5,7 @@ import pytest
 import raylite
 from raylite.ui import difference
 from raylite.ui.schema_tab import read_table_schema
-from raylite.ui.sql_tab import run_sql
+from raylite.ui.scripts import run_sql
 from raylite.ui.table_sql import RowFilter, SortOrder, describe_table, fetch_rows, list_tables
 from raylite.ui.values import MAX_CELL_LENGTH, format_value_for_editing
 
@@ -69,7 +69,7 @@ def test_odd_names_are_quoted_and_a_column_named_rowid_is_not_the_key(db):
     first, second = fetch_rows(
         db, table.select_page_sql([RowFilter(table.columns[2], "is not NULL")], SortOrder(2), 9, 0)
     )
-    fetch_rows(db, table.update_sql(first, columns[2], b"\x00"))
+    fetch_rows(db, table.update_sql(first, {columns[2]: b"\x00"}))
     fetch_rows(db, table.delete_sql(second))
     assert everything(db, table) == [[1, None, b"\x00", 7], [None, None, None, 7]]
 
@@ -81,7 +81,7 @@ def test_each_key_of_a_table_without_rowid_names_one_row(db):
     for k, n in keys:
         fetch_rows(db, table.insert_sql({"k": k, "n": n}))
     for number, row in enumerate(fetch_rows(db, table.select_page_sql((), None, 9, 0))):
-        assert db.execute(*table.update_sql(row, "v", number)).meta.changes == 1
+        assert db.execute(*table.update_sql(row, {"v": number})).meta.changes == 1
         assert db.execute(*table.delete_sql(row)).meta.changes == 1
     assert everything(db, table) == []
 
@@ -96,9 +96,9 @@ def test_edit_spares_a_row_that_has_taken_over_the_rowid(db, columns):
     db.exec("DELETE FROM reused; INSERT INTO reused VALUES ('A', 1)")
     (current,) = fetch_rows(db, table.select_page_sql((), None, 9, 0))
     assert stale[0] == current[0]
-    for sql in (table.update_sql(stale, "v", 2), table.delete_sql(stale)):
+    for sql in (table.update_sql(stale, {"v": 2}), table.delete_sql(stale)):
         assert db.execute(*sql).meta.changes == 0
-    assert db.execute(*table.update_sql(current, "v", 2)).meta.changes == 1
+    assert db.execute(*table.update_sql(current, {"v": 2})).meta.changes == 1
 
 
 def test_views_and_virtual_tables_are_listed_and_generated_columns_are_marked(db):
@@ -117,7 +117,7 @@ def test_views_and_virtual_tables_are_listed_and_generated_columns_are_marked(db
     ) == [[2, 4]]
     assert [one.is_generated for one in describe_table(db, "base").columns] == [False, True]
     fetch_rows(db, search.insert_sql({"body": "old"}))
-    fetch_rows(db, search.update_sql([1, "old"], "body", "new"))
+    fetch_rows(db, search.update_sql([1, "old"], {"body": "new"}))
     assert everything(db, search) == [["new"]]
     with pytest.raises(raylite.StatementError, match="no such table"):
         describe_table(db, "missing")
