@@ -62,7 +62,10 @@ CANNOT_RUN = {
 HAVE_THEIR_OWN_TEST = {
     "README.md": "tests/cluster/test_examples.py::test_readme_examples",
     "docs/operations/upgrades.md": "tests/cluster/test_upgrade.py",
-    "docs/reference/python.md": "tests/services/test_docstring_examples.py",
+    **{
+        f"docs/reference/{page.name}": "tests/services/test_docstring_examples.py"
+        for page in (ROOT / "docs/reference").glob("python-*.md")
+    },
     **{
         f"docs/guides/{guide.name}": "tests/services/test_guide_examples.py"
         for guide in GUIDES
@@ -327,9 +330,8 @@ SETUPS = {
         ),
     },
     "docs/guides/migrations.md": {
-        "create": Setup("raylite create template"),
-        "list": Setup("raylite create tenant-a", prints="0001"),
-        "--parallel": Setup(then=sql("SELECT * FROM invoices", "tenant-a")),
+        "list": Setup(prints="0001"),
+        "--parallel": Setup(then=sql("SELECT * FROM invoices", "tenant-acme")),
     },
     "docs/operations/monitoring.md": {
         "--follow": Setup(f"{UP}; {FILL}", prints="shop", interrupt=True),

@@ -29,8 +29,9 @@ def members():
 
 
 def test_reference_omits_exactly_the_internal_members():
-    """CI checks that the page is what `just reference` generates."""
-    documented = set(re.findall(r"^#### (\S+)$", (DOCS / "reference/python.md").read_text(), re.MULTILINE))
+    """CI checks that the pages are what `just reference` generates."""
+    text = "".join(page.read_text() for page in DOCS.glob("reference/python-*.md"))
+    documented = set(re.findall(r"^### (\S+)$", text, re.MULTILINE))
     docstrings = dict(members())
     internal = {name for name, docstring in docstrings.items() if docstring.startswith("Internal")}
     assert {"AsyncStatement.ask", "Session.answer", "Statement.inner"} <= internal

@@ -51,10 +51,13 @@ def test_every_example_of_the_public_api_runs(tmp_path: Path) -> None:
         "raylite.serve.TaskQueue",
         "raylite_db",
     }
-    page = (Path(__file__).parents[2] / "docs/reference/python.md").read_text()
+    page = "".join(
+        one.read_text() for one in (Path(__file__).parents[2] / "docs/reference").glob("python-*.md")
+    )
     sections = [one for one in re.split(r"^#+ ", page, flags=re.MULTILINE) if "**Example**" in one]
     covered = {*passed, *NEED_RAY, "raylite.local"}
     names = [one.split()[0] for one in sections]
+    assert "Database.batch" in names
     assert [name for name in names if not any(f".{one}".endswith(f".{name}") for one in covered)] == []
 
 

@@ -11,7 +11,6 @@ from tools.reference import cli, errors, figures, http, limits, metrics, python_
 
 ROOT = Path(__file__).parents[2]
 REFERENCE = {
-    "python": python_api,
     "cli": cli,
     "errors": errors,
     "settings": settings,
@@ -26,6 +25,7 @@ def generate() -> dict[str, str]:
     """Return the text that each generated page should have, by path."""
     results = json.loads((ROOT / "benchmarks/results.json").read_text())
     pages = {f"docs/reference/{name}.md": module.render() for name, module in REFERENCE.items()}
+    pages |= {f"docs/reference/{name}.md": text for name, text in python_api.render().items()}
     return pages | {path: figures.fill((ROOT / path).read_text(), results) for path in WITH_FIGURES}
 
 

@@ -5,16 +5,18 @@ from __future__ import annotations
 import importlib
 import inspect
 import re
-from collections.abc import Callable, Iterator
-from typing import Any
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, NamedTuple
 
 import griffe
 
 import raylite
+from raylite import errors
 from raylite.client.api import Running
 from raylite.protocol.status import ActorStatus, Work
 from tools.reference.docstrings import Docstring, Undocumented, bullets
-from tools.reference.markdown import code, one_line, page
+from tools.reference.markdown import code, one_line, page, table
+from tools.reference.scopes import scope_by_url
 
 MODULES = (
     "raylite",
@@ -24,57 +26,125 @@ MODULES = (
     "raylite.serve",
     "raylite.sqlalchemy",
 )
-FIRST = (
-    "connect",
-    "connect_async",
-    "init",
-    "local",
-    "shutdown",
-    "Database",
-    "Statement",
-    "Result",
-    "Session",
-)
-"""The names that come first in their module's section."""
+PAGES = {
+    "python-functions": ("Functions", "connect connect_async init local shutdown"),
+    "python-database": ("Database", "Database"),
+    "python-queries": ("Statements, sessions and transactions", "Statement Session Transaction Past"),
+    "python-results": (
+        "Results and streams",
+        "Result Record Meta Timings RowStream LiveQuery LiveResult Changes Change Snapshot",
+    ),
+    "python-records": ("Records", ""),
+    "python-dbapi": ("DB-API", ""),
+    "python-modules": ("Other modules", ""),
+}
+"""Each page's title, and the names in `raylite` with which it begins. `_page_of` places all other names."""
+FIRST = {name: path for path, (_, names) in PAGES.items() for name in names.split()}
 INTERNAL = "Internal:"
 """The prefix of a docstring whose method keeps working, but is left out of the reference."""
 LINE_LENGTH = 100
 RETURNED = (Running, ActorStatus, Work)
 """The classes that public calls return, although no public module exports them."""
 INTRODUCTION = """\
-[Errors](errors.md) have their own page. The examples assume `import raylite` and a `Database` named `db`. Its table
-`orders(id, customer, qty)` has the rows `(1, 'ada', 3)` and `(2, 'grace', 5)`."""
+[Errors](errors.md) have their own page. Each async class, such as `AsyncDatabase`, is described with its blocking twin.
+"By URL" gives the [scope](../guides/tokens.md) that a call's token needs.
+
+The examples assume `import raylite` and a `Database` named `db`. Its table `orders(id, customer, qty)` has the rows
+`(1, 'ada', 3)` and `(2, 'grace', 5)`."""
+_NAME_OUTSIDE_CODE_AND_LINKS = re.compile(
+    r"```.*?```|\[[^\]`]*`[^\]]*\]\(.*?\)|`([\w.]+)`|`[^`]*`", re.DOTALL
+)
+_PAGE_NAME = re.compile(r"\bdocs/([\w/-]+\.md)")
 
 
-def render() -> str:
-    """Return docs/reference/python.md."""
-    blocks, source = [INTRODUCTION], griffe.load("raylite").modules_collection
+class Section(NamedTuple):
+    """The text about one function, class or module. `summary` is its line in the index."""
+
+    page: str
+    module: str
+    heading: str
+    summary: str
+    text: str
+
+
+def render() -> dict[str, str]:
+    """Return the index, docs/reference/python.md, and the pages that it lists, by name."""
+    sections = list(_sections())
+    pages, index = {}, [INTRODUCTION]
+    for path, (title, _) in PAGES.items():
+        own = [one for one in sections if one.page == path]
+        linked = (_with_links(f"## {one.heading}\n\n{one.text}", _targets(sections, one)) for one in own)
+        pages[path] = page(title, "the docstrings", "Part of the [Python API](python.md).", *linked)
+        rows = [(_link(one.heading, path, one.heading), _with_links(one.summary, {})) for one in own]
+        index += [f"## {title}", table(("Name", "Summary"), rows)]
+    return pages | {"python": page("Python API", "the docstrings", *index)}
+
+
+def _sections() -> Iterator[Section]:
+    source = griffe.load("raylite").modules_collection
     for module_name in MODULES:
         module = importlib.import_module(module_name)
-        blocks += [f"## {module_name}", Docstring(module_name, module.__doc__).markdown()]
-        constants = []
+        constants, members = [], []
         for name in sorted(module.__all__, key=_rank):
-            value = getattr(module, name)
+            value, heading = getattr(module, name), f"{module_name}.{name}"
             if inspect.isfunction(value):
-                blocks += _function(f"### {module_name}.{name}", name, value)
+                members.append(_section(module_name, heading, value, _function(heading, value)))
             elif inspect.isclass(value) and _is_ours(value):
                 is_twin = name.startswith("Async") and name.removeprefix("Async") in module.__all__
                 if not issubclass(value, raylite.Error) and not is_twin:
                     twin = getattr(module, f"Async{name}", None)
-                    blocks += _class(f"### {module_name}.{name}", name, value, twin)
+                    members.append(_section(module_name, heading, value, _class(name, value, twin)))
             elif not inspect.ismodule(value):
-                docstring = source[f"{module_name}.{name}"].docstring
+                docstring = source[heading].docstring
                 constants.append((name, Docstring(name, docstring and docstring.value).text))
-        if constants:
-            blocks += [f"### Constants of {module_name}", bullets(constants)]
-    blocks.append("## Other returned types")
+        about = Docstring(module_name, module.__doc__).markdown()
+        yield _section(module_name, module_name, module, (about, bullets(constants)))
+        yield from members
     for kind in RETURNED:
-        blocks += _class(f"### {kind.__name__}", kind.__name__, kind)
-    return page("Python API", "the docstrings", *blocks)
+        yield _section("raylite", kind.__name__, kind, _class(kind.__name__, kind))
+
+
+def _section(module: str, heading: str, value: object, blocks: Iterable[str]) -> Section:
+    summary = Docstring(heading, value.__doc__).text.partition("\n\n")[0]
+    return Section(
+        _page_of(module, heading, value), module, heading, summary, "\n\n".join(filter(None, blocks))
+    )
+
+
+def _page_of(module: str, heading: str, value: object) -> str:
+    if module != "raylite":
+        return "python-dbapi" if module == "raylite.dbapi" else "python-modules"
+    default = "python-records" if inspect.isclass(value) else "python-functions"
+    return FIRST.get(heading.removeprefix("raylite."), default)
+
+
+def _link(name: str, path: str, heading: str) -> str:
+    return f"[`{name}`]({path and path + '.md'}#{heading.replace('.', '').lower()})"
+
+
+def _targets(sections: list[Section], current: Section) -> dict[str, tuple[str, str]]:
+    """Return the page and heading of each name that a section can mention. Its own module's names take precedence."""
+    targets = {prefix + name: ("errors", name) for name in errors.__all__ for prefix in ("", "raylite.")}
+    for one in sorted(sections, key=lambda one: one.module == current.module):
+        name = one.heading.rpartition(".")[2]
+        names = [one.heading]
+        if name[0].isupper() and (name not in targets or one.module == current.module):
+            names += [name, f"Async{name}"]
+        targets |= dict.fromkeys(names, (one.page, one.heading))
+        targets |= {member: (one.page, member) for member in re.findall(r"^### (.+)", one.text, re.MULTILINE)}
+    return {name: target for name, target in targets.items() if target[1] != current.heading}
+
+
+def _with_links(text: str, targets: dict[str, tuple[str, str]]) -> str:
+    """Link the known names, and the pages of the manual."""
+    return _NAME_OUTSIDE_CODE_AND_LINKS.sub(
+        lambda found: _link(found[1], *targets[found[1]]) if found[1] in targets else found[0],
+        _PAGE_NAME.sub(r"[\1](../\1)", text),
+    )
 
 
 def _rank(name: str) -> tuple[int, bool, str]:
-    first = FIRST.index(name) if name in FIRST else len(FIRST)
+    first = list(FIRST).index(name) if name in FIRST else len(FIRST)
     return first, name[0].isupper(), name
 
 
@@ -82,16 +152,18 @@ def _is_ours(value: object) -> bool:
     return value.__module__.startswith("raylite")
 
 
-def _class(heading: str, name: str, kind: type, async_twin: type | None = None) -> Iterator[str]:
+def _class(name: str, kind: type, async_twin: type | None = None) -> Iterator[str]:
     docstring = Docstring(name, kind.__doc__)
     fields = getattr(kind, "__struct_fields__", ()) or getattr(kind, "_fields", ())
     if kind is raylite.Config:  # its fields have their own page
         fields = ()
     if missing := [one for one in fields if one not in docstring.described and not one.startswith("_")]:
         raise Undocumented(f"{name} does not describe {', '.join(missing)}")
-    yield heading
     yield docstring.markdown()
     members = _members(kind)
+    keys = sorted(key for key, *_ in members.values())
+    if len(keys) > 1:
+        yield "**Members:** " + ", ".join(_link(key, "", f"{name}.{key}") for key in keys)
     if async_twin:
         yield from _async_summary(async_twin, docstring)
     yield from _entries(name, members)
@@ -132,29 +204,47 @@ def _members(kind: type) -> dict[Any, list[str]]:
 
 def _entries(name: str, members: dict[Any, list[str]]) -> Iterator[str]:
     for value, (key, *aliases) in members.items():
+        heading = f"{name}.{key}"
+        yield f"### {heading}"
         if value in _members(raylite.Database) and name != "Database":
-            yield f"#### {name}.{key}"
-            yield f"See [`Database.{key}`](#database{key})."
+            yield f"See `Database.{key}`."
         elif isinstance(value, property):
-            yield f"#### {name}.{key}"
-            yield Docstring(f"{name}.{key}", value.__doc__).markdown()
+            yield Docstring(heading, value.__doc__).markdown()
         else:
-            yield from _function(f"#### {name}.{key}", key, value)
+            yield from _function(heading, value)
         if aliases:
             yield f"The same applies to {', '.join(f'`{alias}`' for alias in aliases)}."
 
 
-def _function(heading: str, name: str, function: Callable[..., Any]) -> Iterator[str]:
+def _function(heading: str, function: Callable[..., Any]) -> Iterator[str]:
     docstring = Docstring(function.__qualname__, function.__doc__)
     signature = inspect.signature(function)
     parameters = [one for one in signature.parameters.values() if one.name not in ("self", "cls")]
     missing = [one.name for one in parameters if one.name.strip("_") and one.name not in docstring.described]
     if missing and not re.search(r"\b[Ss]ee `", docstring.text):
         raise Undocumented(f"{function.__qualname__} does not describe {', '.join(missing)}")
+    name = heading.rpartition(".")[2]
     keyword = "async def" if inspect.iscoroutinefunction(function) else "def"
-    yield heading
     yield code(_signature(f"{keyword} {name}", parameters, signature.return_annotation), "python")
+    if types := _public_types(function):  # a code block cannot have links
+        yield "Types: " + ", ".join(f"`{one}`" for one in types)
+    if scope := scope_by_url(heading):
+        yield f"By URL: {scope}"
     yield docstring.markdown()
+
+
+def _public_types(function: Callable[..., Any]) -> list[str]:
+    """Return the documented classes in a signature, without private classes that have the same name."""
+    modules = map(importlib.import_module, MODULES)
+    public = [getattr(module, name) for module in modules for name in module.__all__]
+    classes = [one for one in (*public, *RETURNED) if inspect.isclass(one) and _is_ours(one)]
+    names = dict.fromkeys(re.findall(r"[\w.]+", " ".join(map(str, function.__annotations__.values()))))
+    imported = inspect.unwrap(function).__globals__
+    return [
+        name
+        for name in names
+        if any(one.__name__ == name and imported.get(name, one) is one for one in classes)
+    ]
 
 
 def _signature(head: str, parameters: list[inspect.Parameter], returns: str) -> str:
