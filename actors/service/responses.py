@@ -28,6 +28,9 @@ class UsageRecorder(Protocol):
     def record_request(self, statements: Sequence[Statement], results: Sequence[Rows], ms: float) -> None:
         """Count a request that has run."""
 
+    def record_error(self, name: str) -> None:
+        """Count a request that has run and failed, by the name of its error's class."""
+
     def record_client_side_reads(self, counts: InProcessReadCounts) -> None:
         """Count reads that a client ran in its own process."""
 
@@ -84,6 +87,8 @@ class QueryResponder:
         if self.usage_recorder is not None:
             self.usage_recorder.record_request(query.statements, execution.results, 1000 * seconds)
         if execution.error is not None:
+            if self.usage_recorder is not None:
+                self.usage_recorder.record_error(type(execution.error).__name__)
             failure = self.build_failure_response(execution.error, str(mark))
             return msgspec.structs.replace(failure, rolled_back_on_conflict=execution.rolled_back_on_conflict)
         quorum_seconds = now - ran if execution.wrote and ran is not None else None

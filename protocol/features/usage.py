@@ -34,6 +34,12 @@ def is_statement_label(text: str) -> bool:
     return text.startswith(_LABEL_PREFIX)
 
 
+class StatementSample(StatementTotals):
+    """A statement's totals, and the number of its executions in each bucket of duration."""
+
+    ms_histogram: dict[int, int] = {}  # noqa: RUF012 - msgspec copies the default
+
+
 class UsageSample(msgspec.Struct):
     """What one primary or replica used within one hour, since its previous sample.
 
@@ -45,6 +51,7 @@ class UsageSample(msgspec.Struct):
         first_size, max_size, last_size: A primary's size in bytes, or 0 for a replica.
         resized_us: When the size last changed, as Unix time in microseconds, or 0 if it did not change.
         statements: The costliest statements, by their SQL without literals, or by its `statement_label`.
+        error_histogram: The number of requests that ran and failed, by the name of the error's class.
     """
 
     database_id: str
@@ -64,7 +71,8 @@ class UsageSample(msgspec.Struct):
     ms: float = 0.0
     ms_histogram: dict[int, int] = {}
     response_bytes_histogram: dict[int, int] = {}
-    statements: dict[str, StatementTotals] = {}
+    statements: dict[str, StatementSample] = {}
+    error_histogram: dict[str, int] = {}
 
 
 class ReportId(msgspec.Struct, frozen=True):
@@ -95,6 +103,13 @@ class Junction(msgspec.Struct, frozen=True):
     parts: tuple[Comparison | Junction, ...] = ()
     operator: Literal["AND", "OR"] = "AND"
 
+    def mentions(self, dimension: str) -> bool:
+        """Return whether any part of the filter compares a dimension."""
+        return any(
+            part.mentions(dimension) if isinstance(part, Junction) else part.dimension == dimension
+            for part in self.parts
+        )
+
     def required(self, dimension: str) -> list[Comparison]:
         """Return the comparisons of a dimension that every selected row satisfies."""
         found: list[Comparison] = []
@@ -106,7 +121,7 @@ class Junction(msgspec.Struct, frozen=True):
         return found
 
 
-Dataset = Literal["hours", "statements", "storage", "sizes"]
+Dataset = Literal["hours", "statements", "statements_and_errors", "storage", "sizes"]
 
 
 class UsageQuery(msgspec.Struct, frozen=True):

@@ -10,7 +10,7 @@ import msgspec
 
 from raylite.actors.features.usage.outbox import UsageOutbox
 from raylite.protocol import limits
-from raylite.protocol.features.usage import BUCKETS_PER_DOUBLING, HOUR_SECONDS, UsageSample
+from raylite.protocol.features.usage import BUCKETS_PER_DOUBLING, HOUR_SECONDS, StatementSample, UsageSample
 from raylite.protocol.query import Rows, Statement
 from raylite.protocol.read_counts import KEY_FOR_STATEMENTS_OVER_LIMIT, InProcessReadCounts
 from raylite.protocol.sql.fingerprints import replace_literals_with_placeholders
@@ -42,7 +42,7 @@ class UsageMeter:
         self._size = 0
         self._sample_ends_at = -inf
         self._sample: UsageSample | None = None
-        self._totals_by_sql: dict[str, StatementTotals] = {}
+        self._totals_by_sql: dict[str, StatementSample] = {}
 
     def record_request(self, statements: Sequence[Statement], results: Sequence[Rows], ms: float) -> None:
         """Count a request that has run, and each of its statements that succeeded."""
@@ -65,11 +65,20 @@ class UsageMeter:
             sample.rows_read += read
             totals.rows_read += read
             totals.runs += 1
-            totals.ms += meta.duration_ms
-            totals.slowest_ms = max(totals.slowest_ms, meta.duration_ms)
+            duration_ms = meta.duration_ms
+            totals.ms += duration_ms
+            if duration_ms > totals.slowest_ms:  # noqa: PLR1730 - saves a call
+                totals.slowest_ms = duration_ms
+            bucket = round(BUCKETS_PER_DOUBLING * log2(duration_ms or 0.001))
+            totals.ms_histogram[bucket] = totals.ms_histogram.get(bucket, 0) + 1
             totals.returned += len(result.rows)
             size += len(_encode(result.rows))
         _add_requests(sample, 1, ms, size)
+
+    def record_error(self, name: str) -> None:
+        """Count a failed request by its error's class. The message could contain the database's data."""
+        counts = self._current_sample().error_histogram
+        counts[name] = counts.get(name, 0) + 1
 
     def record_client_side_reads(self, counts: InProcessReadCounts) -> None:
         """Count reads that a client ran in its own process. Each enters the histograms with the report's averages."""
@@ -131,8 +140,11 @@ class UsageMeter:
         totals.slowest_ms = max(totals.slowest_ms, reads.slowest_ms)
         totals.rows_read += reads.rows_read
         totals.returned += reads.returned
+        if reads.runs:
+            bucket = round(BUCKETS_PER_DOUBLING * log2(reads.ms / reads.runs or 0.001))
+            totals.ms_histogram[bucket] = totals.ms_histogram.get(bucket, 0) + reads.runs
 
-    def _find_totals(self, sample: UsageSample, sql: str) -> StatementTotals:
+    def _find_totals(self, sample: UsageSample, sql: str) -> StatementSample:
         """Return a statement's totals after a cache miss. Forget the cheaper half of too many statements."""
         sql = sql[: limits.MAX_SQL_CHARACTERS_IN_STATS]
         most = limits.USAGE_STATEMENTS_PER_HOUR
@@ -144,7 +156,7 @@ class UsageMeter:
             self._totals_by_sql.clear()
         elif len(self._totals_by_sql) >= 4 * most:
             self._totals_by_sql.clear()
-        totals = self._totals_by_sql[sql] = sample.statements.setdefault(text, StatementTotals())
+        totals = self._totals_by_sql[sql] = sample.statements.setdefault(text, StatementSample())
         return totals
 
 

@@ -126,6 +126,11 @@ MIGRATIONS: Final[tuple[tuple[str, ...], ...]] = (
         """CREATE TRIGGER forgotten AFTER DELETE ON former BEGIN DELETE FROM tokens
           WHERE database_id IN (SELECT old.id UNION ALL SELECT id FROM former WHERE became = old.id); END""",
     ),
+    # 13: the durations of each statement, and the number of failed requests for each error class.
+    (
+        "ALTER TABLE usage_statements ADD COLUMN ms_histogram TEXT NOT NULL DEFAULT '{}'",
+        "ALTER TABLE usage_hours ADD COLUMN error_histogram TEXT NOT NULL DEFAULT '{}'",
+    ),
 )
 
 _CREATE_MIGRATIONS_TABLE: Final = "CREATE TABLE IF NOT EXISTS migrations (number INTEGER PRIMARY KEY) STRICT"

@@ -18,7 +18,7 @@ from raylite.protocol.features.usage import (
 from raylite.protocol.query import Statement, Value
 
 _DIMENSIONS: Final = {
-    **{name: name for name in ("database_id", "hour", "region", "role", "sql")},
+    **{name: name for name in ("database_id", "hour", "region", "role", "sql", "error")},
     "upper_region": "upper(region)",
     "six_hours": f"hour - hour % {6 * HOUR_SECONDS}",
     "day": f"hour - hour % {DAY_SECONDS}",
@@ -33,6 +33,7 @@ _MEASURES: Final = {
     },
     "latest_size": "max((SELECT size FROM usage_sizes WHERE usage_sizes.id = database_id))",
     "count": "count(*)",
+    "sample_interval": "1.0",  # every request is counted
 }
 _QUANTILE_MEASURES: Final = {
     f"{name}_{label}": name for name in ("ms", "response_bytes") for label in QUANTILES
@@ -67,9 +68,17 @@ filled (id, hour, max_size, first_size, previous) AS (
   SELECT id, hour - {HOUR_SECONDS}, first_size, first_size, previous FROM filled WHERE hour - {HOUR_SECONDS} > previous
 ),
 stored AS (SELECT id, hour, max_size FROM filled WHERE max_size)"""
+# A row that release 0.3.0 stored has no histogram, and counts with its average.
+_STATEMENTS: Final = f"""SELECT hour, id, region, role, sql, '' AS error, runs, ms, slowest_ms, rows_read, rows_written,
+  returned, iif(ms_histogram != json_object(), ms_histogram,
+    json_object(format('%d', round({BUCKETS_PER_DOUBLING} * log2(max(ms / runs, 0.001)))), runs)) AS ms_histogram
+  FROM usage_statements WHERE {{hours}} AND {{ids}}"""
+_ERRORS: Final = """SELECT hour, h.id, region, role, '', key, value, 0.0, 0.0, 0, 0, 0, NULL
+  FROM (SELECT * FROM usage_hours WHERE {hours} AND {ids}) AS h, json_each(error_histogram)"""
 _DATASETS: Final = {
     "hours": "stored AS (SELECT * FROM usage_hours WHERE {hours} AND {ids})",
-    "statements": "stored AS (SELECT * FROM usage_statements WHERE {hours} AND {ids})",
+    "statements": f"stored AS ({_STATEMENTS})",
+    "statements_and_errors": f"stored AS ({_STATEMENTS} UNION ALL {_ERRORS})",
     "storage": _STORAGE,
     "sizes": "stored AS (SELECT * FROM usage_sizes WHERE {ids})",
 }

@@ -30,19 +30,17 @@ SUMMED_COLUMNS: Final = (
     "response_bytes",
     "ms",
 )
-_HISTOGRAM_COLUMNS: Final = ("ms_histogram", "response_bytes_histogram")
+_HISTOGRAM_COLUMNS: Final = ("ms_histogram", "response_bytes_histogram", "error_histogram")
 _NUMBER_COLUMNS: Final = ("first_size", "max_size", *SUMMED_COLUMNS)
 _COLUMNS: Final = ", ".join(("id", "region", "role", *_NUMBER_COLUMNS, *_HISTOGRAM_COLUMNS))
+_MERGE_HISTOGRAM: Final = """{0} = (SELECT json_group_object(key, total) FROM (SELECT key, sum(value) AS total FROM (
+  SELECT key, value FROM json_each({0}) UNION ALL SELECT key, value FROM json_each(excluded.{0})
+) GROUP BY key))"""
 _MERGE: Final = "ON CONFLICT DO UPDATE SET " + ", ".join(
     (
         "first_size = iif(first_size, first_size, excluded.first_size), max_size = max(max_size, excluded.max_size)",
         *(f"{name} = {name} + excluded.{name}" for name in SUMMED_COLUMNS),
-        *(
-            f"""{name} = (SELECT json_group_object(key, total) FROM (SELECT key, sum(value) AS total FROM (
-              SELECT key, value FROM json_each({name}) UNION ALL SELECT key, value FROM json_each(excluded.{name})
-            ) GROUP BY key))"""
-            for name in _HISTOGRAM_COLUMNS
-        ),
+        *map(_MERGE_HISTOGRAM.format, _HISTOGRAM_COLUMNS),
     )
 )
 _ADD_HOUR: Final = (
@@ -55,16 +53,17 @@ _MERGE_INTO_DAY: Final = (
 _CLAIM_REPORT: Final = """INSERT INTO usage_sources VALUES (?1, ?2, ?3)
   ON CONFLICT DO UPDATE SET number = iif(?2 > number, ?2, NULL), hour = ?3"""
 """Violates NOT NULL, and so rolls back the transaction, if the report has been stored before."""
-_MERGE_STATEMENT: Final = """ON CONFLICT DO UPDATE SET runs = runs + excluded.runs, ms = ms + excluded.ms,
+_MERGE_STATEMENT: Final = f"""ON CONFLICT DO UPDATE SET runs = runs + excluded.runs, ms = ms + excluded.ms,
   slowest_ms = max(slowest_ms, excluded.slowest_ms), rows_read = rows_read + excluded.rows_read,
-  rows_written = rows_written + excluded.rows_written, returned = returned + excluded.returned"""
+  rows_written = rows_written + excluded.rows_written, returned = returned + excluded.returned,
+  {_MERGE_HISTOGRAM.format("ms_histogram")}"""
 _ADD_STATEMENTS: Final = f"""INSERT INTO usage_statements
   SELECT ?, ?, ?, ?, key, value ->> 'runs', value ->> 'ms', value ->> 'slowest_ms', value ->> 'rows_read',
-    value ->> 'rows_written', value ->> 'returned'
+    value ->> 'rows_written', value ->> 'returned', value -> 'ms_histogram'
   FROM json_each(?) WHERE TRUE {_MERGE_STATEMENT}"""
 _COPY_UNDER_LABELS: Final = f"""WITH texts AS MATERIALIZED (SELECT key, value FROM json_each(?2))
   INSERT INTO usage_statements
-  SELECT hour, id, region, role, key, runs, ms, slowest_ms, rows_read, rows_written, returned
+  SELECT hour, id, region, role, key, runs, ms, slowest_ms, rows_read, rows_written, returned, ms_histogram
   FROM usage_statements JOIN texts ON value = sql WHERE hour = ?1 AND id IN usage_to_erase {_MERGE_STATEMENT}"""
 _OF_SAMPLE: Final = "FROM usage_statements WHERE hour = ?1 AND id = ?2 AND region = ?3 AND role = ?4"
 _TRIM_STATEMENTS: Final = (

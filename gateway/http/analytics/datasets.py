@@ -28,6 +28,7 @@ _TIME_AND_DATABASE: Final = {
     **dict.fromkeys(("datetimeHour", *_FINER_THAN_STORED), "hour"),
 }
 _SERVED: Final = {**_TIME_AND_DATABASE, "databaseRole": "role", "servedByRegion": "upper_region"}
+_SAMPLING: Final = {"sampleInterval": "sample_interval"}
 _ROWS: Final = {"rowsRead": "rows_read", "rowsWritten": "rows_written"}
 _BATCH: Final = {"queryBatchResponseBytes": "response_bytes", "queryBatchTimeMs": "ms"}
 _OF_REQUESTS: Final = {"readQueries": "read_queries", "writeQueries": "write_queries", **_ROWS, **_BATCH}
@@ -83,7 +84,7 @@ DATASETS: Final = {
         {
             "dimensions": _SERVED,
             "sum": _OF_REQUESTS,
-            "avg": {name: f"{column}_per_request" for name, column in _OF_REQUESTS.items()},
+            "avg": {name: f"{column}_per_request" for name, column in _OF_REQUESTS.items()} | _SAMPLING,
             "quantiles": {
                 name + label: f"{column}_{label}" for name, column in _BATCH.items() for label in QUANTILES
             },
@@ -93,9 +94,10 @@ DATASETS: Final = {
         "statements",
         "runs",
         {
-            "dimensions": {**_SERVED, "query": "sql"},
+            "dimensions": {**_SERVED, "query": "sql", "error": "error"},
             "sum": _OF_STATEMENTS,
-            "avg": {name: f"{column}_per_run" for name, column in _OF_STATEMENTS.items()},
+            "avg": {name: f"{column}_per_run" for name, column in _OF_STATEMENTS.items()} | _SAMPLING,
+            "quantiles": {f"queryDurationMs{label}": f"ms_{label}" for label in QUANTILES},
             "max": {"queryDurationMs": "slowest_ms"},
         },
     ),

@@ -103,9 +103,10 @@ def _resolve_groups(
     order = tuple(arguments.get("orderBy") or default_order)
     columns = tuple(dict.fromkeys([dataset.count, *selected, *(column for column, _ in order)]))
     where = dataset.parse_filter(arguments.get("filter") or {})
+    source = "statements_and_errors" if "error" in columns or where.mentions("error") else dataset.source
     return [
         dict(zip(columns, row, strict=True))
-        for row in info.context(UsageQuery(dataset.source, None, where, columns, order, limit))
+        for row in info.context(UsageQuery(source, None, where, columns, order, limit))
     ]
 
 

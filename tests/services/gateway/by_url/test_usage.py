@@ -5,7 +5,7 @@ from contextlib import closing
 
 import msgspec
 import pytest
-from tests.services.http_server import new_token
+from tests.services.http_server import call, new_token
 
 import raylite
 import raylite.dbapi
@@ -95,3 +95,20 @@ def test_pattern_and_period(gateway, tokens):
             db.usage(*period)
     with pytest.raises(raylite.Unauthorized):
         raylite.usage(f"{gateway[0]}/db/*", token=new_token("billed", "admin", "billed-0"))
+
+
+def test_graphql_reports_failed_requests_to_a_query_that_asks_for_errors(gateway, direct, tokens):
+    def groups(where, fields):
+        selection = f'd1QueriesAdaptiveGroups(filter: {{databaseId: "{direct.name}" {where}}}) {{ {fields} }}'
+        body = {"query": f"{{ viewer {{ accounts {{ groups: {selection} }} }} }}"}
+        _, response = call(f"{gateway[0]}/client/v4/graphql", tokens["read"], body)
+        return response["data"]["viewer"]["accounts"][0]["groups"]
+
+    for failures in (1, 2):
+        fail(direct, None)
+        assert groups('OR: [{error_neq: ""}]', "count") == [{"count": failures}]
+    assert groups("", "count") == [{"count": 1}]
+    assert groups("", "count dimensions { error }") == [
+        {"count": 1, "dimensions": {"error": ""}},
+        {"count": 2, "dimensions": {"error": "StatementError"}},
+    ]

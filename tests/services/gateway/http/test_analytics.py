@@ -103,6 +103,17 @@ def test_daily_sums_and_quantiles_of_one_database(api):
     ]
 
 
+def test_quantiles_of_each_statement(api):
+    query = QUERIES + (
+        '(filter: {databaseId: "shop"}, orderBy: [quantiles_queryDurationMsP99_DESC], limit: 2) {'
+        "quantiles { queryDurationMsP25 queryDurationMsP95 } avg { sampleInterval } dimensions { query error } }"
+    )
+    assert values(post(api, wrap(query))) == [
+        [pytest.approx(25, rel=0.09), pytest.approx(93, rel=0.09), 1, "SELECT ?", ""],
+        [16, 16, 1, "DELETE FROM t", ""],
+    ]
+
+
 def test_totals_of_the_account(api):
     selection = "{ count sum { readQueries rowsRead rowsWritten queryBatchResponseBytes } avg { rowsRead } }"
     assert values(post(api, wrap(ANALYTICS + "(filter: {databaseId: $id})" + selection))) == [

@@ -18,6 +18,7 @@ from raylite.protocol.errors import NotAllowed
 from raylite.protocol.features.usage import (
     Junction,
     ReportId,
+    StatementSample,
     UsageQuery,
     UsageReport,
     UsageSample,
@@ -25,7 +26,6 @@ from raylite.protocol.features.usage import (
 )
 from raylite.protocol.jurisdictions import Jurisdiction
 from raylite.protocol.query import Rows, Statement, StatementMeta
-from raylite.protocol.status import StatementTotals
 
 HOUR, DAY = 3600, 86400
 NOW = 100 * DAY + 5 * HOUR
@@ -42,7 +42,7 @@ def catalogue(tmp_path):
 
 
 def store(catalogue, hour, number=None, database="id", **ms_by_sql):
-    statements = {sql: StatementTotals(1, ms) for sql, ms in ms_by_sql.items()}
+    statements = {sql: StatementSample(1, ms) for sql, ms in ms_by_sql.items()}
     sample = UsageSample(
         database, hour, "enam", "primary", requests=1, ms_histogram={4: 1}, statements=statements
     )
@@ -105,7 +105,9 @@ def test_meter_keeps_the_totals_and_the_costliest_of_many_statements():
         run(counter, f"SELECT c{number}")
     (sample,) = outbox.reports(ReportId())[0].samples
     assert (sample.read_queries, sample.rows_read) == (2000, 6000)
-    assert sample.statements["SELECT costly + ?"] == StatementTotals(1000, 5000.0, 5.0, 3000)
+    assert sample.statements["SELECT costly + ?"] == StatementSample(
+        1000, 5000.0, 5.0, 3000, ms_histogram={9: 1000}
+    )
     assert len(sample.statements) <= 2 * limits.USAGE_STATEMENTS_PER_HOUR
 
 
@@ -152,9 +154,10 @@ def test_upgrade_erases_the_stored_text_of_a_jurisdiction_and_keeps_its_figures(
     database = CatalogueDatabase(tmp_path / "old")
     catalogue, kept, expired = database.catalogue, "SELECT sécret FROM t", "SELECT sécret " * 500
     asyncio.run(migrate(catalogue.run_statements, MIGRATIONS[:8]))
-    store(catalogue, NOW, **{"SELECT free": 1})
-    store(catalogue, NOW, database=IN_EU, **{kept: 2})
-    store(catalogue, 0, database=IN_EU, **{expired: 3})
+    for row in ((NOW, "id", "SELECT free", 1), (NOW, IN_EU, kept, 2), (0, IN_EU, expired, 3)):
+        hour = "INSERT INTO usage_hours (hour, id, region, role) VALUES (?, ?, 'enam', 'primary')"
+        statement = "INSERT INTO usage_statements VALUES (?, ?, 'enam', 'primary', ?, 1, ?, 0, 0, 0, 0)"
+        asyncio.run(catalogue.run_statements(Statement(hour, row[:2]), Statement(statement, row)))
     asyncio.run(prune(catalogue, NOW))
     asyncio.run(catalogue.migrate())
     store(catalogue, NOW, database=IN_EU, **{statement_label(kept): 4})
@@ -167,3 +170,8 @@ def test_upgrade_erases_the_stored_text_of_a_jurisdiction_and_keeps_its_figures(
         pages = connection.serialize("main")
     assert b"SELECT free" in pages
     assert "sécret".encode() not in pages
+
+
+def test_statement_without_a_histogram_counts_with_its_average(catalogue):
+    store(catalogue, NOW, old=32.0)
+    assert read(catalogue, "statements", "sql", "ms_P50") == [("old", 32.0)]
