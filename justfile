@@ -165,6 +165,12 @@ compat *args:
     npm install --prefix tests/compat/clients --no-save --ignore-scripts --no-audit --no-fund
     uv run --locked --all-extras --group compat pytest {{slow}} tests/compat/clients {{args}}
 
+# compare drizzle-kit, Payload, LangChain, Mastra and libSQL's Python drivers on a file and by URL; `--local` needs no Ray
+compat-libsql *args:
+    npm install --prefix tests/compat/libsql --no-save --ignore-scripts --legacy-peer-deps --no-audit --no-fund
+    uv run --locked --all-extras --group compat --with sqlalchemy-libsql==0.2.0 --with libsql-client==0.3.1 \
+        pytest {{slow}} tests/compat/libsql {{args}}
+
 # record D1's responses to tests/compat/d1_corpus, using the workerd that `just compat` installs
 record-d1:
     uv run --locked --all-extras python -m tests.compat.d1_corpus.record tests/compat/clients/node_modules/@cloudflare/workerd-linux-64/bin/workerd

@@ -12,6 +12,7 @@ PREREQUISITES = {
     "cluster/head_loss": ("redis-server",),
     "cluster/stays_local": ("unshare", "ip", "ss"),
     "compat": ("npm",),
+    "compat-libsql": ("npm",),
     "compat-prometheus": ("prometheus",),
     "compat-ui": ("chromium",),
     "operations": ("root", "ip", "unshare", "sysctl", "nginx", "openssl", "curl", "systemd-analyze"),
