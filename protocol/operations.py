@@ -252,6 +252,52 @@ class ListUsage(Operation[list[Usage]], frozen=True):
     effect = Effect.READS
 
 
+SizeOrder = Literal["name", "size_bytes", "max_bytes", "used"]
+
+
+class DatabaseSize(msgspec.Struct, frozen=True):
+    """A database in a list. `size_bytes` is None until its usage is first collected."""
+
+    name: str
+    region: str
+    asleep: bool
+    size_bytes: int | None
+    max_bytes: int | None
+
+
+class SizePage(msgspec.Struct, frozen=True):
+    """Some databases with their sizes. `total` counts the matches on all pages."""
+
+    databases: tuple[DatabaseSize, ...]
+    total: int
+
+
+class ListSizes(Operation[SizePage], frozen=True):
+    """List the sizes and size limits of the databases whose names match a GLOB pattern, without waking any.
+
+    A size is up to a minute old. The order `used` is by size divided by limit. Missing values sort last. The result
+    has `databases` and their `total` number.
+    """
+
+    pattern: str = ""
+    order: SizeOrder = "name"
+    descending: bool = False
+    limit: int = 100
+    offset: int = 0
+
+    route = "GET /sizes"
+    collection = ""
+    rule = ListDatabases.rule
+    effect = Effect.READS
+
+    def __post_init__(self) -> None:
+        if not (1 <= self.limit <= limits.HTTP_PAGE and 0 <= self.offset < 1 << 31):
+            raise ParameterError(
+                "the page is out of range",
+                f"Use a limit from 1 to {limits.HTTP_PAGE:,}, and an offset from 0.",
+            )
+
+
 class Forked(msgspec.Struct, frozen=True):
     """The name of a fork, its id as a UUID, and its limits."""
 

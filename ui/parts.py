@@ -108,5 +108,5 @@ async def run_or_show_error(work: Callable[[], ResultT]) -> ResultT | None:
             ui.row(wrap=False).classes("w-full items-center rounded px-3 py-1 bg-negative text-white"),
         ):
             ui.label(str(error)).props("role=alert").classes("flex-1 [overflow-wrap:anywhere]")
-            ui.button("Close", color="white", on_click=banner.clear).props("flat dense no-caps")
+            ui.button("Close", color=None, on_click=banner.clear).props("flat dense no-caps")
         return None

@@ -24,6 +24,9 @@ class Gateway:
     async def drain_and_start_successor(self, node: str) -> None:
         await self._service.drain_and_start_successor(node)
 
+    async def options(self) -> object:
+        return self._service.options
+
     async def status(self) -> object:
         return await self._service.status()
 

@@ -558,7 +558,7 @@ class Registry:
             raise error.with_traceback(None)
 
     async def administer(self, operation: ops.Operation[Any]) -> Any:
-        """Perform an operation that changes the catalogue, and return its result."""
+        """Perform an operation on the catalogue, and return its result."""
         if not isinstance(operation, ops.RevokeToken):  # a replaced system still serves reads to its tokens
             self._check_not_replaced()
         name = operation.database
@@ -587,6 +587,9 @@ class Registry:
                 await self.set_placement(name, placement, database_id)
             case ops.SetLocation(region, durability):
                 await self.relocate(name, database_id, region or "", durability or "")
+            case ops.ListSizes():
+                await self.ready()
+                return await self._usage_collector.list_sizes(operation)
             case ops.SetLimits(changes):
                 return await self.set_limits(name, database_id, changes)
             case ops.RevokeToken():

@@ -13,8 +13,8 @@ from raylite.cli.commands.common import data_dir_option, json_option
 from raylite.cli.commands.help import Command
 from raylite.cli.commands.target import open_target, resolve_target, target_argument, url_option
 from raylite.cli.printing import output
-from raylite.cli.sizes import parse_size_bytes
 from raylite.client.monitoring.wording import describe_size_limit
+from raylite.protocol.sizes import parse_size_bytes
 
 
 def _parse_max_size(_: click.Context, __: click.Parameter, text: str | None) -> int | EllipsisType | None:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from raylite.cli.sizes import parse_size_bytes
 from raylite.protocol.config import check_setting
 from raylite.protocol.errors import ParameterError
+from raylite.protocol.sizes import parse_size_bytes
 
 
 def parse_setting_overrides(

@@ -56,7 +56,7 @@ class EndpointRegistry:
     ) -> None:
         """Register the endpoint of an administrative operation, with the route and the rule that it declares."""
         method, _, path = kind.route.partition(" ")
-        base = DATABASE_URL_PATH if kind.rule.on_database else DATABASE_LIST_URL_PATH
+        base = DATABASE_URL_PATH if kind.rule.on_database else ACCOUNT_URL_PATH + kind.collection
         self.add(method, base + path, endpoint, kind.rule, result)
 
     def add(

@@ -16,16 +16,16 @@ from raylite.gateway.http.models import AccountIdParameter, DatabaseNameOrIdPara
 from raylite.gateway.http.ports import DatabaseManager
 from raylite.gateway.http.reading import normalize_database_name_or_id
 from raylite.protocol.errors import InvalidName, ParameterError
-from raylite.protocol.operations import Operation, all_operations
+from raylite.protocol.operations import ListSizes, Operation, all_operations
 from raylite.protocol.tokens import Rule
 
 ResultT = TypeVar("ResultT")
 
 
 def register_operations(endpoints: EndpointRegistry, manager: DatabaseManager) -> None:
-    """Register an endpoint for each operation on a database that has a route of raylite's own."""
+    """Register an endpoint for each operation that has a route of raylite's own, except those on tokens."""
     for kind in all_operations():
-        if kind.rule.on_database and not kind.is_d1:
+        if (kind.rule.on_database or kind is ListSizes) and not kind.is_d1:
             endpoints.add_operation(kind, _make_endpoint(kind, manager), Answered[dict[str, Any]])
 
 
@@ -38,13 +38,19 @@ async def send_to_database(manager: DatabaseManager, database: str, operation: O
 
 
 def _make_endpoint(kind: type[Operation[Any]], manager: DatabaseManager) -> EndpointHandler:
-    async def endpoint(account: str, database: str, body: BaseModel | None = None, **query: Any) -> Response:
+    async def endpoint(
+        account: str, database: str = "", body: BaseModel | None = None, **query: Any
+    ) -> Response:
         arguments = query if body is None else body.model_dump(exclude_unset=True)
         try:
             operation = kind(**({"changes": arguments} if kind.patches else arguments))
         except InvalidName as error:  # its status, 404, would mean that the URL's database does not exist
             raise ParameterError(error.summary) from error
-        result = await send_to_database(manager, database, operation)
+        result = await (
+            send_to_database(manager, database, operation)
+            if kind.rule.on_database
+            else manager.admin.send(operation)
+        )
         return success_response(
             _without_paths(msgspec.to_builtins(operation.arguments() if result is None else result))
         )
@@ -67,6 +73,8 @@ def _signature(kind: type[Operation[Any]]) -> inspect.Signature:
         config = ConfigDict(extra="forbid", strict=True) if kind.patches else None
         fields = {"body": (create_model(kind.__name__, __config__=config, **fields), ...)}
     fields = {"account": (AccountIdParameter, ...), "database": (DatabaseNameOrIdParameter, ...), **fields}
+    if not kind.rule.on_database:
+        del fields["database"]
     return inspect.Signature(
         [
             inspect.Parameter(

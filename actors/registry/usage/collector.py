@@ -3,20 +3,24 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from itertools import compress
-from typing import Final
+from typing import Final, TypeVar
 
 from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
 from raylite.actors.registry.usage import store
 from raylite.actors.registry.usage.queries import build_statement
+from raylite.actors.registry.usage.sizes import list_sizes
 from raylite.protocol import limits
 from raylite.protocol.errors import Error, Overloaded
 from raylite.protocol.features.usage import HOUR_SECONDS, ReportId, UsageQuery, UsageRows, is_statement_label
 from raylite.protocol.lru import BoundedStringKeyCache
+from raylite.protocol.operations import ListSizes, SizePage
 from raylite.runtime.ports.actors import UsageReporter
 from raylite.runtime.ports.cluster import Cluster
+
+ResultT = TypeVar("ResultT")
 
 _REMEMBERED_ACTORS: Final = 10_000
 _CONCURRENT_REPORT_WRITES: Final = 4
@@ -94,21 +98,28 @@ class UsageCollector:
         return reports is not None
 
     async def read(self, queries: Sequence[UsageQuery]) -> list[UsageRows]:
-        """Collect the current usage, and run queries that all concern the same databases.
+        """Collect the current usage, and run queries that all concern the same databases."""
 
-        Readers take turns, so that they cannot occupy the catalogue's read connections.
-        """
+        async def collect_and_read() -> list[UsageRows]:
+            actors = await self.collect(queries[0].database_ids)
+            statements = [build_statement(one, self._current_hour()) for one in queries]
+            results = [await self._catalogue.run_statements(one, expect_read=True) for one in statements]
+            return await self._replace_labels(queries, results, actors)
+
+        return await self._in_turn(collect_and_read)
+
+    async def list_sizes(self, listing: ListSizes) -> SizePage:
+        """List the sizes as they were last collected."""
+        return await self._in_turn(lambda: list_sizes(self._catalogue, listing))
+
+    async def _in_turn(self, read: Callable[[], Awaitable[ResultT]]) -> ResultT:
+        """Readers take turns, so that they cannot occupy the catalogue's read connections."""
         self._reader_count += 1
         try:
             if self._reader_count <= _MAX_WAITING_READERS:
                 with suppress(TimeoutError):
                     async with asyncio.timeout(limits.USAGE_READ_SECONDS), self._read_lock:
-                        actors = await self.collect(queries[0].database_ids)
-                        statements = [build_statement(one, self._current_hour()) for one in queries]
-                        results = [
-                            await self._catalogue.run_statements(one, expect_read=True) for one in statements
-                        ]
-                        return await self._replace_labels(queries, results, actors)
+                        return await read()
             advice = "Try again later, or ask for fewer databases or a shorter period."
             raise Overloaded("the registry is too busy to report usage", self._reader_count, advice)
         finally:

@@ -85,6 +85,34 @@ def list_databases(send, db):
     assert listed == replace(db.info(), actors=(), survives=listed.survives)
 
 
+@checks(ops.ListSizes)
+def list_sizes(send, db):
+    db.set_limits(max_bytes=10_000)
+    large = db.fork(f"{db.name}-large")
+    large.set_limits(max_bytes=1_000_000)
+    large.execute("INSERT INTO t VALUES (zeroblob(50000))")
+    idle = raylite.create_database(f"{db.name}-idle")
+    db.usage()  # collects the sizes
+    expected = ops.DatabaseSize(large.name, idle.region, False, large.usage().size_bytes, 1_000_000)
+    assert send(ops.ListSizes(f"{db.name}*", limit=1, offset=2)) == ops.SizePage((expected,), 3)
+
+    def names(*order):
+        return [one.name for one in send(ops.ListSizes(f"{db.name}*", *order)).databases]
+
+    assert (
+        names("size_bytes", True)
+        == names("max_bytes", True)
+        == names("used")
+        == [large.name, db.name, idle.name]
+    )
+    assert names("size_bytes") == names("used", True) == [db.name, large.name, idle.name]
+    assert send(ops.ListSizes(idle.name)).databases == (
+        ops.DatabaseSize(idle.name, idle.region, True, None, None),
+    )
+    with pytest.raises(raylite.ParameterError):
+        ops.ListSizes(limit=-1)
+
+
 @checks(ops.DeleteDatabase)
 def delete(send, db):
     assert send(ops.DeleteDatabase(database=db.name)) is None

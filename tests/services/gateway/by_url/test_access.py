@@ -47,7 +47,7 @@ ROUTES_BY_RULE = {
         *(f"GET {REST}/*/{path}" for path in ("watch", "changes", "status", "usage")),
         *(f"GET {REST}/*{path}" for path in ("", "/time_travel/bookmark", "/time_travel/span")),
     ],
-    "read all": [f"GET {REST}", "GET /metrics"],
+    "read all": [f"GET {REST}", f"GET {ACCOUNT}/sizes", "GET /metrics"],
     "admin all": [
         *(one.format(ACCOUNT) for one in TOKEN_ROUTES),
         f"POST {REST}",

@@ -1,4 +1,4 @@
-"""Parses sizes such as 100MB on the command line."""
+"""Parses sizes such as 100MB."""
 
 from __future__ import annotations
 
