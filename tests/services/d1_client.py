@@ -70,6 +70,9 @@ class LocalDatabases:
                     one for name, one in sorted(self._entries.items()) if name_matches_glob(name, pattern)
                 ]
                 return DatabasePage(tuple(map(self.describe, found[offset : offset + limit])), len(found))
+            case ops.ListSizes():
+                sizes = [ops.DatabaseSize(name, "enam", False, None, None) for name in self._entries]
+                return ops.SizePage(tuple(sizes), len(sizes))
             case ops.SetReadReplication(mode):
                 self._entries[name] = msgspec.structs.replace(self._entries[name], replication=mode)
                 return self.describe(self._entries[name])

@@ -26,6 +26,7 @@ GRAPHQL = "/client/v4/graphql"
 OPEN = {("GET", "/openapi.json"), ("HEAD", "/openapi.json")}
 SIGNED = {("GET", "/client/v4/d1-exports/x"), ("PUT", "/client/v4/d1-uploads/x")}
 READS = {
+    ("GET", D1.replace("/database", "/sizes")),
     ("GET", D1), ("GET", SHOP), ("POST", f"{SHOP}/export"), ("GET", f"{SHOP}/time_travel/bookmark"), ("POST", GRAPHQL),
     ("POST", f"{SHOP}/query"), ("POST", f"{SHOP}/raw"), ("POST", "/d1/shop"), ("POST", "/d1/shop/query"),
     ("POST", "/query"), ("POST", "/execute"), ("POST", "/dump"),
