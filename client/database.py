@@ -129,7 +129,7 @@ class AsyncDatabase(AsyncDatabaseOrSession):
         state = initial_session_state(constraint or FIRST_UNCONSTRAINED)
         return AsyncSession(SessionExecutor(self._router, self._executor.database_id, self.seconds, state))
 
-    def transaction(self, *, speculative: bool = False) -> AsyncTransaction:
+    def transaction(self, *, speculative: bool = False, read_only: bool = False) -> AsyncTransaction:
         """Create an interactive transaction for use with `async with`. See `Database.transaction`.
 
         Example:
@@ -147,7 +147,7 @@ class AsyncDatabase(AsyncDatabaseOrSession):
             asyncio.run(main())
             ```
         """
-        return self.with_session().transaction(speculative=speculative)
+        return self.with_session().transaction(speculative=speculative, read_only=read_only)
 
     async def run_transaction(
         self,
@@ -155,13 +155,14 @@ class AsyncDatabase(AsyncDatabaseOrSession):
         *,
         timeout: float | None = None,
         speculative: bool = False,
+        read_only: bool = False,
     ) -> T:
         """Await a coroutine function in a transaction and commit. After `TransactionLost`, retry in a new transaction.
 
         See `Database.run_transaction`.
         """
         return await run_transaction(
-            lambda: self.transaction(speculative=speculative),
+            lambda: self.transaction(speculative=speculative, read_only=read_only),
             work,
             resolve_timeout_seconds(timeout, self.seconds, self._router.config),
         )

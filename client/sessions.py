@@ -12,6 +12,7 @@ from typing import Any, Self, TypeVar, overload
 from raylite.client.deprecated import query_mode_from_deprecated_args
 from raylite.client.execution.executors import QueryExecutor
 from raylite.client.execution.parameters import build_validated_statement, validate_batch_size
+from raylite.client.execution.read_transactions import ReadTransactionExecutor
 from raylite.client.execution.results import Result
 from raylite.client.execution.session_order import SessionExecutor
 from raylite.client.execution.transactions import TransactionExecutor
@@ -148,8 +149,10 @@ class AsyncSession(AsyncDatabaseOrSession):
         mode = query_mode_from_deprecated_args(mode, together, after, self.see)
         return (await self._executor.run_query(mode, validate_batch_size(texts), timeout)).answer
 
-    def transaction(self, *, speculative: bool = False) -> AsyncTransaction:
+    def transaction(self, *, speculative: bool = False, read_only: bool = False) -> AsyncTransaction:
         """Create a transaction in this session, for use with `async with`. See `Session.transaction`."""
+        if read_only:
+            return AsyncTransaction(ReadTransactionExecutor(self._executor))
         return AsyncTransaction(TransactionExecutor(self._executor, speculative=speculative))
 
 
@@ -157,7 +160,7 @@ class AsyncTransaction(AsyncQueryMethods):
     """The asyncio version of `Transaction`, with the same rules and limits.
 
     With `async with`, the transaction commits at the end of the block, or rolls back if the block raises an
-    exception. Cancelling a running statement rolls back the whole transaction.
+    exception. Cancelling a running statement rolls back the whole transaction, unless it is read-only.
     """
 
     _executor: TransactionExecutor

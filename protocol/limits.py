@@ -171,6 +171,16 @@ SQL_CACHE_ENTRIES = 4096
 MAX_CACHED_SQL_CHARACTERS = 10_000
 """Maximum length of the SQL that a cache uses as a key."""
 
+# Read-only transactions
+READ_TRANSACTIONS = 64
+"""Maximum number of open read-only transactions of one database. Further ones wait."""
+READ_TOKEN_TRANSACTIONS = 8
+"""The same limit for the transactions of `read` tokens, each of which takes a child process."""
+READ_TRANSACTION_WAL_BYTES = 256 << 20
+"""Size of the write-ahead log at which new read-only transactions wait for a checkpoint, and open ones must end."""
+READ_TRANSACTION_GRACE_SECONDS = 2.0
+"""Time that a read-only transaction has to finish when the write-ahead log is too large, or the database moves."""
+
 # Cursors
 CURSOR_BATCH_BYTES = 4 << 20
 """Approximate size of the batches in which cursors and `stream` read a result. A smaller result needs no cursor."""

@@ -130,7 +130,7 @@ class Query(msgspec.Struct, frozen=True, array_like=True, tag=True):
         only_reads: The client is not permitted to write.
         recalls: The session's `last_insert_rowid()` and `changes()`. With None they are those of the latest write.
         expect_read: Run on a read-only connection. If the query would write, the response is
-            `RESEND_AS_WRITE_RESPONSE`.
+            `RESEND_AS_WRITE_RESPONSE`. With `transaction`, the transaction is read-only, and a write fails.
         watch: Set if the query is a long poll.
     """
 

@@ -11,10 +11,11 @@ import msgspec
 
 from raylite.actors.core.gate import ResponseAwaitingCommit
 from raylite.actors.primary.archiving import ArchiveManager
+from raylite.actors.primary.read_transactions import ReadTransactions
 from raylite.actors.primary.replicator import Replicator
 from raylite.actors.scheduler.cursors import CursorManager
 from raylite.actors.scheduler.job import wait_until
-from raylite.actors.scheduler.read_pool import ReadPool, WriterChangeCounters
+from raylite.actors.scheduler.read_pool import PinnedRead, ReadPool, WriterChangeCounters
 from raylite.actors.scheduler.request import RequestEvent, RequestState, ScheduledRequest
 from raylite.actors.scheduler.workers import DatabaseWorkerThreads
 from raylite.actors.service.idle_timer import IdleTimer
@@ -34,7 +35,6 @@ from raylite.protocol.errors import (
     Corrupt,
     Error,
     NoReply,
-    NotAllowed,
     NotPrimary,
     TransactionLost,
     Unreachable,
@@ -113,8 +113,16 @@ class QueryDispatcher:
             extensions=reader_extensions,
         )
         self.transaction_manager = TransactionManager(core.database_name, self.writer, idleness, config)
+        self.read_transactions = ReadTransactions(
+            self.read_pool, workers, idleness, config, lambda: file.wal_bytes, self.fail_request
+        )
         self.checkpointer = Checkpointer(
-            core.database_name, file, self.writer, self.read_pool, core.leader, service.spawn
+            core.database_name,
+            file,
+            self.writer,
+            lambda: self.read_pool.may_block_wal_restart or self.read_transactions.has_snapshots,
+            core.leader,
+            service.spawn,
         )
 
     # Requests
@@ -133,8 +141,8 @@ class QueryDispatcher:
         seconds = min(query.seconds, self._max_query_seconds)
         response: DeferredReply[Answer | Failure]
         if (query.only_reads or query.expect_read) and type(query) is Query:
-            if query.transaction:  # it would stay open on a pooled connection
-                raise NotAllowed("a transaction on a read-only connection", "Send the reads as a batch.")
+            if query.transaction:
+                return self._submit_to_read_transaction(PinnedRead(query, arrived, seconds))
             self._admit_query(
                 query.bookmark, in_transaction=query.step > 0, checks_key=query.mode is Mode.SETTLE
             )
@@ -163,6 +171,19 @@ class QueryDispatcher:
                     self.transaction_manager.restart_idle_timeout, write.transaction
                 )
             self.writer.submit(write)
+        return response
+
+    def _submit_to_read_transaction(self, read: PinnedRead) -> DeferredReply[Answer | Failure]:
+        query = read.query
+        response = DeferredReply[Answer | Failure](loop=self._loop)
+        if query.mode is Mode.ROLLBACK:  # it reveals nothing, and so needs no quorum
+            self.read_transactions.roll_back(query)
+            response.resolve(Answer([], "", self._actor.name, self._actor.region, True, False))
+            return response
+        self._admit_query(query.bookmark, in_transaction=query.step > 0)
+        self._pending_responses[read] = response
+        read.cursor = self._cursors.create_cursor_if_batched(query)
+        self.read_transactions.submit(read)
         return response
 
     async def run(self, job: InternalWriteJob) -> tuple[JobResult, Bookmark]:
@@ -196,8 +217,10 @@ class QueryDispatcher:
     def queries_in_flight(self) -> list[tuple[Query, float]]:
         """The queries without a response and the idle transactions, each with its start time."""
         return [
-            (one.query, one.arrived_at) for one in self._pending_responses
-        ] + self.transaction_manager.idle_transactions
+            *((one.query, one.arrived_at) for one in self._pending_responses),
+            *self.transaction_manager.idle_transactions,
+            *self.read_transactions.idle_transactions,
+        ]
 
     def on_committed(self) -> None:
         """Start a checkpoint or the next group commit, if one was waiting for the commit index to advance."""
@@ -209,6 +232,7 @@ class QueryDispatcher:
 
         With `force`, wait only for work whose outcome a stop would leave unknown, such as a script or an
         import. Transactions and cursors will be lost, and clients will repeat all other queries.
+        Read-only transactions get only a short time to end in any case, because writes wait meanwhile.
 
         Returns:
             True if the work ended within `seconds` and, without `force`, no cursor is open. Queries are then
@@ -216,9 +240,17 @@ class QueryDispatcher:
             After False, queries are admitted again at once.
         """
         self._drain_count += 1
+        grace_ends_at = boottime() + (
+            0.0 if force else min(seconds / 2, limits.READ_TRANSACTION_GRACE_SECONDS)
+        )
         try:
             async with asyncio.timeout(seconds):
-                await wait_until(partial(self._reject_jobs_and_check_drained, force))
+                await wait_until(
+                    lambda: (
+                        self._reject_jobs_and_check_drained(force)
+                        and not (self.read_transactions.has_snapshots and boottime() < grace_ends_at)
+                    )
+                )
         except TimeoutError:
             return False
         finally:
@@ -254,6 +286,7 @@ class QueryDispatcher:
         """Fail every request. Nothing starts or is acknowledged after this call."""
         self.writer.stop()
         self.read_pool.stop()
+        self.read_transactions.stop()
         self.transaction_manager.stop()
         reason = "the database's primary stopped before it responded"
         for request in (*self._pending_responses, *self._job_futures):
@@ -266,6 +299,7 @@ class QueryDispatcher:
         """Fail all requests, close the read connections, and wait for the running write job. Safe to repeat."""
         self.stop()
         await self.read_pool.close()
+        await self.read_transactions.close()
         await self.writer.interrupt_and_wait()
 
     def _admit_query(self, bookmark: str, *, in_transaction: bool = False, checks_key: bool = False) -> None:
@@ -299,6 +333,11 @@ class QueryDispatcher:
         self, request: ScheduledRequest, execution: ExecutionResult, position: Bookmark
     ) -> None:
         """Respond to a finished read, once every log entry that the read saw is committed."""
+        if isinstance(request, PinnedRead):
+            position = (
+                self.read_transactions.on_query_ended(request, None if execution.error else position)
+                or position
+            )
         self._hold_response_until_committed(request, JobResult(execution, position, False))
 
     def on_write_finished(self, request: WriteJob, result: JobResult) -> None:
@@ -326,6 +365,8 @@ class QueryDispatcher:
         request.apply_event(RequestEvent.FAIL)
         if isinstance(request, WriteJob) and request.transaction is not None and not has_run:
             self.transaction_manager.on_transaction_query_ended(request.transaction, error)
+        elif isinstance(request, PinnedRead):
+            self.read_transactions.on_query_ended(request, None)
         self._release_query_admission()
         if request in self._pending_responses:
             self._pending_responses.pop(request).resolve(self._response_builder.build_failure_response(error))
@@ -416,7 +457,11 @@ class QueryDispatcher:
 
         This is False while a transaction is open, because a pause would not help then.
         """
-        return self._file.wal_bytes >= limits.WAL_PAUSE_BYTES and self.writer.open_transaction is None
+        return (
+            self._file.wal_bytes >= limits.WAL_PAUSE_BYTES
+            and self.writer.open_transaction is None
+            and not self.read_transactions.has_snapshots
+        )
 
     def report_corruption(self, error: Exception) -> None:
         """Report that the database file is corrupt or no longer matches the log."""

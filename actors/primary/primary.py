@@ -261,6 +261,7 @@ class Primary(ActorService):
         await super().cancel_query(number)
         if self._dispatcher is not None:
             self._dispatcher.transaction_manager.cancel_by_query_id(number)
+            self._dispatcher.read_transactions.cancel_by_query_id(number)
 
     async def usage_reports(self, stored: ReportId) -> list[UsageReport]:
         """Return this process's usage after the report `stored`."""

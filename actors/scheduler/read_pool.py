@@ -8,7 +8,7 @@ import math
 import os
 from collections.abc import Callable
 from functools import partial
-from typing import Protocol
+from typing import Protocol, TypeVar, cast
 
 from raylite.actors.scheduler.cursors import Cursor
 from raylite.actors.scheduler.job import ThreadJob, wait_until
@@ -111,7 +111,19 @@ class _ReadConnection:
             engine.close()
 
 
-_ConnectionOrSubprocessReader = _ReadConnection | SubprocessReader
+Reader = _ReadConnection | SubprocessReader
+ReaderT = TypeVar("ReaderT", bound=Reader)
+
+
+class PinnedRead(ScheduledRequest):
+    """A read that takes its turn like any other, but then runs on `reader`, which holds its transaction."""
+
+    __slots__ = ("reader",)
+    reader: Reader
+
+
+def _choose_reader(request: ScheduledRequest, pooled: ReaderT) -> ReaderT:
+    return cast("ReaderT", request.reader) if isinstance(request, PinnedRead) else pooled
 
 
 class ReadPool:
@@ -127,6 +139,8 @@ class ReadPool:
 
     Attributes:
         admission_control: The process's limit on queries in flight, which the caller applies.
+        create_connection: Returns a connection for `PinnedRead`, which the caller must close.
+        file: The database file, as a child process opens it.
     """
 
     def __init__(
@@ -151,17 +165,17 @@ class ReadPool:
         resources = self._resources = workers.resources
         self.admission_control = resources.admission_control
         self._may_use_event_loop = resources.allows_sql_on_event_loop
+        self.create_connection = partial(_ReadConnection, open_engine, resources.memory_budget)
         self._free_long_connections = [
-            _ReadConnection(open_engine, resources.memory_budget)
-            for _ in range(limits.MAX_CONCURRENT_SLOW_READS)
+            self.create_connection() for _ in range(limits.MAX_CONCURRENT_SLOW_READS)
         ]
-        self._free_short_connections = [_ReadConnection(open_engine, resources.memory_budget)]
-        self._file = DatabaseFileToOpen(os.fsencode(path), on_primary, extension_import_paths(extensions))
+        self._free_short_connections = [self.create_connection()]
+        self.file = DatabaseFileToOpen(os.fsencode(path), on_primary, extension_import_paths(extensions))
         self._subprocess_count = 0
         self._first_attempt_queue = RequestQueue[ScheduledRequest](self._on_queue_timeout)
         self._slow_queue = RequestQueue[ScheduledRequest](self._on_queue_timeout)
         self._subprocess_queue = RequestQueue[ScheduledRequest](self._on_queue_timeout)
-        self._running: dict[_ConnectionOrSubprocessReader, ScheduledRequest] = {}
+        self._running: dict[Reader, ScheduledRequest] = {}
         self._known_fast_statements = FastStatementCache(exclude_counts=True)
         self._retry_timer: asyncio.TimerHandle | None = None
         self._is_starting = self._is_closed = False
@@ -233,6 +247,17 @@ class ReadPool:
             (self._subprocess_queue if is_untrusted else self._first_attempt_queue).push(request)
             self._start_queued_reads()
 
+    def withdraw(self, request: ScheduledRequest) -> bool:
+        """Remove a read from its queue. Return False if it is not queued."""
+        return any(
+            one.remove(request)
+            for one in (self._first_attempt_queue, self._slow_queue, self._subprocess_queue)
+        )
+
+    def is_running_on(self, reader: Reader) -> bool:
+        """Return whether a thread is using this reader."""
+        return reader in self._running
+
     def stop(self) -> None:
         """Reject queued and later reads, and interrupt running reads."""
         self._is_closed = True
@@ -258,7 +283,7 @@ class ReadPool:
         for connection in (*self._free_long_connections, *self._free_short_connections):
             connection.close()
         for reader in self._resources.free_subprocess_readers:
-            reader.kill_child_if_file_open(self._file)
+            reader.kill_child_if_file_open(self.file)
 
     def _start_queued_reads(self) -> None:
         if self._is_starting:
@@ -323,14 +348,15 @@ class ReadPool:
         self._start_queued_reads()
 
     def _start_long_read(self, request: ScheduledRequest) -> None:
-        connection = self._free_long_connections.pop()
+        pooled = self._free_long_connections.pop()
+        connection = _choose_reader(request, pooled)
         execute = (
             connection.execute
             if request.cursor is None
             else self._make_batched_read_function(request, request.cursor, connection)
         )
         self._run_read_on_thread(
-            request, connection, execute, partial(self._release_long_read_connection, connection)
+            request, connection, execute, partial(self._release_long_read_connection, pooled)
         )
 
     def _make_batched_read_function(
@@ -348,7 +374,8 @@ class ReadPool:
                 loop.call_soon_threadsafe(self._respond_with_first_batch, request, first, position)
 
         def execute(query: Query, seconds: float, counters: WriterChangeCounters) -> ExecutionResult:
-            cursor.send_first_batch = respond
+            # A transaction's next query needs the connection, so its response waits for the statement's end.
+            cursor.send_first_batch = None if query.transaction else respond
             try:
                 return cursor.execute_and_spool_batches(
                     partial(connection.execute, query, seconds, counters, math.inf)
@@ -371,28 +398,30 @@ class ReadPool:
         self._resources.long_read_slots.release(self._start_queued_reads)
 
     def _start_short_read(self, request: ScheduledRequest) -> None:
-        connection = self._free_short_connections.pop()
+        pooled = self._free_short_connections.pop()
+        connection = _choose_reader(request, pooled)
         execute = partial(connection.execute, budget=limits.SLOW_QUERY_THRESHOLD_SECONDS)
         self._run_read_on_thread(
-            request, connection, execute, partial(self._free_short_connections.append, connection)
+            request, connection, execute, partial(self._free_short_connections.append, pooled)
         )
 
     def _start_subprocess_read(self, request: ScheduledRequest) -> None:
         free = self._resources.free_subprocess_readers
-        reader = free.pop()
+        pooled = free.pop()
+        reader = _choose_reader(request, pooled)
         self._subprocess_count += 1
 
         def release() -> None:
-            free.append(reader)
+            free.append(pooled)
             self._subprocess_count -= 1
             self._resources.subprocess_reader_slots.release(self._start_queued_reads)
 
-        self._run_read_on_thread(request, reader, partial(reader.execute, file=self._file), release)
+        self._run_read_on_thread(request, reader, partial(reader.execute, file=self.file), release)
 
     def _run_read_on_thread(
         self,
         request: ScheduledRequest,
-        reader: _ConnectionOrSubprocessReader,
+        reader: Reader,
         execute: Callable[[Query, float, WriterChangeCounters], ExecutionResult],
         release: Callable[[], None],
     ) -> None:
@@ -446,9 +475,7 @@ class ReadPool:
                 self._known_fast_statements.record_durations(request.query.statements, execution.results)
             self._outcome_handler.on_read_finished(request, execution, position)
 
-    def _interrupt_if_overdue_or_closed(
-        self, reader: _ConnectionOrSubprocessReader, request: ScheduledRequest
-    ) -> None:
+    def _interrupt_if_overdue_or_closed(self, reader: Reader, request: ScheduledRequest) -> None:
         if self._is_closed:
             reader.interrupt()
         if (

@@ -27,6 +27,10 @@ HOST_LONG_READ_FAIRNESS_THRESHOLD: Final = 16
 """Once a host runs this many long reads, only a database without a running long read may start one."""
 HOST_SUBPROCESS_READER_COUNT: Final = 4
 """The number of child processes in which a host runs the queries of read-only tokens. Each takes about 25 MB."""
+HOST_READ_TRANSACTIONS: Final = 512
+"""The most read-only transactions in one host. Beyond `READ_TRANSACTIONS`, only a database without one may begin."""
+HOST_READ_TOKEN_TRANSACTIONS: Final = 32
+"""The same for read-only tokens. Their child processes start on demand, and exit when idle."""
 MAX_HOST_LOOP_BLOCK_SECONDS: Final = 0.01
 """Total time for which all hosted databases may block the host's event loop before it handles other events."""
 HOST_STATEMENT_CACHE_SIZE: Final = 48
@@ -112,6 +116,9 @@ class SqlExecutionResources:
         subprocess_reader_slots: One slot for each child process. Taking a free child requires a slot.
         subprocess_readers: All the child processes for the queries of read-only tokens.
         free_subprocess_readers: The child processes that are not running a query.
+        read_transaction_slots: One slot for each read-only transaction with a connection in this process.
+        transaction_process_slots: One slot for each transaction of a read-only token.
+        free_transaction_processes: The child processes for those transactions that have none open.
         idle_database_detector: Makes idle databases release their caches and read connections.
         statement_cache_size: The size of a write connection's statement cache.
         allows_sql_on_event_loop: Whether SQL may run on the event loop.
@@ -125,6 +132,9 @@ class SqlExecutionResources:
     subprocess_reader_slots: FairSemaphore
     subprocess_readers: tuple[SubprocessReader, ...]
     free_subprocess_readers: list[SubprocessReader]
+    read_transaction_slots: FairSemaphore
+    transaction_process_slots: FairSemaphore
+    free_transaction_processes: list[SubprocessReader]
     idle_database_detector: IdleDatabaseDetector
     statement_cache_size: int
     allows_sql_on_event_loop: bool
@@ -145,6 +155,9 @@ class SqlExecutionResources:
         readers = tuple(
             SubprocessReader(config, keeps_file_open=True) for _ in range(limits.MAX_READER_PROCESSES)
         )
+        for_transactions = [
+            SubprocessReader(config, keeps_file_open=False) for _ in range(limits.READ_TOKEN_TRANSACTIONS)
+        ]
         return cls(
             thread_pool=ThreadPool(
                 name,
@@ -158,8 +171,11 @@ class SqlExecutionResources:
             admission_control=AdmissionControl(sys.maxsize),
             long_read_slots=FairSemaphore(limits.MAX_CONCURRENT_SLOW_READS, limits.MAX_CONCURRENT_SLOW_READS),
             subprocess_reader_slots=FairSemaphore(len(readers), len(readers)),
-            subprocess_readers=readers,
+            subprocess_readers=(*readers, *for_transactions),
             free_subprocess_readers=[*readers],
+            read_transaction_slots=FairSemaphore(limits.READ_TRANSACTIONS, limits.READ_TRANSACTIONS),
+            transaction_process_slots=FairSemaphore(len(for_transactions), limits.READ_TOKEN_TRANSACTIONS),
+            free_transaction_processes=for_transactions,
             idle_database_detector=IdleDatabaseDetector(None),
             statement_cache_size=STATEMENT_CACHE_SIZE,
             allows_sql_on_event_loop=True,
@@ -179,6 +195,9 @@ class SqlExecutionResources:
         readers = tuple(
             SubprocessReader(config, keeps_file_open=False) for _ in range(HOST_SUBPROCESS_READER_COUNT)
         )
+        for_transactions = [
+            SubprocessReader(config, keeps_file_open=False) for _ in range(HOST_READ_TOKEN_TRANSACTIONS)
+        ]
         return cls(
             thread_pool=ThreadPool(
                 name,
@@ -192,8 +211,11 @@ class SqlExecutionResources:
             admission_control=AdmissionControl(MAX_HOST_QUERIES_IN_FLIGHT),
             long_read_slots=FairSemaphore(MAX_HOST_LONG_READS, HOST_LONG_READ_FAIRNESS_THRESHOLD),
             subprocess_reader_slots=FairSemaphore(len(readers), limits.MAX_READER_PROCESSES),
-            subprocess_readers=readers,
+            subprocess_readers=(*readers, *for_transactions),
             free_subprocess_readers=[*readers],
+            read_transaction_slots=FairSemaphore(HOST_READ_TRANSACTIONS, limits.READ_TRANSACTIONS),
+            transaction_process_slots=FairSemaphore(len(for_transactions), limits.READ_TOKEN_TRANSACTIONS),
+            free_transaction_processes=for_transactions,
             idle_database_detector=IdleDatabaseDetector(IDLE_CACHE_RELEASE_SECONDS),
             statement_cache_size=HOST_STATEMENT_CACHE_SIZE,
             # Other parameters can make fast SQL slow, and even a short write can wait for the disk. Other databases

@@ -42,7 +42,7 @@ def main(setup_json: str, parent: PipeToParent) -> NoReturn:
     channel = MessageChannel(parent, TO_CHILD_CODEC)
     server = _ReadOnlyQueryServer(setup)
     with suppress(ConnectionError, EOFError):
-        while parent.wait_for_data(setup.idle_exit_seconds):
+        while server.is_in_transaction or parent.wait_for_data(setup.idle_exit_seconds):
             channel.send(server.execute(channel.receive()))
     exit_child_process()
 
@@ -51,6 +51,10 @@ class _ReadOnlyQueryServer:
     def __init__(self, setup: ChildProcessSettings) -> None:
         self._settings = setup
         self._engine: Engine | None = None
+
+    @property
+    def is_in_transaction(self) -> bool:
+        return self._engine is not None and self._engine.in_transaction
 
     def execute(self, request: SubprocessReadRequest) -> ExecutionResult:
         try:
@@ -62,7 +66,7 @@ class _ReadOnlyQueryServer:
         set_kill_alarm(seconds)
         execution = engine.execute(request.query, seconds)
         clear_kill_alarm()
-        if not self._settings.keeps_file_open:
+        if not (self._settings.keeps_file_open or engine.in_transaction):
             self._engine = None
             engine.close()
         return execution

@@ -22,7 +22,7 @@ from raylite.actors.sqlite.deadline import build_query_timeout_error
 from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.protocol.config import Config
 from raylite.protocol.errors import Cancelled, Error, Interrupted, Unreachable
-from raylite.protocol.query import Query
+from raylite.protocol.query import Mode, Query, Statement
 from raylite.protocol.sql.validation import validate_query
 from raylite.runtime.platform.cancellation import cancelled_query_numbers
 from raylite.runtime.platform.child import ChildProcess, MessageChannel
@@ -34,6 +34,7 @@ _KILL_DELAY_AFTER_TIMEOUT_SECONDS: Final = 0.2
 
 Clients wait 0.5 s past the deadline.
 """
+_ROLLBACK_SECONDS: Final = 1.0
 _CHILD_NAME_IN_ERRORS: Final = "the process that runs read-only queries"
 _CHILD_PROCESS_MAIN_MODULE: Final = "raylite.actors.scheduler.subprocess_main"
 
@@ -44,7 +45,7 @@ class SubprocessReader:
     Args:
         config: The limits that apply to queries.
         keeps_file_open: Whether the child keeps its connection between queries, which must then name the same file.
-            Otherwise it closes the file before it responds.
+            Otherwise it closes the file before it responds, unless a transaction is open.
     """
 
     def __init__(self, config: Config, *, keeps_file_open: bool) -> None:
@@ -82,6 +83,18 @@ class SubprocessReader:
                 return self._execute_in_child_process(request, seconds)
             except Error as error:
                 return ExecutionResult([], False, error.with_traceback(None))
+
+    def roll_back(self, query: Query, file: DatabaseFileToOpen) -> None:
+        """End the transaction of `query`, and block until the child has closed the file or was killed."""
+        if self._child_process is None:
+            return
+        rollback = Query(
+            query.database, Mode.ROLLBACK, (Statement("ROLLBACK"),), "", _ROLLBACK_SECONDS,
+            transaction=query.transaction,
+        )  # fmt: skip
+        if self.execute(rollback, _ROLLBACK_SECONDS, (0, 0, 0), file).error is not None:
+            with self._lock:
+                self._kill_child()
 
     def interrupt(self) -> None:
         """End the running query, if there is one, with `Interrupted`. Any thread may call this."""

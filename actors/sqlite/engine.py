@@ -310,12 +310,13 @@ class Engine:
             return ExecutionResult([], False, error)
         trace = self.query_tracer
         problem = None
-        if query.only_reads:
-            refusal = StatementError(
-                "attempt to write, but this client has read-only access to the database",
-                apsw.SQLITE_READONLY,
-                -1,
+        if query.only_reads or (query.transaction and self._is_read_only):
+            cause = (
+                "this client has read-only access to the database"
+                if query.only_reads
+                else "the transaction is read-only"
             )
+            refusal = StatementError(f"attempt to write, but {cause}", apsw.SQLITE_READONLY, -1)
         trace.is_on_event_loop = self.is_on_event_loop
         self._batcher.sink = sink
         trace.start_query(query.mode, seconds, query.number, refusal, budget_seconds, query.recalls)
@@ -335,7 +336,7 @@ class Engine:
             problem = self._handle_query_failure(caught)
         trace.end_query()
         self._batcher.sink = None
-        if trace.needs_writer and query.only_reads and self._is_reader_on_primary:
+        if trace.needs_writer and (query.only_reads or query.transaction) and self._is_reader_on_primary:
             trace.needs_writer = False
             problem = refusal
         if trace.has_query_written and not self.in_transaction and not (problem and query.transaction):
@@ -903,7 +904,9 @@ class Engine:
             self._apply_limits(None if self.query_tracer.is_running_bulk_job else sql)
 
     def _run_query(self, query: Query) -> None:
-        if query.transaction:
+        if query.transaction and self._is_read_only:
+            self._run_in_read_transaction(query)
+        elif query.transaction:
             self._run_in_interactive_transaction(query)
         elif query.mode is Mode.SCRIPT:
             self._run_script(query.statements[0].sql)
@@ -933,6 +936,21 @@ class Engine:
         self.query_tracer.authorize_and_record_write()
         self._call_in_transaction(job)
         self.query_tracer.record_emulated_statement(statement.sql)
+
+    def _run_in_read_transaction(self, query: Query) -> None:
+        """Run the next query of a read-only transaction. Step 0 takes a new snapshot."""
+        if query.mode is Mode.ROLLBACK:
+            self.roll_back()
+            return
+        if not query.step:
+            self.roll_back()
+            self.internal_sql_runner.execute("BEGIN")
+            self.internal_sql_runner.reload_schema_if_changed()  # SQLite takes the snapshot at the first read
+            self.in_transaction = True
+        if not self.in_transaction:
+            raise TransactionLost(query.database, "its snapshot was lost when an earlier query failed")
+        self.authorizer.allows_savepoints = query.mode is Mode.RUN
+        self._run_statements(query)
 
     def _run_in_interactive_transaction(self, query: Query) -> None:
         """Run the next query of an interactive transaction. The first query opens the transaction."""

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from functools import partial
 
 from raylite.actors.core.leader import Leader
-from raylite.actors.scheduler.read_pool import ReadPool
 from raylite.actors.service.service import SpawnTaskCallback
 from raylite.actors.writer.file import PrimaryDatabaseFile
 from raylite.actors.writer.writer import Writer, WriterState
@@ -27,7 +27,7 @@ class Checkpointer:
         name: str,
         file: PrimaryDatabaseFile,
         writer: Writer,
-        reads: ReadPool,
+        has_long_reads: Callable[[], bool],
         leader: Leader,
         spawn: SpawnTaskCallback,
     ) -> None:
@@ -35,7 +35,7 @@ class Checkpointer:
         self._name = name
         self._file = file
         self._writer = writer
-        self._read_pool = reads
+        self._has_long_reads = has_long_reads
         self._leader_state = leader
         self._spawn_task = spawn
         self._is_running = False
@@ -45,9 +45,7 @@ class Checkpointer:
         size = self._file.wal_bytes
         if size < limits.WAL_PAUSE_BYTES:
             return None
-        bound = (
-            limits.WAL_SNAPSHOT_BYTES if self._read_pool.may_block_wal_restart else self._file.wal_limit_bytes
-        )
+        bound = limits.WAL_SNAPSHOT_BYTES if self._has_long_reads() else self._file.wal_limit_bytes
         if size < bound:
             return None
         what = (

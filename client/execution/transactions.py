@@ -84,7 +84,7 @@ class TransactionExecutor:
     ) -> TimedQueryResponse | None:
         """Return None, which tells the caller to send the read through `run_query`.
 
-        A transaction's reads must run on the primary's write connection.
+        A transaction's reads must run on its connection at the primary.
         """
         return None
 
@@ -214,15 +214,22 @@ class TransactionExecutor:
         if response.bookmark:  # an error has one only if it has waited for the quorum
             self._has_unconfirmed_results = self._is_speculative and isinstance(response, Answer)
 
-    async def _send_query(
-        self, mode: Mode, statements: tuple[Statement, ...], seconds: float
-    ) -> TimedQueryResponse:
+    def _start_over(self) -> None:
+        self._id = machine.current_machine.secure_random_bytes(_TRANSACTION_ID_BYTES)
+        self._sent_query_count = 0
+
+    def _raise_unless_open(self) -> None:
         if self.has_ended:
             raise ParameterError(
                 "a transaction cannot be used after its commit or rollback", "Start a new transaction."
             )
         if self._abort_error is not None:
             raise self._abort_error.with_traceback(None)
+
+    async def _send_query(
+        self, mode: Mode, statements: tuple[Statement, ...], seconds: float
+    ) -> TimedQueryResponse:
+        self._raise_unless_open()
         self._abort_error = self._interruption  # the transaction counts as lost unless a response arrives
         self._is_commit_sent = mode is Mode.COMMIT
         self._has_applied_writes = None if self._is_commit_sent else False
@@ -259,8 +266,7 @@ class TransactionExecutor:
             if not isinstance(error, TransactionLost):  # otherwise the primary has already rolled back
                 self._send_rollback()
             if is_first and not error.may_have_applied:  # a retry begins a new transaction
-                self._id = machine.current_machine.secure_random_bytes(_TRANSACTION_ID_BYTES)
-                self._sent_query_count = 0
+                self._start_over()
                 self._abort_error = None
                 raise
             reason = error.reason if isinstance(error, TransactionLost | OutcomeUnknown) else error.summary

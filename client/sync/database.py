@@ -192,7 +192,7 @@ class Database(DatabaseOrSession):
         """
         return Session(self._inner.with_session(constraint), self._seconds)
 
-    def transaction(self, *, speculative: bool = False) -> Transaction:
+    def transaction(self, *, speculative: bool = False, read_only: bool = False) -> Transaction:
         """Create an interactive transaction, in which a program can read, decide and write atomically.
 
         See `Transaction` for the rules and limits.
@@ -202,6 +202,9 @@ class Database(DatabaseOrSession):
                 concurrent transactions. A failover can lose such commits, so act on the results only after the
                 transaction has ended. Its commit, rollback and SQL errors wait for the quorum, and raise
                 `TransactionLost` if what the transaction read may have been lost.
+            read_only: Read one snapshot, without blocking writes or waiting for them. The first statement takes the
+                snapshot, which has every acknowledged write. A write raises `StatementError`, and `speculative` has
+                no effect. A `read` token can begin only this kind of transaction.
 
         Example:
             ```python
@@ -211,10 +214,17 @@ class Database(DatabaseOrSession):
                     tx.prepare("UPDATE orders SET qty = ? WHERE id = 1").bind(qty - 1).run()
             ```
         """
-        return Transaction(self._inner.transaction(speculative=speculative), self._seconds)
+        return Transaction(
+            self._inner.transaction(speculative=speculative, read_only=read_only), self._seconds
+        )
 
     def run_transaction(
-        self, work: Callable[[Transaction], T], *, timeout: float | None = None, speculative: bool = False
+        self,
+        work: Callable[[Transaction], T],
+        *,
+        timeout: float | None = None,
+        speculative: bool = False,
+        read_only: bool = False,
     ) -> T:
         """Call a function in a transaction and commit. After `TransactionLost`, retry in a new transaction.
 
@@ -225,6 +235,7 @@ class Database(DatabaseOrSession):
                 have no side effects outside the database.
             timeout: The number of seconds after which no further attempt starts. The default is 30.
             speculative: Whether the function may see commits before they are confirmed. See `transaction`.
+            read_only: Whether the function only reads one snapshot. See `transaction`.
 
         Returns:
             The function's return value.
@@ -248,7 +259,7 @@ class Database(DatabaseOrSession):
         until = boottime() + self._resolve_timeout(timeout)
         while True:
             try:
-                with self.transaction(speculative=speculative) as transaction:
+                with self.transaction(speculative=speculative, read_only=read_only) as transaction:
                     return work(transaction)
             except TransactionLost:
                 if boottime() + limits.RETRY_DELAY_SECONDS > until:

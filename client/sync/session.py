@@ -215,12 +215,14 @@ class Session(DatabaseOrSession):
         """
         return self._run_statement_batch(statements, timeout)
 
-    def transaction(self, *, speculative: bool = False) -> Transaction:
+    def transaction(self, *, speculative: bool = False, read_only: bool = False) -> Transaction:
         """Create a transaction on the primary. After the commit, the session's queries see the transaction's writes.
 
-        See `Transaction` for the rules and limits, and `Database.transaction` for `speculative`.
+        See `Transaction` for the rules and limits, and `Database.transaction` for the arguments.
         """
-        return Transaction(self._inner.transaction(speculative=speculative), self._seconds)
+        return Transaction(
+            self._inner.transaction(speculative=speculative, read_only=read_only), self._seconds
+        )
 
     def see(self, bookmark: str) -> None:
         """Make the session's later queries see a state that is at least as new as a bookmark.

@@ -25,7 +25,7 @@ class Transaction(BlockingQueryMethods):
 
     As a context manager, the transaction commits at the end of the block, or rolls back if the block raises an
     exception. The transaction starts on the primary with its first statement, even if that statement is a read. Other
-    writes to the database wait until the transaction finishes.
+    writes to the database wait until the transaction finishes, unless it is read-only.
 
     After an SQL error, such as a constraint violation, only the failed statement is rolled back, unless the statement
     uses `OR ROLLBACK`. raylite rolls back the whole transaction after a failover, after 60 seconds in total, or after

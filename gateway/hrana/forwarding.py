@@ -38,6 +38,7 @@ from raylite.protocol.sql.validation import validate_query
 from raylite.protocol.tokens import Rule
 
 _READ_MODES: Final = (Mode.RUN, Mode.BATCH, Mode.MANY, Mode.SCRIPT)
+_READ_TRANSACTION_MODES: Final = (Mode.RUN, Mode.BATCH, Mode.MANY, Mode.ROLLBACK)
 _BYTES_PER_PART_BYTE: Final = 3
 """The memory that a byte of a cursor's batch or of an export takes, as itself and as base64."""
 _AUDIT_ACTIONS: Final = {
@@ -116,7 +117,11 @@ class Forwarder:
         if message.at:
             await access.require(Rules.READ_PAST)
         # An earlier attempt may have had more access, so a retry must not learn that nothing was applied.
-        if message.transaction or message.repeated or message.mode is Mode.SETTLE:
+        if (
+            (message.transaction and not message.expect_read)
+            or message.repeated
+            or message.mode is Mode.SETTLE
+        ):
             await access.require(Rules.WRITE)
         query = await access.ticket.client.run(decode, size)
         await access.before_step()
@@ -184,7 +189,10 @@ def _restricted_to_reads(query: Query) -> Query:
 
 def _validated(query: Query) -> Query:
     """Reject what raylite's client never sends. The actors trust a query's fields, and a key enters the log."""
-    if query.expect_read or query.only_reads or query.at or query.watch:
+    if query.transaction and query.expect_read:
+        is_valid = type(query) is Query and query.mode in _READ_TRANSACTION_MODES and query.primary
+        is_valid = is_valid and not (query.key or query.at or query.watch)
+    elif query.expect_read or query.only_reads or query.at or query.watch:
         is_valid = query.mode in _READ_MODES and not (query.key or query.transaction or query.step)
         is_valid = is_valid and (query.watch is None or (query.mode is Mode.RUN and not query.at))
     else:

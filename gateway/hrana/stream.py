@@ -8,10 +8,10 @@ from collections.abc import Sequence
 from itertools import islice
 from typing import Final, NamedTuple
 
-import apsw
 import msgspec
 
 from raylite.client.execution.parameters import build_validated_statement
+from raylite.client.execution.read_transactions import ReadTransactionExecutor
 from raylite.client.execution.results import response_or_raise
 from raylite.client.execution.session_order import SessionExecutor
 from raylite.client.execution.transactions import TransactionExecutor
@@ -26,7 +26,6 @@ from raylite.protocol.errors import (
     LimitExceeded,
     ParameterError,
     StatementError,
-    TransactionLost,
 )
 from raylite.protocol.hrana.messages import (
     Batch,
@@ -65,8 +64,6 @@ _CONTROLS: Final = {
     "ROLLBACK": Control.ROLLBACK,
 }
 READ_KEYWORDS: Final = frozenset({"SELECT", "VALUES", "EXPLAIN"})
-_READ_ONLY_TRANSACTION_KEYWORDS: Final = READ_KEYWORDS | {"PRAGMA", "SAVEPOINT", "RELEASE", "ROLLBACK"}
-_WRITE_REFUSED: Final = "attempt to write in a read-only transaction"
 
 
 def parse_control(sql: str) -> Control | None:
@@ -95,11 +92,10 @@ async def _run_in_session(session: SessionExecutor, mode: Mode, statements: tupl
 
 
 class _PrimaryTransaction:
-    """An interactive transaction, which takes the primary's writer with its first statement."""
+    """An interactive transaction, whose first statement takes the primary's writer, or a snapshot."""
 
     def __init__(self, session: SessionExecutor, pragmas: PragmaSettings, *, read_only: bool = False) -> None:
-        self._executor = TransactionExecutor(session)
-        self._is_read_only = read_only
+        self._executor = (ReadTransactionExecutor if read_only else TransactionExecutor)(session)
         self._unsent_pragmas = tuple(map(Statement, pragmas.changed_pragma_sql_by_name.values()))
 
     @property
@@ -110,58 +106,16 @@ class _PrimaryTransaction:
         self._executor.check_deferred_constraints()
 
     async def run(self, mode: Mode, statements: tuple[Statement, ...]) -> Answer:
-        if self._is_read_only and any(
-            one not in (*_READ_ONLY_TRANSACTION_KEYWORDS, None) for one in statement_keywords(statements)
-        ):
-            raise StatementError(_WRITE_REFUSED, apsw.SQLITE_READONLY)
         if self._unsent_pragmas:
             await self._executor.run_query(Mode.BATCH, self._unsent_pragmas, None)
             self._unsent_pragmas = ()
-        answer = (await self._executor.run_query(mode, statements, None)).answer
-        if self._is_read_only and answer.wrote:  # some PRAGMAs write
-            self._executor.abort(_WRITE_REFUSED)
-            raise StatementError(_WRITE_REFUSED, apsw.SQLITE_READONLY)
-        return answer
+        return (await self._executor.run_query(mode, statements, None)).answer
 
     async def commit(self) -> None:
         await self._executor.commit(None)
 
     def roll_back(self) -> None:
         self._executor.roll_back()
-
-
-class _OptimisticReadTransaction:
-    """The transaction of a `read` token, which must not block writers. It fails if its state is overwritten.
-
-    A read sees at least the session's bookmark, and at most that of its response. If both are equal, it saw that state.
-    """
-
-    was_rolled_back_on_conflict = False
-
-    def __init__(self, session: SessionExecutor) -> None:
-        self._session = session
-        self._bookmark = ""
-
-    def check_deferred_constraints(self) -> None:
-        """Do nothing, because the transaction cannot write."""
-
-    async def run(self, mode: Mode, statements: tuple[Statement, ...]) -> Answer:
-        if not self._bookmark:
-            await _run_in_session(self._session, Mode.RUN, (Statement("SELECT 1"),))
-            self._bookmark = self._session.bookmark
-        answer = await _run_in_session(self._session, mode, statements)
-        if self._session.bookmark != self._bookmark:
-            reason = (
-                "another client changed the database. A `read` token can send its reads as one batch instead"
-            )
-            raise TransactionLost(self._session.router.name, reason)
-        return answer
-
-    async def commit(self) -> None:
-        """Do nothing, because each read has been checked."""
-
-    def roll_back(self) -> None:
-        """Do nothing, because the server holds no state."""
 
 
 class Stream:
@@ -188,7 +142,7 @@ class Stream:
         self._pragmas = PragmaSettings()
         self._savepoints = Savepoints()
         self._schema_pragmas = schema_pragmas
-        self._transaction: _PrimaryTransaction | _OptimisticReadTransaction | None = None
+        self._transaction: _PrimaryTransaction | None = None
         self._stored_sql: dict[int, str] = {}
 
     @property
@@ -332,11 +286,8 @@ class Stream:
         if control in (Control.BEGIN, Control.BEGIN_READ_ONLY):
             if not self.report_autocommit():
                 raise StatementError("cannot start a transaction within a transaction")
-            self._transaction = (
-                _PrimaryTransaction(self.session, self._pragmas, read_only=control is Control.BEGIN_READ_ONLY)
-                if self._may_write
-                else _OptimisticReadTransaction(self.session)
-            )
+            read_only = control is Control.BEGIN_READ_ONLY or not self._may_write
+            self._transaction = _PrimaryTransaction(self.session, self._pragmas, read_only=read_only)
             return
         transaction = self._transaction
         if transaction is None:

@@ -902,7 +902,9 @@ class Connection:
         if first == "BEGIN":
             if self._transaction is not None:
                 raise errors.OperationalError("cannot start a transaction within a transaction")
-            self._run_statements([Statement("SELECT 1")], Mode.RUN, first)
+            self._run_statements(
+                [Statement("SELECT 1")], Mode.RUN, "BEGIN READONLY" if "READONLY" in words else first
+            )
         elif ends:
             if not self.in_transaction:
                 what = "rollback" if first == "ROLLBACK" else "commit"
@@ -936,7 +938,7 @@ class Connection:
 
     def _should_begin_transaction(self, word: str) -> bool:
         """Return whether a statement with this first word begins a transaction."""
-        if word in ("BEGIN", "SAVEPOINT"):
+        if word in ("BEGIN", "BEGIN READONLY", "SAVEPOINT"):
             return True
         if self._autocommit == LEGACY_TRANSACTION_CONTROL:
             return self._isolation_level is not None and word in _IMPLICIT_BEGIN_KEYWORDS
@@ -987,7 +989,7 @@ class Connection:
             is_new = self._transaction is None
             is_own = is_new and not self._should_begin_transaction(word)
             if transaction is None:
-                transaction = self._session.transaction()
+                transaction = self._session.transaction(read_only=word == "BEGIN READONLY")
             if not is_own:
                 self._transaction = transaction
             self._latest_request_in_transaction = mine = object()

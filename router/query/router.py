@@ -90,6 +90,8 @@ class Router:
         """Return the request for a query, without sending it."""
         needs_writer = query.transaction or query.key
         state = self._routing_state
+        if query.transaction and query.expect_read:
+            return ReadRequest(query, state)
         if not needs_writer and (query.at or query.only_reads or query.watch or looks_like_read(query)):
             return ReadRequest(query, state, permit)
         if calling_thread.may_block() and query.mode in BLOCKING_WRITE_MODES:

@@ -99,7 +99,8 @@ class GatewayTransport:
             return await self._send(connections, query)
         rollback = Query(
             query.database, Mode.ROLLBACK, (Statement("ROLLBACK"),), "", limits.CONNECTION_CLOSE_TIMEOUT_SECONDS,
-            primary=True, transaction=query.transaction, step=query.step + 1,
+            primary=True, transaction=query.transaction, step=query.step + 1, only_reads=query.only_reads,
+            expect_read=query.expect_read,
         )  # fmt: skip
         connections.rollbacks[query.transaction] = partial(self._send, connections, rollback)
         if len(connections.rollbacks) > limits.WAITING_QUERIES:  # the program has abandoned the oldest

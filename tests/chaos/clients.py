@@ -89,10 +89,17 @@ class Clients:
         n += writes
         start = time.monotonic()
         before, seen, outcome = _bookmark(asked), dict[int, tuple[int, int]](), Outcome.DONE
+        again = None
         try:
             if writes:
                 await asked.prepare(WRITE).bind(client, n).run(timeout=SECONDS)
                 self.last_done = time.monotonic()
+            elif self._chance.random() < 0.3:
+                primary = True
+                async with asked.transaction(read_only=True) as tx:
+                    seen = await seen_by(tx)
+                    await asyncio.sleep(0.1 * self._chance.random())
+                    again = await seen_by(tx, max(1.0, start + SECONDS - time.monotonic()))
             else:
                 seen = await seen_by(asked)
         except raylite.OutcomeUnknown:
@@ -103,7 +110,7 @@ class Clients:
         if end - start > SECONDS + 5:
             self.late.append(f"{session} waited {end - start:.1f} s")
         number, after = n if writes else 0, _bookmark(asked)
-        one = Operation(session, client, number, outcome, start, end, before, after, seen, primary)
+        one = Operation(session, client, number, outcome, start, end, before, after, seen, primary, again)
         self.operations.append(one)
         self._ended(one)
         return n
@@ -113,9 +120,11 @@ def _bookmark(asked: raylite.AsyncSession | raylite.AsyncDatabase) -> str:
     return asked.bookmark if isinstance(asked, raylite.AsyncSession) else ""
 
 
-async def seen_by(asked: raylite.AsyncSession | raylite.AsyncDatabase) -> dict[int, tuple[int, int]]:
+async def seen_by(
+    asked: raylite.AsyncSession | raylite.AsyncDatabase | raylite.AsyncTransaction, seconds: float = SECONDS
+) -> dict[int, tuple[int, int]]:
     """What a read shows: the newest number and the count of every client's rows."""
-    rows = await asked.prepare(READ).raw(timeout=SECONDS)
+    rows = await asked.prepare(READ).raw(timeout=seconds)
     found: dict[int, tuple[int, int]] = {}
     for client, newest, count in rows:
         assert isinstance(client, int)

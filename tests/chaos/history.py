@@ -28,6 +28,7 @@ class Operation(msgspec.Struct, frozen=True):
     n: of a write, else 0; seen: of a read, (newest n, rows) of each client that it saw; start, end: seconds on one
     clock; primary: answered by the primary outside any session, so it must be up to date; before: the bookmark that
     it was asked with; bookmark: of an entry that covers all that it saw or wrote. "" where they are not known.
+    seen_again: what a second read in the same read-only transaction saw.
     """
 
     session: str
@@ -40,6 +41,7 @@ class Operation(msgspec.Struct, frozen=True):
     bookmark: str = ""
     seen: Mapping[int, tuple[int, int]] = {}
     primary: bool = False
+    seen_again: Mapping[int, tuple[int, int]] | None = None
 
     @property
     def is_write(self) -> bool:
@@ -58,6 +60,11 @@ def violations(operations: Sequence[Operation], rows: Sequence[tuple[int, int]])
         *_behind(done),
         *_going_back(done),
         *_stale(done),
+        *(
+            f"{one.session} saw two states in one transaction"
+            for one in done
+            if one.seen_again not in (None, one.seen)
+        ),
     ]
 
 

@@ -43,6 +43,7 @@ class Ledger:
         self.acknowledged: set[int] = set()
         self.refused: set[int] = set()
         self.unknown: set[int] = set()
+        self.snapshots: Counter[str] = Counter()
 
     def check(self, found: list[int], of: str, seen: frozenset[int] | set[int]) -> None:
         """Raises `Violation` unless these rows can be what there is, for somebody who has seen those numbers."""
@@ -143,13 +144,15 @@ async def use_sessions(
     databases = [await driver.connect(ledger.name, region) for region in REGIONS]
     session, seen = databases[0].with_session(), set[int]()
     for number in numbers:
-        kinds = ("write", "batch", "crowd", "read", "wander", "transaction")
-        kind = chance.choices(kinds, (5, 1, 1, 3, 1, 2))[0]
+        kinds = ("write", "batch", "crowd", "read", "wander", "transaction", "snapshot")
+        kind = chance.choices(kinds, (5, 1, 1, 3, 1, 2, 2))[0]
         try:
             if kind == "read":
                 found = await _rows(session.prepare("SELECT n FROM t"), seconds)
                 ledger.check(found, "a session", seen)
                 seen |= set(found)
+            elif kind == "snapshot":
+                await _read_snapshot(session, ledger, seen, chance.uniform(0, 1), seconds)
             elif kind == "wander":
                 session = chance.choice(databases).with_session(session.bookmark)
             elif kind == "crowd":
@@ -164,6 +167,25 @@ async def use_sessions(
             if calm:
                 raise Violation(f"{ledger.name}: a {kind} failed: {error}") from error
         await asyncio.sleep(rest if chance.random() < 0.05 else chance.uniform(0, 0.2))
+
+
+async def _read_snapshot(
+    session: AsyncSession, ledger: Ledger, seen: set[int], pause: float, seconds: float
+) -> None:
+    """Check that a read-only transaction sees one state, which has every write that was acknowledged before it."""
+    earlier = seen | ledger.acknowledged
+    try:
+        async with session.transaction(read_only=True) as tx:
+            found = await _rows(tx.prepare("SELECT n FROM t"), seconds)
+            ledger.check(found, "a read-only transaction", earlier)
+            seen.update(found)
+            await asyncio.sleep(pause)
+            if await _rows(tx.prepare("SELECT n FROM t"), seconds) != found:
+                raise Violation(f"a read-only transaction of {ledger.name} saw two states")
+    except Error as error:
+        ledger.snapshots[type(error).__name__] += 1
+        raise
+    ledger.snapshots["kept"] += 1
 
 
 class Traveller:

@@ -77,3 +77,9 @@ def test_a_primary_that_takes_back_what_another_read_was_shown_is_found() -> Non
     late = Operation("p", 3, 0, Outcome.DONE, 11.0, 11.5, "", "", {1: (1, 1), 2: (3, 2)}, primary=True)
     text = "p asked the primary after write 2 of client 1 was told, and missed it"
     assert text in violations([*GOOD, late], ROWS)
+
+
+def test_transaction_that_sees_two_states_is_a_violation():
+    write = Operation("w", 1, 1, Outcome.DONE, 1.0, 2.0)
+    read = Operation("r", 2, 0, Outcome.DONE, 0.0, 3.0, seen_again={1: (1, 1)})
+    assert violations([write, read], [(1, 1)]) == ["r saw two states in one transaction"]

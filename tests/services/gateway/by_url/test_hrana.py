@@ -4,7 +4,6 @@ import json
 import math
 import random
 import sqlite3
-import time
 import urllib.error
 import urllib.request
 from contextlib import closing
@@ -304,15 +303,6 @@ def test_scopes_apply(url, reader, writer, direct):
         assert Connection(url, token).send(execute("SELECT 1")) == (401, "UNAUTHORIZED")
 
 
-def test_read_token_blocks_no_writer_and_never_mixes_states(reader, direct):
-    reader.run("BEGIN")
-    assert reader.run("SELECT id FROM t") == []
-    direct.execute("INSERT INTO t (id) VALUES (1)", timeout=5)
-    while (found := reader.run("SELECT id FROM t")) == []:  # until the replica has the write
-        time.sleep(0.01)
-    assert found == "TRANSACTION_LOST"
-
-
 @pytest.mark.parametrize(
     "body", [b"", b"[]", b'{"requests": [{"type": "x"}]}', b"\xff", b'{"x":' + b"[" * 9999]
 )
@@ -343,6 +333,8 @@ def test_odd_forwarded_queries_harm_no_actor_and_respect_the_scope(writer, reade
                 "database_id": direct.inner.executor.database_id,
                 "seconds": 0.5,
             }
+            if number % 4 == 0:
+                request |= {"transaction": f"{number // 16:04}", "expect_read": True, "primary": True}
             request |= {"mode": rng.choice([*Mode, Mode.RUN, Mode.RUN]), "query_id": str(number)}
             request["stmts"] = rng.sample(statements, rng.choice([0, 1, 1, 1, 2]))
             assert connection.send(request, {"type": "close"})[1] == {"type": "close"}, request

@@ -192,7 +192,9 @@ def test_plain_conflict_keeps_the_transaction(client, direct):
     assert (client.run("COMMIT"), ids(direct)) == ([], [1, 2, 7])
 
 
-def test_transaction_that_raylite_ends_does_not_return_to_autocommit(client, direct):
+def test_transaction_that_raylite_ends_does_not_return_to_autocommit(client, monkeypatch):
+    monkeypatch.setattr(limits, "READ_TRANSACTION_GRACE_SECONDS", 0)
     client.run("BEGIN READONLY")
-    assert client.run("PRAGMA user_version=1") == "SQLITE_READONLY"
+    while client.run("SELECT 1") == [["1"]]:  # at most until the transaction's time limit
+        pass
     assert (client.send(ASK)[0]["is_autocommit"], client.run("SELECT 1")) == (False, "TRANSACTION_LOST")
