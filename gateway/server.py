@@ -14,6 +14,7 @@ import uvicorn
 from starlette.responses import JSONResponse
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
+from raylite.gateway.connection import HttpConnection
 from raylite.gateway.hosted import hosted
 from raylite.gateway.http.origins import checked_origins
 from raylite.gateway.http.ports import AllowAllAuthorizer
@@ -101,6 +102,8 @@ class HttpServer:
         ) as application:
             configuration = uvicorn.Config(
                 self._with_stop_notice(application),
+                http=HttpConnection,
+                server_header=False,
                 lifespan="off",
                 log_config=None,
                 access_log=False,

@@ -50,8 +50,10 @@ class Scope(enum.StrEnum):
         Returns:
             True if this scope is the same as `other` or grants more access.
         """
-        order = list(Scope)
-        return order.index(self) >= order.index(other)
+        return _SCOPES.index(self) >= _SCOPES.index(other)
+
+
+_SCOPES: Final = tuple(Scope)
 
 
 def parse_scope(text: str) -> Scope:

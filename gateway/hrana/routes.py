@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import aclosing, suppress
+from contextlib import aclosing, closing, suppress
 from typing import Annotated, Final, TypeVar
 
 import msgspec
@@ -28,6 +28,7 @@ from raylite.gateway.http.leftover_pragmas import LeftoverPragmas, Owner, Schema
 from raylite.gateway.http.ports import Authorizer, DatabaseFinder, TargetDatabase
 from raylite.gateway.http.queries import BOOKMARK_HEADER
 from raylite.gateway.http.reading import (
+    GatewayRequest,
     RejectedRequest,
     bearer_token,
     cancel_on_disconnect,
@@ -107,7 +108,7 @@ class HranaRoutes:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Handle a pipeline, a cursor, or a request of Hrana 1."""
-        request = Request(scope, receive)
+        request = GatewayRequest(scope, receive)
         try:
             access, target = await self._authorize(request)
             match scope["path"].rpartition("/")[2]:
@@ -143,15 +144,24 @@ class HranaRoutes:
             )
         return access, await self._databases.find_query_target(access.database)
 
+    def _new_stream(self, access: Access, target: TargetDatabase) -> Stream:
+        constraint = access.request.headers.get(BOOKMARK_HEADER) or FIRST_PRIMARY
+        pragmas = SchemaPragmas(self._leftover_pragmas, _owner(access, target))
+        return Stream(target, constraint, pragmas, may_write=access.may_write)
+
     def _open_stream(self, access: Access, target: TargetDatabase, baton: str | None) -> OpenStream:
-        request = access.request
-        owner = Owner(target.database_id, (bearer_token(request), access.ticket.who), access.may_write)
         if baton is not None:
-            return self._streams.redeem(baton, owner)
-        constraint = request.headers.get(BOOKMARK_HEADER) or FIRST_PRIMARY
-        pragmas = SchemaPragmas(self._leftover_pragmas, owner)
-        stream = Stream(target, constraint, pragmas, may_write=access.may_write)
-        return self._streams.add(stream, access.ticket.client, owner)
+            return self._streams.redeem(baton, _owner(access, target))
+        return self._streams.add(
+            self._new_stream(access, target), access.ticket.client, _owner(access, target)
+        )
+
+    async def _run_and_close(
+        self, access: Access, target: TargetDatabase, requests: list[StreamRequest]
+    ) -> tuple[list[Json], Stream]:
+        """Run a stream that ends with its first HTTP request, and so needs no baton."""
+        with closing(self._new_stream(access, target)) as stream:
+            return await cancel_on_disconnect(access.request, Pipeline(stream, access).run(requests)), stream
 
     async def _run_pipeline(self, access: Access, target: TargetDatabase, body: _PipelineBody) -> Response:
         match body.requests:
@@ -161,6 +171,9 @@ class HranaRoutes:
         requests = [one for one in body.requests if not isinstance(one, ExtensionRequest)]
         if len(requests) < len(body.requests):
             raise RejectedRequest(400, "a `raylite_` request must be alone in its stream. Nothing was run.")
+        if body.baton is None and requests and isinstance(requests[-1], Close):
+            results, stream = await self._run_and_close(access, target, requests)
+            return _with_bookmark(JsonResponse({"baton": None, "base_url": None, "results": results}), stream)
         entry = self._open_stream(access, target, body.baton)
         async with self._streams.use(entry):
             results = await cancel_on_disconnect(access.request, Pipeline(entry.stream, access).run(requests))
@@ -173,15 +186,12 @@ class HranaRoutes:
         self, access: Access, target: TargetDatabase, request: Execute | RunBatch
     ) -> Response:
         """Run a request of Hrana 1, which has a stream to itself."""
-        entry = self._open_stream(access, target, None)
-        async with self._streams.use(entry):
-            running = Pipeline(entry.stream, access).run([request, Close()])
-            result, _ = await cancel_on_disconnect(access.request, running)
+        (result, _), stream = await self._run_and_close(access, target, [request, Close()])
         # No status is 5xx, because a proxy might then repeat a write.
         response = (
             JsonResponse(result["error"], 400) if "error" in result else JsonResponse(result["response"])
         )
-        return _with_bookmark(response, entry.stream)
+        return _with_bookmark(response, stream)
 
     async def _send_cursor(
         self, access: Access, target: TargetDatabase, body: _CursorBody, send: Send
@@ -203,9 +213,13 @@ class HranaRoutes:
         await send({"type": "http.response.body"})
 
 
+def _owner(access: Access, target: TargetDatabase) -> Owner:
+    return Owner(target.database_id, (bearer_token(access.request), access.ticket.who), access.may_write)
+
+
 def _with_bookmark(response: Response, stream: Stream) -> Response:
     if bookmark := FIRST_PRIMARY if stream.session.doubts else stream.session.bookmark:
-        response.headers[BOOKMARK_HEADER] = bookmark
+        response.raw_headers.append((BOOKMARK_HEADER.encode(), bookmark.encode()))
     return response
 
 

@@ -44,19 +44,22 @@ class D1Application(FastAPI):
     """A FastAPI application that documents status 400 for an invalid request, like Cloudflare's API, instead of 422.
 
     Attributes:
-        routes_bypassing_middleware: The busiest routes. They are matched first and bypass FastAPI's middleware, which
-            they do not need.
+        routes_bypassing_middleware: The busiest routes, each with the fixed end of its path. They are matched first and
+            bypass FastAPI's middleware, which they do not need.
     """
 
-    routes_bypassing_middleware: Sequence[Route] = ()
+    routes_bypassing_middleware: Sequence[tuple[str, Route]] = ()
 
     def add_fast_routes(self, routes: Sequence[Route]) -> None:
         """Add routes that bypass FastAPI's middleware."""
-        self.routes_bypassing_middleware = [*self.routes_bypassing_middleware, *routes]
+        added = [(one.path.rpartition("}")[2], one) for one in routes]
+        self.routes_bypassing_middleware = [*added, *self.routes_bypassing_middleware]
         self.router.routes.extend(routes)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        for route in self.routes_bypassing_middleware if scope["type"] == "http" else ():
+        for ending, route in self.routes_bypassing_middleware if scope["type"] == "http" else ():
+            if not scope["path"].endswith(ending):
+                continue
             match, child_scope = route.matches(scope)
             if match is Match.FULL:
                 await route.handle({**scope, **child_scope}, receive, send)

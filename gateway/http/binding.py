@@ -24,7 +24,7 @@ from starlette.types import Scope as Connection
 from raylite.gateway.http.access import Access, Rules
 from raylite.gateway.http.error_text import InvalidQueryRequest, query_error_text
 from raylite.gateway.http.ports import Authorizer, DatabaseFinder, TargetDatabase
-from raylite.gateway.http.reading import RejectedRequest, cancel_on_disconnect, read_body
+from raylite.gateway.http.reading import GatewayRequest, RejectedRequest, cancel_on_disconnect, read_body
 from raylite.gateway.http.request_session import (
     HttpRequestDatabaseSession,
     d1_error_response_body,
@@ -78,7 +78,7 @@ class D1BindingRoutes:
         return [Route(path, self, methods=["POST"]) for path in paths]
 
     async def __call__(self, scope: Connection, receive: Receive, send: Send) -> None:
-        response = await self._handle_request(Request(scope, receive, send))
+        response = await self._handle_request(GatewayRequest(scope, receive, send))
         await response(scope, receive, send)
 
     async def _handle_request(self, request: Request) -> Response:

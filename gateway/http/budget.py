@@ -8,13 +8,14 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import OrderedDict
-from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator
 from contextlib import asynccontextmanager, suppress
 from time import monotonic, thread_time
 from typing import Any, Final, Self, TypeVar
 
 from starlette.types import Scope
 
+from raylite.gateway.http.waiting import guard_if_waiting
 from raylite.policies.shares import Hold, Meter, Pool
 from raylite.protocol import limits
 from raylite.protocol.errors import Overloaded
@@ -267,9 +268,11 @@ class Ticket:
         self.slot = Hold(client.budget.requests, client.name)
         self.memory = Hold(client.budget.memory, client.name)
 
-    @asynccontextmanager
-    async def waiting_for_client(self, seconds: float) -> AsyncGenerator[None]:
+    def wait_for_client(self, work: Awaitable[ResultT], seconds: float) -> Awaitable[ResultT]:
         """Limit a wait for the client to send or to read. Raise `TimeoutError` earlier if others need the memory."""
+        return guard_if_waiting(work, self._wait_unless_evicted, seconds)
+
+    async def _wait_unless_evicted(self, work: Awaitable[ResultT], seconds: float) -> ResultT:
         is_evicted = False
 
         def evict(force: bool) -> bool:
@@ -282,11 +285,12 @@ class Ticket:
         async with asyncio.timeout(seconds) as timeout:
             self.memory.evict = evict
             try:
-                yield
+                result = await work
             finally:
                 self.memory.evict = None
         if is_evicted:
             raise TimeoutError
+        return result
 
     def move_to(self, pool: Pool) -> None:
         """Count the request in another pool. Raise `Overloaded` if the client has no room there."""

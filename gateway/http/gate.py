@@ -8,7 +8,6 @@ from contextlib import closing
 from typing import Final
 
 import msgspec
-from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
@@ -17,6 +16,7 @@ from raylite.gateway.http.envelope import CODE_GENERIC_FAILURE, OUTCOME_UNKNOWN_
 from raylite.gateway.http.event_source import is_event_source_request, send_retryable_errors_as_events
 from raylite.gateway.http.origins import browser_refusal
 from raylite.gateway.http.ports import Authorizer, identify
+from raylite.gateway.http.reading import GatewayRequest
 from raylite.policies.shares import Pool
 from raylite.protocol import limits
 from raylite.protocol.errors import Error, Overloaded
@@ -78,14 +78,14 @@ class AdmissionMiddleware:
             return
         if is_event_source_request(scope):
             send = send_retryable_errors_as_events(send)
-        request = Request(scope)
+        request = GatewayRequest(scope)
         if refusal := browser_refusal(request.headers, self._allowed_origins, local=self._is_loopback_only):
             await _rejection_response(403, refusal)(scope, receive, send)
             return
         if scope["path"] == "/health":
             await self._application(scope, receive, send)
             return
-        address = request.client.host if request.client else ""
+        address = (scope.get("client") or ("",))[0]
         headers = request.headers
         try:
             with self._unidentified.take(headers.get("authorization") or headers.get("cookie") or address):
@@ -125,18 +125,18 @@ class AdmissionMiddleware:
             if message.get("status") == 429:
                 await asyncio.sleep(ticket.client.count_rejection())
             body: bytes = message.get("body", b"")
-            uncounted = max(0, len(body) - ticket.memory.amount)
-            ticket.memory.add(uncounted)
+            if uncounted := max(0, len(body) - ticket.memory.amount):
+                ticket.memory.add(uncounted)
             for at in range(0, len(body) or 1, _RESPONSE_CHUNK_BYTES):
                 part = message
                 end = at + _RESPONSE_CHUNK_BYTES
                 if len(body) > _RESPONSE_CHUNK_BYTES:
                     has_more = end < len(body) or message.get("more_body", False)
                     part = {"type": message["type"], "body": body[at:end], "more_body": has_more}
-                async with ticket.waiting_for_client(limits.HTTP_SENDING_SECONDS):
-                    await send(part)
+                await ticket.wait_for_client(send(part), limits.HTTP_SENDING_SECONDS)
                 has_begun = True
-            ticket.memory.add(-uncounted)
+            if uncounted:
+                ticket.memory.add(-uncounted)
 
         try:
             await self._application({**scope, TICKET_KEY: ticket}, receive, send_in_parts)

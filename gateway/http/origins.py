@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Iterable
+from functools import lru_cache
 from ipaddress import ip_address
 from typing import Final
 from urllib.parse import urlsplit
@@ -81,6 +82,7 @@ def browser_refusal(headers: Headers, origins: Collection[str], *, local: bool) 
     return ""
 
 
+@lru_cache(16)
 def _names_loopback(host: str) -> bool:
     try:
         name = (urlsplit(f"//{host}").hostname or "").rstrip(".")

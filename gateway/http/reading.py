@@ -9,9 +9,10 @@ import asyncio
 import re
 from collections.abc import AsyncGenerator, Coroutine, Generator
 from contextlib import contextmanager
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, Final, TypeVar
 
+from starlette.datastructures import Headers
 from starlette.requests import ClientDisconnect, Request
 
 from raylite.gateway.http.budget import ticket_of
@@ -46,6 +47,26 @@ class RejectedRequest(Exception):
         self.http_status = http_status
         self.error_message = error_message
         self.api_error_code = api_error_code
+
+
+class _IndexedHeaders(Headers):
+    """Starlette's `get` scans all headers, and raises and catches an exception for each absent one."""
+
+    def __init__(self, raw: list[tuple[bytes, bytes]]) -> None:
+        super().__init__(raw=raw)
+        self._first_values = dict(reversed(raw))
+
+    def get(self, key: str, default: Any = None) -> Any:  # type: ignore[override]
+        value = self._first_values.get(key.lower().encode("latin-1"))
+        return default if value is None else value.decode("latin-1")
+
+
+class GatewayRequest(Request):
+    """A request whose headers are cheap to look up, as the guards of a query do about ten times."""
+
+    @cached_property
+    def headers(self) -> Headers:
+        return _IndexedHeaders([*self.scope["headers"]])
 
 
 def bearer_token(request: Request) -> str:
@@ -122,24 +143,29 @@ async def read_body(request: Request, max_body_bytes: int, *, has_typed_values: 
 async def _receive_body(request: Request, max_body_bytes: int) -> bytes:
     ticket = ticket_of(request.scope)
     parts = list[bytes]()
-    size = 0
+
+    async def receive_parts() -> int:
+        size = 0
+        while (message := await request.receive())["type"] == "http.request":
+            part = message.get("body", b"")
+            size += len(part)
+            if size > max_body_bytes:
+                raise _body_too_large_error(max_body_bytes)
+            if (missing := _COPIES_OF_BODY * size - ticket.memory.amount) > 0:
+                ticket.memory.grow(missing)
+            if parts and len(parts[-1]) < _SMALL_PART_BYTES:
+                parts[-1] += part
+            else:
+                parts.append(part)
+            if not message.get("more_body"):
+                return size
+        raise _incomplete_body_error()
+
     try:
-        async with ticket.waiting_for_client(limits.HTTP_BODY_SECONDS):
-            async for part in request.stream():
-                size += len(part)
-                if size > max_body_bytes:
-                    raise _body_too_large_error(max_body_bytes)
-                if (missing := _COPIES_OF_BODY * size - ticket.memory.amount) > 0:
-                    ticket.memory.grow(missing)
-                if parts and len(parts[-1]) < _SMALL_PART_BYTES:
-                    parts[-1] += part
-                else:
-                    parts.append(part)
+        size = await ticket.wait_for_client(receive_parts(), limits.HTTP_BODY_SECONDS)
         return await ticket.client.run(partial(b"".join, parts), size)
     except TimeoutError:
         raise _body_timeout_error() from None
-    except ClientDisconnect:
-        raise _incomplete_body_error() from None
     finally:
         parts.clear()
 
@@ -150,21 +176,27 @@ async def cancel_on_disconnect(request: Request, work: Coroutine[Any, Any, Resul
     Disconnects are watched for only after `LONG_QUERY_SECONDS`. The request body must have been read.
     After a disconnect, this raises `RejectedRequest`, whose response no client receives.
     """
-    working = asyncio.create_task(ticket_of(request.scope).client.metered(work))
-    disconnect: asyncio.Task[None] | None = None
+    watchers: list[asyncio.Task[None]] = []
+
+    async def watch() -> None:
+        await wait_for_disconnect(request)
+        cancellation.reschedule(0)
+
+    timer = asyncio.get_running_loop().call_later(
+        limits.LONG_QUERY_SECONDS, lambda: watchers.append(asyncio.create_task(watch()))
+    )
     try:
-        await asyncio.wait((working,), timeout=limits.LONG_QUERY_SECONDS)
-        if not working.done():
-            disconnect = asyncio.create_task(wait_for_disconnect(request))
-            await asyncio.wait((working, disconnect), return_when=asyncio.FIRST_COMPLETED)
-            if not working.done():
-                raise RejectedRequest(499, "the client disconnected")
-        return working.result()
+        async with asyncio.timeout(None) as cancellation:
+            return await work
+    except TimeoutError:
+        if cancellation.expired():
+            raise RejectedRequest(499, "the client disconnected") from None
+        raise
     finally:
-        for task in (working, disconnect):
-            if task is not None and not task.done():
-                task.cancel()
-                await asyncio.wait((task,))
+        timer.cancel()
+        for watcher in watchers:
+            watcher.cancel()
+            await asyncio.wait((watcher,))
 
 
 async def wait_for_disconnect(request: Request) -> None:
@@ -259,4 +291,4 @@ def checked_new_database_name(text: str) -> str:
 
 
 def _is_database_id(text: str) -> bool:
-    return bool(_UUID_PATTERN.fullmatch(text) or _DATABASE_ID_PATTERN.fullmatch(text))
+    return len(text) >= 32 and bool(_UUID_PATTERN.fullmatch(text) or _DATABASE_ID_PATTERN.fullmatch(text))

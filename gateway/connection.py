@@ -1,0 +1,41 @@
+"""uvicorn's HTTP connection, with one socket write for a response's head and the start of its body."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any, cast
+
+from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
+
+
+class HttpConnection(HttpToolsProtocol):
+    """A second write would cost the gateway a system call, and its client a packet and a wake-up."""
+
+    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
+        super().connection_made(cast("asyncio.Transport", _JoiningTransport(transport)))
+
+
+class _JoiningTransport:
+    """Holds a response's head until the next write, or else until the next iteration of the event loop."""
+
+    def __init__(self, transport: asyncio.Transport) -> None:
+        self._transport = transport
+        self._loop = asyncio.get_running_loop()
+        self._head = b""
+        self.is_closing = transport.is_closing
+
+    def write(self, data: bytes) -> None:
+        if self._head or data[:12] != b"HTTP/1.1 200":
+            self._transport.write(self._head + data)
+            self._head = b""
+        else:
+            self._head = bytes(data)
+            self._loop.call_soon(self._flush)
+
+    def _flush(self) -> None:
+        if self._head and not self.is_closing():
+            self.write(b"")
+
+    def __getattr__(self, name: str) -> Any:
+        self._flush()  # `close` must not drop the head
+        return getattr(self._transport, name)
