@@ -21,7 +21,7 @@ from raylite.gateway.http.ports import AllowAllAuthorizer, Authorizer, Leave, Ta
 from raylite.policies.placement.location import LocationRequest, describe_entry
 from raylite.protocol import operations as ops
 from raylite.protocol.catalogue import DatabaseEntry, DatabasePage
-from raylite.protocol.errors import DatabaseExists, DatabaseNotFound
+from raylite.protocol.errors import DatabaseExists, DatabaseNotFound, NotAllowed
 from raylite.protocol.patterns import name_matches_glob
 from raylite.protocol.tokens import Scope
 from raylite.router.query.router import Router
@@ -73,6 +73,10 @@ class LocalDatabases:
             case ops.ListSizes():
                 sizes = [ops.DatabaseSize(name, "enam", False, None, None) for name in self._entries]
                 return ops.SizePage(tuple(sizes), len(sizes))
+            case ops.ListTokens():
+                return []
+            case ops.CreateToken() | ops.RevokeToken():
+                raise NotAllowed("changing a token", "This system has no catalogue.")
             case ops.SetReadReplication(mode):
                 self._entries[name] = msgspec.structs.replace(self._entries[name], replication=mode)
                 return self.describe(self._entries[name])

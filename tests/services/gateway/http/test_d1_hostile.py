@@ -26,7 +26,7 @@ GRAPHQL = "/client/v4/graphql"
 OPEN = {("GET", "/openapi.json"), ("HEAD", "/openapi.json")}
 SIGNED = {("GET", "/client/v4/d1-exports/x"), ("PUT", "/client/v4/d1-uploads/x")}
 READS = {
-    ("GET", D1.replace("/database", "/sizes")),
+    ("GET", D1.replace("/database", "/sizes")), ("GET", D1.replace("/database", "/access")),
     ("GET", D1), ("GET", SHOP), ("POST", f"{SHOP}/export"), ("GET", f"{SHOP}/time_travel/bookmark"), ("POST", GRAPHQL),
     ("POST", f"{SHOP}/query"), ("POST", f"{SHOP}/raw"), ("POST", "/d1/shop"), ("POST", "/d1/shop/query"),
     ("POST", "/query"), ("POST", "/execute"), ("POST", "/dump"),
@@ -44,7 +44,7 @@ DEEP = b"[" * 500 + b"]" * 500
 def endpoints(application: FastAPI) -> Iterator[tuple[str, str]]:
     """All methods and paths of the application, about the shop."""
     for route in _flat(application.routes):
-        filled = route.path.format(account="a", database="shop", key="x", action="query")
+        filled = route.path_format.format(account="a", database="shop", key="x", name="x", action="query")
         yield from ((method, filled) for method in route.methods or ())
 
 
