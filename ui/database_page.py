@@ -14,15 +14,17 @@ from nicegui import ui
 
 from raylite.client.sync import Database
 from raylite.protocol.errors import Error
+from raylite.protocol.tokens import Scope
 from raylite.ui.downloads import PendingDownloads
 from raylite.ui.location import TAB_TITLES, TABS_WITH_A_TABLE, Location
-from raylite.ui.monitor import SystemMonitor
 from raylite.ui.overview_tab import OverviewTab
 from raylite.ui.parts import add_page_header_and_layout, clear_error
 from raylite.ui.queries_tab import QueriesTab
 from raylite.ui.schema_tab import SchemaTab
+from raylite.ui.settings_tab import SettingsTab
 from raylite.ui.sidebar import TableSidebar
 from raylite.ui.sql_tab import SqlTab
+from raylite.ui.system import System
 from raylite.ui.table_sql import list_tables
 from raylite.ui.tables_tab import TablesTab
 from raylite.ui.time_travel_tab import TimeTravelTab
@@ -48,27 +50,30 @@ class DatabasePage:
     """The page of a database. Implements `Navigator`. A tab is built when it first opens."""
 
     def __init__(
-        self, database: Database, monitor: SystemMonitor, downloads: PendingDownloads, location: Location
+        self, database: Database, system: System, downloads: PendingDownloads, location: Location
     ) -> None:
         self._database = database
-        self._location = location
         self._tab_makers: dict[str, Callable[[], _Tab]] = {
-            "overview": lambda: OverviewTab(database, monitor, self._panels["overview"]),
-            "tables": lambda: TablesTab(database, downloads, self),
-            "schema": lambda: SchemaTab(database, downloads, self),
+            "overview": lambda: OverviewTab(database, system, self._panels["overview"]),
+            "tables": lambda: TablesTab(database, system, downloads, self),
+            "schema": lambda: SchemaTab(database, system, downloads, self),
             "sql": lambda: SqlTab(database, downloads, self),
-            "queries": lambda: QueriesTab(database.name, self),
-            "time-travel": lambda: TimeTravelTab(database, downloads, self),
+            "queries": lambda: QueriesTab(database, self),
+            "time-travel": lambda: TimeTravelTab(database, system, downloads, self),
+            "settings": lambda: SettingsTab(database, system),
         }
+        if not system.has_scope(Scope.ADMIN):
+            del self._tab_makers["time-travel"]
+        self._location = location = self._permitted(location)
         self._tabs: dict[str, _Tab] = {}
         self._panels = {name: ui.column().classes("w-full flex-1 gap-2") for name in TAB_TITLES}
         self._sidebar = TableSidebar(database)
-        with add_page_header_and_layout(database.name):
+        with add_page_header_and_layout(database.name, system.caption):
             menu = ui.button(icon="menu", color=None, on_click=self._sidebar.drawer.toggle)
             menu.props('flat dense aria-label="List of tables"').move(target_index=0)
             with ui.tabs().props("no-caps outside-arrows").classes("max-w-full") as self._tab_bar:
-                for name, title in TAB_TITLES.items():
-                    ui.tab(name, title)
+                for name in self._tab_makers:
+                    ui.tab(name, TAB_TITLES[name])
         self._open_tab(location.tab)
         self._tab_bar.on(
             "update:model-value", lambda event: self.go_to(replace(self._location, tab=event.args))
@@ -89,6 +94,9 @@ class DatabasePage:
         self._sidebar.forget_row_counts()
         await self._show(self._location)
 
+    def _permitted(self, location: Location) -> Location:
+        return location if location.tab in self._tab_makers else Location()
+
     def _open_tab(self, name: str) -> _Tab:
         self._tab_bar.value = name
         for key, panel in self._panels.items():
@@ -99,7 +107,7 @@ class DatabasePage:
         return self._tabs[name]
 
     async def _show(self, location: Location) -> None:
-        self._location = location
+        self._location = location = self._permitted(location)
         tab = self._open_tab(location.tab)
         with self._panels[location.tab]:
             clear_error()
@@ -117,7 +125,7 @@ class DatabasePage:
         database = self._database
         moment = location.at if location.tab == "tables" else ""
         try:
-            if location.tab == "overview" and (await asyncio.to_thread(database.info)).asleep:
+            if location.tab in ("overview", "settings") and (await asyncio.to_thread(database.info)).asleep:
                 self._sidebar.show_note("The database is hibernating. Opening the Tables tab wakes it.")
                 return location
             source = await asyncio.to_thread(database.at, moment) if moment else database

@@ -7,16 +7,58 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from typing import TypeVar, cast
 
 from nicegui import ui
 
-from raylite.client import api
 from raylite.protocol.errors import Error
 from raylite.protocol.names import checked_database_name
+from raylite.protocol.operations import CreateDatabase
 from raylite.protocol.query import Value
 from raylite.ui.parts import INPUT_FIELD_STYLE_PROPS, add_heading, add_warning, show_error_messages
+from raylite.ui.system import System
 from raylite.ui.table_sql import Table
 from raylite.ui.values import CELL_INPUT_HINT, parse_cell_input
+
+ResultT = TypeVar("ResultT")
+
+
+class FormDialog:
+    """A dialog that stays open with its values after an error. Add its content to `fields`."""
+
+    def __init__(self, title: str) -> None:
+        self._inputs: list[ui.input] = []
+        with ui.dialog().props("no-backdrop-dismiss") as self._dialog:
+            self.fields = ui.card().classes("w-[32rem] gap-3 flex-nowrap")
+        with self.fields:
+            add_heading(title).classes("shrink-0")
+
+    def add_input(self, label: str, placeholder: str | None = None) -> ui.input:
+        """Add a text field in which Enter submits the form."""
+        field = ui.input(label, placeholder=placeholder).props(f"{INPUT_FIELD_STYLE_PROPS} stack-label")
+        field.props["autofocus"] = not self._inputs
+        self._inputs.append(field)
+        return field.classes("w-full")
+
+    async def ask(self, verb: str, work: Callable[[], ResultT], color: str = "primary") -> ResultT | None:
+        """Run `work` on another thread when the user submits the form. Return its result, or None on cancel."""
+
+        async def submit() -> None:
+            if not button.enabled:  # a double click
+                return
+            button.props("loading").disable()
+            try:
+                self._dialog.submit(await asyncio.to_thread(work))
+            except Error as error:
+                show_error_messages(problems, [str(error)])
+                button.props(remove="loading").enable()
+
+        with self.fields:
+            problems = ui.column().classes("w-full empty:hidden")
+            button = _add_cancel_and_submit_buttons(self._dialog, verb, submit, color)
+        for field in self._inputs:
+            field.on("keydown.enter", submit)
+        return cast("ResultT | None", await await_answer(self._dialog))
 
 
 async def confirm(question: str, verb: str, warnings: Sequence[str] = ()) -> bool:
@@ -26,7 +68,7 @@ async def confirm(question: str, verb: str, warnings: Sequence[str] = ()) -> boo
         for one in warnings:
             add_warning(one)
         _add_cancel_and_submit_buttons(dialog, verb, lambda: dialog.submit(True), "negative")
-    return bool(await _await_answer(dialog))
+    return bool(await await_answer(dialog))
 
 
 async def ask_for_text(label: str, verb: str) -> str:
@@ -34,7 +76,7 @@ async def ask_for_text(label: str, verb: str) -> str:
     with ui.dialog() as dialog, ui.card():
         field = ui.input(label).props(f"{INPUT_FIELD_STYLE_PROPS} autofocus").classes("w-64")
         _add_cancel_and_submit_buttons(dialog, verb, lambda: dialog.submit(field.value))
-    return str(await _await_answer(dialog) or "")
+    return str(await await_answer(dialog) or "")
 
 
 async def ask_for_new_row_and_insert(table: Table, insert: Callable[[dict[str, Value]], int]) -> int | None:
@@ -52,60 +94,39 @@ async def ask_for_new_row_and_insert(table: Table, insert: Callable[[dict[str, V
             }
         )
 
-    with ui.dialog().props("no-backdrop-dismiss") as dialog, ui.card().classes("w-[32rem] gap-2 flex-nowrap"):
-        add_heading(f"Add a row to {table.name}").classes("shrink-0")
+    form = FormDialog(f"Add a row to {table.name}")
+    with form.fields:
         ui.label(f"An empty field gets the column's default. {CELL_INPUT_HINT}").classes("muted text-xs")
         fields = [
-            (one, ui.input(f"{one.name} {one.type}".strip(), placeholder=one.default))
+            (one, form.add_input(f"{one.name} {one.type}".strip(), placeholder=one.default))
             for one in table.columns
             if not one.is_generated
         ]
-        for _, field in fields:
-            field.props(f"{INPUT_FIELD_STYLE_PROPS} stack-label").classes("w-full")
-        _add_form_submission(dialog, "Add", insert_row, [field for _, field in fields])
-    changes = await _await_answer(dialog)
-    return changes if isinstance(changes, int) else None
+    return await form.ask("Add", insert_row)
 
 
-async def ask_for_database_and_create(regions: Sequence[str]) -> str:
+async def ask_for_database_and_create(system: System) -> str:
     """Ask the user for the settings of a new database, and create it. Return its name, or "" on cancel."""
 
     def create() -> str:
-        return api.create_database(
-            checked_database_name((name.value or "").strip()),  # and so not a URL
-            location_hint=region.value,
-            replication="auto" if replicated.value else "disabled",
+        checked = checked_database_name((name.value or "").strip())
+        return system.send(
+            CreateDatabase(checked, region.value or "", "auto" if replicated.value else "disabled")
         ).name
 
-    with ui.dialog().props("no-backdrop-dismiss") as dialog, ui.card().classes("w-96 gap-3 flex-nowrap"):
-        add_heading("Create a database")
-        name = ui.input("Name").props(f"{INPUT_FIELD_STYLE_PROPS} autofocus").classes("w-full")
-        region = ui.select({"": "Nearest", **{one: one for one in regions}}, label="Primary region", value="")
-        region.props(INPUT_FIELD_STYLE_PROPS).classes("w-full")
+    form = FormDialog("Create a database")
+    with form.fields:
+        name = form.add_input("Name")
+        region: ui.select | ui.input
+        if regions := system.region_names():
+            region = ui.select(
+                {"": "Nearest", **{one: one for one in regions}}, label="Primary region", value=""
+            )
+            region.props(INPUT_FIELD_STYLE_PROPS).classes("w-full")
+        else:
+            region = form.add_input("Primary region", "Nearest")
         replicated = ui.switch("Read replication", value=True)
-        _add_form_submission(dialog, "Create", create, [name])
-    return str(await _await_answer(dialog) or "")
-
-
-def _add_form_submission(
-    dialog: ui.dialog, verb: str, work: Callable[[], object], fields: Sequence[ui.input]
-) -> None:
-    """Add the buttons of a form. The result of `work` closes the dialog, and an error appears inside it."""
-
-    async def submit() -> None:
-        if not button.enabled:  # a double click
-            return
-        button.props("loading").disable()
-        try:
-            dialog.submit(await asyncio.to_thread(work))
-        except Error as error:
-            show_error_messages(problems, [str(error)])
-            button.props(remove="loading").enable()
-
-    problems = ui.column().classes("w-full empty:hidden")
-    button = _add_cancel_and_submit_buttons(dialog, verb, submit)
-    for field in fields:
-        field.on("keydown.enter", submit)
+    return await form.ask("Create", create) or ""
 
 
 def _add_cancel_and_submit_buttons(
@@ -116,7 +137,8 @@ def _add_cancel_and_submit_buttons(
         return ui.button(verb, on_click=submit, color=color).props("no-caps")
 
 
-async def _await_answer(dialog: ui.dialog) -> object:
+async def await_answer(dialog: ui.dialog) -> object:
+    """Open a dialog, wait for its result, and remove it from the page."""
     answer = await dialog
     if not dialog.is_deleted:
         dialog.delete()

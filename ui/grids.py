@@ -118,6 +118,10 @@ class Grid:
         self._is_loading = True
         self.ag_grid_element.run_grid_method("setGridOption", "loading", True)
 
+    def scroll_to_top(self) -> None:
+        if self._rows:
+            self.ag_grid_element.run_grid_method("ensureIndexVisible", 0)
+
     def _send_rows_to_browser(self) -> None:
         self.ag_grid_element.run_grid_method("setGridOption", "rowData", [*self._rows])
         self.ag_grid_element.run_grid_method("setGridOption", "loading", self._is_loading)
@@ -208,10 +212,6 @@ class SqliteRowsGrid(Grid):
     def replace_displayed_rows(self, rows: Mapping[str, Sequence[Value]]) -> None:
         """Replace the grid's rows, and keep its columns."""
         self.set_rows(self._encode_rows_for_browser(rows))
-
-    def scroll_to_top(self) -> None:
-        if self._rows:
-            self.ag_grid_element.run_grid_method("ensureIndexVisible", 0)
 
     def _encode_rows_for_browser(self, rows: Mapping[str, Sequence[Value]]) -> list[dict[str, object]]:
         encoded: list[dict[str, object]] = []

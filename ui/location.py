@@ -15,6 +15,7 @@ TAB_TITLES: Final = {
     "sql": "SQL",
     "queries": "Queries",
     "time-travel": "Time travel",
+    "settings": "Settings",
 }
 TABS_WITH_A_TABLE: Final = ("tables", "schema", "time-travel")
 

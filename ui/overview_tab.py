@@ -5,22 +5,28 @@
 
 from __future__ import annotations
 
+import asyncio
+import time
+from collections import deque
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, Final
 
 from nicegui import ui
 
-from raylite.client import api
-from raylite.client.monitoring.load import ActorQueryRates
+from raylite.client.monitoring.load import ActorQueryRates, actor_query_rates
 from raylite.client.sync import Database
 from raylite.files.dataset import cities
 from raylite.protocol.catalogue import DatabaseInfo
-from raylite.protocol.status import ActorStatus
+from raylite.protocol.errors import Error
+from raylite.protocol.operations import SetReadReplication
+from raylite.protocol.regions import Regions
+from raylite.protocol.status import ActorStatus, with_zero_lag_if_caught_up
 from raylite.ui.charts import Chart
 from raylite.ui.dialogs import confirm
 from raylite.ui.grids import Grid, make_number_column_definition, make_text_column_definition
 from raylite.ui.location import Location
-from raylite.ui.monitor import SystemMonitor
+from raylite.ui.monitor import MAX_LOAD_SAMPLES, QueryLoadSample, query_load_chart_series
 from raylite.ui.parts import (
     LOADING_TEXT,
     PAGE_REFRESH_INTERVAL_SECONDS,
@@ -29,6 +35,7 @@ from raylite.ui.parts import (
     run_or_show_error,
     show_error_messages,
 )
+from raylite.ui.system import System
 from raylite.ui.theme import CHART_COLORS
 from raylite.ui.usage_view import UsageView
 
@@ -58,9 +65,15 @@ ACTOR_GRID_COLUMNS: Final = (
 class OverviewTab:
     """The first tab of a database. It refreshes itself while `panel` is visible."""
 
-    def __init__(self, database: Database, monitor: SystemMonitor, panel: ui.column) -> None:
+    def __init__(self, database: Database, system: System, panel: ui.column) -> None:
         self._name = database.name
-        self._monitor = monitor
+        self._database = database
+        self._system = system
+        self._history: deque[QueryLoadSample] = deque(
+            system.monitor.query_load_history if system.monitor else (), MAX_LOAD_SAMPLES
+        )
+        self._copies: Sequence[ActorStatus] = ()
+        self._polled_at = 0.0
         self._info: DatabaseInfo | None = None
         self._error_panel = ui.column().classes("w-full gap-1 empty:hidden")
         self._usage = UsageView(database)
@@ -84,12 +97,12 @@ class OverviewTab:
 
     async def show(self, location: Location) -> None:
         """Read the replication setting and the usage again."""
-        await self._load_replication()
+        self._show_replication(await run_or_show_error(self._database.info))
         await self._usage.refresh()
 
-    async def _load_replication(self) -> None:
-        info = self._info = await run_or_show_error(lambda: api.connect(self._name).info())
-        self._replication_switch.enabled = info is not None
+    def _show_replication(self, info: DatabaseInfo | None) -> None:
+        self._info = info
+        self._replication_switch.enabled = info is not None and self._system.permits(SetReadReplication.rule)
         self._replica_label.text = ""
         if info is not None:
             self._replication_switch.value = info.replication != "disabled"
@@ -106,27 +119,37 @@ class OverviewTab:
             question += f" The choice of regions ({info.replication}) is not kept."
         if replicated or await confirm(question, "Turn off"):
             self._replica_label.text = "Switching…"
-            await run_or_show_error(lambda: api.connect(info.database_id).set_read_replication(replicated))
-        await self._load_replication()
+            operation = SetReadReplication("auto" if replicated else "disabled")
+            info = await run_or_show_error(partial(self._system.send_to, self._database, operation)) or info
+        self._show_replication(info)
 
-    def _show_status(self) -> None:
-        monitor = self._monitor
-        copies = monitor.primary_and_replica_statuses(self._name)
-        problems = [f"{one.actor}: {problem}" for one in copies for problem in one.problems]
-        show_error_messages(self._error_panel, [monitor.poll_error] if monitor.poll_error else problems)
-        if not copies and self._name not in monitor.polled_databases:
+    async def _show_status(self) -> None:
+        try:
+            info = await asyncio.to_thread(self._database.info)
+        except Error as error:
+            show_error_messages(self._error_panel, [f"The status could not be refreshed: {error.summary}"])
             return
-        self._map.show(_world_map_chart_options(copies))
+        copies = [*with_zero_lag_if_caught_up(info.actors)]
+        now = time.monotonic()
+        if self._copies:
+            rates = actor_query_rates(self._copies, copies, now - self._polled_at)
+            self._history.append(QueryLoadSample(time.time(), rates))
+        self._copies = copies
+        self._polled_at = now
+        show_error_messages(
+            self._error_panel, [f"{one.actor}: {text}" for one in copies for text in one.problems]
+        )
+        self._map.show(_world_map_chart_options(copies, self._system.regions))
         self._grid.set_rows([_actor_grid_row(one) for one in copies])
         for title, value in _LOAD_MEASURES.items():
-            series = monitor.query_load_chart_series(self._name, value)
+            series = query_load_chart_series(self._history, self._name, value)
             self._load_charts[title].show_lines(series, LOADING_TEXT if copies else _NOT_RUNNING)
 
 
-def _world_map_chart_options(copies: Sequence[ActorStatus]) -> dict[str, Any]:
+def _world_map_chart_options(copies: Sequence[ActorStatus], regions: Regions) -> dict[str, Any]:
     """Return the chart options for a world map, drawn from city locations, that marks the primary and replicas."""
     sizes = {one.region: 11 for one in copies} | {one.region: 20 for one in copies if one.role == "primary"}
-    placed = [(name, size, api.settings().regions.coordinates(name)) for name, size in sizes.items()]
+    placed = [(name, size, regions.coordinates(name)) for name, size in sizes.items()]
     places = [
         {"name": name, "value": [place[1], place[0]], "symbolSize": size}
         for name, size, place in placed

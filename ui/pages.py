@@ -10,36 +10,42 @@ from typing import Final
 
 from nicegui import ui
 from starlette.requests import Request
+from starlette.responses import RedirectResponse
 
-from raylite.client import api
-from raylite.client.monitoring.load import DatabaseQueryLoad, total_queries_per_second
-from raylite.client.monitoring.wording import fault_tolerance_summary
+from raylite.client.monitoring.load import (
+    DatabaseQueryLoad,
+    query_load_per_database,
+    total_queries_per_second,
+)
+from raylite.client.monitoring.wording import describe_primary_placement, fault_tolerance_summary
 from raylite.protocol import limits
 from raylite.protocol.errors import Error
 from raylite.ui.charts import Chart
+from raylite.ui.database_list import DATABASE_NAME_COLUMN, DatabaseList
 from raylite.ui.database_page import DatabasePage
-from raylite.ui.dialogs import ask_for_database_and_create
 from raylite.ui.downloads import PendingDownloads
 from raylite.ui.grids import Grid, make_number_column_definition, make_text_column_definition
 from raylite.ui.location import Location
-from raylite.ui.monitor import SystemMonitor
+from raylite.ui.monitor import SystemMonitor, query_load_chart_series
 from raylite.ui.parts import (
-    INPUT_FIELD_STYLE_PROPS,
     LOADING_TEXT,
     PAGE_REFRESH_INTERVAL_SECONDS,
     Statistic,
+    add_heading,
     add_page_header_and_layout,
-    add_toolbar,
     show_error_messages,
 )
+from raylite.ui.system import System
 from raylite.ui.theme import STYLE_SHEET
+
+_MAX_BUSIEST_DATABASES: Final = 200
 
 
 class WebPages:
     """The pages of the web UI."""
 
-    def __init__(self, monitor: SystemMonitor, downloads: PendingDownloads) -> None:
-        self._system_monitor = monitor
+    def __init__(self, system: System, downloads: PendingDownloads) -> None:
+        self._system = system
         self._pending_downloads = downloads
         ui.add_css(STYLE_SHEET, shared=True)
         ui.page("/")(self.build_home_page)
@@ -47,10 +53,18 @@ class WebPages:
             self.build_database_page
         )
 
-    def build_home_page(self) -> None:
-        """Build the page that lists all databases, busiest first."""
-        monitor = self._system_monitor
-        add_page_header_and_layout("")
+    def build_home_page(self) -> RedirectResponse | None:
+        """Build the page that lists all databases. A token for one database leads to that database instead."""
+        if own := self._system.grant.database:
+            return RedirectResponse(f"/database/{own}")
+        add_page_header_and_layout("", self._system.caption)
+        if self._system.monitor:
+            self._add_list_with_status(self._system.monitor)
+        else:
+            DatabaseList(self._system)
+        return None
+
+    def _add_list_with_status(self, monitor: SystemMonitor) -> None:
         problems = ui.column().classes("w-full gap-1 empty:hidden")
         with ui.row(wrap=False).classes(
             "notice-warning w-full items-center gap-2 rounded px-3 py-2"
@@ -61,15 +75,22 @@ class WebPages:
         tolerance = ui.label().classes("muted empty:hidden")
         with ui.element().classes("w-full grid grid-cols-2 md:grid-cols-4 gap-3"):
             figures = [*map(Statistic, ("Databases", "In hosts", "Hibernating", "Queries per second"))]
-        self._add_database_list()
+        with ui.column().classes("w-full min-h-[28rem] gap-2"):
+            DatabaseList(self._system)
+        add_heading("Busiest databases")
+        busiest = Grid(_LOAD_GRID_COLUMNS, "No database is running", **{":getRowId": "p => p.data.name"})
         chart = Chart("Queries per second, by region")
 
         def show() -> None:
             show_error_messages(problems, monitor.problems)
             status = monitor.status
             history = monitor.query_load_history
-            if not history:
+            if status is None or not history:
                 return
+            loads = query_load_per_database(
+                one for one in history[-1].query_rates_per_actor if one.role != "host"
+            )
+            busiest.set_rows([*map(_load_grid_row, loads[:_MAX_BUSIEST_DATABASES])])
             rate = total_queries_per_second(history[-1].query_rates_per_actor)
             for figure, value in zip(
                 figures, (status.databases, status.hosted, status.asleep, rate), strict=True
@@ -77,78 +98,24 @@ class WebPages:
                 figure.show(f"{value:,.0f}")
             summary = fault_tolerance_summary(status.tolerated_nodes, status.head)
             tolerance.text, warning_text.text = (summary, "") if status.tolerated_nodes > 0 else ("", summary)
-            series = monitor.query_load_chart_series("", lambda one: one.queries_per_second)
+            series = query_load_chart_series(history, "", lambda one: one.queries_per_second)
             chart.show_lines(series, LOADING_TEXT if series else "No database is running")
 
-        ui.timer(PAGE_REFRESH_INTERVAL_SECONDS, show)
-
-    async def _create_database(self) -> None:
-        running = {one.region for one in self._system_monitor.status.actors if one.region}
-        if name := await ask_for_database_and_create(
-            sorted(api.settings().simulated_region_names or running)
-        ):
-            ui.navigate.to(f"/database/{name}")
-
-    def _add_database_list(self) -> None:
-        """Add the searchable list of databases, which shows one page at a time."""
-        with add_toolbar():
-            search = (
-                ui.input("Find a database")
-                .props(f"{INPUT_FIELD_STYLE_PROPS} clearable debounce=300")
-                .classes("flex-1 min-w-36 max-w-64")
-            )
-            ui.button("Create database", icon="add", on_click=self._create_database).props(
-                "no-caps unelevated"
-            )
-            ui.space()
-            previous, following = (ui.button(title).props("flat no-caps") for title in ("Previous", "Next"))
-        grid = Grid(DATABASE_LIST_GRID_COLUMNS, "No databases found", **{":getRowId": "p => p.data.database"})
-        starts = [""]  # the name after which each page up to the shown one starts
-        next_after = ""
-
-        async def show() -> None:
-            nonlocal next_after
-            wanted = search.value or "", starts[-1]
-            listing = await self._system_monitor.list_databases(*wanted)
-            if wanted != (search.value or "", starts[-1]):  # a newer request is running
-                return
-            next_after = listing.next_page_cursor
-            previous.visible = following.visible = len(starts) > 1 or bool(next_after)
-            previous.set_enabled(len(starts) > 1)
-            following.set_enabled(bool(next_after))
-            grid.set_rows([_database_list_grid_row(load, place) for load, place in listing.rows])
-
-        async def go_to(pages: list[str]) -> None:
-            nonlocal next_after
-            starts[:] = pages or [""]
-            next_after = ""
-            await show()
-
-        search.on_value_change(lambda: go_to([]))
-        previous.on_click(lambda: go_to(starts[:-1]))
-        following.on_click(lambda: go_to([*starts, next_after]) if next_after else None)
         ui.timer(PAGE_REFRESH_INTERVAL_SECONDS, show)
 
     async def build_database_page(self, name: str, request: Request) -> None:
         """Build the page of one database, at the location that the URL names."""
         try:
-            database = await asyncio.to_thread(api.connect, name)
+            database = await asyncio.to_thread(self._system.connect, name)
         except Error as error:
-            add_page_header_and_layout(name)
+            add_page_header_and_layout(name, self._system.caption)
             show_error_messages(ui.column(), [str(error)])
             return
-        DatabasePage(
-            database, self._system_monitor, self._pending_downloads, Location.parse(request.url.query)
-        )
+        DatabasePage(database, self._system, self._pending_downloads, Location.parse(request.url.query))
 
 
-_DATABASE_LINK_JS: Final = """p => Object.assign(
-    document.createElement('a'), {href: '/database/' + encodeURIComponent(p.value), textContent: p.value})"""
-DATABASE_LIST_GRID_COLUMNS: Final = (
-    make_text_column_definition(
-        "database", "database", flex=2, minWidth=160, **{":cellRenderer": _DATABASE_LINK_JS}
-    ),
-    make_text_column_definition("region", "primary region", minWidth=140),
+_LOAD_GRID_COLUMNS: Final = (
+    DATABASE_NAME_COLUMN,
     make_text_column_definition("place", "runs in"),
     make_number_column_definition("queries", "queries/s"),
     make_number_column_definition("near", "% from replicas"),
@@ -160,9 +127,10 @@ DATABASE_LIST_GRID_COLUMNS: Final = (
 )
 
 
-def _database_list_grid_row(one: DatabaseQueryLoad, place: str) -> dict[str, object]:
+def _load_grid_row(one: DatabaseQueryLoad) -> dict[str, object]:
+    place = describe_primary_placement(one.host_actor_name, asleep=False) if one.region else ""
     return {
-        "database": one.database, "region": one.region, "place": place, "queries": round(one.queries_per_second, 1),
+        "name": one.database, "place": place, "queries": round(one.queries_per_second, 1),
         "near": round(100 * one.replica_query_fraction), "ms": round(1000 * one.seconds, 2),
         "read": round(one.rows_read_per_second),
         "written": round(one.rows_written_per_second), "failed": round(one.failures_per_second, 1),

@@ -20,8 +20,8 @@ INPUT_FIELD_STYLE_PROPS: Final = "dense outlined options-dense"
 """The style properties of the web UI's input fields, in the syntax of Quasar, the component library of NiceGUI."""
 
 
-def add_page_header_and_layout(name: str) -> ui.header:
-    """Set up the layout of a web UI page, and return its header, which shows `name` as the title.
+def add_page_header_and_layout(name: str, caption: str) -> ui.header:
+    """Set up the layout of a web UI page, and return its header, which shows `name` as the title, and then `caption`.
 
     The rest of the page is a column that fills the window.
     """
@@ -32,6 +32,7 @@ def add_page_header_and_layout(name: str) -> ui.header:
     with ui.header().classes("items-center gap-x-4 gap-y-0 px-3 py-0 min-h-12") as header:
         ui.link("raylite", "/").classes("text-lg font-bold text-white no-underline")
         ui.label(name).classes("text-lg py-2 truncate max-w-[45vw]")
+        ui.label(caption).classes("sm:order-last sm:ml-auto text-xs truncate max-w-full empty:hidden")
     banner = app.storage.client["error"] = ui.column().classes(
         "w-full empty:hidden sticky top-24 sm:top-14 z-10"
     )
@@ -63,6 +64,17 @@ def add_warning(text: str) -> ui.label:
     return ui.label(text).classes(
         "notice-warning w-full rounded px-3 py-2 empty:hidden [overflow-wrap:anywhere]"
     )
+
+
+def add_copyable_text(text: str, noun: str) -> None:
+    """Add a text with a button that copies it."""
+    with ui.row(wrap=False).classes("w-full items-center gap-2"):
+        label = ui.label(text).classes("code flex-1 select-all")
+        # The clipboard API is missing on a page without TLS, unless its host is loopback.
+        select = f"getSelection().selectAllChildren(getHtmlElement({label.id}))"
+        copy = f"() => {{ {select}; document.execCommand('copy') && emit(); }}"
+        button = ui.button(icon="content_copy").props(f'flat dense aria-label="Copy the {noun}"')
+        button.on("click", lambda: ui.notify("Copied"), js_handler=copy)
 
 
 class Statistic:

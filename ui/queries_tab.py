@@ -9,6 +9,7 @@ from functools import partial
 from typing import Final
 
 from raylite.client.monitoring.insights import fetch_query_insights
+from raylite.client.sync import Database
 from raylite.ui.grids import Grid, make_number_column_definition, make_text_column_definition
 from raylite.ui.location import Location, Navigator
 from raylite.ui.parts import add_toolbar, add_toolbar_button, run_or_show_error
@@ -29,8 +30,8 @@ _GRID_COLUMNS: Final = (
 class QueriesTab:
     """The web UI tab that lists a database's most expensive queries, as `raylite insights` does."""
 
-    def __init__(self, name: str, navigator: Navigator) -> None:
-        self._database_name = name
+    def __init__(self, database: Database, navigator: Navigator) -> None:
+        self._database = database
         with add_toolbar():
             add_toolbar_button("Refresh", "refresh", navigator.reload)
         self._grid = Grid(_GRID_COLUMNS, "No queries to show")
@@ -45,7 +46,7 @@ class QueriesTab:
                     "slowest": round(one.slowest_ms, 2), "read": one.rows_read, "written": one.rows_written,
                     "scans": ", ".join(one.scans), "index": one.index,
                 }
-                for one in await run_or_show_error(partial(fetch_query_insights, self._database_name)) or ()
+                for one in await run_or_show_error(partial(fetch_query_insights, self._database)) or ()
                 if not one.text.startswith(UI_QUERY_MARKER_COMMENT)
             ]
         )  # fmt: skip

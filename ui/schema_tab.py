@@ -16,11 +16,14 @@ from nicegui import ui
 from raylite.client.sync import Database
 from raylite.protocol.errors import Error
 from raylite.protocol.features.vectors import EXCLUDE_VECTOR_OBJECTS_SQL
+from raylite.protocol.tokens import Scope
 from raylite.ui.constraints import read_foreign_keys, read_unique_keys
 from raylite.ui.downloads import PendingDownloads, add_download_button
 from raylite.ui.grids import Grid, make_text_column_definition
 from raylite.ui.location import Location, Navigator
 from raylite.ui.parts import add_heading, add_toolbar, add_toolbar_button, show_error_messages
+from raylite.ui.schema_editor import CREATE_TABLE, SCHEMA_CHANGES, change_schema
+from raylite.ui.system import System
 from raylite.ui.table_sql import BoundSql, Column, DatabaseOrPastState, describe_table, fetch_rows
 
 _CREATE_STATEMENTS_SQL: Final = f"""SELECT sql FROM sqlite_schema WHERE tbl_name = ? COLLATE NOCASE AND sql IS NOT NULL
@@ -75,17 +78,27 @@ def _format_constraints(column: Column, unique_keys: Sequence[Sequence[str]]) ->
 
 
 class SchemaTab:
-    """The tab that shows the schema of one table at a time, and offers the whole database for download."""
+    """The tab that shows and changes the schema of one table at a time, and offers the whole database for download."""
 
-    def __init__(self, database: Database, downloads: PendingDownloads, navigator: Navigator) -> None:
+    def __init__(
+        self, database: Database, system: System, downloads: PendingDownloads, navigator: Navigator
+    ) -> None:
         self._database = database
         self._pending_downloads = downloads
+        self._navigator = navigator
+        self._column_names: list[str] = []
         self._table_name: str | None = None
         with add_toolbar():
             self._heading = add_heading()
             add_toolbar_button("Refresh", "refresh", navigator.reload)
             ui.space()
-            add_download_button(_EXPORT_OPTIONS_BY_MENU_LABEL, self._download_database_export)
+            with ui.dropdown_button("Change", auto_close=True).props("flat dense no-caps") as menu:
+                self._change_items = {
+                    one: ui.item(one, on_click=partial(self._change, one)) for one in SCHEMA_CHANGES
+                }
+            menu.visible = system.has_scope(Scope.WRITE)
+            if system.has_scope(Scope.ADMIN):
+                add_download_button(_EXPORT_OPTIONS_BY_MENU_LABEL, self._download_database_export)
         self._error_panel = ui.column().classes("w-full empty:hidden")
         self._grid = Grid(
             [make_text_column_definition(name, name) for name in _GRID_COLUMNS], "No table to show"
@@ -110,6 +123,15 @@ class SchemaTab:
             show_error_messages(self._error_panel, problems)
             self._grid.set_rows(schema.columns)
             self._sql_label.text = schema.create_statements_sql
+            self._column_names = [one["column"] for one in schema.columns]
+            for title, item in self._change_items.items():
+                item.enabled = title == CREATE_TABLE or bool(schema.columns)
+
+    async def _change(self, title: str) -> None:
+        shown = await change_schema(self._database, title, self._table_name or "", self._column_names)
+        if shown:
+            await self._navigator.go_to(shown)
+            await self._navigator.reload()  # for the row counts
 
     async def _download_database_export(self, choice: str) -> None:
         ending, has_rows = _EXPORT_OPTIONS_BY_MENU_LABEL[choice]

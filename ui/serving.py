@@ -23,8 +23,8 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from raylite.protocol.errors import Unreachable
 from raylite.runtime.platform.machine import describe_exception
 from raylite.ui.downloads import DOWNLOAD_ROUTE, PendingDownloads
-from raylite.ui.monitor import SystemMonitor
 from raylite.ui.pages import WebPages
+from raylite.ui.system import System
 
 ACCESS_KEY_COOKIE_NAME: Final = "raylite-ui"
 BROWSER_RECONNECT_TIMEOUT_SECONDS: Final = 60.0
@@ -48,14 +48,16 @@ class AccessKeyMiddleware:
             await self._app(scope, receive, send)
             return
         query = parse_qsl(scope["query_string"].decode("latin-1"), keep_blank_values=True)
+        # Cookies ignore the port, and a user may run one web UI for each gateway or token.
+        cookie = f"{ACCESS_KEY_COOKIE_NAME}-{scope['server'][1]}"
         given = dict(query).get("key", "")
         if scope["type"] == "http" and secrets.compare_digest(given.encode(), self._key.encode()):
             rest = urlencode([pair for pair in query if pair[0] != "key"])
             answer = RedirectResponse(scope["path"] + (rest and f"?{rest}"), 303)
-            answer.set_cookie(ACCESS_KEY_COOKIE_NAME, self._key, httponly=True, samesite="strict")
+            answer.set_cookie(cookie, self._key, httponly=True, samesite="strict")
             await answer(scope, receive, send)
         elif secrets.compare_digest(
-            HTTPConnection(scope).cookies.get(ACCESS_KEY_COOKIE_NAME, "").encode(), self._key.encode()
+            HTTPConnection(scope).cookies.get(cookie, "").encode(), self._key.encode()
         ):
             await self._app(scope, receive, send)
         elif scope["type"] == "http":
@@ -67,12 +69,12 @@ class AccessKeyMiddleware:
             await send({"type": "websocket.close", "code": 1008})
 
 
-def build_asgi_app(monitor: SystemMonitor, key: str) -> FastAPI:
+def build_asgi_app(system: System, key: str) -> FastAPI:
     """Return the ASGI application of the web pages, protected by this key."""
     app = FastAPI(openapi_url=None)
     downloads = PendingDownloads()
     app.add_api_route(DOWNLOAD_ROUTE, downloads.send_file)
-    WebPages(monitor, downloads)
+    WebPages(system, downloads)
     ui.run_with(
         app, title="raylite", show_welcome_message=False, reconnect_timeout=BROWSER_RECONNECT_TIMEOUT_SECONDS
     )
@@ -80,23 +82,26 @@ def build_asgi_app(monitor: SystemMonitor, key: str) -> FastAPI:
     return app
 
 
-def serve(monitor: SystemMonitor, host: str, port: int, ready: Callable[[str], None]) -> None:
-    """Serve the web pages until Ctrl-C. `ready` is called with the URL to open."""
+def serve(system: System, host: str, port: int, name: str, ready: Callable[[str], None]) -> None:
+    """Serve the web pages until Ctrl-C. `ready` is called with the URL of the database `name`, or of the list."""
+    if name:
+        system.connect(name)
     key = secrets.token_urlsafe(16)
     try:
         listener = socket.create_server((host, port))
     except OSError as error:
         advice = "Check that --host is an address of this machine, or choose another --port."
         raise Unreachable(f"cannot listen on {host}:{port}", describe_exception(error), advice) from error
-    server = uvicorn.Server(uvicorn.Config(build_asgi_app(monitor, key), log_level="warning"))
+    server = uvicorn.Server(uvicorn.Config(build_asgi_app(system, key), log_level="warning"))
 
     async def run() -> None:
-        watching = asyncio.create_task(monitor.run())
-        ready(f"http://{host}:{listener.getsockname()[1]}/?key={key}")
+        watching = asyncio.create_task(system.monitor.run()) if system.monitor else None
+        ready(f"http://{host}:{listener.getsockname()[1]}/{name and f'database/{name}'}?key={key}")
         try:
             await server.serve(sockets=[listener])
         finally:
-            watching.cancel()
+            if watching:
+                watching.cancel()
 
     with suppress(KeyboardInterrupt):
         asyncio.run(run())

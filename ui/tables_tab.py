@@ -19,6 +19,7 @@ from nicegui import ui
 from raylite.client.sync import Database, Past
 from raylite.protocol.errors import Error
 from raylite.protocol.query import Value
+from raylite.protocol.tokens import Scope
 from raylite.protocol.wording import count_with_noun
 from raylite.ui.constraints import ForeignKey, read_foreign_keys
 from raylite.ui.deletion import DeletionEffect, delete_rows
@@ -42,6 +43,7 @@ from raylite.ui.parts import (
     run_or_show_error,
     show_error_messages,
 )
+from raylite.ui.system import System
 from raylite.ui.table_sql import (
     BoundSql,
     DatabaseOrPastState,
@@ -64,7 +66,9 @@ _WARN_BEFORE_LEAVING_JS: Final = """addEventListener("beforeunload", (event) => 
 class TablesTab:
     """The tab that browses and edits a table. It can also show an earlier state, which is read-only."""
 
-    def __init__(self, database: Database, downloads: PendingDownloads, navigator: Navigator) -> None:
+    def __init__(
+        self, database: Database, system: System, downloads: PendingDownloads, navigator: Navigator
+    ) -> None:
         self._database = database
         self._pending_downloads = downloads
         self._source: DatabaseOrPastState = database
@@ -77,6 +81,7 @@ class TablesTab:
         self._total_row_count: int | None = None
         self._selected_row_ids: list[str] = []
         self._has_columns = False
+        self._may_write = system.has_scope(Scope.WRITE)
         self._edits = PendingEdits()
         self._user_action_lock = asyncio.Lock()  # requests take effect in the order of the clicks
         with add_toolbar():
@@ -93,6 +98,8 @@ class TablesTab:
             self._add_row_button = add_toolbar_button("Add row", "add", self._add_row)
             self._delete_button = add_toolbar_button("Delete rows", "delete", self._delete_selected_rows)
             self._download_button = add_download_button(SUFFIXES_BY_DOWNLOAD_FORMAT, self._download_rows)
+        self._add_row_button.visible = self._delete_button.visible = self._may_write
+        self._as_of_time_input.visible = system.has_scope(Scope.ADMIN)
         self._filter_bar = FilterBar(
             lambda conditions: navigator.go_to(replace(self._location, conditions=conditions))
         )
@@ -172,6 +179,8 @@ class TablesTab:
         self._on_rows_selected(self._selected_row_ids)
         if self._is_editable:
             self._hint_label.text = f"Double-click a cell to edit it, then save. {CELL_INPUT_HINT}"
+        elif not self._may_write:
+            self._hint_label.text = "Read-only: the token cannot write."
         elif isinstance(source, Past):
             self._hint_label.text = f"Read-only state at bookmark {source.bookmark}"
         else:
@@ -180,7 +189,8 @@ class TablesTab:
     @property
     def _is_editable(self) -> bool:
         return (
-            self._source is self._database
+            self._may_write
+            and self._source is self._database
             and self._selected_table is not None
             and bool(self._selected_table.key_columns)
         )

@@ -25,6 +25,7 @@ body, .bg-primary, .q-header { --q-primary: #1a5599 !important; --q-negative: #b
 .q-page a { color: var(--q-primary); text-decoration: underline }
 .notice-warning { color: var(--warning-text); background: var(--warning-surface) }
 .card { border: 1px solid var(--line); border-radius: 8px; padding: 10px 14px; min-width: 0 }
+.code { font-family: monospace; background: var(--shade); border-radius: 6px; padding: 8px; overflow-wrap: anywhere }
 .q-btn .on-left { margin-right: 6px }
 .nicegui-echart text { fill: var(--muted); stroke: var(--surface); stroke-width: 4px; paint-order: stroke }
 
@@ -35,10 +36,10 @@ body, .bg-primary, .q-header { --q-primary: #1a5599 !important; --q-negative: #b
 @media (max-width: 639px) {
   .q-page .q-space { display: none }
   .q-page .q-btn--dense { font-size: 13px; padding-inline: 2px }
-  .q-header .q-tabs { width: 100% }
+  .q-header .q-tabs { width: 100vw; max-width: none; margin-inline: -12px }
   .q-header .q-tab { padding: 0 2px; min-height: 40px; flex: 1 1 auto }
   .q-header .q-tab__content { min-width: 0 }
-  .q-header .q-tab__label { font-size: 13px }
+  .q-header .q-tab__label { font-size: 12px }
 }
 
 .nicegui-aggrid { position: relative }
@@ -47,7 +48,7 @@ body, .bg-primary, .q-header { --q-primary: #1a5599 !important; --q-negative: #b
 .ag-cell.cell-null, .ag-cell.cell-blob { color: var(--muted); font-style: italic }
 .ag-cell.cell-number { text-align: right; font-variant-numeric: tabular-nums }
 .ag-cell.cell-text { white-space: pre }
-.ag-cell.cell-edited { color: var(--warning-text); background: var(--warning-surface); font-weight: 500 }
+.ag-cell:is(.cell-edited, .cell-warning) { color: var(--warning-text); background: var(--warning-surface) }
 .nicegui-aggrid .ag-tooltip {
   white-space: pre-wrap; overflow-wrap: anywhere; max-width: min(40rem, 90vw); max-height: 50vh; overflow: hidden;
 }

@@ -13,6 +13,7 @@ from nicegui import ui
 
 from raylite.client.moments import describe_point_in_time, format_time_us
 from raylite.client.sync import Database
+from raylite.protocol.operations import Fork
 from raylite.protocol.wording import count_with_noun
 from raylite.ui.dialogs import ask_for_text, confirm
 from raylite.ui.difference import MAX_COMPARED_ROWS, diff_table_versions
@@ -26,6 +27,7 @@ from raylite.ui.parts import (
     run_or_show_error,
 )
 from raylite.ui.result_view import ResultView
+from raylite.ui.system import System
 
 _INSTRUCTION: Final = "Choose a table and a time, then compare."
 
@@ -36,7 +38,9 @@ class TimeTravelTab:
     The user enters a time or bookmark in a text field. The time slider only fills that field.
     """
 
-    def __init__(self, database: Database, downloads: PendingDownloads, navigator: Navigator) -> None:
+    def __init__(
+        self, database: Database, system: System, downloads: PendingDownloads, navigator: Navigator
+    ) -> None:
         self._database = database
         self._undo_bookmark = ""
         self._navigator = navigator
@@ -56,7 +60,8 @@ class TimeTravelTab:
                 "Compare with now", "difference", self._compare_with_present
             )
             ui.space()
-            add_toolbar_button("Fork from this point", "fork_right", self._fork_from_entered_point)
+            if system.permits(Fork.rule):
+                add_toolbar_button("Fork from this point", "fork_right", self._fork_from_entered_point)
             add_toolbar_button("Restore to this point", "history", self._restore_to_entered_point).props(
                 "color=negative"
             )

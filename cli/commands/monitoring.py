@@ -93,7 +93,8 @@ def top(pattern: str, every: float, data_dir: Path | None) -> None:
         run_live_view(partial(session.status_with_busiest_databases, pattern), every, pattern)
 
 
-@click.command(cls=Command, examples=["raylite ui", "raylite ui --port 0"])
+@click.command(cls=DatabaseCommand, target="database", examples=["raylite ui", "raylite ui --port 0"])
+@argument("database", "The database to open first.", default="", metavar="[NAME]")
 @click.option(
     "--host", default="127.0.0.1", show_default=True, metavar="HOST", help="The address to listen on."
 )
@@ -106,27 +107,41 @@ def top(pattern: str, every: float, data_dir: Path | None) -> None:
     help="The port to listen on. 0 selects a free port.",
 )
 @data_dir_option
-def ui(host: str, port: int, data_dir: Path | None) -> None:
+def ui(database: str, host: str, port: int, data_dir: Path | None) -> None:
     """Serve a web page to monitor and query databases.
 
     The web page shows load, problems and expensive queries. You can also use the page to sort, filter, edit and
     download tables, run SQL, and fork or restore a database. Open the URL that the command prints, and press Ctrl-C to
     stop the server.
 
-    The URL that the command prints contains a secret key, which gives full access to all databases. The web page is
-    served without TLS, so use an SSH tunnel for remote access.
+    The URL that the command prints contains a secret key, which gives full access to all databases, or with --url
+    the access of the token. The web page is served without TLS, so use an SSH tunnel for remote access.
 
     The command needs raylite's `ui` extra.
     """
     require_extra("`raylite ui`", "ui", "nicegui")
+    from raylite.router.background import background
+    from raylite.router.remote.address import database_name, is_url
     from raylite.ui.monitor import SystemMonitor
     from raylite.ui.serving import serve as serve_pages
+    from raylite.ui.system import System
 
-    with open_cli_session(data_dir) as session:
+    with open_target(database, data_dir):
+        if is_url(database):
+            system = System.at_url(database)
+        else:
+            from raylite.client.monitoring.system import (
+                fetch_gateway_urls,
+                fetch_status_with_busiest_databases,
+            )
+
+            monitor = SystemMonitor(lambda: background.run(fetch_status_with_busiest_databases("", ())))
+            system = System.joined(monitor, lambda: background.run(fetch_gateway_urls()))
         serve_pages(
-            SystemMonitor(partial(session.status_with_busiest_databases, "")),
+            system,
             host,
             port,
+            database_name(database),
             lambda address: click.echo(f"Open {address} (Ctrl-C stops the server)", err=True),
         )
 
@@ -249,7 +264,8 @@ def insights(name: str, sort_by: str, count: int, data_dir: Path | None, as_json
     as a label. See docs/guides/usage.md.
     """
     from raylite.cli.status import reports
+    from raylite.client import api
     from raylite.client.monitoring.insights import fetch_query_insights
 
     with open_target(name, data_dir):
-        reports.print_query_insights(fetch_query_insights(name, sort_by, count), as_json=as_json)
+        reports.print_query_insights(fetch_query_insights(api.connect(name), sort_by, count), as_json=as_json)

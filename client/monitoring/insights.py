@@ -9,7 +9,6 @@ from typing import Final
 
 import msgspec
 
-from raylite.client import api
 from raylite.client.monitoring.indexes import suggest_indexes
 from raylite.client.monitoring.wording import QUERY_RANKING_MEASURES
 from raylite.client.sync import Database
@@ -36,10 +35,9 @@ class QueryInsight(StatementTotals):
 
 
 def fetch_query_insights(
-    name: str, by: str = QUERY_RANKING_MEASURES[0], count: int = 50
+    database: Database, by: str = QUERY_RANKING_MEASURES[0], count: int = 50
 ) -> list[QueryInsight]:
     """Return the database's most expensive queries, ranked by the measure `by`."""
-    database = api.connect(name)
     return add_scans_and_index_suggestions(rank_statements(database.usage().statements, by, count), database)
 
 

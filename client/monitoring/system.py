@@ -19,6 +19,7 @@ from raylite.policies.placement.node_report import NodeReport
 from raylite.protocol import limits
 from raylite.protocol.config import non_default_settings
 from raylite.protocol.errors import QueryNotFound
+from raylite.protocol.gateways import GatewayOptions, gateway_name
 from raylite.protocol.head import HeadStatus
 from raylite.protocol.hosting import HOST_ACTOR_NAME_PREFIX, is_primary_or_replica
 from raylite.protocol.restarts import Restart
@@ -160,3 +161,18 @@ async def fetch_status_with_busiest_databases(pattern: str, names: tuple[str, ..
     answers = zip(hosts, await asyncio.gather(*asked, return_exceptions=True), strict=True)
     guests = {host: answer for host, answer in answers if not isinstance(answer, BaseException)}
     return msgspec.structs.replace(found, guests=guests)
+
+
+async def fetch_gateway_urls() -> list[str]:
+    """Return the URLs of the gateways that respond."""
+    names = await gateways.list_gateway_names()
+    asked = [ray_calls.call(one, "options", seconds=limits.ACTOR_STATUS_TIMEOUT_SECONDS) for one in names]
+    answers = await asyncio.gather(*asked, return_exceptions=True)
+    return sorted(
+        {
+            options.url_on(node)
+            for node in await run_head_request(nodes.live_nodes)
+            for name, options in zip(names, answers, strict=True)
+            if isinstance(options, GatewayOptions) and name == gateway_name(node.id, options.port)
+        }
+    )

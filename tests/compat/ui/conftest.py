@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 from playwright.sync_api import Page, expect, sync_playwright
@@ -32,3 +33,13 @@ def page(request: pytest.FixtureRequest) -> Iterator[Page]:
         yield opened
         browser.close()
         assert not problems
+
+
+@pytest.fixture
+def screenshot(request, page):
+    def save(name):
+        if folder := request.config.getoption("--screenshots"):
+            page.wait_for_timeout(600)  # for animations
+            page.screenshot(path=Path(folder, f"{name}.png"))
+
+    return save

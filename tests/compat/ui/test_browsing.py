@@ -7,7 +7,6 @@ import socket
 import threading
 from contextlib import contextmanager
 from copy import deepcopy
-from pathlib import Path
 from pkgutil import resolve_name
 from unittest.mock import patch
 
@@ -17,11 +16,29 @@ import uvicorn
 from playwright.sync_api import expect
 from rich.filesize import decimal
 from tests.compat.ui.contrast import faint_texts
+from tests.compat.ui.steps import (
+    cell,
+    choose,
+    click,
+    download,
+    edit,
+    expect_first_row,
+    open_tab,
+    open_table,
+    run_sql,
+    save,
+    select_row,
+    shown,
+    statistic,
+    table_link,
+    write_sql,
+)
 
 import raylite
 from raylite.client.monitoring.system import SystemStatus
 from raylite.ui.monitor import SystemMonitor
 from raylite.ui.serving import build_asgi_app
+from raylite.ui.system import System
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -42,10 +59,8 @@ CREATE VIEW rich AS SELECT name, balance FROM customers WHERE balance > 3000
 """
 
 
-def fetch_status(viewed):
-    # CPython's `tuple(generator)` can fail if another thread calls `gc.get_objects` while the generator blocks.
-    actors = [one for name in {"shop", *viewed} for one in raylite.connect(name).info().actors]
-    return SystemStatus(tuple(deepcopy(actors)), (), 0)
+def fetch_status():
+    return SystemStatus(deepcopy(raylite.connect("shop").info().actors), (), 0)
 
 
 @pytest.fixture(scope="module")
@@ -54,7 +69,9 @@ def address():
         shop = raylite.connect("shop", create=True)
         shop.exec(SHOP)
         monitor = SystemMonitor(fetch_status)
-        server = uvicorn.Server(uvicorn.Config(build_asgi_app(monitor, "key"), log_level="warning"))
+        server = uvicorn.Server(
+            uvicorn.Config(build_asgi_app(System.joined(monitor, list), "key"), log_level="warning")
+        )
         listener = socket.create_server(("127.0.0.1", 0))
 
         async def serve():
@@ -79,52 +96,6 @@ def shop(page, address, caplog):
     assert not [one.getMessage() for one in records if one.levelno >= logging.ERROR]
 
 
-@pytest.fixture
-def screenshot(request, page):
-    def save(name):
-        if folder := request.config.getoption("--screenshots"):
-            page.wait_for_timeout(600)  # for animations
-            page.screenshot(path=Path(folder, f"{name}.png"))
-
-    return save
-
-
-def cell(page, text):
-    return page.get_by_role("gridcell", name=text, exact=True)
-
-
-def click(page, button):
-    page.get_by_role("button", name=button, exact=True).click()
-
-
-def choose(page, label, option):
-    page.get_by_role("combobox", name=label).click()
-    page.get_by_role("option", name=option, exact=True).click()
-    expect(page.get_by_role("listbox")).to_be_hidden()
-
-
-def table_link(page, name):
-    links = page.get_by_role("navigation", name="Tables").get_by_role("link")
-    return links.filter(has=page.get_by_text(name, exact=True))
-
-
-def open_table(page, name):
-    table_link(page, name).click()
-    expect(page.get_by_role("heading", name=name, exact=True)).to_be_visible()
-
-
-def open_tab(page, title):
-    page.get_by_role("tab", name=title).click()
-
-
-def shown(page, text):
-    return page.get_by_text(text).filter(visible=True).first
-
-
-def statistic(page, title):
-    return page.get_by_role("group", name=title, exact=True)
-
-
 @contextmanager
 def held(target):
     """Make calls of a function wait until the block ends."""
@@ -139,47 +110,6 @@ def held(target):
             yield
         finally:
             released.set()
-
-
-def expect_first_row(page, column, text):
-    expect(page.locator(f'[row-index="0"] [col-id="{column}"]:visible')).to_have_text(text)
-
-
-def edit(page, old, new):
-    cell(page, old).dblclick()
-    page.keyboard.press("Control+a")
-    page.keyboard.type(new)
-    page.keyboard.press("Enter")
-
-
-def save(page):
-    click(page, "Save")
-    expect(shown(page, "unsaved change")).to_be_hidden()
-    expect(page.locator(".cell-edited")).to_have_count(0)
-
-
-def select_row(page, text):
-    page.get_by_role("row").filter(has=cell(page, text)).get_by_role("checkbox").click()
-
-
-def download(page, choice):
-    page.locator(".q-btn-dropdown:visible").click()
-    with page.expect_download() as started:
-        page.get_by_text(choice, exact=True).click()
-    return started.value.suggested_filename, Path(started.value.path()).read_bytes()
-
-
-def write_sql(page, sql):
-    # `fill` selects through the DOM, and the editor drops that selection when its language has loaded.
-    page.locator(".cm-content:visible").press("Control+a")
-    page.keyboard.press("Delete")
-    page.keyboard.insert_text(sql)
-    expect(page.locator(".cm-content")).to_have_text(sql)
-
-
-def run_sql(page, sql):
-    write_sql(page, sql)
-    page.keyboard.press("Control+Enter")
 
 
 def test_sorting_filtering_and_download_cover_all_rows(page, shop, screenshot):
@@ -286,6 +216,7 @@ def test_edits_wait_for_save_and_commit_together(page, people, screenshot):
     click(page, "Save")
     expect(shown(page, "Nothing was applied")).to_be_visible()
     screenshot("unsaved")
+    assert not faint_texts(page)
     assert names(people) == ["Ada", "Barbara", "Grace"]
     page.once("dialog", lambda dialog: dialog.dismiss())
     with page.expect_event("dialog") as leaving:
@@ -356,6 +287,35 @@ def test_editor_runs_the_selection_and_keeps_its_text(page, people, address, scr
     expect(page.locator(".cm-content:visible")).to_contain_text("sqlite_schema")
 
 
+def test_schema_is_changed_through_forms(page, people, screenshot):
+    def start(title):
+        page.locator(".q-btn-dropdown:visible", has_text="Change").click()
+        page.get_by_text(title, exact=True).click()
+
+    open_tab(page, "Schema")
+    for title, column, name, expected in [
+        ("Create table", "", 'a "b"', 'CREATE TABLE "a ""b""" (id INTEGER PRIMARY KEY);'),
+        ("Add column", "", "order", '"order" TEXT);'),
+        ("Rename column", "order", "rank", '"rank" TEXT);'),
+        ("Create index", "id", "by id", 'CREATE INDEX "by id" ON "a ""b""" ("id");'),
+        ("Drop column", "rank", "", "(id INTEGER PRIMARY KEY);"),
+        ("Rename table", "", "tags", 'CREATE TABLE "tags"'),
+    ]:
+        start(title)
+        if column:
+            choose(page, "Column", column)
+        if name:
+            page.get_by_label("Name", exact=True).fill(name)
+        click(page, "Apply")
+        expect(shown(page, expected)).to_be_visible()
+    open_table(page, "people")
+    start("Drop table")
+    expect(shown(page, "The deletion cascades to posts")).to_be_visible()
+    screenshot("drop-table")
+    click(page, "Apply")
+    expect(page.locator("nav a")).to_have_text(["posts0", "tags0"])
+
+
 def test_sql_schema_and_queries(page, shop, screenshot):
     page.get_by_role("tab", name="SQL").click()
     run_sql(page, "CREATE TABLE made (a); SELECT 1; SELECT id, name, balance AS id FROM customers")
@@ -386,8 +346,8 @@ def test_sql_schema_and_queries(page, shop, screenshot):
     screenshot("queries")
     page.get_by_role("tab", name="Overview").click()
     page.get_by_role("link", name="raylite").click()
-    expect(cell(page, "shop")).to_be_visible()
-    page.get_by_role("link", name="shop").click()
+    expect(cell(page, "shop").first).to_be_visible()
+    page.get_by_role("link", name="shop").first.click()
     page.wait_for_url("**/database/shop")
 
 
@@ -658,8 +618,10 @@ def test_every_view_is_readable_and_fits_the_window(request, page, shop, screens
     check("queries", page.get_by_role("gridcell", name="customers").first)
     open_tab(page, "Time travel")
     check("time-travel", shown(page, "Restore points range"))
+    open_tab(page, "Settings")
+    check("settings", shown(page, "No gateway responds"))
     page.get_by_role("link", name="raylite").click()
-    expect(page.get_by_role("link", name="shop")).to_be_visible()
+    expect(page.get_by_role("link", name="shop").first).to_be_visible()
     check("home", page.get_by_role("alert").filter(has_text="No fault tolerance"))
     click(page, "Create database")
     check("create", shown(page, "Create a database"))

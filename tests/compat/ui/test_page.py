@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import pty
 import re
+import socket
 import subprocess
 import sys
 import termios
@@ -21,7 +22,9 @@ from rich.cells import cell_len
 from rich.console import Console
 from rich.text import Text
 from tests.compat.ui.browser import launched
+from tests.compat.ui.command import running_ui
 from tests.compat.ui.contrast import faint_texts
+from tests.compat.ui.steps import create_token
 
 import raylite
 from raylite.files.dataset import DEMO_SCHEMA_SQL, INSERT_CITY_SQL, INSERT_COUNTRY_SQL, cities, countries
@@ -60,17 +63,8 @@ def busy_system(folder: Path) -> Iterator[None]:
 @pytest.fixture(scope="module")
 def address(busy_system: None, folder: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """Run `raylite ui`, and return the URL that it prints."""
-    command = [sys.executable, "-m", "raylite.cli.main", "ui", "--port", "0", "--data", str(folder)]
-    log, until = tmp_path_factory.mktemp("ui") / "stderr", time.monotonic() + 120
-    with log.open("w") as stderr, subprocess.Popen(command, stderr=stderr) as server:
-        try:
-            while not (found := re.search(r"Open (http://127\S+) ", log.read_text())):
-                if server.poll() is not None or time.monotonic() > until:
-                    pytest.fail(f"`raylite ui` did not start: {log.read_text()}")
-                time.sleep(0.1)
-            yield found[1]
-        finally:
-            server.kill()
+    with running_ui(tmp_path_factory.mktemp("ui"), "--data", str(folder)) as url:
+        yield url
 
 
 def use(region: str, ended: threading.Event) -> None:
@@ -94,7 +88,7 @@ def picture(request: pytest.FixtureRequest, page: Page, name: str) -> None:
 def test_all_that_the_page_does(request: pytest.FixtureRequest, page: Page, address: str) -> None:
     page.goto(address)
     expect(page.get_by_text("No fault tolerance: losing one node can lose committed data.")).to_be_visible()
-    page.get_by_role("link", name="world").click()
+    page.get_by_role("link", name="world").first.click()
     expect(page.get_by_role("gridcell", name="weur").last).to_be_visible()
     for region in ("apac", "enam", "weur"):
         expect(page.locator(".nicegui-echart").first).to_contain_text(region)
@@ -138,6 +132,21 @@ def test_all_that_the_page_does(request: pytest.FixtureRequest, page: Page, addr
     expect(page.get_by_text("No replicas")).to_be_visible()
     info = raylite.connect(name).info()
     assert (info.region, info.replicas) == ("weur", ())
+
+
+def test_settings_show_a_url_and_a_token_that_work(page, address, folder, screenshot):
+    with socket.create_server(("127.0.0.1", 0)) as spare:
+        port = spare.getsockname()[1]
+    serve = [sys.executable, "-m", "raylite.cli.main", "serve", "--port", str(port), "--data", str(folder)]
+    subprocess.run(serve, check=True, timeout=200)
+    page.goto(address.replace("?", "database/world?tab=settings&"))
+    url = page.get_by_text("/db/world").inner_text()
+    assert url == f"http://127.0.0.1:{port}/db/world"
+    token = create_token(page, "app", "read")
+    assert raylite.connect(url, token=token).execute("SELECT count(*) FROM cities").rows == [(5000,)]
+    page.goto(address)
+    expect(page.get_by_role("link", name="world")).to_have_count(2)
+    screenshot("cluster-home")
 
 
 @pytest.mark.parametrize(("width", "height"), [(80, 24), (160, 50)])

@@ -49,7 +49,7 @@ def test_insights_leave_out_their_own_queries():
         statements = ["CREATE TABLE t (a)", "SELECT * FROM t"]
         database.batch(statements)
         for _ in range(2):
-            assert sorted(one.text for one in fetch_query_insights("shop")) == statements
+            assert sorted(one.text for one in fetch_query_insights(raylite.connect("shop"))) == statements
 
 
 SCHEMA = [

@@ -1,0 +1,125 @@
+"""The list of all databases. The catalogue searches, sorts and pages it, so it wakes no database."""
+
+# pyright: reportUnknownMemberType=false, reportUnknownVariableType=false
+# NiceGUI leaves parts of its types open.
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final, cast, get_args
+
+from msgspec.structs import replace
+from nicegui import ui
+from rich.filesize import decimal
+
+from raylite.protocol.errors import Error
+from raylite.protocol.operations import CreateDatabase, DatabaseSize, ListSizes, SizeOrder, SizePage
+from raylite.protocol.patterns import glob_for_names_containing
+from raylite.ui.dialogs import ask_for_database_and_create
+from raylite.ui.grids import (
+    ROWS_PER_PAGE,
+    Grid,
+    Pager,
+    make_number_column_definition,
+    make_text_column_definition,
+)
+from raylite.ui.parts import INPUT_FIELD_STYLE_PROPS, add_toolbar, show_error_messages
+from raylite.ui.system import System
+
+_REFRESH_INTERVAL_SECONDS: Final = 30.0
+_NEARLY_FULL: Final = 0.9
+_LINK_JS: Final = """p => Object.assign(
+    document.createElement('a'), {href: '/database/' + encodeURIComponent(p.value), textContent: p.value})"""
+DATABASE_NAME_COLUMN: Final = make_text_column_definition(
+    "name", "database", flex=2, minWidth=130, **{":cellRenderer": _LINK_JS}
+)
+_LARGEST_FIRST: Final = {"sortingOrder": ["desc", "asc", None], "flex": 1, "minWidth": 100}
+_GRID_COLUMNS: Final = (
+    DATABASE_NAME_COLUMN,
+    make_number_column_definition("size_bytes", "size") | _LARGEST_FIRST,
+    make_number_column_definition("max_bytes", "limit") | _LARGEST_FIRST,
+    make_number_column_definition("used", "used")
+    | _LARGEST_FIRST
+    | {"cellClassRules": {":cell-warning": "p => p.data.is_nearly_full"}},
+    make_text_column_definition("state", "state", sortable=False),
+    make_text_column_definition("region", "primary region", minWidth=140, sortable=False),
+)
+
+
+class DatabaseList:
+    """Shows one page of databases with their sizes and limits."""
+
+    def __init__(self, system: System) -> None:
+        self._system = system
+        self._listing = ListSizes(limit=ROWS_PER_PAGE)
+        with add_toolbar():
+            search = ui.input("Find a database", on_change=lambda event: self._search(event.value or ""))
+            search.props(f"{INPUT_FIELD_STYLE_PROPS} clearable debounce=300 maxlength=64").classes(
+                "flex-1 min-w-36 max-w-64"
+            )
+            if system.permits(CreateDatabase.rule):
+                ui.button("Create database", icon="add", on_click=self._create).props("no-caps unelevated")
+        self._error_panel = ui.column().classes("w-full empty:hidden")
+        self._grid = Grid(
+            _GRID_COLUMNS,
+            "No databases found",
+            defaultColDef={"cellDataType": False, ":comparator": "() => 0"},  # the rows arrive in order
+            suppressMultiSort=True,
+            **{":getRowId": "p => p.data.name"},
+        )
+        self._grid.on_sort(self._sort)
+        with add_toolbar():
+            self._pager = Pager(self._show_from_top)
+            ui.space()
+            ui.label("Sizes are measured once a minute.").classes("muted text-xs")
+        ui.timer(_REFRESH_INTERVAL_SECONDS, self._show)
+
+    async def _create(self) -> None:
+        if name := await ask_for_database_and_create(self._system):
+            ui.navigate.to(f"/database/{name}")
+
+    async def _search(self, part: str) -> None:
+        self._listing = replace(self._listing, pattern=glob_for_names_containing(part))
+        self._pager.offset = 0
+        await self._show_from_top()
+
+    async def _sort(self, column: str, descending: bool) -> None:
+        order = cast("SizeOrder", column) if column in get_args(SizeOrder) else "name"
+        self._listing = replace(self._listing, order=order, descending=descending)
+        self._pager.offset = 0
+        await self._show_from_top()
+
+    async def _show_from_top(self) -> None:
+        self._grid.show_loading()
+        await self._show()
+        self._grid.scroll_to_top()
+
+    async def _show(self) -> None:
+        listing = self._listing = replace(self._listing, offset=self._pager.offset)
+        page = SizePage((), 0)
+        problems = []
+        try:
+            page = await asyncio.to_thread(self._system.send, listing)
+        except Error as error:
+            problems = [f"The databases could not be listed: {error}"]
+        if listing != self._listing:  # a newer request is running
+            return
+        show_error_messages(self._error_panel, problems)
+        self._grid.ag_grid_element.visible = not problems
+        self._grid.set_rows([*map(_grid_row, page.databases)])
+        self._pager.show_row_range(
+            len(page.databases), page.total, has_more=listing.offset + listing.limit < page.total
+        )
+
+
+def _grid_row(one: DatabaseSize) -> dict[str, object]:
+    used = one.size_bytes / one.max_bytes if one.size_bytes and one.max_bytes else 0
+    return {
+        "name": one.name,
+        "size_bytes": decimal(one.size_bytes) if one.size_bytes else "unknown",
+        "max_bytes": decimal(one.max_bytes) if one.max_bytes else "none",
+        "used": f"{used:.0%}" if used else "",
+        "is_nearly_full": used >= _NEARLY_FULL,
+        "state": "hibernating" if one.asleep else "awake",
+        "region": one.region,
+    }

@@ -1,0 +1,104 @@
+"""Lists, creates and revokes the tokens of one database."""
+
+# pyright: reportUnknownMemberType=false, reportUnknownVariableType=false
+# NiceGUI leaves parts of its types open.
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from typing import Final
+
+from nicegui import ui
+
+from raylite.client.sync import Database
+from raylite.protocol import operations as ops
+from raylite.protocol.errors import Error, ParameterError
+from raylite.protocol.tokens import NewToken, Scope, TokenInfo
+from raylite.ui.dialogs import FormDialog, await_answer, confirm
+from raylite.ui.parts import (
+    INPUT_FIELD_STYLE_PROPS,
+    LOADING_TEXT,
+    add_copyable_text,
+    add_heading,
+    add_toolbar,
+    add_toolbar_button,
+    add_warning,
+    run_or_show_error,
+    show_error_messages,
+)
+from raylite.ui.system import System
+
+_MAX_LISTED_TOKENS: Final = 200
+
+
+class TokenList:
+    """The tokens that are valid only for one database."""
+
+    def __init__(self, database: Database, system: System) -> None:
+        self._database = database
+        self._system = system
+        self._list = ui.column().props("role=list").classes("w-full gap-2")
+        with self._list:
+            ui.label(LOADING_TEXT).classes("muted")
+        with add_toolbar():
+            add_toolbar_button("Create token", "add", self._create)
+            ui.space()
+            ui.label("Tokens for all databases also work here, and are not listed.").classes("muted text-xs")
+
+    async def refresh(self) -> None:
+        """Read the tokens again."""
+        listing = ops.ListTokens(limit=_MAX_LISTED_TOKENS + 1)
+        try:
+            tokens = await asyncio.to_thread(self._system.send_to, self._database, listing)
+        except Error as error:
+            show_error_messages(self._list, [str(error)])
+            return
+        with self._list.clear():
+            for one in tokens[:_MAX_LISTED_TOKENS]:
+                self._add_entry(one)
+            if not tokens:
+                ui.label("No tokens").classes("muted")
+            elif len(tokens) > _MAX_LISTED_TOKENS:
+                ui.label("There are more. See `raylite token list`.").classes("muted")
+
+    def _add_entry(self, token: TokenInfo) -> None:
+        expiry = (
+            f"valid until {token.expires[:16].replace('T', ' ')} UTC" if token.expires else "never expires"
+        )
+        with add_toolbar().props("role=listitem"):
+            with ui.column().classes("flex-1 gap-0 [overflow-wrap:anywhere]"):
+                ui.label(token.name).classes("font-medium")
+                ui.label(f"{token.scope} · created {token.created[:10]} · {expiry}").classes("muted text-xs")
+            ui.button("Revoke", color="negative", on_click=partial(self._revoke, token.name)).props(
+                "flat no-caps"
+            )
+
+    async def _create(self) -> None:
+        def create() -> NewToken:
+            try:
+                lifetime = float(days.value or 0)
+            except ValueError:
+                raise ParameterError(f"{days.value!r} is not a number of days") from None
+            operation = ops.CreateToken((name.value or "").strip(), Scope(scope.value), lifetime)
+            return self._system.send_to(self._database, operation)
+
+        form = FormDialog(f"Create a token for {self._database.name}")
+        with form.fields:
+            name = form.add_input("Name")
+            scope = ui.select([one.value for one in Scope], label="Scope", value=Scope.READ.value)
+            scope.props(INPUT_FIELD_STYLE_PROPS).classes("w-full")
+            days = form.add_input("Days until it expires", "Never")
+        if created := await form.ask("Create", create):
+            with ui.dialog().props("persistent") as dialog, ui.card():
+                add_heading(created.name)
+                add_warning("Copy the token now. It cannot be shown again.")
+                add_copyable_text(created.token, "token")
+                ui.button("Done", on_click=lambda: dialog.submit(None)).props("no-caps").classes("self-end")
+            await await_answer(dialog)
+        await self.refresh()
+
+    async def _revoke(self, name: str) -> None:
+        if await confirm(f"Revoke {name}, and the tokens derived from it? You cannot undo this.", "Revoke"):
+            await run_or_show_error(lambda: self._system.send_to(self._database, ops.RevokeToken(name)))
+            await self.refresh()
