@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Generator, Sequence
+from collections.abc import Generator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -43,13 +43,13 @@ class CliSession:
     def system_status(self) -> SystemStatus:
         return background.run(fetch_system_status())
 
-    def status_with_busiest_databases(self, pattern: str = "", names: Collection[str] = ()) -> SystemStatus:
+    def status_with_busiest_databases(self, pattern: str = "") -> SystemStatus:
         """Return the system's status, including the busiest databases in shared host actors.
 
         A host actor runs the primaries and replicas of many databases. It reports only its busiest ones whose
-        database name matches the GLOB `pattern`, and those of the databases in `names`.
+        database name matches the GLOB `pattern`.
         """
-        return background.run(fetch_status_with_busiest_databases(pattern, tuple(names)))
+        return background.run(fetch_status_with_busiest_databases(pattern))
 
     def running_queries(self) -> list[QueryInFlight]:
         """Return the running queries of all primaries and replicas, longest-running first. Each is listed once."""

@@ -153,13 +153,10 @@ class Host(ActorService):
         )
         return self._status_monitor.summarize_host_status(own)
 
-    async def busiest_guest_statuses(self, pattern: str, names: Collection[str]) -> list[ActorStatus]:
-        """Return the statuses of the busiest hosted primaries and replicas whose databases match `pattern`.
-
-        Those of the databases in `names` are always included.
-        """
+    async def busiest_guest_statuses(self, pattern: str) -> list[ActorStatus]:
+        """Return the statuses of the busiest hosted primaries and replicas whose databases match `pattern`."""
         return await self._status_monitor.busiest_guest_statuses(
-            self.guest_supervisor.running_guests(), pattern, names
+            self.guest_supervisor.running_guests(), pattern
         )
 
     async def list_running_queries(self) -> list[QueryInFlight]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import heapq
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable
 from typing import Final
 
 import msgspec
@@ -64,12 +64,9 @@ class GuestStatusMonitor:
         )
 
     async def busiest_guest_statuses(
-        self, services: Iterable[PrimaryOrReplica], pattern: str, names: Collection[str]
+        self, services: Iterable[PrimaryOrReplica], pattern: str
     ) -> list[ActorStatus]:
-        """Return the statuses of the busiest hosted primaries and replicas whose databases match `pattern`.
-
-        Those of the databases in `names` are always included.
-        """
+        """Return the statuses of the busiest hosted primaries and replicas whose databases match `pattern`."""
 
         def rank(one: PrimaryOrReplica) -> tuple[int, float]:
             last = self._statuses.get(one)
@@ -78,11 +75,9 @@ class GuestStatusMonitor:
             )
             return self._recent_query_counts.get(one, 0) + since_check, -one.idle_timer.idle_seconds
 
-        running = [*services]
-        matching = (one for one in running if name_matches_glob(database_of_actor(one.name), pattern))
+        matching = (one for one in services if name_matches_glob(database_of_actor(one.name), pattern))
         chosen = heapq.nlargest(MAX_LISTED_BUSIEST_GUESTS, matching, key=rank)
-        chosen += [one for one in running if database_of_actor(one.name) in names]
-        return [await _copy_guest_status(one) for one in dict.fromkeys(chosen)]
+        return [await _copy_guest_status(one) for one in chosen]
 
     @property
     def problems(self) -> tuple[str, ...]:

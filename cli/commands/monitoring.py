@@ -135,7 +135,7 @@ def ui(database: str, host: str, port: int, data_dir: Path | None) -> None:
                 fetch_status_with_busiest_databases,
             )
 
-            monitor = SystemMonitor(lambda: background.run(fetch_status_with_busiest_databases("", ())))
+            monitor = SystemMonitor(lambda: background.run(fetch_status_with_busiest_databases("")))
             system = System.joined(monitor, lambda: background.run(fetch_gateway_urls()))
         serve_pages(
             system,

@@ -144,18 +144,17 @@ async def fetch_system_status() -> SystemStatus:
     )
 
 
-async def fetch_status_with_busiest_databases(pattern: str, names: tuple[str, ...]) -> SystemStatus:
+async def fetch_status_with_busiest_databases(pattern: str) -> SystemStatus:
     """Return the system's status, including the busiest databases in shared host actors.
 
-    A host reports only its busiest guests whose database matches the GLOB `pattern`, and those of the databases in
-    `names`.
+    A host reports only its busiest guests whose database matches the GLOB `pattern`.
     """
     found = await fetch_system_status()
     hosts = [one.actor for one in found.actors if one.role == "host"]
     asked = [
         make_actor_proxy(
             Host, ray_calls.call, one, limits.ACTOR_STATUS_TIMEOUT_SECONDS
-        ).busiest_guest_statuses(pattern, names)
+        ).busiest_guest_statuses(pattern)
         for one in hosts
     ]
     answers = zip(hosts, await asyncio.gather(*asked, return_exceptions=True), strict=True)

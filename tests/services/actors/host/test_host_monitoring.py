@@ -81,11 +81,8 @@ def test_busiest_guests_are_limited_and_filtered(tmp_path, monkeypatch):
             for name in "bbbca":
                 await query(name, "SELECT 1")
             await query("c", "SELECT 1")
-            assert [one.actor for one in await host.busiest_guest_statuses("", ())] == ["primary:b"]
-            assert [one.actor for one in await host.busiest_guest_statuses("[^b]", ("a",))] == [
-                "primary:c",
-                "primary:a",
-            ]
+            assert [one.actor for one in await host.busiest_guest_statuses("")] == ["primary:b"]
+            assert [one.actor for one in await host.busiest_guest_statuses("[^b]")] == ["primary:c"]
 
     asyncio.run(body())
 
