@@ -81,7 +81,7 @@ DATABASES = dict.fromkeys(("shop", "tenant-a", "tenant-b"), ORDERS)
 EVERYWHERE = {
     r"\b8787\b": "{port}",
     r"^raylite serve(?!.*--port)": "raylite serve --port {port}",
-    r"^raylite ui$": "raylite ui --port {spare_port}",
+    r"^raylite ui(?=$| --url)": "raylite ui --port {spare_port}",
     r"https://db\.example\.com": "http://127.0.0.1:{port}",
     r"2026-01-31T12:00(:00)?Z": '"$EARLIER"',
     r"/(mnt|etc)/": "./",
@@ -362,6 +362,11 @@ SETUPS = {
         ),
     },
     "docs/guides/shell.md": {"report": Setup(REPORT, prints="ada")},
+    "docs/guides/web-ui.md": {
+        "--url": Setup(
+            f"export {READ_TOKEN.replace('page', 'ui')}", prints="Open http://127.0.0.1:", interrupt=True
+        )
+    },
     "docs/guides/usage.md": {
         "viewer": Setup(f"raylite create shop; {READ_TOKEN}", prints='"d1AnalyticsAdaptiveGroups"')
     },
