@@ -74,7 +74,12 @@ class TokenRoutes:
         add(ops.ListTokens, self.list_tokens, self.list_database_tokens, Answered[list[TokenInfo]])
         add(ops.RevokeToken, self.revoke_token, self.revoke_database_token, Answered[None])
         endpoints.add(
-            "GET", f"{ACCOUNT_URL_PATH}/access", self.get_access, ops.GetAccess.rule, Answered[Grant]
+            "GET",
+            f"{ACCOUNT_URL_PATH}/access",
+            self.get_access,
+            ops.GetAccess.rule,
+            Answered[Grant],
+            max_body_bytes=0,
         )
 
     async def create_token(
