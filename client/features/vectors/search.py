@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+import array
 import math
 import operator
+import reprlib
 from collections.abc import Generator, Sequence
 from contextlib import contextmanager
 from functools import lru_cache
 from typing import Any, Final
 
-from raylite.client.execution.conversion import type_name
 from raylite.client.execution.parameters import Parameters, bind_statement
 from raylite.protocol.errors import ParameterError, StatementError
 from raylite.protocol.features.vectors import (
@@ -123,23 +124,26 @@ def _bind_filter_parameters(where: str | None, params: Parameters) -> tuple[Valu
 
 def encode_query_vector(vector: Any) -> bytes:
     """Encode a query vector as packed float32 values. A `bytes` argument is assumed to be packed already."""
-    import numpy as np  # noqa: PLC0415 - programs without vectors do not pay for the import
-
     advice = "Pass one vector as a list of numbers or a one-dimensional array."
+    if hasattr(vector, "__array__"):  # NumPy's protocol, which tensors and series have too
+        try:
+            vector = vector.__array__()
+        except (TypeError, ValueError) as error:
+            raise ParameterError(f"the query is not a vector: {error}", advice) from error
+        if vector.ndim != 1:
+            raise ParameterError(f"the query must be one vector, but has the shape {vector.shape}", advice)
+        vector = vector.tobytes() if vector.dtype == "float32" else vector.tolist()
+    if not isinstance(vector, Sequence) or not vector or isinstance(vector[0], str | bool):
+        raise ParameterError(f"the query must hold real numbers, but is {reprlib.repr(vector)}", advice)
     try:
-        is_packed = isinstance(vector, bytes | bytearray)
-        array = np.frombuffer(vector, np.float32) if is_packed else np.asarray(vector)
-    except (TypeError, ValueError) as error:
+        packed = array.array("f", vector)
+    except (TypeError, ValueError, OverflowError) as error:
         raise ParameterError(f"the query is not a vector: {error}", advice) from error
-    if array.dtype.kind not in "iuf":
-        raise ParameterError(
-            f"the query must hold real numbers, but is a {type_name(vector)} of {array.dtype}", advice
-        )
-    if array.ndim != 1 or not array.size:
-        raise ParameterError(f"the query must be one vector, but has the shape {array.shape}", advice)
-    if not float(np.abs(array).max()) <= (MAX_SQUARED_NORM / array.size) ** 0.5:
+    limit = (MAX_SQUARED_NORM / len(packed)) ** 0.5
+    # The norm is quick to compute, and no element exceeds it.
+    if not (math.hypot(*packed) <= limit or all(abs(one) <= limit for one in packed)):
         raise ParameterError("the query vector contains NaN, infinity or a value that is too large")
-    return array.astype(np.float32).tobytes()
+    return packed.tobytes()
 
 
 def check_table_and_column_names(table: object, column: object) -> None:
