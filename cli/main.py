@@ -8,7 +8,6 @@ from typing import Final
 
 import click
 
-from raylite.actors.cluster import uv_run
 from raylite.cli.commands.cold import cold
 from raylite.cli.commands.databases import create, delete, info, list_databases_command, placement, undelete
 from raylite.cli.commands.execute import execute
@@ -32,6 +31,8 @@ from raylite.cli.exit_status import EXIT_FAILED, EXIT_INVALID_REQUEST
 from raylite.cli.printing import output
 from raylite.cli.printing.escaping import escape_unencodable_characters
 from raylite.protocol.errors import Error, Invalid
+from raylite.protocol.errors.extras import has_server
+from raylite.protocol.versions import RELEASE
 
 COMMANDS_BY_HELP_HEADING: Final = {
     "Start and stop": (up, down, upgrade, demo),
@@ -103,9 +104,12 @@ class RootCommandGroup(Group):
 
     def invoke(self, ctx: click.Context) -> object:
         """Run a command and report its errors."""
+        if has_server():
+            from raylite.actors.cluster import uv_run  # noqa: PLC0415 - the client alone cannot import it
+
+            ctx.with_resource(uv_run.disable_uv_env_upload())
         try:
-            with uv_run.disable_uv_env_upload():
-                return super().invoke(ctx)
+            return super().invoke(ctx)
         except Error as error:
             output.print_error(error)
             sys.exit(EXIT_INVALID_REQUEST if isinstance(error, Invalid) else EXIT_FAILED)
@@ -123,7 +127,7 @@ class RootCommandGroup(Group):
         "raylite down",
     ],
 )
-@click.version_option(package_name="raylite")
+@click.version_option(RELEASE)
 def main() -> None:
     """Run replicated SQLite databases on a Ray cluster.
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import gzip
 import os
+import sys
 import tempfile
 import zlib
 from collections.abc import Generator
@@ -120,10 +121,12 @@ def temporary_path_beside(path: Path) -> Generator[Path]:
 def fsync_and_rename(temporary: Path, path: Path) -> int:
     """Flush a temporary file with fsync, rename it atomically to `path`, and return its size. Blocks."""
     with translate_temp_file_os_errors(path):
-        with temporary.open("rb") as file:
+        with temporary.open("r+b") as file:  # Windows flushes only a file that is open for writing
             machine.current_machine.fsync(file.fileno())
             size = os.fstat(file.fileno()).st_size
         os.replace(temporary, path)
+        if sys.platform == "win32":  # it cannot open a directory
+            return size
         folder = os.open(path.parent, os.O_RDONLY)
         try:
             machine.current_machine.fsync(folder)

@@ -10,6 +10,7 @@ import errno
 import os
 import select
 import stat
+import sys
 from pathlib import Path
 from typing import Final
 
@@ -27,10 +28,18 @@ IMPORT_TOO_LARGE_ADVICE: Final = "Split the data into smaller SQL files, and imp
 _STREAM_POLL_SECONDS: Final = 0.05
 _READ_BLOCK_BYTES: Final = 1 << 20
 _MAX_SYMLINKS_FOLLOWED: Final = 40
+if sys.platform == "win32":
+    _OPEN_FLAGS: Final = os.O_BINARY
+    _WRITE_BLOCK_BYTES: Final = 4096
+else:
+    _OPEN_FLAGS: Final = os.O_NONBLOCK | os.O_NOCTTY
+    _WRITE_BLOCK_BYTES: Final = select.PIPE_BUF
 
 
 def file_descriptor_for_path(path: Path) -> int | None:
     """Return the descriptor of this process that a path such as /dev/stdout or /dev/fd/63 names, or None."""
+    if sys.platform == "win32":  # these paths do not exist there, and only stand for `-`
+        return {STDIN_PATH: 0, STDOUT_PATH: 1}.get(path)
     for _ in range(_MAX_SYMLINKS_FOLLOWED):
         # The entries of /dev/fd are links on Linux, but not on macOS.
         is_in_table = os.path.realpath(path.parent) == os.path.realpath("/dev/fd")
@@ -99,9 +108,10 @@ def copy_file_to_stream(source: Path, stream: Path, stop: CancellationToken) -> 
         try:
             with source.open("rb") as file:
                 # An inherited descriptor is blocking, and poll guarantees space for PIPE_BUF bytes only.
-                while block := os.pread(file.fileno(), select.PIPE_BUF, size):
+                while block := file.read(_WRITE_BLOCK_BYTES):
                     _wait_until_readable_or_writable(descriptor, stop, writing=True)
                     size += os.write(descriptor, block)
+                    file.seek(size)
         finally:
             os.close(descriptor)
     except OSError as error:
@@ -118,7 +128,7 @@ def _open_stream_descriptor(stream: Path, flags: int, stop: CancellationToken) -
     while True:
         stop.raise_if_cancelled_or_expired()
         try:
-            return os.open(stream, flags | os.O_NONBLOCK | os.O_NOCTTY)
+            return os.open(stream, flags | _OPEN_FLAGS)
         except OSError as error:
             if error.errno != errno.ENXIO or not stream.is_fifo():
                 raise

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 import os
+import sys
 import threading
 import time
 from collections.abc import Coroutine
@@ -15,10 +16,9 @@ from raylite.protocol import limits
 from raylite.protocol.errors import OutcomeUnknown, Unreachable
 from raylite.router.exit_order import register_exit_handler
 from raylite.router.query import calling_thread
+from raylite.runtime.platform.event_loop import new_event_loop
 from raylite.runtime.platform.executor import DaemonThreadPoolExecutor
 from raylite.runtime.platform.signals import reraise_if_from_signal_handler
-
-import uvloop  # isort: skip - on Windows, which lacks it, the error of `runtime.platform` must come first
 
 ResultT = TypeVar("ResultT")
 _CTRL_C_CHECK_INTERVAL_SECONDS = 0.5
@@ -34,7 +34,8 @@ class BackgroundLoop:
         self._lock = threading.Lock()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
-        os.register_at_fork(after_in_child=self._reset_after_fork)
+        if sys.platform != "win32":
+            os.register_at_fork(after_in_child=self._reset_after_fork)
         register_exit_handler(self.stop)
 
     @property
@@ -42,8 +43,7 @@ class BackgroundLoop:
         """The background event loop. The first access starts it."""
         with self._lock:
             if self._loop is None:
-                self._loop = uvloop.new_event_loop()
-                self._loop.set_default_executor(DaemonThreadPoolExecutor(_EXECUTOR_THREAD_COUNT, "raylite"))
+                self._loop = new_event_loop(DaemonThreadPoolExecutor(_EXECUTOR_THREAD_COUNT, "raylite"))
                 self._thread = threading.Thread(
                     target=_run_loop, args=(self._loop,), name="raylite", daemon=True
                 )

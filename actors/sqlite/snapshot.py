@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import threading
 from collections.abc import Callable
 from pathlib import Path
@@ -191,7 +190,8 @@ def _back_up_to_file(source: apsw.Connection, target: Path, on_progress: Callabl
 
 def _write_at_offset(target: Path, offset: int, data: bytes) -> None:
     with translate_temp_file_os_errors(target), target.open("r+b", buffering=0) as file:
-        os.pwrite(file.fileno(), data, offset)
+        file.seek(offset)
+        file.write(data)
 
 
 def _select_integer(connection: Connection, sql: str) -> int:

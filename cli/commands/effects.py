@@ -15,6 +15,7 @@ import click
 
 from raylite.protocol import limits
 from raylite.protocol.errors import Error, NotAllowed, Unreachable, UnsupportedVersion
+from raylite.protocol.errors.extras import has_server
 from raylite.router.remote.address import URL_VARIABLE, DatabaseUrl, is_url
 from raylite.runtime.platform.paths import data_directory
 
@@ -76,6 +77,8 @@ def refuse_change_meant_for_another_system(context: click.Context) -> None:
     given = context.params
     if not url or effect in (Effect.UNRELATED, Effect.READS) or "url" in given or given.get("data_dir"):
         return
+    if not has_server():  # the command cannot reach a local system
+        return
     has_url_option = any(one.name == "url" for one in context.command.params)
     if has_url_option and is_url(given[getattr(context.command, "target", "name")]):
         return
@@ -136,7 +139,7 @@ def _is_closed_port_on_this_machine(url: str) -> bool:
 
 def has_local_system() -> bool:
     """Return whether a command without options finds a system, even a stopped one."""
-    return bool(os.environ.get("RAY_ADDRESS") or _stored_system_id() or _local_system_id())
+    return has_server() and bool(os.environ.get("RAY_ADDRESS") or _stored_system_id() or _local_system_id())
 
 
 def _stored_system_id() -> str | None:

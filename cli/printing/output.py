@@ -44,7 +44,7 @@ def is_at_terminal() -> bool:
     Only then may a command ask a question that earlier releases did not, or shorten output that scripts parse.
     An interactive shell gives each command its own process group, whereas a script's commands share the script's.
     """
-    return os.getpgrp() == os.getpid() and all(
+    return (sys.platform == "win32" or os.getpgrp() == os.getpid()) and all(
         one is not None and one.isatty() for one in (sys.stdin, console.file, sys.stderr)
     )
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import stat
+import sys
 import tempfile
 from collections import deque
 from collections.abc import Callable, Iterable
@@ -70,7 +71,8 @@ class OwnerOnlyHistoryFile(History):
 def _open_owner_only(path: str | Path, flags: int) -> int:
     descriptor = os.open(path, flags, _OWNER_ONLY_FILE_PERMISSIONS)
     try:
-        if stat.S_ISREG(os.fstat(descriptor).st_mode):  # the path may be /dev/null
+        # The path may be /dev/null.
+        if sys.platform != "win32" and stat.S_ISREG(os.fstat(descriptor).st_mode):
             os.fchmod(descriptor, _OWNER_ONLY_FILE_PERMISSIONS)
     except OSError:
         os.close(descriptor)

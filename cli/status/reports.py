@@ -6,7 +6,7 @@ import time
 from collections.abc import Collection, Mapping, Sequence
 from datetime import timedelta
 from types import MappingProxyType
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 from rich.console import Group, RenderableType
@@ -14,15 +14,12 @@ from rich.filesize import decimal
 from rich.table import Column, Table
 from rich.text import Text
 
-from raylite.actors.cluster.nodes import ActorLocation, actor_locations
-from raylite.cli.lifecycle.cluster import RecoveredDatabase, RecoveredSystem
 from raylite.cli.printing.escaping import escape_control_characters
 from raylite.cli.printing.output import format_value_for_display, label_for_json_key, print_json, print_table
 from raylite.cli.printing.progress import console
 from raylite.cli.status.node_lines import format_node_report
 from raylite.client import api
 from raylite.client.monitoring.insights import QueryInsight
-from raylite.client.monitoring.system import SystemStatus, unstarted_replicas
 from raylite.client.monitoring.wording import (
     ACTOR_TABLE_COLUMN_HELP,
     describe_fault_tolerance,
@@ -41,6 +38,11 @@ from raylite.protocol.rebuilt import RebuiltDatabase
 from raylite.protocol.status import ActorStatus, QueryInFlight
 from raylite.protocol.wording import count_with_noun
 from raylite.router.remote.address import is_url
+
+if TYPE_CHECKING:
+    from raylite.actors.cluster.nodes import ActorLocation
+    from raylite.cli.lifecycle.cluster import RecoveredSystem
+    from raylite.client.monitoring.system import SystemStatus
 
 _MAX_DISPLAYED_SQL_CHARACTERS = 200
 """The maximum number of characters of a statement that a terminal shows."""
@@ -123,7 +125,12 @@ def print_database_status(target: str, *, as_json: bool) -> DatabaseInfo:
     missing = set(expected_running_actor_names(found)) - {one.actor for one in found.actors}
     # Only Ray knows whether a dedicated replica has a process yet.
     can_ask_ray = not (is_url(target) or found.host or api.uses_in_process_system())
-    starting = unstarted_replicas(missing, actor_locations()) if missing and can_ask_ray else ()
+    starting: Collection[str] = ()
+    if missing and can_ask_ray:
+        from raylite.actors.cluster.nodes import actor_locations  # noqa: PLC0415 - a client by URL has no Ray
+        from raylite.client.monitoring.system import unstarted_replicas  # noqa: PLC0415
+
+        starting = unstarted_replicas(missing, actor_locations())
     print_database_info(found, starting, as_json=as_json)
     return found
 
@@ -257,6 +264,8 @@ def print_system_recovery_report(found: RecoveredSystem, *, as_json: bool) -> No
 
 def print_database_recovery_report(found: RebuiltDatabase, *, as_json: bool) -> None:
     """Print the point up to which one database of a running system was rebuilt."""
+    from raylite.cli.lifecycle.cluster import RecoveredDatabase  # noqa: PLC0415 - a client by URL has no Ray
+
     one = RecoveredDatabase.from_rebuilt_database(found)
     if as_json:
         print_json(msgspec.to_builtins(one))

@@ -15,7 +15,6 @@ from rich.table import Table
 from rich.text import Text
 
 from raylite.cli.printing.progress import console
-from raylite.cli.status.keyboard import watch_quit_key
 from raylite.client.monitoring.load import (
     DatabaseQueryLoad,
     query_load_per_database,
@@ -107,6 +106,8 @@ def _line_truncated_to_screen(text: str, style: str = "") -> Text:
 
 def run_live_view(fetch_status: Callable[[], SystemStatus], seconds: float, pattern: str = "") -> None:
     """Redraw `raylite top` until the user presses `q` or Ctrl-C. If the output is not a terminal, print one screen."""
+    from raylite.cli.status.keyboard import watch_quit_key  # noqa: PLC0415 - `--help` must work on Windows
+
     before = fetch_status()
     began = time.monotonic()
     with (

@@ -6,6 +6,7 @@ import asyncio
 import gc
 import os
 import secrets
+import sys
 from collections.abc import AsyncGenerator, Callable, Coroutine
 from contextlib import suppress
 from typing import Final
@@ -83,4 +84,5 @@ def _abandon_parents_connections() -> None:
 
 
 register_exit_handler(_close_background_connections)
-os.register_at_fork(after_in_child=_abandon_parents_connections)
+if sys.platform != "win32":
+    os.register_at_fork(after_in_child=_abandon_parents_connections)

@@ -6,7 +6,6 @@ never blocks.
 
 from __future__ import annotations
 
-import fcntl
 import logging
 import os
 import re
@@ -25,6 +24,7 @@ from raylite.protocol import limits
 from raylite.protocol.errors import Error
 from raylite.protocol.status import ActorStatus
 from raylite.protocol.system import database_of_actor
+from raylite.runtime.platform.machine import Machine
 
 LOG_FILE_NAME: Final = "raylite.jsonl"
 AUDIT_OUTCOME_SUCCEEDED: Final = "done"
@@ -196,6 +196,6 @@ class _MultiprocessLogFileHandler(WatchedFileHandler):
 
     def _rotate(self) -> None:
         with open(f"{self.baseFilename}.lock", "wb") as lock:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            Machine().lock_file(lock.fileno())  # the log is a real file even in a simulation
             if os.path.getsize(self.baseFilename) > limits.LOG_BYTES:
                 os.replace(self.baseFilename, f"{self.baseFilename}.1")

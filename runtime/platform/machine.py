@@ -11,11 +11,9 @@ Every call that differs between Linux and macOS also goes through `current_machi
 
 from __future__ import annotations
 
-import fcntl
 import os
 import queue
 import random
-import resource
 import secrets
 import select
 import socket
@@ -28,9 +26,14 @@ from typing import Any, Final
 
 from raylite.runtime.platform import kernel
 
-_os_system_calls: Final = kernel.load_os_implementation()
-_os_system_calls.raise_open_file_limit()
-_BOOTTIME_CLOCK_ID: Final = _os_system_calls.BOOTTIME_CLOCK_ID
+if sys.platform != "win32":
+    import fcntl
+    import resource
+
+    _os_system_calls: Final = kernel.load_os_implementation()
+    _os_system_calls.raise_open_file_limit()
+    _BOOTTIME_CLOCK_ID: Final = _os_system_calls.BOOTTIME_CLOCK_ID
+
 _MAX_SOCKET_PATH_BYTES: Final = 103
 """The longest path of a Unix socket on macOS. Linux allows four more bytes."""
 
@@ -201,12 +204,30 @@ class Machine:
         return secrets.token_bytes(size)
 
 
+class WindowsMachine(Machine):
+    """Replaces the system calls that a client by URL makes. The others fail, because no server runs on Windows."""
+
+    def boottime(self) -> float:
+        return time.monotonic()
+
+    def fsync(self, descriptor: int) -> None:
+        os.fsync(descriptor)
+
+    def wait_for_descriptor_ready(self, descriptor: int, seconds: float, *, writing: bool) -> bool:
+        """Return True, because Windows cannot poll a pipe. The read or write then blocks."""
+        return True
+
+    def is_pipe_or_socket_peer_closed(self, descriptor: int) -> bool:
+        """Return False. The next write finds out."""
+        return False
+
+
 def _unix_socket_name_for_address(host: str, port: int) -> str:
     """Return the name of the Unix socket for a TCP address. Like that address, it is unique on its machine."""
     return f"raylite {host} {port}"
 
 
-current_machine = Machine()
+current_machine: Machine = WindowsMachine() if sys.platform == "win32" else Machine()
 """The `Machine` through which this process uses clocks, threads, locks and randomness. The simulator replaces it."""
 
 

@@ -7,9 +7,11 @@ bytes. The log itself keeps whole pages, so replaying an entry stays idempotent.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import IO, Final, cast
 
-import zstandard
+with suppress(ModuleNotFoundError):  # `raylite-client` imports this module, but opens no such socket
+    import zstandard
 
 _WINDOW_LOG: Final = 19
 """The stream remembers 512 KiB, or 128 pages. Each end of a socket needs about that much memory."""

@@ -23,6 +23,7 @@ _ELSEWHERE = {
     "tests/recovery",
     "tests/wan",
     "tests/compat",
+    "tests/distribution",
     "tests/browser",
 }
 """Tests that take long, or need more than a fresh machine has; each has its own command."""
@@ -66,6 +67,24 @@ def test_the_wheel_puts_nothing_beside_the_package_but_what_pytest_loads(wheel: 
     assert _PROJECT["project"]["entry-points"]["pytest11"] == {"raylite": "pytest_raylite"}
     assert roots == {"raylite", "pytest_raylite", f"raylite-{_PROJECT['project']['version']}.dist-info"}
     assert {"raylite/__init__.py", "raylite/py.typed"} <= set(wheel.namelist())
+
+
+def test_the_client_distribution_agrees_with_the_full_one() -> None:
+    file = tomllib.loads((_ROOT / "packages/client/pyproject.toml").read_text())
+    assert file["tool"]["setuptools"] == _PROJECT["tool"]["setuptools"]
+    client, full = file["project"], _PROJECT["project"]
+    for key in ("version", "requires-python", "license", "scripts", "entry-points"):
+        assert client[key] == full[key]
+    assert {*client["dependencies"]} < {*full["dependencies"]}
+    extras = full["optional-dependencies"]
+    assert extras.keys() - client["optional-dependencies"].keys() == {"data", "test"}
+    for name, requirements in client["optional-dependencies"].items():
+        expected = set()
+        for one in extras.get(name, ()):
+            expected.update(
+                extras[one.removeprefix("raylite[")[:-1]] if one.startswith("raylite[") else [one]
+            )
+        assert {*requirements} - {*full["dependencies"]} == expected
 
 
 def test_every_folder_with_modules_is_a_package() -> None:

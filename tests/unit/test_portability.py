@@ -108,25 +108,15 @@ except FileNotFoundError:
     )
 
 
-def test_windows_gets_one_line_that_names_wsl():
+def test_a_server_on_windows_gets_one_line_that_names_wsl():
     program = """
-import sys, asyncio, click, msgspec, sqlite3
+import sys, asyncio, click, msgspec, rich.console, sqlite3
 sys.platform = "win32"
 sys.modules.update(dict.fromkeys(["fcntl", "resource", "termios", "tty", "uvloop"]))
 import raylite
-for name in raylite.__all__:
-    try:
-        getattr(raylite, name)
-    except raylite.Error as error:
-        assert "WSL 2" in str(error)
-for statement in ("raylite.local", "raylite.connect", "import raylite.dbapi", "import raylite.http"):
-    try:
-        exec(statement)
-    except raylite.Error:
-        continue
-    print("no error from", statement)
 from raylite.cli.main import main
+main(["up"])
 """
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
-    assert (done.returncode, done.stdout) == (1, "")
-    assert re.fullmatch(r"raylite does not run on Windows\. Install it in WSL 2.*\n", done.stderr)
+    assert (done.returncode, done.stdout) == (3, "")
+    assert re.fullmatch(r"MissingExtra: .* The server does not run on Windows\. In WSL 2.*\n", done.stderr)

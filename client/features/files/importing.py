@@ -7,7 +7,6 @@ only when it is complete, so the transaction never waits for the network. Memory
 from __future__ import annotations
 
 import asyncio
-import os
 from functools import partial
 from pathlib import Path
 
@@ -217,7 +216,8 @@ class Importer:
 
 def _read_upload_part(path: Path, offset: int) -> bytes:
     with translate_temp_file_os_errors(path), path.open("rb", buffering=0) as file:
-        return os.pread(file.fileno(), limits.TRANSFER_PART_BYTES, offset)
+        file.seek(offset)
+        return file.read(limits.TRANSFER_PART_BYTES)
 
 
 def _snapshot_sqlite_file(path: Path, name: str, target: Path, stop: CancellationToken) -> None:

@@ -46,7 +46,7 @@ async def load_table(
 
     See `Database.load`.
     """
-    require_extra("loading a table", "files", "pyarrow")
+    require_extra("loading a table", "files", "pyarrow", "numpy")
     stop = _cancellation_token_for_timeout(executor, timeout)
     target = await describe_table(executor, table, stop.seconds_left)
     encoder = RowEncoder(target, options)
@@ -114,7 +114,7 @@ async def export_table(
             "Name one table with `table=` or `--table`, or export the database to a .sql or .db file.",
         )
     if table_format is Format.PARQUET:
-        require_extra("writing Parquet", "files", "pyarrow")
+        require_extra("writing Parquet", "files", "pyarrow", "numpy")
     stop = _cancellation_token_for_timeout(executor, timeout)
     target = await describe_table(executor, tables[0], stop.seconds_left)
     if not target.columns:

@@ -32,6 +32,7 @@ from raylite.protocol.errors import (
     StatementError,
     Unavailable,
 )
+from raylite.protocol.errors.extras import require_extra
 from raylite.protocol.features.feed import casefold_table_name
 from raylite.protocol.features.vector_guard import check_not_vector_table
 from raylite.protocol.features.vectors import (
@@ -78,6 +79,7 @@ async def create_index(
     check_table_and_column_names(table, column)
     check_distance_metric(metric)
     check_not_vector_table(table)
+    require_extra("creating a vector index", "vectors", "numpy")
     # Programs without vector indexes import neither NumPy nor SQLite.
     from raylite.client.features.vectors import training  # noqa: PLC0415
 

@@ -18,7 +18,7 @@ def db():
 def message(package, extra):
     return (
         f" needs the package {package}, which is not installed. "
-        f"Install raylite with its `{extra}` extra: pip install 'raylite[{extra}]'"
+        f'Install the `{extra}` extra. In a clone of raylite, run: pip install ".[{extra}]"'
     )
 
 

@@ -1,0 +1,43 @@
+"""Creates a client's event loop: uvloop's, or asyncio's own for `raylite-client`, which does not install uvloop."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Callable
+from concurrent.futures import Executor
+from contextlib import suppress
+from typing import TypeVar, TypeVarTuple
+
+if sys.platform == "win32":
+    from asyncio import ProactorEventLoop as _PlatformLoop
+else:
+    from asyncio import SelectorEventLoop as _PlatformLoop
+
+ResultT = TypeVar("ResultT")
+ArgumentsT = TypeVarTuple("ArgumentsT")
+
+
+class _AsyncioLoop(_PlatformLoop):
+    """A loop with any default executor. `set_default_executor` accepts only a `ThreadPoolExecutor`."""
+
+    def __init__(self, executor: Executor) -> None:
+        super().__init__()
+        self._own_executor = executor
+
+    def run_in_executor(
+        self, executor: Executor | None, func: Callable[[*ArgumentsT], ResultT], *args: *ArgumentsT
+    ) -> asyncio.Future[ResultT]:
+        return super().run_in_executor(executor or self._own_executor, func, *args)
+
+
+def new_event_loop(default_executor: Executor) -> asyncio.AbstractEventLoop:
+    """Return a new loop of the fastest installed kind."""
+    if sys.platform != "win32":
+        with suppress(ImportError):
+            import uvloop  # noqa: PLC0415 - it is optional
+
+            loop = uvloop.new_event_loop()
+            loop.set_default_executor(default_executor)
+            return loop
+    return _AsyncioLoop(default_executor)

@@ -1,0 +1,70 @@
+"""Tests that run inside an environment with `raylite-client` and all its extras."""
+
+import asyncio
+import os
+import secrets
+from importlib.util import find_spec
+
+import pytest
+
+import raylite
+
+
+@pytest.fixture
+def db():
+    created = raylite.connect(f"{os.environ['GATEWAY']}/db/shop-{secrets.token_hex(4)}", create=True)
+    created.exec("CREATE TABLE orders (item); INSERT INTO orders VALUES ('tea')")
+    return created
+
+
+def test_no_extra_brings_the_server():
+    assert not any(map(find_spec, ("ray", "botocore")))
+
+
+def test_sqlalchemy_and_pandas(db):
+    import pandas as pd
+    import sqlalchemy
+
+    engine = sqlalchemy.create_engine(f"raylite+{db.url}")
+    db.execute("SELECT * FROM orders").to_pandas().to_sql("copy", engine, index=False)
+    assert pd.read_sql_table("copy", engine)["item"].tolist() == ["tea"]
+
+
+def test_django(db):
+    import django
+    from django.conf import settings
+    from django.core.management import call_command
+
+    settings.configure(
+        DATABASES={"default": {"ENGINE": "raylite.django", "NAME": db.url}},
+        INSTALLED_APPS=["django.contrib.contenttypes"],
+    )
+    django.setup()
+    call_command("migrate")
+    assert db.execute("SELECT model FROM django_content_type").rows == [("contenttype",)]
+
+
+@pytest.mark.parametrize("file", ["orders.csv", "orders.parquet"])
+def test_files(db, tmp_path, file):
+    db.export(tmp_path / file, tables=["orders"])
+    db.load("copy", tmp_path / file)
+    assert db.execute("SELECT item FROM copy").rows == [("tea",)]
+
+
+def test_vectors(db):
+    import numpy as np
+
+    db.execute("UPDATE orders SET item = ?", [np.ones(16, np.float32)])
+    assert db.create_vector_index("orders", "item").dimensions == 16
+
+
+def test_mcp(db):
+    from mcp import ClientSession, StdioServerParameters, stdio_client
+
+    async def ask():
+        server = StdioServerParameters(command="raylite", args=["mcp", "--url", db.url], env=dict(os.environ))
+        async with stdio_client(server) as streams, ClientSession(*streams) as session:
+            await session.initialize()
+            return await session.call_tool("query", {"database": db.name, "sql": "SELECT * FROM orders"})
+
+    assert "tea" in asyncio.run(ask()).content[0].text
