@@ -94,8 +94,8 @@ class EngineExtension:
         """
         return nullcontext()
 
-    def ignore_row_changes(self) -> AbstractContextManager[None]:
-        """Return a context manager in which another extension stores rows again, without changing their values."""
+    def ignore_unchanged_rows(self) -> AbstractContextManager[None]:
+        """Return a context manager in which another extension stores rows again, mostly with the same values."""
         return nullcontext()
 
     def after_write(self) -> None:

@@ -22,14 +22,6 @@ _MAY_ALTER_COLUMN_PATTERN: Final = re.compile(r"alter\s*+(?:column|--|/\*)")
 _COLUMN_SQL: Final = """SELECT t.rowid, CAST(t.sql AS TEXT), c.cid FROM sqlite_schema AS t, pragma_table_xinfo(?1) AS c
     WHERE CAST(t.type AS TEXT) LIKE 'table' AND CAST(t.name AS TEXT) = ?1 COLLATE NOCASE
     AND c.name = ?2 COLLATE NOCASE"""
-_IS_NUMERIC_TEXT: Final = "typeof({0}) = 'text' AND {0} = CAST({0} AS NUMERIC)"
-_NEEDS_CONVERSION_BY_AFFINITY: Final = {
-    "TEXT": "typeof({0}) IN ('integer', 'real')",
-    "REAL": _IS_NUMERIC_TEXT,
-    **dict.fromkeys(
-        ("INT", "NUM"), _IS_NUMERIC_TEXT + " OR typeof({0}) = 'real' AND {0} = CAST({0} AS INTEGER)"
-    ),
-}
 
 
 class AlterColumn(EngineExtension):
@@ -67,16 +59,18 @@ class AlterColumn(EngineExtension):
 
         if not new.is_virtual and (old.default, old.affinity) != (new.default, new.affinity):
             # A row that predates an ADD COLUMN stores no value for it, and would read as the new default.
-            with ExitStack() as stack:
-                for extension in self._engine.query_tracer.extensions:
-                    stack.enter_context(extension.ignore_row_changes())
-                self._store_values_again(change, "{0} IS NULL" if old.default is None else "1")
+            self._store_values_again(change, only_nulls=old.default is None)
         self._write_definition(schema_rowid, new_sql)
-        if new.is_virtual or (old.affinity, old.collation) != (new.affinity, new.collation):
-            self._internal_sql.execute(f"REINDEX main.{quote_identifier(change.table)}")
-        if not new.is_virtual and new.affinity not in ("", old.affinity):
-            self._store_values_again(change, _NEEDS_CONVERSION_BY_AFFINITY[new.affinity])
-        self._check_rows(change)
+        affects_indexes = new.is_virtual or (old.affinity, old.collation) != (new.affinity, new.collation)
+        if affects_indexes:
+            # The UPDATE must find each row's entries under the new definition. It does not maintain the index of every
+            # generated column that it computes again, hence the second REINDEX.
+            reindex = f"REINDEX main.{quote_identifier(change.table)}"
+            self._internal_sql.execute(reindex)
+            if not new.is_virtual:
+                self._store_values_again(change)
+                self._internal_sql.execute(reindex)
+        self._check_rows(change, "integrity_check" if affects_indexes else "quick_check")
 
     def _write_definition(self, schema_rowid: int, create_table: str) -> None:
         version = self._internal_sql.select_integer(SCHEMA_VERSION_SQL)
@@ -86,20 +80,22 @@ class AlterColumn(EngineExtension):
             self._internal_sql.execute(f"PRAGMA schema_version = {version + 1}")
         self._internal_sql.reload_schema_if_changed()
 
-    def _store_values_again(self, change: ColumnChange, condition: str) -> None:
-        """Assign the column to itself, without triggers or foreign key actions. `{0}` in `condition` is the column."""
+    def _store_values_again(self, change: ColumnChange, *, only_nulls: bool = False) -> None:
+        """Assign the column to itself, which applies its affinity. No trigger or foreign key action runs."""
         table, column = quote_identifier(change.table), quote_identifier(change.column)
-        with self._configured({apsw.SQLITE_DBCONFIG_ENABLE_TRIGGER: 0, apsw.SQLITE_DBCONFIG_ENABLE_FKEY: 0}):
+        where = f"WHERE {column} IS NULL" if only_nulls else ""
+        with (
+            self._configured({apsw.SQLITE_DBCONFIG_ENABLE_TRIGGER: 0, apsw.SQLITE_DBCONFIG_ENABLE_FKEY: 0}),
+            ExitStack() as stack,
+        ):
+            for extension in self._engine.query_tracer.extensions:
+                stack.enter_context(extension.ignore_unchanged_rows())
             # OR ABORT overrides a constraint's ON CONFLICT REPLACE, which would delete rows.
-            self._internal_sql.execute(
-                f"UPDATE OR ABORT {table} NOT INDEXED SET {column} = {column} WHERE {condition.format(column)}"
-            )
+            self._internal_sql.execute(f"UPDATE OR ABORT {table} SET {column} = {column} {where}")
 
-    def _check_rows(self, change: ColumnChange) -> None:
-        """Raise unless the rows satisfy the definition. Otherwise the file would fail `PRAGMA integrity_check`."""
-        problem = self._internal_sql.execute(f"PRAGMA main.quick_check({quote_identifier(change.table)})")[0][
-            0
-        ]
+    def _check_rows(self, change: ColumnChange, pragma: str) -> None:
+        """Raise unless the rows satisfy the definition. Otherwise an export could not be imported again."""
+        problem = self._internal_sql.execute(f"PRAGMA main.{pragma}({quote_identifier(change.table)})")[0][0]
         if problem != "ok":
             raise ConstraintError(
                 f"cannot alter {change.table}.{change.column}, because a row violates the new definition "

@@ -18,9 +18,8 @@ from raylite.protocol.sql.tokens import quote_identifier
 
 _VIRTUAL, _STORED = 2, 3
 _FUNCTIONS_SQL: Final = "SELECT name, narg, flags FROM pragma_function_list WHERE NOT builtin AND type = 's'"
-# The primary key of a WITHOUT ROWID table orders the rows themselves, so REINDEX cannot change its collation.
-_KEYS_SQL: Final = """SELECT i.name, i.origin, c.cid, c."desc", iif(t.wr AND i.origin = 'pk', upper(c.coll), '')
-    FROM pragma_table_list(?1) AS t, pragma_index_list(?1) AS i, pragma_index_xinfo(i.name) AS c WHERE c.key"""
+_KEYS_SQL: Final = """SELECT i.name, i.origin, c.cid, c."desc"
+    FROM pragma_index_list(?) AS i, pragma_index_xinfo(i.name) AS c WHERE c.key"""
 _REBUILD_ADVICE: Final = "Create a new table, copy the rows, drop the old table and rename the new one."
 
 
@@ -39,6 +38,7 @@ class ColumnLayout(NamedTuple):
     affinity: str
     collation: str
     default: str | None
+    has_stored_columns: bool
 
     @property
     def is_virtual(self) -> bool:
@@ -70,7 +70,14 @@ def read_layout(engine: Engine, create_table: str, table: str, column: str) -> C
         _, collation, _, _, autoincrement = trial.column_metadata("main", table, column)
         keys = [(key_position, autoincrement), *trial.execute(_KEYS_SQL, (table,))]
         affinity = trial.execute("SELECT type FROM pragma_table_xinfo(?)", (probe,)).get
-        return ColumnLayout(cast("list[Row]", keys), generated, affinity, collation.upper(), default)
+        if key_position and trial.execute("SELECT wr FROM pragma_table_list(?)", (table,)).get:
+            keys.append((affinity, collation.upper()))  # they order the rows of a WITHOUT ROWID table
+        stored = trial.execute(
+            "SELECT count(*) FROM pragma_table_xinfo(?) WHERE hidden = ?", (table, _STORED)
+        ).get
+        return ColumnLayout(
+            cast("list[Row]", keys), generated, affinity, collation.upper(), default, stored > 0
+        )
 
 
 def check_can_change_in_place(old: ColumnLayout, new: ColumnLayout) -> None:
@@ -82,5 +89,5 @@ def check_can_change_in_place(old: ColumnLayout, new: ColumnLayout) -> None:
         )
     if old.generated != new.generated:
         raise NotAllowed("changing how a column is generated with ALTER COLUMN", _REBUILD_ADVICE)
-    if new.generated == _STORED:
-        raise NotAllowed("ALTER COLUMN of a STORED generated column", _REBUILD_ADVICE)
+    if new.generated and new.has_stored_columns:  # their values would go out of date
+        raise NotAllowed("altering a generated column of a table with a STORED column", _REBUILD_ADVICE)

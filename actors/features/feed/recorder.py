@@ -135,12 +135,18 @@ class ChangeFeedRecorder(EngineExtension):
                 self._record_existing_rows(entry.new)
 
     @contextlib.contextmanager
-    def ignore_row_changes(self) -> Generator[None]:
-        correctors, self._correctors = self._correctors, {}
-        try:
+    def ignore_unchanged_rows(self) -> Generator[None]:
+        def record_if_changed(update: apsw.PreUpdate) -> None:
+            with contextlib.suppress(UnicodeDecodeError):  # `_on_row_change` reports it
+                if update.table_name not in self._correctors or update.old == update.new:
+                    return
+            self._on_row_change(update)
+
+        with contextlib.ExitStack() as restore:
+            if self._has_sqlite_hooks:
+                restore.callback(self._connection.preupdate_hook, self._on_row_change)
+                self._connection.preupdate_hook(record_if_changed)
             yield
-        finally:
-            self._correctors = correctors
 
     def _create_settings_change_job(self, statement: Statement) -> WriteTransactionBody:
         return partial(self._change_feed_settings, _decode_settings_change(statement))

@@ -71,7 +71,8 @@ def test_refused_change_leaves_nothing_and_keeps_the_transaction(db):
     db.enable_changes("team")
     before = content(db), schema(db)
     refused = {
-        "size TO size INTEGER NOT NULL": "NULL value in team.size",
+        "size TO size TEXT NOT NULL": "NULL value in team.size",
+        "size TO size INTEGER NOT NULL": "NOT NULL constraint failed",
         "size TO big CHECK (big = '10')": "CHECK constraint",
         "code TO code INTEGER UNIQUE ON CONFLICT REPLACE": "UNIQUE constraint failed",
         "code TO code TEXT": "UNIQUE",
@@ -128,7 +129,9 @@ def test_new_type_converts_values_for_the_feed_but_fires_no_trigger(db):
 
 def test_rows_older_than_their_column_keep_their_value(db):
     db.exec("ALTER TABLE team ADD a DEFAULT 'old'; CREATE INDEX by_a ON team (a)")
+    db.enable_changes("team")
     db.execute(ALTER + "a TO a DEFAULT 'new'")
+    assert [*db.changes(follow=False)] == []
     db.exec(f"ALTER TABLE team ADD b; {ALTER} b TO b DEFAULT 'new'")
     assert db.execute("SELECT a, b FROM team").rows == [("old", None)] * 3
 
@@ -139,13 +142,27 @@ def test_name_collation_foreign_key_and_virtual_expression(db):
     db.execute("ALTER TABLE main.member ALTER COLUMN team TO team REFERENCES team ON DELETE SET NULL")
     db.execute("DELETE FROM team WHERE id = 1")
     assert db.execute("SELECT * FROM member").rows == [(None,)]
-    db.exec(f"ALTER TABLE team ADD v AS (id); CREATE INDEX by_v ON team (v); {ALTER} v TO v AS (-id)")
-    assert db.execute("SELECT id FROM team WHERE v = -7").rows == [(7,)]
+    db.exec("CREATE TABLE t (a, v AS (a)); CREATE INDEX by_v ON t (v); INSERT INTO t VALUES (7)")
+    db.execute("ALTER TABLE t ALTER COLUMN v TO v AS (-a)")
+    assert db.execute("SELECT a FROM t WHERE v = -7").rows == [(7,)]
+
+
+def test_new_type_reaches_generated_columns_and_rounds_stored_integers(db):
+    db.exec(
+        "CREATE TABLE t (a INT UNIQUE, b, kind AS (typeof(a)) STORED); CREATE INDEX by_kind ON t (kind);"
+        f"INSERT INTO t VALUES ({2**53 + 1}, 0); ALTER TABLE t ALTER COLUMN a TO a REAL UNIQUE"
+    )
+    assert db.execute("SELECT kind FROM t WHERE a = ?", [2.0**53]).rows == [("real",)]
+    db.execute("UPDATE t SET b = 1")
 
 
 def test_keys_that_order_the_rows_cannot_change(db):
     db.exec("CREATE TABLE a (k TEXT PRIMARY KEY) WITHOUT ROWID; CREATE TABLE b (k INTEGER, PRIMARY KEY (k))")
-    for change in ("a ALTER COLUMN k TO k TEXT PRIMARY KEY COLLATE NOCASE", "b ALTER COLUMN k TO k INT"):
+    for change in (
+        "a ALTER COLUMN k TO k TEXT PRIMARY KEY COLLATE NOCASE",
+        "a ALTER COLUMN k TO k INT PRIMARY KEY",
+        "b ALTER COLUMN k TO k INT",
+    ):
         with pytest.raises(raylite.NotAllowed, match="PRIMARY KEY"):
             db.execute(f"ALTER TABLE {change}")
 
