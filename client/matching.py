@@ -42,7 +42,8 @@ async def count_matching_databases(pattern: str) -> int:
         total = (await api.fetch_database_list_page(pattern, "", 1)).total_matches if pattern else 0
     if not total:
         raise ParameterError(
-            f"no database matches the pattern {pattern!r}", "See `raylite list` for existing databases."
+            f"no database matches the pattern {pattern!r}",
+            "See `raylite list` for existing databases. For a remote system, add `--url`.",
         )
     return total
 

@@ -89,13 +89,16 @@ def check_not_protected(name: str, current: VersionedLimits, action: str) -> Non
     if current.values.protected:
         raise NotAllowed(
             f"{action} the protected database {name!r}",
-            f"Remove the protection first: `raylite limits {name} --no-protected`.",
+            f"Remove the protection first: `raylite limits {name} --no-protected`. For a remote system, add `--url`.",
         )
 
 
 def read_only_error(name: str) -> StatementError:
     """Return the error for a write to a read-only database. Clients do not retry it."""
-    message = f"database {name!r} is read-only. To allow writes, run `raylite limits {name} --no-read-only`"
+    message = (
+        f"database {name!r} is read-only. To allow writes, run `raylite limits {name} --no-read-only`. "
+        "For a remote system, add `--url`"
+    )
     return StatementError(message, _SQLITE_READONLY, -1)
 
 
@@ -103,7 +106,7 @@ def database_full_error(max_bytes: int) -> StatementError:
     """Return the error for a write that needs more than `max_bytes`. Clients do not retry it."""
     message = (
         f"the database would exceed its size limit of {max_bytes:,} bytes. "
-        "Delete rows, or raise the limit with `raylite limits`"
+        "Delete rows, or raise the limit with `raylite limits`. For a remote system, add `--url`"
     )
     return StatementError(message, _SQLITE_FULL, -1)
 

@@ -66,7 +66,8 @@ def find_jurisdiction(setting: str, name: str) -> Jurisdiction:
     if name not in known:
         raise NotAllowed(
             f"using the undefined jurisdiction {name[:80]!r}",
-            f"The jurisdictions are: {', '.join(known) or 'none'}. Define one with `raylite up --jurisdiction`.",
+            f"The jurisdictions are: {', '.join(known) or 'none'}. "
+            f"Define one with `raylite up --jurisdiction` on a cluster node.",
         )
     return known[name]
 

@@ -220,7 +220,7 @@ class Archive:
         raise BookmarkError(
             str(goal),
             "is not in this database's history in cold storage",
-            "`raylite time-travel info` shows the range that can be restored.",
+            "`raylite time-travel info` shows the range that can be restored. For a remote system, add `--url`.",
         )
 
     def page_count_after(self, plan: RestorePlan) -> int:

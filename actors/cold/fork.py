@@ -114,5 +114,5 @@ def _check_source_snapshot_exists(archive: Archive, plan: RestorePlan) -> None:
         raise BookmarkError(
             str(plan.target_position),
             "is no longer in this database's history in cold storage",
-            "`raylite time-travel info` shows the range that can be restored.",
+            "`raylite time-travel info` shows the range that can be restored. For a remote system, add `--url`.",
         ) from error

@@ -186,7 +186,7 @@ class UploadSchedule:
             f"writes are paused because more than {self._max_pending_bytes:,} bytes are waiting for upload to "
             f"cold storage ({reason})",
             self._max_pending_bytes,
-            "Try again when uploads have caught up. See `raylite status`.",
+            "Try again when uploads have caught up. See `raylite status` on a cluster node.",
         )
 
     def state(self, now: float) -> UploadState:

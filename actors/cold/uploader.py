@@ -138,7 +138,7 @@ class Uploader:
             "Either a clone of this system uses the same cold storage, or disks were restored from a "
             "snapshot and lost data. Uploads and the deletion of expired history are stopped. If this "
             "system is a clone, give it its own cold storage. If it is the original, stop any clone "
-            "and run `raylite resolve NAME --take-cold-storage`"
+            "and run `raylite resolve NAME --take-cold-storage` on a cluster node"
         )
         return msgspec.structs.replace(state, failure_reason=problem)
 

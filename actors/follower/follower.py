@@ -346,7 +346,8 @@ class Follower(ActorService):
         ]
         conflicts = [
             f"data loss: this former follower of database {database} holds committed log entries up to "
-            f"{commit_position} that the database lacks. Run `raylite resolve NAME` to save the follower's state as a "
+            f"{commit_position} that the database lacks. "
+            f"Run `raylite resolve NAME` on a cluster node to save the follower's state as a "
             "SQLite file"
             for database, commit_position in (
                 self._log_store.diverged_commits_by_database.items() if self._log_store else ()

@@ -28,7 +28,7 @@ from raylite.runtime.stream.codec import WireMessage
 _NO_SPARE_FOLLOWER_MESSAGE: Final = "no spare follower is available"
 _NO_SPARE_FOLLOWER_ADVICE: Final = (
     "A spare must respond, have free disk space, run in a region that the database may use, and accept its log. "
-    "Check the other followers with `raylite status`, or add a node"
+    "Check the other followers with `raylite status` on a cluster node, or add a node"
 )
 
 
@@ -130,7 +130,7 @@ class FollowerReplacer:
             raise Unreachable(
                 f"the replacement of {follower} is not finished",
                 f"the new follower did not catch up within {limits.FOLLOWER_REPLACEMENT_TIMEOUT_SECONDS:g} s",
-                "The replacement may still complete. Check `raylite status` before you try again.",
+                "The replacement may still complete. Check `raylite status` on a cluster node before you try again.",
             ) from None
         finally:
             self._requested_replacements.pop(follower, None)

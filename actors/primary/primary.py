@@ -685,7 +685,8 @@ class Primary(ActorService):
             cause = error.summary if isinstance(error, Error) else str(error)
             self._corruption_message = (
                 f"the database is still corrupt after the primary rebuilt its file: {cause}. "
-                "Recover an earlier state with `raylite time-travel restore` or `raylite fork`"
+                "Recover an earlier state with `raylite time-travel restore` or `raylite fork`. "
+                "For a remote system, add `--url`"
             )
             if self._dispatcher is None or not self._dispatcher.writer.has_commit_missing_from_log:
                 return

@@ -88,7 +88,7 @@ def _describe_takeover_problem(core: PrimaryStateMachine | None) -> str:
         "the database stays closed to prevent data loss: log entry "
         f"{core.takeover.min_adoptable_log_position} was committed, but the "
         f"followers that respond do not have it. A disk may have been restored from a snapshot. Start {absent}, or "
-        f"accept the loss with `raylite resolve {core.database_name}`"
+        f"accept the loss with `raylite resolve {core.database_name}` on a cluster node"
     )
 
 
@@ -109,7 +109,7 @@ def _list_replication_problems(core: PrimaryStateMachine | None, now: float) -> 
         *(
             f"data loss: {member.follower} holds committed log entries up to {position} that this database lacks. "
             "The follower keeps its log and stores no new writes. "
-            f"Run `raylite resolve {core.database_name}` to save the "
+            f"Run `raylite resolve {core.database_name}` on a cluster node to save the "
             "follower's data as a SQLite file"
             for member, position in leader.conflicting_follower_commits.items()
         ),

@@ -241,7 +241,7 @@ class TimeTravel:
         if not self._has_cold_storage:
             raise NotAllowed(
                 "using time travel, fork or verify without cold storage",
-                "Restart raylite with cold storage: pass a directory or URL to `raylite up --cold` "
+                "Restart raylite with cold storage: on a cluster node, pass a directory or URL to `raylite up --cold` "
                 "or `raylite.init(cold=...)`.",
             )
         raise NotPrimary(self._name, 0)

@@ -904,7 +904,8 @@ class Registry:
                 if new_name not in ("", entry.name):
                     raise NotAllowed(
                         f"using undelete to rename database {entry.name!r}",
-                        "That database has not been deleted. To copy it under a new name, use `raylite fork`.",
+                        "That database has not been deleted. To copy it under a new name, use `raylite fork`. "
+                        "For a remote system, add `--url`.",
                     )
                 return entry
             name = checked_database_name(new_name or former.name)

@@ -92,7 +92,7 @@ DDL_KEYWORDS: Final = ("CREATE", "ALTER", "DROP")
 
 USE_TRANSACTION_ADVICE: Final = (
     "In Python, use `batch()`, or `transaction()` with its `commit()` and `rollback()` methods. "
-    "On the command line, `raylite import` runs a SQL file as one transaction."
+    "On the command line, `raylite import` runs a SQL file as one transaction. For a remote system, add `--url`."
 )
 USE_SAVEPOINT_ADVICE: Final = (
     "Savepoints work only inside an open transaction, and not within a batch or script. "
@@ -102,7 +102,10 @@ _ATTACH_REFUSED_ADVICE: Final = (
     "A query can access only its own database. Connect to each database separately."
 )
 _NO_FILE_ACCESS_ADVICE: Final = "SQL cannot load code or access files on the server."
-_USE_EXPORT_ADVICE: Final = "To copy the database to a file, use `export()` in Python or `raylite export`."
+_USE_EXPORT_ADVICE: Final = (
+    "To copy the database to a file, use `export()` in Python or `raylite export`. "
+    "For a remote system, add `--url`."
+)
 _D1_UNSUPPORTED_SQL_ADVICE: Final = "The HTTP API accepts only the SQL that Cloudflare D1 accepts."
 _CHANGE_FEED_WRITE_REFUSED_ADVICE: Final = (
     "raylite maintains this table. To trim the change feed, use `set_change_retention()`."

@@ -583,7 +583,8 @@ class QueryTracer:
         if self.query_mode is not Mode.RUN and not ends_script:
             raise NotAllowed(
                 "VACUUM before the end of a script" if self._is_script else "VACUUM in a batch",
-                'Run it by itself: `db.execute("VACUUM")`, or `raylite execute NAME --command VACUUM`.',
+                'Run it by itself: `db.execute("VACUUM")`, or `raylite execute NAME --command VACUUM`. '
+                "For a remote system, add `--url`.",
             )
         self._authorizer.allows_vacuum = True
         self._commits.on_commit_start()  # VACUUM does not call the commit hook
@@ -593,7 +594,7 @@ class QueryTracer:
         if self._sql_contains_statement(rest):
             instead = (
                 "Send the statements one at a time. To send several together, use `batch()` or `exec()` in Python, "
-                "or `raylite execute` without `--session` or `--at`."
+                "or `raylite execute` without `--session` or `--at`. For a remote system, add `--url`."
             )
             raise NotAllowed("more than one statement in a query", instead)
         self._authorizer.last_refusal_error = None

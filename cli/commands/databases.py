@@ -263,7 +263,7 @@ def delete(name: str, yes: bool, data_dir: Path | None, as_json: bool) -> None:
         try:
             api.delete_database(name)
         except DatabaseNotFound as error:
-            error.advice = "See `raylite list` for existing databases."
+            error.advice = "See `raylite list` for existing databases. For a remote system, add `--url`."
             raise
         output.print_key_value_pairs({"deleted": database_name(name)}, as_json=as_json)
 

@@ -140,7 +140,7 @@ class HranaRoutes:
             raise Unauthorized(
                 "the gateway",
                 "the token is missing or invalid, or does not permit access to this database",
-                "Use a token from `raylite token create`. raylite's own client reads it from RAYLITE_TOKEN.",
+                "Use a token from `raylite token create --url URL`. raylite's own client reads it from RAYLITE_TOKEN.",
             )
         return access, await self._databases.find_query_target(access.database)
 

@@ -86,7 +86,7 @@ class Access:
         if not await self.permits(rule):
             scope = rule.on_all or rule.on_database[-1]
             where = " for all databases" if rule.on_all else ""
-            advice = f"Use a token from `raylite token create --scope {scope}`."
+            advice = f"Use a token from `raylite token create --scope {scope} --url URL`."
             raise Unauthorized("the gateway", f"{rule.what} requires the `{scope}` scope{where}", advice)
 
     async def check_again(self) -> None:

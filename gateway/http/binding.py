@@ -40,7 +40,9 @@ DATABASE_ID_HEADER: Final = "x-d1-database-id"
 _D1_BINDING_ACTIONS: Final = ("query", "execute", "dump")
 _MINIFLARE_URL_HEADER: Final = "mf-url"
 _MINIFLARE_HEADER_PREFIX: Final = "mf-header-"
-_DUMP_UNSUPPORTED_MESSAGE: Final = "dump() is not supported. Nothing was run. Use `raylite export` instead."
+_DUMP_UNSUPPORTED_MESSAGE: Final = (
+    "dump() is not supported. Nothing was run. Use `raylite export --url URL` instead."
+)
 _ACCESS_DENIED_MESSAGE: Final = (
     "the API token is missing, is invalid, or does not permit access to this database. Nothing was run. "
     "Send a valid token in the header `Authorization: Bearer TOKEN`."

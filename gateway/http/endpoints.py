@@ -24,7 +24,7 @@ DATABASE_LIST_URL_PATH: Final = ACCOUNT_URL_PATH + "/database"
 DATABASE_URL_PATH: Final = DATABASE_LIST_URL_PATH + "/{database}"
 
 _OPENAPI_BEARER_AUTH_SCHEME: Final = HTTPBearer(
-    auto_error=False, description="An API token from `raylite token create`."
+    auto_error=False, description="An API token from `raylite token create --url URL`."
 )
 _ERROR_DESCRIPTION_BY_HTTP_STATUS: Final = {
     400: "The request or its SQL is invalid. Nothing was applied.",

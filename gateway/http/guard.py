@@ -43,7 +43,7 @@ _NO_TOKEN_MESSAGE: Final = (
 )
 _ACCESS_DENIED_MESSAGE: Final = (
     "the API token is invalid, has expired, or does not permit this request. Nothing was run. "
-    "Check the token with `raylite token list`."
+    "Check the token with `raylite token list --url URL`."
 )
 _AUDIT_TEXT_REQUEST_INTERRUPTED: Final = "the request was interrupted and may or may not have taken effect"
 _AUDIT_TEXT_OPERATION_STOPPED: Final = "the operation was stopped and may or may not have taken effect"

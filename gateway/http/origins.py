@@ -77,7 +77,7 @@ def browser_refusal(headers: Headers, origins: Collection[str], *, local: bool) 
     ):
         return (
             "the gateway does not accept browser requests from pages of another origin. Nothing was run. "
-            "To admit that origin, use `raylite serve --allow-origin`."
+            "To admit that origin, use `raylite serve --allow-origin` on a cluster node."
         )
     return ""
 

@@ -66,7 +66,7 @@ class LocationRequest(msgspec.Struct, frozen=True):
             regions = ",".join(self.allowed_regions)
             raise NotAllowed(
                 f"restricting a database to {regions} without cold storage in those regions",
-                f"Restart raylite with `raylite up --jurisdiction NAME={regions}@LOCATION`.",
+                f"Restart raylite with `raylite up --jurisdiction NAME={regions}@LOCATION` on a cluster node.",
             )
         return self.allowed_regions, max(inside, key=lambda one: len(one.regions)).id_suffix
 
@@ -152,7 +152,7 @@ def too_few_nodes_warning(entry: DatabaseEntry, survives: Survival) -> str:
         return ""
     return (
         f"Database {entry.name!r} cannot survive the loss of a node, because its followers in {', '.join(regions)} "
-        "run on fewer than three nodes. Add nodes there, then run `raylite rebalance`."
+        "run on fewer than three nodes. Add nodes there, then run `raylite rebalance` on a cluster node."
     )
 
 

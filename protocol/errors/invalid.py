@@ -214,11 +214,17 @@ class DatabaseNotFound(Invalid):
         if other:
             self.advice = "Connect again to use the new database."
         elif is_database_id(name):
-            self.advice = "See `raylite list` for existing databases."
+            self.advice = "See `raylite list` for existing databases. For a remote system, add `--url`."
         elif rule := violated_name_rule(name):
-            self.advice = f"That is not a valid name: {rule}. See `raylite list` for existing databases."
+            self.advice = (
+                f"That is not a valid name: {rule}. See `raylite list` for existing databases. "
+                "For a remote system, add `--url`."
+            )
         else:
-            self.advice = f"See `raylite list` for existing databases, or run `raylite create {name}`."
+            self.advice = (
+                f"See `raylite list` for existing databases, or run `raylite create {name}`. "
+                "For a remote system, add `--url`."
+            )
 
     def _format_summary(self) -> str:
         if self.other:
@@ -234,7 +240,7 @@ class QueryNotFound(Invalid):
     """
 
     http_status = 404
-    advice = "It may have finished. `raylite queries` lists the running queries."
+    advice = "It may have finished. `raylite queries` on a cluster node lists the running queries."
 
     def __init__(self, number: str) -> None:
         super().__init__(number)

@@ -23,7 +23,7 @@ class NoQuorum(Unavailable):
     """
 
     outcome = _QUERY_NOT_RUN_MESSAGE
-    advice = "Run `raylite status` to find the missing followers, and try again when they are back."
+    advice = "Run `raylite status` on a cluster node to find the missing followers, and try again when they are back."
 
     def __init__(self, database: str, answering: int, needed: int) -> None:
         super().__init__(database, answering, needed)
@@ -69,7 +69,7 @@ class Unreachable(Unavailable):
     """
 
     outcome = NOTHING_APPLIED
-    advice = "Try again, and run `raylite status` if the error persists."
+    advice = "Try again, and run `raylite status` on a cluster node if the error persists."
 
     def __init__(self, what: str, reason: str, advice: str = "") -> None:
         super().__init__(what, reason)

@@ -55,7 +55,10 @@ def validate_query(query: Query) -> None:
         if size > limit:
             advice = "Split the statement, or bind large values as parameters."
             if script:
-                advice = "Split the script, or load it with `import_file()` in Python or `raylite import`."
+                advice = (
+                    "Split the script, or load it with `import_file()` in Python or `raylite import`. "
+                    "For a remote system, add `--url`."
+                )
             raise LimitExceeded("the length of the SQL", size, limit, "bytes", advice)
         if "\0" in sql:
             raise StatementError("the SQL contains a NUL character", 1, sql.index("\0"))

@@ -73,7 +73,10 @@ class CursorBatchFetcher:
                 async with asyncio.timeout(seconds):
                     await self._arrived.wait()
             except TimeoutError:
-                advice = "Add an index or set a longer timeout. If the query is usually fast, run `raylite status`."
+                advice = (
+                    "Add an index or set a longer timeout. "
+                    "If the query is usually fast, run `raylite status` on a cluster node."
+                )
                 what = "the wait for the cursor's next rows"
                 raise LimitExceeded(what, seconds, seconds, "seconds or more", advice) from None
         batch = self._prefetched

@@ -37,7 +37,9 @@ if TYPE_CHECKING:
     from opentelemetry.trace import Span
 
 RETRY_BACKOFF: Final = Backoff(0.02, 0.5)
-DATABASE_UNAVAILABLE_ADVICE: Final = "Run `raylite status` to see why the database is unavailable"
+DATABASE_UNAVAILABLE_ADVICE: Final = (
+    "Run `raylite status` on a cluster node to see why the database is unavailable"
+)
 CLIENT_SHUTDOWN_MESSAGE: Final = "the client shut down before the response arrived"
 
 _ERRORS_RETRIED_UNTIL_DEADLINE: Final = (Unreachable, NotPrimary, Interrupted)

@@ -124,7 +124,7 @@ class GatewayClient:
                 raise self._error_from_status(response.status, content)
             return _DECODER.decode(content)
         except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError, aiohttp.InvalidURL) as error:
-            failure = Unreachable(self.url, str(error), "Check the URL, and that `raylite serve` runs there.")
+            failure = Unreachable(self.url, str(error), "Check the URL, and that its gateway is running.")
         except TimeoutError:
             failure = NoReply(self.url, f"no response within {seconds:g} s")
         except (aiohttp.ClientError, OSError) as error:

@@ -103,7 +103,8 @@ class LogBootstrapper:
                     f"the followers of database {entry.name!r}",
                     f"the database needs {required} followers that respond and have free disk space, "
                     f"but raylite found only {usable}{where and f' in {where}'}",
-                    "Run `raylite status` to find followers that are down or have a full disk, then try again.",
+                    "Run `raylite status` on a cluster node to find followers that are "
+                    "down or have a full disk, then try again.",
                 )
 
     async def _send_join_requests(self, entry: DatabaseEntry, chosen: Sequence[str]) -> list[Member]:
@@ -186,7 +187,8 @@ class LogBootstrapper:
             raise Unreachable(
                 f"the followers of database {entry.name!r}",
                 f"only {len(bootstrapped)} of {len(everyone)} respond and hold the log, which is not a quorum",
-                "Run `raylite status` to find the missing followers, and try again when they are back.",
+                "Run `raylite status` on a cluster node to find the missing followers, "
+                "and try again when they are back.",
             )
         if len(bootstrapped) + len(left) == len(everyone):
             self._members_by_database.put(entry.database_id, entry.members)

@@ -221,7 +221,7 @@ class ColdStorageRemover:
                 raise NotAllowed(
                     f"undeleting database {former.name!r}, which has no data in cold storage,",
                     "The retention period has passed, or the database was never uploaded. "
-                    "`raylite create` makes an empty database with the same name.",
+                    "`raylite create` makes an empty database with the same name. For a remote system, add `--url`.",
                 )
             held.check_no_gap()
             goal = held.newest_restore_point.bookmark

@@ -256,7 +256,8 @@ def feed_not_enabled_error(executor: QueryExecutor) -> ParameterError:
     """Return the error for a database whose feed was never enabled."""
     return ParameterError(
         f"database {executor.router.name!r} has no change feed",
-        f"Call `enable_changes(TABLE)`, or run `raylite tail {executor.router.name} --table TABLE --enable`.",
+        f"Call `enable_changes(TABLE)`, or run `raylite tail {executor.router.name} --table TABLE --enable`. "
+        "For a remote system, add `--url`.",
     )
 
 

@@ -328,7 +328,7 @@ def test_wrong_server_is_a_clear_error(monkeypatch):
         pytest.raises(raylite.ParameterError, match=r"raylite 0\.3 or later"),
     ):
         raylite.connect(f"{url}/db/shop")
-    with pytest.raises(raylite.Unreachable, match="raylite serve"):
+    with pytest.raises(raylite.Unreachable, match="its gateway is running"):
         raylite.connect(f"{url}/db/shop")
 
 

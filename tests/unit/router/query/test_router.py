@@ -184,7 +184,7 @@ def test_time_runs_out_on_a_primary_that_nobody_reaches() -> None:
     assert isinstance(error, Unreachable)
     assert str(error) == (
         "database 'shop': the query timed out after 3 s. Last error: it: no such actor. Nothing was applied. "
-        "Run `raylite status` to see why the database is unavailable, then try again."
+        "Run `raylite status` on a cluster node to see why the database is unavailable, then try again."
     )
 
 
