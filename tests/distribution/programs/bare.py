@@ -4,6 +4,7 @@ import array
 import asyncio
 import os
 import pickle
+import re
 import secrets
 import shlex
 import subprocess
@@ -110,6 +111,15 @@ def test_dbapi_and_migrations(db):
     connection.close()
 
 
+def test_tokens_and_migrating_all(db):
+    raylite.migrations.apply_all(f"{db.url}*")
+    created = raylite.create_token(db.name, "read", db.url)
+    assert raylite.connect(db.url, token=created.token).execute("SELECT * FROM notes").rows == []
+    [listed] = raylite.list_tokens(db.url)
+    raylite.revoke_token(listed.name, db.url)
+    assert raylite.list_tokens(db.url) == []
+
+
 def test_changes_and_live_queries(db):
     db.enable_changes("orders")
     with db.prepare("SELECT count(*) FROM orders").watch() as live:
@@ -177,6 +187,20 @@ def test_every_command_that_takes_a_url(db, capfd):
         assert (done.exit_code, text.replace("DB", db.name) in done.output) == (0, True), (line, done.output)
     untried = {name for name in WITH_URL if not any(line.startswith(name) for line in expected)}
     assert untried <= {"mcp", "ui"}  # they need extras
+
+
+def test_following_an_errors_advice_solves_the_problem(db):
+    db.set_limits(read_only=True, protected=True)
+    for attempt in (
+        lambda: raylite.connect(f"{db.url}-missing"),
+        lambda: db.execute("DELETE FROM orders"),
+        lambda: raylite.delete_database(db.url),
+    ):
+        with pytest.raises(raylite.Error, match="add `--url`") as raised:
+            attempt()
+        for command in re.findall("`raylite (.*?)`", str(raised.value)):
+            assert CliRunner().invoke(main, [*command.split(), "--url", GATEWAY]).exit_code == 0
+        attempt()
 
 
 def test_help_and_version():

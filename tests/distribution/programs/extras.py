@@ -2,7 +2,10 @@
 
 import asyncio
 import os
+import re
 import secrets
+import subprocess
+import urllib.request
 from importlib.util import find_spec
 
 import pytest
@@ -68,3 +71,21 @@ def test_mcp(db):
             return await session.call_tool("query", {"database": db.name, "sql": "SELECT * FROM orders"})
 
     assert "tea" in asyncio.run(ask()).content[0].text
+
+
+def test_ui(db):
+    command = ["raylite", "ui", "--port", "0", "--url", os.environ["GATEWAY"]]
+    variables = {key: value for key, value in os.environ.items() if not key.startswith("PYTEST")}
+    browser = urllib.request.build_opener(
+        urllib.request.ProxyHandler({}), urllib.request.HTTPCookieProcessor()
+    )
+    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True, env=variables) as server:
+        try:
+            line = server.stderr.readline()
+            address = re.match(r"Open (\S+)", line)
+            assert address, line
+            with browser.open(address[1], timeout=120) as page:
+                assert b"Databases" in page.read()
+        finally:
+            server.kill()
+        assert "Traceback" not in server.stderr.read()
