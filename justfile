@@ -21,6 +21,10 @@ simulated *args:
 cluster *args:
     uv run --locked --all-extras pytest {{slow}} tests/cluster --ignore=tests/cluster/test_sessions.py {{args}}
 
+# install raylite-client into new environments, and use it against a gateway
+distribution *args:
+    uv run --locked --all-extras pytest -n0 tests/distribution {{args}}
+
 # run the service tests and the demo with the macOS code, and without the calls that only Linux has
 portable *args:
     tests/portable/run uv run --locked --all-extras pytest tests/services {{args}}
