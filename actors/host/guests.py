@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator
 from typing import Final
 
 from raylite.actors.host.guest import HostedActor, HostedActorState, PrimaryOrReplica
+from raylite.actors.host.load import GuestActivitySampler
 from raylite.actors.hosting import SharedProcessResources
 from raylite.actors.service.service import ActorService
 from raylite.policies.backoff import Backoff
@@ -54,6 +55,7 @@ class HostedActorSupervisor:
     shares the locks of a file within a process.
 
     Attributes:
+        activity: Samples the running guests.
         pending_assignments_request_id: The number of the open request to the registry for all assignments, or 0.
         guest_names_stuck_stopping: The guests that cannot stop, because a thread still uses their files.
         stopped_guest_count: The number of guests that have stopped.
@@ -77,6 +79,7 @@ class HostedActorSupervisor:
         self._request_count = self.pending_assignments_request_id = 1
         self.guest_names_stuck_stopping: dict[str, None] = {}
         self.stopped_guest_count = 0
+        self.activity = GuestActivitySampler()
 
     def __len__(self) -> int:
         return len(self._assigned_guests)
@@ -225,11 +228,9 @@ class HostedActorSupervisor:
     def _start_guest(self, guest: HostedActor) -> None:
         guest.started_at = boottime()
         self._opening_guests.add(guest)
-        self._host_actor.spawn(
-            self._wait_until_guest_is_open(
-                guest, guest.start(self._host_actor, self._process_context, self._on_guest_ended)
-            )
-        )
+        service = guest.start(self._host_actor, self._process_context, self._on_guest_ended)
+        self.activity.add(service)
+        self._host_actor.spawn(self._wait_until_guest_is_open(guest, service))
 
     async def _wait_until_guest_is_open(self, guest: HostedActor, service: PrimaryOrReplica) -> None:
         with contextlib.suppress(TimeoutError):
@@ -268,6 +269,8 @@ class HostedActorSupervisor:
         if guest.state >= HostedActorState.STOPPING:
             return
         if guest.state is HostedActorState.RUNNING:
+            assert guest.primary_or_replica is not None, "the guest has started"
+            self.activity.remove(guest.primary_or_replica)
             self._stopping_guests[guest.name] = guest
         try:
             guest.fence()

@@ -12,7 +12,6 @@ import msgspec
 
 from raylite.actors.host.followers import FollowerMonitor
 from raylite.actors.host.guests import HostedActorSupervisor
-from raylite.actors.host.load import GuestActivitySampler, GuestPositionReporter
 from raylite.actors.host.monitor import GuestStatusMonitor
 from raylite.actors.host.uploads import flush_primaries_to_cold_storage
 from raylite.actors.hosting import SharedProcessResources
@@ -68,8 +67,7 @@ class Host(ActorService):
         self._report_due = asyncio.Event()
         self.guest_supervisor = HostedActorSupervisor(self, self._process_context, self._report_due.set)
         self._follower_monitor = FollowerMonitor(self, self._running_primaries)
-        self._activity_sampler = GuestActivitySampler()
-        self._position_reporter = GuestPositionReporter()
+        self._activity = self.guest_supervisor.activity
         self._status_monitor = GuestStatusMonitor()
         self._report_due.set()
         self.spawn(self._follower_monitor.run())
@@ -99,9 +97,7 @@ class Host(ActorService):
                 await self._report_due.wait()
         self._report_due.clear()
         guest_supervisor = self.guest_supervisor
-        idle, busy = self._activity_sampler.rank_idle_and_busy_guests(
-            guest_supervisor.running_guests(), frozenset(kept)
-        )
+        idle, busy = self._activity.rank_idle_and_busy_guests(frozenset(kept))
         return HostActorLoadReport(
             self._max_guests_within_memory_budget(),
             guest_supervisor.pending_assignments_request_id,
@@ -116,9 +112,7 @@ class Host(ActorService):
 
         `source` and `version` come from the response to that call.
         """
-        return self._position_reporter.log_positions_changed_since(
-            source, version, self.guest_supervisor.running_guests()
-        )
+        return self._activity.log_positions_changed_since(source, version)
 
     async def call_guest(self, actor: str, method: str, *arguments: object) -> object:
         """Call a method of the named hosted primary or replica, as Ray would call it on a dedicated actor.
@@ -193,7 +187,9 @@ class Host(ActorService):
 
         The number is reduced while their buffers exceed the memory budget, so that idle ones hibernate.
         """
-        buffer_bytes = sum(one.memory_bytes for one in self.guest_supervisor.running_guests())
+        buffer_bytes = self._activity.buffer_bytes
+        if buffer_bytes > TOTAL_GUEST_BUFFER_BUDGET_BYTES:  # evict only on an exact count
+            buffer_bytes = sum(one.memory_bytes for one in self.guest_supervisor.running_guests())
         if buffer_bytes <= TOTAL_GUEST_BUFFER_BUDGET_BYTES:
             return self._max_hosted_actors
         return max(
@@ -210,7 +206,8 @@ class Host(ActorService):
     async def _refresh_statuses_periodically(self) -> None:
         while True:
             await asyncio.sleep(limits.METRICS_SECONDS)
-            await self._status_monitor.refresh_due_guest_statuses(self.guest_supervisor.running_guests())
+            await self._status_monitor.refresh_due_guest_statuses(self._activity.active_guests)
+            self._activity.find_quiet_guests()
 
     async def _release_memory_periodically(self) -> None:
         """Periodically return the memory of stopped primaries and replicas to the operating system.

@@ -9,7 +9,6 @@ from typing import Final
 import msgspec
 
 from raylite.actors.host.guest import PrimaryOrReplica
-from raylite.protocol import limits
 from raylite.protocol.patterns import name_matches_glob
 from raylite.protocol.status import ActorStatus
 from raylite.protocol.system import database_of_actor
@@ -97,23 +96,17 @@ class GuestStatusMonitor:
         more = [f"{hidden:,} more problems of databases in this host are in the node's log"]
         return (*lines[:_MAX_LISTED_PROBLEMS], *(more if hidden > 0 else ()))
 
-    async def refresh_due_guest_statuses(self, services: Iterable[PrimaryOrReplica]) -> None:
+    async def refresh_due_guest_statuses(self, active: Iterable[PrimaryOrReplica]) -> None:
         """Read the status of each active, new or unhealthy hosted primary or replica, and log what has changed.
 
         Each call also reads a few idle ones, in turn.
         """
-        running = dict.fromkeys(one for one in services if not one.is_fenced)
-        self._statuses = {one: status for one, status in self._statuses.items() if one in running}
+        self._statuses = {one: status for one, status in self._statuses.items() if not one.is_fenced}
         due = dict.fromkeys([*self._statuses][:_IDLE_GUESTS_PER_STATUS_CHECK])
-        for one in running:
-            last = self._statuses.get(one)
-            if (
-                last is None
-                or one in self._just_started
-                or last.problems
-                or one.idle_timer.idle_seconds < 2 * limits.METRICS_SECONDS
-            ):
-                due[one] = None
+        due |= {
+            one: None for one, last in self._statuses.items() if last.problems or one in self._just_started
+        }
+        due |= {one: None for one in active if not one.is_fenced}
         new = self._just_started
         self._just_started = {one for one in due if one not in self._statuses}
         self._recent_query_counts = {}

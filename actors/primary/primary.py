@@ -778,6 +778,7 @@ class Primary(ActorService):
 
     def on_committed(self) -> None:
         """Notify the writer, the checkpointer, uploads and live queries that the commit index has advanced."""
+        self.idle_timer.on_activity()
         if self.replicator is not None:
             self._outbox.update_backpressure(self.replicator.state_machine.leader)
         if self._dispatcher is not None:

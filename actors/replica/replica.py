@@ -139,7 +139,7 @@ class Replica(ActorService):
         self.idle_timer.is_busy_callbacks += (self._exports.has_open_exports, self._cursors.has_open_cursors)
         if not self.is_fenced:
             self._subscription = LogSubscription(
-                self, config.database, log, self._database, self._visible_position
+                self, config.database, log, self._database, self._visible_position, self.idle_timer
             )
         self._open_finished.set()
 

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 
 from raylite.actors.core import replica as core
 from raylite.actors.replica.database import ReplicaDatabase, ReplicaFileChange, VisibleLogPositionTracker
+from raylite.actors.service.idle_timer import IdleTimer
 from raylite.actors.service.links import ReconnectingActorLink
 from raylite.actors.service.service import ActorService
 from raylite.policies.backoff import Backoff
@@ -38,12 +39,14 @@ class LogSubscription:
         log: core.ReplicaLog,
         local: ReplicaDatabase,
         visible: VisibleLogPositionTracker,
+        idle_timer: IdleTimer,
     ) -> None:
         self.replica_log_state = log
         self._actor = service
         self._name = database
         self._database = local
         self._visible_position = visible
+        self._idle_timer = idle_timer
         self._last_primary_message_at: float | None = None
         self._primary_skips_idle_heartbeats = False
         self._timed_checkpoints: asyncio.Task[None] | None = None
@@ -157,6 +160,7 @@ class LogSubscription:
         """
         if self._actor.is_fenced:
             return None
+        self._idle_timer.on_activity()
         if isinstance(error, StorageFull):
             self._actor.spawn(self._wait_for_disk_space(error))
             return None

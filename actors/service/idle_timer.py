@@ -16,6 +16,7 @@ class IdleTimer:
         queries_in_progress: The queries in progress with their arrival times, keyed by `id()`.
         is_busy_callbacks: Callbacks that return whether an import, export or cursor is open, which keeps the actor
             busy.
+        on_activity: Tells a host to sample this actor. Called for all work, and by the actor when its log advances.
     """
 
     def __init__(self, clock: Callable[[], float] = boottime) -> None:
@@ -24,6 +25,7 @@ class IdleTimer:
         self._operations_in_progress = 0
         self.queries_in_progress: dict[int, tuple[Query, float]] = {}
         self.is_busy_callbacks: list[Callable[[], bool]] = []
+        self.on_activity: Callable[[], None] = lambda: None
 
     @property
     def idle_seconds(self) -> float:
@@ -36,6 +38,7 @@ class IdleTimer:
 
     def reset(self) -> None:
         self._last_active_at = self._clock()
+        self.on_activity()
 
     @contextlib.contextmanager
     def mark_busy_during_query(self, query: Query) -> Generator[None]:
@@ -52,3 +55,4 @@ class IdleTimer:
         """Add `count` to the number of operations in progress, and reset the idle time. `count` may be negative."""
         self._operations_in_progress += count
         self._last_active_at = self._clock()
+        self.on_activity()

@@ -10,6 +10,7 @@ from tests.unit.virtual_loop import run
 
 from raylite.actors.host import guest, guests
 from raylite.actors.host.guests import HostedActorSupervisor
+from raylite.actors.service.idle_timer import IdleTimer
 from raylite.protocol import limits
 from raylite.protocol.errors import Unreachable
 from raylite.protocol.hosting import HostActorAssignments
@@ -24,6 +25,7 @@ class Service:
     has_opened = True
 
     def __init__(self, config, _settings, surroundings, hosting):
+        self.idle_timer = IdleTimer()
         self.name, self.environment, self.query_responder = (
             primary_actor_name(config.database),
             surroundings,
