@@ -24,6 +24,7 @@ from raylite.protocol import limits
 from raylite.protocol.errors import (
     ConstraintError,
     LimitExceeded,
+    NotAllowed,
     ParameterError,
     StatementError,
 )
@@ -167,6 +168,7 @@ class Stream:
         libSQL's Rust core, which the Python driver uses, sends COMMIT, `get_autocommit` and `close` together. After a
         failed COMMIT, its further statements would commit alone. So `close` fails with the same error, and the driver
         then keeps the stream. That would hide a script's transaction from the driver, so that one ends instead.
+        The same driver does not know that SAVEPOINT begins a transaction, and closes the stream after it.
         """
         match pipeline, request:
             case [RunBatch(Batch([_])), GetAutocommit(), Close()], Close() if self._commit_error:
@@ -175,6 +177,13 @@ class Stream:
                 self._commit_error
             ):
                 self._roll_back()
+            case [_, GetAutocommit(), Close()], RunBatch(Batch([step])) if (
+                self.is_autocommit and first_word((step.stmt.sql or "")[: limits.SQL_BYTES]) == "SAVEPOINT"
+            ):
+                raise NotAllowed(
+                    "SAVEPOINT outside a transaction with this driver",
+                    "The driver would commit the later statements one by one. Run BEGIN first.",
+                )
             case _, Close():  # a stream that expires leaves no settings
                 self._schema_pragmas.close()
 
