@@ -46,7 +46,7 @@ class Gateway:
         )
         self._listen_attempted = asyncio.Event()
         self._listen_error = ""
-        self._server = HttpServer(listen, settings)
+        self._server = HttpServer(listen.at_address(nodes.own_node_address()), settings)
         self._serve_task = asyncio.get_running_loop().create_task(self._listen_and_serve())
 
     async def up(self, listen: GatewayOptions) -> str:
@@ -92,7 +92,7 @@ class Gateway:
             staying = (one.id for one in await run_head_request(nodes.live_nodes) if not one.draining)
             others = {gateway_name(one, self.options.port) for one in staying}
             if not is_loopback(self.options.host) and others.isdisjoint(await gateways.list_gateway_names()):
-                await gateways.start_gateway(node, self.options, self.settings)
+                await gateways.start_gateway(node, self.options.for_successor(), self.settings)
                 log.write_log_event(
                     log.LogEvent("state", f"replaced by {gateway_name(node, self.options.port)}")
                 )

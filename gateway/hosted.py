@@ -48,6 +48,7 @@ async def hosted(
     root_token: str = "",
     is_stopping: Callable[[], bool] = lambda: False,
     allow_origins: Iterable[str] = (),
+    advertise_url: str = "",
 ) -> AsyncGenerator[ASGIApp]:
     """Run the HTTP API on this event loop for the duration of the block, and yield its ASGI application.
 
@@ -63,6 +64,7 @@ async def hosted(
         root_token: A token that has all rights, besides the stored ones.
         is_stopping: Ends event streams early once it returns true.
         allow_origins: The origins whose web pages may send requests.
+        advertise_url: The URL at which libSQL's drivers reach this process and no other, or "".
     """
     is_open = isinstance(authorizer, AllowAllAuthorizer)
     origins = checked_origins(allow_origins, local=is_open)
@@ -79,7 +81,7 @@ async def hosted(
             )
         app = application(databases, authorizer, databases, spool, is_stopping)
         await stack.enter_async_context(app.router.lifespan_context(app))
-        hrana = HranaRoutes(databases, authorizer)
+        hrana = HranaRoutes(databases, authorizer, advertise_url)
         stack.callback(hrana.close)
         app.add_fast_routes(hrana.routes())
         app.router.routes.extend(hrana.other_routes())

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import ipaddress
+import re
 import socket
 import sys
 from collections.abc import Callable
@@ -19,11 +20,12 @@ from raylite.gateway.hosted import hosted
 from raylite.gateway.http.origins import checked_origins
 from raylite.gateway.http.ports import AllowAllAuthorizer
 from raylite.protocol import limits
-from raylite.protocol.errors import NotAllowed
+from raylite.protocol.errors import NotAllowed, ParameterError
 from raylite.protocol.gateways import GatewayOptions
 from raylite.protocol.system import Settings
 from raylite.runtime.platform.paths import node_data_directory
 
+_ADVERTISED_URL: Final = re.compile(r"https?://([\w.-]+|\[[\w:.]+\])(:\d{1,5})?(/[\w.~:%/-]*)?", re.ASCII)
 _LISTEN_BACKLOG: Final = 2048
 _LISTENING_DESCRIPTORS: Final = 32
 """In each iteration, uvloop accepts one connection from each descriptor of the listening socket.
@@ -99,6 +101,7 @@ class HttpServer:
             root_token=self._root_token,
             is_stopping=lambda: self.state == "draining",
             allow_origins=options.allowed_origins,
+            advertise_url=options.advertised_url,
         ) as application:
             configuration = uvicorn.Config(
                 self._with_stop_notice(application),
@@ -122,8 +125,13 @@ class HttpServer:
 
 
 def check_options(options: GatewayOptions) -> None:
-    """Raise `Invalid` if an origin is malformed, or if strangers could connect without a token."""
+    """Raise `Invalid` if an origin or URL is malformed, or if strangers could connect without a token."""
     checked_origins(options.allowed_origins, local=options.allows_unauthenticated)
+    if options.advertised_url and not _ADVERTISED_URL.fullmatch(options.at_address("host").advertised_url):
+        raise ParameterError(
+            "the advertised URL is malformed",
+            "Use the form http://HOST:PORT or https://HOST/PATH, without /db/NAME.",
+        )
     if options.allows_unauthenticated and not is_loopback(options.host):
         raise NotAllowed(
             f"serving HTTP without tokens on the non-loopback address {options.host}",

@@ -9,6 +9,8 @@ import msgspec
 from raylite.protocol.system import Node, Settings
 
 GATEWAY_NAME_PREFIX: Final = "gateway:"
+ADDRESS_PLACEHOLDER: Final = "{address}"
+"""Stands for the address of the gateway's node in an advertised URL."""
 STOP_NOTICE_SECONDS: Final = 5.0
 """Time for which a gateway that is about to be replaced keeps serving, while load balancers turn away from it."""
 
@@ -23,6 +25,7 @@ class GatewayOptions(msgspec.Struct, frozen=True):
         allows_unauthenticated: Whether requests need no token.
         max_requests_per_second: The number of requests per second that one caller may make, or 0 for no limit.
         allowed_origins: The origins whose web pages may send requests.
+        advertised_url: The URL at which libSQL's drivers reach only this gateway, or "". See `ADDRESS_PLACEHOLDER`.
     """
 
     host: str
@@ -33,6 +36,7 @@ class GatewayOptions(msgspec.Struct, frozen=True):
     allows_unauthenticated: bool = False
     max_requests_per_second: float = 0.0
     allowed_origins: tuple[str, ...] = ()
+    advertised_url: str = ""
 
     @property
     def url(self) -> str:
@@ -44,6 +48,19 @@ class GatewayOptions(msgspec.Struct, frozen=True):
         """Return the URL for clients. It has the node's address if the gateway listens on all addresses."""
         wildcard = "::" if ":" in node.address else "0.0.0.0"
         return msgspec.structs.replace(self, host=node.address).url if self.host == wildcard else self.url
+
+    def at_address(self, address: str) -> GatewayOptions:
+        """Return these options with a node's address in the advertised URL."""
+        url = self.advertised_url.replace(ADDRESS_PLACEHOLDER, f"[{address}]" if ":" in address else address)
+        return msgspec.structs.replace(self, advertised_url=url)
+
+    def for_successor(self) -> GatewayOptions:
+        """Return the options for a replacement on another node, which a fixed advertised URL would not reach."""
+        return (
+            self
+            if ADDRESS_PLACEHOLDER in self.advertised_url
+            else msgspec.structs.replace(self, advertised_url="")
+        )
 
     def for_node(self, node: Node, settings: Settings) -> GatewayOptions:
         """Return these options with the node's region, unless they name a region."""

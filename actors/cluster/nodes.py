@@ -123,6 +123,11 @@ def node_from_ray_record(
     )
 
 
+def own_node_address() -> str:
+    """Return the IP address of this process's node."""
+    return str(ray.util.get_node_ip_address())
+
+
 def own_node_id() -> str:
     """Return the id of this process's node."""
     return str(ray.get_runtime_context().get_node_id())

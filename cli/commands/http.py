@@ -83,6 +83,13 @@ _PEM_FILE_PARAM_TYPE = click.Path(exists=True, dir_okay=False, resolve_path=True
     "more origins. `*` accepts every request that has a token.",
 )
 @click.option(
+    "--advertise-url",
+    default="",
+    metavar="URL",
+    help="The URL at which clients reach this gateway and no other. libSQL's drivers continue their transactions "
+    "there, so a load balancer need not be sticky. `{address}` stands for the address of the gateway's node.",
+)
+@click.option(
     "--local",
     is_flag=True,
     help="Run the databases in this process too, without a Ray cluster, until Ctrl-C. $RAYLITE_TOKEN, or "
@@ -117,6 +124,7 @@ def serve(
     rate: float,
     insecure: bool,
     origins: tuple[str, ...],
+    advertise_url: str,
     local: bool,
     databases: tuple[str, ...],
     every_node: bool,
@@ -136,11 +144,18 @@ def serve(
     """
     from raylite.actors.cluster.gateways import GatewayOptions
     from raylite.gateway import gateway
+    from raylite.protocol.gateways import ADDRESS_PLACEHOLDER
     from raylite.router.background import background
 
     if bool(certificate) != bool(private_key):
         raise click.UsageError("--tls-cert and --tls-key must be used together.")
-    listen = GatewayOptions(host, port, region, certificate or "", private_key or "", insecure, rate, origins)
+    if every_node and advertise_url and ADDRESS_PLACEHOLDER not in advertise_url:
+        raise click.UsageError("With --every-node, --advertise-url must contain {address}.")
+    if local and ADDRESS_PLACEHOLDER in advertise_url:
+        raise click.UsageError("With --local, --advertise-url cannot contain {address}.")
+    listen = GatewayOptions(
+        host, port, region, certificate or "", private_key or "", insecure, rate, origins, advertise_url
+    )
     if local:
         if stop or every_node:
             raise click.UsageError("--local cannot be used together with --stop or --every-node.")

@@ -202,15 +202,26 @@ def encode_lines(entries: Iterable[Json]) -> bytes:
     return lines
 
 
-async def stream_cursor(stream: Stream, steps: Sequence[m.Step], access: Access) -> AsyncGenerator[bytes]:
-    """Run a batch, and yield its entries. Further rows are fetched only when the caller has taken the earlier ones."""
+async def stream_cursor(
+    stream: Stream, steps: Sequence[m.Step], access: Access, tail: bytearray
+) -> AsyncGenerator[bytes]:
+    """Run a batch, and yield its entries. Further rows are fetched only when the caller has taken the earlier ones.
+
+    An error of the last step goes to `tail`, to be sent together with the end of the body. `@libsql/hrana-client`
+    rejects the step's promise at once, but its caller can handle that only after the end. Node reports a rejection as
+    unhandled if it has to wait for the network in between.
+    """
     try:
         async with aclosing(run_steps(stream, steps, access, uses_cursors=True)) as outcomes:
             async for index, outcome in outcomes:
                 if isinstance(outcome, Error):
-                    yield encode_lines(
+                    lines = encode_lines(
                         [{"type": "step_error", "step": index, "error": _encode_step_error(outcome, access)}]
                     )
+                    if index + 1 < len(steps):
+                        yield lines
+                    else:
+                        tail.extend(lines)
                     continue
                 try:
                     async with aclosing(_stream_results(stream, steps, outcome, access)) as entries:

@@ -11,6 +11,7 @@ from starlette.responses import Response
 from starlette.routing import BaseRoute, Route, WebSocketRoute
 from starlette.types import Receive, Scope, Send
 
+from raylite.gateway.hrana.affinity import Affinity
 from raylite.gateway.hrana.batons import OpenStream, StreamExpired, StreamTable
 from raylite.gateway.hrana.forwarding import Forwarder
 from raylite.gateway.hrana.responses import (
@@ -83,7 +84,8 @@ _CLOSED: Final[Json] = {"type": "ok", "response": {"type": "close"}}
 class HranaRoutes:
     """An ASGI application with the routes below `/db/NAME`. It belongs to one event loop."""
 
-    def __init__(self, databases: DatabaseFinder, authorizer: Authorizer) -> None:
+    def __init__(self, databases: DatabaseFinder, authorizer: Authorizer, advertised_url: str = "") -> None:
+        self._affinity = Affinity(advertised_url)
         self._databases = databases
         self._authorizer = authorizer
         self._streams = StreamTable()
@@ -171,6 +173,7 @@ class HranaRoutes:
         requests = [one for one in body.requests if not isinstance(one, ExtensionRequest)]
         if len(requests) < len(body.requests):
             raise RejectedRequest(400, "a `raylite_` request must be alone in its stream. Nothing was run.")
+        self._affinity.check_pipeline(access.request, requests)
         if body.baton is None and requests and isinstance(requests[-1], Close):
             results, stream = await self._run_and_close(access, target, requests)
             return _with_bookmark(JsonResponse({"baton": None, "base_url": None, "results": results}), stream)
@@ -178,14 +181,16 @@ class HranaRoutes:
         async with self._streams.use(entry):
             results = await cancel_on_disconnect(access.request, Pipeline(entry.stream, access).run(requests))
         baton = None if entry.stream.is_closed else entry.baton
+        base_url = self._affinity.base_url(access.request) if baton else None
         return _with_bookmark(
-            JsonResponse({"baton": baton, "base_url": None, "results": results}), entry.stream
+            JsonResponse({"baton": baton, "base_url": base_url, "results": results}), entry.stream
         )
 
     async def _run_alone(
         self, access: Access, target: TargetDatabase, request: Execute | RunBatch
     ) -> Response:
         """Run a request of Hrana 1, which has a stream to itself."""
+        self._affinity.check_pipeline(access.request, [request, Close()])
         (result, _), stream = await self._run_and_close(access, target, [request, Close()])
         # No status is 5xx, because a proxy might then repeat a write.
         response = (
@@ -197,12 +202,14 @@ class HranaRoutes:
         self, access: Access, target: TargetDatabase, body: _CursorBody, send: Send
     ) -> None:
         entry = self._open_stream(access, target, body.baton)
-        head = encode_lines([{"baton": entry.baton, "base_url": None}])
+        head = encode_lines([{"baton": entry.baton, "base_url": self._affinity.base_url(access.request)}])
+
+        tail = bytearray()
 
         async def send_entries() -> None:
             await send({"type": "http.response.start", "status": 200, "headers": _CURSOR_HEADERS.copy()})
             await send({"type": "http.response.body", "body": head, "more_body": True})
-            async with aclosing(stream_cursor(entry.stream, body.batch.steps, access)) as entries:
+            async with aclosing(stream_cursor(entry.stream, body.batch.steps, access, tail)) as entries:
                 async for lines in entries:
                     await send({"type": "http.response.body", "body": lines, "more_body": True})
 
@@ -210,7 +217,7 @@ class HranaRoutes:
             # A driver disconnects to skip rows, and then continues the stream.
             with suppress(RejectedRequest):
                 await cancel_on_disconnect(access.request, send_entries())
-        await send({"type": "http.response.body"})
+        await send({"type": "http.response.body", "body": bytes(tail)})
 
 
 def _owner(access: Access, target: TargetDatabase) -> Owner:

@@ -47,6 +47,7 @@ class Deployment:
             settings = _SETTINGS | {"NODE_IP": ADDRESS[name], "RAY_AUTH_TOKEN": token}
             settings |= {"NODE_LABELS": "raylite.io/storage=false"} if name == "app" else {}
             shipped = machines[name].localize((PRODUCTION / "raylite.env").read_text())
+            shipped = shipped.replace("db.example.com", "lan")
             added = "".join(f'{key}="{value}"\n' for key, value in settings.items())
             (machines[name].folder / "raylite.env").write_text(shipped + added)
 

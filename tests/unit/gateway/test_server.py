@@ -5,11 +5,13 @@ import sys
 from contextlib import ExitStack, asynccontextmanager
 from types import SimpleNamespace
 
+import pytest
 import uvloop
 from starlette.responses import Response
 
 from raylite.actors.cluster.gateways import GatewayOptions
 from raylite.gateway import server
+from raylite.protocol.errors import ParameterError
 
 
 def test_a_queue_of_connections_is_accepted_in_few_iterations(tmp_path, monkeypatch):
@@ -45,3 +47,20 @@ def test_a_queue_of_connections_is_accepted_in_few_iterations(tmp_path, monkeypa
         uvloop.run(case(bound))
         socket.create_server(address).close()  # every descriptor was closed
     assert served_in[99] - served_in[0] < 25
+
+
+@pytest.mark.parametrize(
+    "url", ["host:80", "ws://host", "http://", "http://a?b", "http://a@b", "http://{node}"]
+)
+def test_malformed_advertised_url_is_rejected(url):
+    with pytest.raises(ParameterError, match="advertised URL"):
+        server.check_options(GatewayOptions("0.0.0.0", 80, "", advertised_url=url))
+
+
+@pytest.mark.parametrize(
+    ("url", "expected"), [("http://{address}:80", "http://[::2]:80"), ("http://one", "")]
+)
+def test_successor_never_advertises_the_url_of_another_node(url, expected):
+    options = GatewayOptions("::", 80, "", advertised_url=url)
+    server.check_options(options)
+    assert options.for_successor().at_address("::2").advertised_url == expected

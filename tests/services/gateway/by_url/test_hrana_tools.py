@@ -5,12 +5,16 @@ import json
 import random
 import sqlite3
 from contextlib import closing
+from functools import partial
 
 import pytest
 from starlette.routing import Router
-from tests.services.gateway.by_url.test_hrana import Connection, ids, transaction, values
+from tests.services.gateway.by_url.test_hrana import Connection, execute, ids, transaction, values
+from tests.services.gateway.by_url.test_hrana_sqlite import ASK, CLOSE, OFF, ON, batch
+from tests.services.http_server import send, serving
 
 import raylite.dbapi
+from raylite.gateway import hosted
 from raylite.gateway.hrana.routes import HranaRoutes
 
 pytestmark = pytest.mark.xdist_group("hrana")
@@ -122,3 +126,33 @@ def test_websocket_client_is_told_to_use_http():
     hello = json.loads(sent[1]["text"])
     assert (sent[0]["subprotocol"], hello["type"]) == ("hrana2", "hello_error")
     assert "http://" in hello["error"]["message"]
+
+
+def test_savepoint_is_refused_if_the_driver_closes_its_stream_at_once(client):
+    refused, state, _ = client.send(batch("SAVEPOINT a"), ASK, CLOSE)
+    assert (refused["code"], state["is_autocommit"]) == ("NOT_ALLOWED", True)
+
+
+@pytest.mark.parametrize("statements", [["spam"], ["spam", "SELECT 1", "spam"]])
+def test_cursor_reports_each_error_in_order(client, statements):
+    with client.open("/v3/cursor", {"batch": batch(*statements)["batch"]}) as response:
+        entries = [*map(json.loads, response)]
+    assert [one["step"] for one in entries if "step" in one] == [*range(len(statements))]
+    assert entries[-1]["type"] == "step_error"
+
+
+def test_gateway_advertises_its_url_and_refuses_a_pragma_that_others_would_miss(tokens, direct, monkeypatch):
+    monkeypatch.setattr(hosted, "hosted", partial(hosted.hosted, advertise_url="https://one.example/"))
+    with serving(hosted.own_application()) as base:
+        path = f"/db/{direct.name}/extended-codes/"
+        client = Connection(base + path, tokens["write"])
+        for route, body in [("v2/pipeline", {"requests": []}), ("/v3/cursor", {"batch": {"steps": []}})]:
+            assert post(client, route, **body)[1]["base_url"] == f"https://one.example{path}"
+        for request in (execute(OFF), batch(OFF), {"type": "sequence", "sql": OFF}):
+            assert client.send(request, ASK, CLOSE) == (400, "REQUEST_REJECTED")
+        assert client.send(execute(ON), CLOSE)[1] == client.send(batch(OFF, INSERT, ON), CLOSE)[1] == CLOSE
+        for headers, status in [({}, 400), ({"host": "one.example"}, 200), ({"x-raylite-sticky": "1"}, 200)]:
+            with closing(
+                send(f"{client.url}v1/execute", client.token, execute(OFF), headers=headers)
+            ) as sent:
+                assert sent.getresponse().status == status
