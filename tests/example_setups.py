@@ -61,6 +61,7 @@ CANNOT_RUN = {
 
 HAVE_THEIR_OWN_TEST = {
     "README.md": "tests/cluster/test_examples.py::test_readme_examples",
+    "docs/guides/web-application.md": "tests/distribution/test_saas.py",
     "docs/operations/upgrades.md": "tests/cluster/test_upgrade.py",
     **{
         f"docs/reference/{page.name}": "tests/services/test_docstring_examples.py"
