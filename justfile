@@ -96,6 +96,10 @@ bench-http *args:
 abuse *args:
     uv run --locked --all-extras python -m benchmarks.abuse {{args}}
 
+# compare requests to gateways with 10 and with 50,000 tokens, and time revocations
+bench-tokens *args:
+    uv run --locked --all-extras python -m benchmarks.tokens {{args}}
+
 # measure the delay from a write to a live query and to a change feed, beside PostgreSQL's NOTIFY
 bench-watch *args:
     uv run --locked --all-extras python -m benchmarks.watch {{args}}
