@@ -108,3 +108,13 @@ def test_child_serves_another_tenant_after_its_transaction(gateway, tokens):
         raylite.connect(f"tenant-{number}", create=True).execute(f"CREATE TABLE t AS SELECT {number} AS id")
         database = raylite.connect(f"{gateway[0]}/db/tenant-{number}", token=tokens["read"])
         assert database.run_transaction(ids, read_only=True) == [number]
+
+
+def test_vector_search_reads_the_snapshot(database, direct):
+    direct.exec("CREATE TABLE note (e F32_BLOB(2)); CREATE INDEX near ON note (libsql_vector_idx(e))")
+    direct.execute("INSERT INTO note VALUES (vector32('[1, 0]'))")
+    nearest = "SELECT id FROM vector_top_k('near', '[0, 1]', 1)"
+    with database.transaction(read_only=True) as tx:
+        tx.execute("SELECT 1")
+        direct.execute("INSERT INTO note VALUES (vector32('[0, 1]'))")
+        assert (direct.execute(nearest).rows, tx.execute(nearest).rows) == ([(2,)], [(1,)])
