@@ -198,6 +198,10 @@ class Engine:
                     "total_changes", lambda: self._last_rowid_and_change_counts[2], 0
                 )
             self._extensions = self.query_tracer.extensions = tuple(create(self) for create in extensions)
+            # Every write asks these, so the other extensions cost it nothing.
+            self._write_observers = tuple(
+                one for one in self._extensions if type(one).before_write is not EngineExtension.before_write
+            )
             self._traced_cursor = self._create_traced_cursor()
             self.cursor_without_exec_trace = self.connection.cursor()
             self._configure_connection()
@@ -798,7 +802,7 @@ class Engine:
     def _prepare_extensions_for_write(self) -> bool:
         """Tell each extension that a write may follow, and return whether any of them needs hooks around it."""
         is_recorded = False
-        for extension in self._extensions:
+        for extension in self._write_observers:
             extension.before_write()
             is_recorded = is_recorded or extension.needs_write_hooks
         return is_recorded
@@ -1010,7 +1014,7 @@ class Engine:
         If an extension records writes, as the change feed does, the statements run in a transaction, between that
         extension's `before_write` and `after_write` hooks.
         """
-        for extension in self._extensions:
+        for extension in self._write_observers:
             if extension.needs_write_hooks and self._prepare_extensions_for_write():
                 break
         else:

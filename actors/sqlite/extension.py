@@ -23,7 +23,8 @@ class EngineExtension:
     Attributes:
         needs_write_hooks: Whether the extension may need `before_write` and `after_write` around each query. While that
             is so, no write runs in autocommit mode, and a failed statement leaves nothing, even with OR FAIL.
-            Otherwise a cached statement that runs by itself calls no hook.
+            Otherwise a cached statement that runs by itself calls no hook. An extension that sets this must override
+            `before_write`.
     """
 
     needs_write_hooks = False
