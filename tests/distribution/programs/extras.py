@@ -7,6 +7,7 @@ import secrets
 import subprocess
 import urllib.request
 from importlib.util import find_spec
+from urllib.parse import urljoin
 
 import pytest
 
@@ -84,8 +85,9 @@ def test_ui(db):
             line = server.stderr.readline()
             address = re.match(r"Open (\S+)", line)
             assert address, line
-            with browser.open(address[1], timeout=120) as page:
-                assert b"Databases" in page.read()
+            browser.open(address[1], timeout=120).close()
+            with browser.open(urljoin(address[1], f"/database/{db.name}?tab=tables"), timeout=120) as page:
+                assert b"List of tables" in page.read()  # only the page of an opened database has it
         finally:
             server.kill()
         assert "Traceback" not in server.stderr.read()
