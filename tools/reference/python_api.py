@@ -157,6 +157,8 @@ def _class(name: str, kind: type, async_twin: type | None = None) -> Iterator[st
     fields = getattr(kind, "__struct_fields__", ()) or getattr(kind, "_fields", ())
     if kind is raylite.Config:  # its fields have their own page
         fields = ()
+    inherited = getattr(kind.__base__, "__struct_fields__", ())  # the base class describes these
+    fields = tuple(one for one in fields if one not in inherited)
     if missing := [one for one in fields if one not in docstring.described and not one.startswith("_")]:
         raise Undocumented(f"{name} does not describe {', '.join(missing)}")
     yield docstring.markdown()

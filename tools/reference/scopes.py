@@ -26,6 +26,8 @@ _CALLS = {
     "at": _scope(Rules.READ_PAST),
     "export": f"{_scope(Rules.EXPORT_FILE)}, or {_scope(Rules.QUERY)} for one table in a format such as CSV",
     "import_file apply apply_async": _scope(Rules.IMPORT),
+    "create_token list_tokens revoke_token": "`admin`, wherever the tokens concerned are valid",
+    "apply_all apply_all_async": f"{_scope(Rules.IMPORT)} for all databases",
     "info span Database.usage": _scope(operations.DESCRIBE),
     "raylite.usage": _scope(operations.ListUsage.rule),
     "move set_durability": _scope(operations.SetLocation.rule),
