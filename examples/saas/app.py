@@ -101,7 +101,8 @@ def sign_up(login: Login) -> dict[str, str]:
     tenant = authenticate(login)  # only the owner of the name gets further
     url = f"{DATABASES}/{tenant}"
     migrations.apply(raylite.connect(url, create=True, limits=FREE_PLAN), MIGRATIONS)
-    return {"url": url, "token": raylite.create_token(tenant, "read", url, replace=True).token}
+    created = raylite.create_token(tenant, "read", url, replace=True)
+    return {"url": url, "token": created.token}
 
 
 @app.delete("/account", status_code=204)
