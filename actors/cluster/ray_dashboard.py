@@ -7,6 +7,7 @@ Even with statistics disabled, that task asks three cloud metadata services wher
 from __future__ import annotations
 
 import importlib
+import os
 import runpy
 import sys
 
@@ -20,6 +21,8 @@ async def _skip_usage_stats_task(_module: object) -> None:
 
 def main() -> None:
     """Disable the usage statistics task, then run Ray's dashboard script, whose path is the first argument."""
+    # By default, the dashboard reads the memory maps of its own ten processes every 5 s, for metrics about itself.
+    os.environ.setdefault("METRICS_RECORD_INTERVAL_S", "60")
     importlib.import_module(
         "ray.dashboard.modules.usage_stats.usage_stats_head"
     ).UsageStatsHead.run = _skip_usage_stats_task
