@@ -128,6 +128,10 @@ calls *args:
 awake *args:
     uv run --locked --all-extras python -m benchmarks.awake {{args}}
 
+# measure an idle system beside a bare Ray node, and 1,000 idle databases in hosts
+idle *args:
+    uv run --locked --all-extras python -m benchmarks.idle {{args}}
+
 # measure 1,000 databases in hosts beside PostgreSQL, e.g. `just tenants --total 50000`
 tenants *args:
     uv run --locked --all-extras python -m benchmarks.tenants {{args}}

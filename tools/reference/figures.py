@@ -246,6 +246,30 @@ def _tenants(results: Results) -> str:
     )
 
 
+def _idle(results: Results) -> str:
+    run = results["idle"]
+    labels = {
+        "ray": "Ray alone, with the same options",
+        "empty_actors": "Ray with 11 empty actors",
+        "one": "raylite with one dedicated database",
+        "recent": f"With {run['databases']:,} hosted databases, 15 s after the last write",
+        "settled": "The same, 90 s after the last write",
+    }
+    return table(
+        ("Idle system", "Processes", "Private memory", "Millicores", "Millicores per hosted database"),
+        (
+            (
+                labels[stage],
+                str(one["processes"]),
+                f"{one['mb']:,.0f} MB",
+                f"{one['millicores']:.0f}",
+                f"{one['millicores_each']:.3f}" if "millicores_each" in one else "",
+            )
+            for stage, one in run["stages"].items()
+        ),
+    )
+
+
 def _loading(results: Results) -> str:
     run = results["loading"]
     ways = {
@@ -433,6 +457,7 @@ _TABLES: dict[str, Callable[[Results], str]] = {
     "failover": _failover,
     "footprint": _footprint,
     "tenants": _tenants,
+    "idle": _idle,
     "watch": _watch,
     "fork": _fork,
     "size": _size,
