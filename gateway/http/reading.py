@@ -56,7 +56,7 @@ class _IndexedHeaders(Headers):
         super().__init__(raw=raw)
         self._first_values = dict(reversed(raw))
 
-    def get(self, key: str, default: Any = None) -> Any:  # type: ignore[override]
+    def get(self, key: str, default: Any = None) -> Any:
         value = self._first_values.get(key.lower().encode("latin-1"))
         return default if value is None else value.decode("latin-1")
 
