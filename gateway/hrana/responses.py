@@ -59,7 +59,7 @@ def encode_error(error: Error, bookmark: str = "") -> Json:
 
 def _encode_step_error(error: Error, access: Access) -> Json:
     encoded = encode_error(error)
-    if EXTENDED_CODES in access.request.path_params["option"]:
+    if access.request.path_params.get("option") == EXTENDED_CODES:
         encoded["code"] = encoded.get("extended_code", encoded["code"])
     return encoded
 

@@ -75,8 +75,13 @@ _CURSOR_DECODER: Final = json_decoder(_CursorBody)
 _EXECUTE_DECODER: Final = json_decoder(Execute)
 _BATCH_DECODER: Final = json_decoder(RunBatch)
 _POST_PATHS: Final = ("v3/pipeline", "v2/pipeline", "v3/cursor", "v1/execute", "v1/batch")
-_PREFIX: Final = "/db/{database}/{option:path}"
-"""Some drivers need a slash at the end of the URL, and others add a second one to it. `option` takes that one too."""
+_PREFIXES: Final = (
+    "/db/{database}/",
+    "/db/{database}//",
+    "/db/{database}/{option}/",
+    "/db/{database}/{option}//",
+)
+"""Some drivers need a slash at the end of the URL, and others add a second one to it."""
 _CURSOR_HEADERS: Final = [(b"content-type", b"application/x-ndjson"), (b"x-accel-buffering", b"no")]
 _CLOSED: Final[Json] = {"type": "ok", "response": {"type": "close"}}
 
@@ -93,12 +98,12 @@ class HranaRoutes:
 
     def routes(self) -> list[Route]:
         """Return the routes that run SQL, the busiest first."""
-        return [Route(_PREFIX + path, self, methods=["POST"]) for path in _POST_PATHS]
+        return [Route(prefix + path, self, methods=["POST"]) for prefix in _PREFIXES for path in _POST_PATHS]
 
     def other_routes(self) -> list[BaseRoute]:
         """Return the routes that need no token."""
         return [
-            *(Route(_PREFIX + version, _confirm_version) for version in ("v2", "v3")),
+            *(Route(prefix + version, _confirm_version) for prefix in _PREFIXES for version in ("v2", "v3")),
             *(Route(f"/db/{path}", ask_for_slash, methods=["POST"]) for path in _POST_PATHS),
             *(Route(path, ask_for_http) for path in ("/db/{database}", "/db/{database}/")),
             WebSocketRoute("/{path:path}", refuse_websocket),
@@ -133,7 +138,7 @@ class HranaRoutes:
         await response(scope, receive, send)
 
     async def _authorize(self, request: Request) -> tuple[Access, TargetDatabase]:
-        if request.path_params["option"] not in ("", "/", f"{EXTENDED_CODES}/", f"{EXTENDED_CODES}//"):
+        if request.path_params.get("option", EXTENDED_CODES) != EXTENDED_CODES:
             raise RejectedRequest(404, f"the URL must end with /db/NAME/ or /db/NAME/{EXTENDED_CODES}/")
         access = Access(
             request, self._authorizer, normalize_database_name_or_id(request.path_params["database"])

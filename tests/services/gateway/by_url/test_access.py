@@ -28,20 +28,24 @@ REST = f"{ACCOUNT}/database"
 TOKEN_ROUTES = ("GET {}/tokens", "POST {}/tokens", "DELETE {}/tokens/*")
 CLOSE = {"type": "close"}
 PUBLIC, SIGNED, ANY_TOKEN = "public", "signed", "any token"
-HRANA = ("v2/pipeline", "v3/pipeline", "v3/cursor")
+HRANA = ("v2/pipeline", "v3/pipeline", "v3/cursor", "v1/execute", "v1/batch")
+PREFIXES = ("/db/*/", "/db/*//", "/db/*/*/", "/db/*/*//")
+PROBES = (
+    "/openapi.json",
+    "/db/*",
+    "/db/*/",
+    *(one + version for one in PREFIXES for version in ("v2", "v3")),
+)
 ROUTES_BY_RULE = {
     PUBLIC: [
-        *(
-            f"GET {path}"
-            for path in ("/health", "/ready", "/system", "/openapi.json", "/db/*/v2", "/db/*/v3")
-        ),
-        *(f"HEAD {path}" for path in ("/openapi.json", "/db/*/v2", "/db/*/v3")),
+        *(f"GET {path}" for path in ("/health", "/ready", "/system", *PROBES)),
+        *(f"HEAD {path}" for path in PROBES),
         *(f"POST /db/{path}" for path in HRANA),  # these only explain a wrong URL
     ],
     SIGNED: ["GET /client/v4/d1-exports/*", "PUT /client/v4/d1-uploads/*"],
     ANY_TOKEN: ["POST /client/v4/graphql", f"GET {ACCOUNT}/access"],
     "read": [
-        *(f"POST /db/*{slash}{path}" for path in HRANA for slash in ("/", "//")),
+        *(f"POST {prefix}{path}" for path in HRANA for prefix in PREFIXES),
         *(f"POST {path}" for path in ("/d1/*/*", "/d1/*", "/query", "/execute", "/dump")),
         *(f"POST {REST}/*/{path}" for path in ("query", "raw", "watch", "export")),
         *(f"GET {REST}/*/{path}" for path in ("watch", "changes", "status", "usage")),
@@ -119,6 +123,7 @@ def test_every_route_with_every_token_and_name(gateway):
 
     def request(route, token, name):
         method, path = route.split()
+        path = path.replace("/db/*/*", "/db/*/extended-codes")
         path = path.replace("/accounts/*", "/accounts/a").replace("*", name, 1).replace("*", "query")
         headers = {"x-d1-database-id": name, "mf-url": "http://d1/query"}
         return call(base + path, token.text, {}, method=method, headers=headers)[0]
