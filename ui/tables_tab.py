@@ -349,7 +349,7 @@ class TablesTab:
     ) -> DeletionEffect | None:
         """Ask until the deletion has the effect that the user has accepted. Return None on cancel or error."""
         question = f"Delete {count_with_noun(len(rows), 'row')} from {table.name}?"
-        accepted = None
+        accepted: DeletionEffect | None = None
         while True:
             effect = await run_or_show_error(partial(delete_rows, self._database, table, rows, accepted))
             if effect is None or effect == accepted:
