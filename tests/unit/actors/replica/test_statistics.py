@@ -14,10 +14,10 @@ from raylite.actors.service.responses import QueryResponder
 from raylite.protocol import limits
 from raylite.protocol.bookmark import empty_log_bookmark
 from raylite.protocol.errors import Unreachable
-from raylite.protocol.features.usage import ReportId
+from raylite.protocol.features.usage import ReportId, StatementSample
 from raylite.protocol.query import Rows, Statement, StatementMeta
 from raylite.protocol.read_counts import MAX_STATEMENTS_PER_REPORT
-from raylite.protocol.status import ActorStatus, StatementTotals, with_zero_lag_if_caught_up
+from raylite.protocol.status import ActorStatus, with_zero_lag_if_caught_up
 from raylite.router.transport import read_reports
 
 
@@ -41,8 +41,8 @@ def test_reported_reads_reach_totals_histogram_and_insights():
     (sample,) = outbox.reports(ReportId())[0].samples
     assert (sample.requests, sample.read_queries, sample.rows_read, sample.response_bytes) == (2, 3, 9, 15)
     assert [*sample.statements.values()] == [
-        StatementTotals(2, 0.375, 0.25, 6, 0, 4),
-        StatementTotals(1, 0.5, 0.5, 3, 0, 2),
+        StatementSample(2, 0.375, 0.25, 6, 0, 4, {-12: 1, -8: 1}),
+        StatementSample(1, 0.5, 0.5, 3, 0, 2, {-4: 1}),
     ]
     buckets = [value for name, value, _ in responder.metrics() if name.endswith("_bucket")]
     assert (buckets[:3], buckets[-1]) == ([1, 1, 2], 2)
