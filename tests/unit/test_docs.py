@@ -3,6 +3,7 @@
 CI also checks that the generated pages are up to date, and builds the site with strict link validation.
 """
 
+import ast
 import re
 import tomllib
 from pathlib import Path
@@ -115,7 +116,7 @@ def test_every_page_is_in_the_site_navigation_and_the_index():
 def test_python_fragments_compile(page):
     for example in examples(page):
         if example.language == "py":
-            compile(example.code, page.name, "exec")
+            compile(example.code, page.name, "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
 
 
 def test_every_environment_variable_is_listed():
