@@ -156,3 +156,13 @@ def test_fork_time_travel_and_restore(db):
     assert top(db.at(session.bookmark)) == BY_ANGLE
     db.restore(session.bookmark)
     assert top(db) == BY_ANGLE
+
+
+def test_index_and_altered_column_survive_an_undelete(db):
+    db.exec(
+        "ALTER TABLE note ADD COLUMN tag TEXT; ALTER TABLE note ALTER COLUMN tag TO tag TEXT DEFAULT 'new'"
+    )
+    raylite.delete_database(db.name)
+    again = raylite.connect(raylite.undelete_database(db.name).name)
+    assert again.execute("INSERT INTO note (e) VALUES (vector('[-1,0]')) RETURNING tag").rows == [("new",)]
+    assert top(again) == [*BY_ANGLE, 5]
