@@ -37,6 +37,7 @@ FRAMES_PER_BLOCK: Final = 4096
 
 _BYTES_PER_HEADER_COPY: Final = 48
 _HASH_SLOTS_OFFSET: Final = BLOCK_BYTES - 2 * HASH_SLOTS_PER_BLOCK
+_SHORT_PROBE_SLOTS = 8
 _BLOCKS_PER_MMAP: Final = 2
 """The number of blocks per memory map. Every machine allows a map to start at a multiple of 64 KiB."""
 _WAL_INDEX_FORMAT_VERSION: Final = 3_007_000
@@ -176,12 +177,9 @@ class WalIndex:
                 block.mapped_memory_view, 0, bytes(len(block.mapped_memory_view))
             )
         slots = block.hash_slots
-        slot = (page * 383) & (HASH_SLOTS_PER_BLOCK - 1)
-        for _ in range(index_in_block):
-            if not slots[slot]:
-                break
-            slot = (slot + 1) & (HASH_SLOTS_PER_BLOCK - 1)
-        else:
+        first = (page * 383) & (HASH_SLOTS_PER_BLOCK - 1)
+        slot = _next_free_slot(slots, first)
+        if slots[slot] or (slot - first) % HASH_SLOTS_PER_BLOCK >= index_in_block:
             raise Corrupt("a SQLite WAL-index", f"frame {frame}", "hash table has more entries than frames")
         self._file_operations.store_shm_integer_atomically(block.page_numbers, index_in_block - 1, page)
         self._file_operations.store_shm_integer_atomically(slots, slot, index_in_block)
@@ -234,6 +232,16 @@ class WalIndex:
         for number in range(_BLOCKS_PER_MMAP):
             part = memory[number * BLOCK_BYTES : (number + 1) * BLOCK_BYTES]
             self._blocks.append(WalIndexBlock.from_memory(len(self._blocks), part))
+
+
+def _next_free_slot(slots: memoryview, first: int) -> int:
+    """Probe the hash table as SQLite does. A busy page has a slot for each of its frames, so a probe can be long."""
+    for slot in range(first, min(first + _SHORT_PROBE_SLOTS, HASH_SLOTS_PER_BLOCK)):
+        if not slots[slot]:
+            return slot
+    table = np.frombuffer(slots, np.uint16)
+    slot = first + int(table[first:].argmin())
+    return int(table.argmin()) if slots[slot] else slot
 
 
 def _block_number_of_frame(frame: int) -> int:

@@ -20,6 +20,7 @@ from raylite.actors.storage.wal_index import (
     HEADER_BYTES,
     WalIndex,
     WalIndexHeader,
+    _next_free_slot,
 )
 from raylite.protocol.errors import Corrupt
 
@@ -161,3 +162,13 @@ def test_the_second_copy_is_stored_before_the_first_with_a_barrier_between(tmp_p
     index.publish_header(HEADER)
     assert recorder.seen == ["copy at 48", "barrier", "copy at 0"]
     index.close()
+
+
+@pytest.mark.parametrize("starts", [(0,), (8191,), (8000, 8188, 3), (383, 766, 1149)])
+def test_long_probe_finds_the_slot_that_a_linear_search_finds(starts):
+    slots = memoryview(bytearray(2 * 8192)).cast("H")
+    for frame in range(1, 1300):
+        first = starts[frame % len(starts)]
+        expected = next(at % 8192 for at in range(first, first + 8192) if not slots[at % 8192])
+        assert _next_free_slot(slots, first) == expected
+        slots[expected] = frame
