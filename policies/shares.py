@@ -31,17 +31,13 @@ class Pool:
         self.unit = unit
         self.used = 0
         self._used_by_client: dict[str, int] = {}
-        self._holds_by_client: dict[str, dict[Hold, None]] = {}  # least recently used first
+        self._evictable_by_client: dict[str, dict[Hold, None]] = {}  # least recently used first
 
     def take(self, client: str, amount: int = 1) -> Hold:
         """Return a new hold. Raise the errors of `Hold.grow`."""
         hold = Hold(self, client)
         hold.grow(amount)
         return hold
-
-    def _fits(self, client: str, amount: int) -> bool:
-        free = self.capacity - self.used - amount
-        return free >= 0 and self._used_by_client.get(client, 0) + amount <= free + 1
 
     def _evict_one(self, client: str, amount: int) -> bool:
         """Evict a hold of the client that has the most, and a spare one if possible. Return False if there is none."""
@@ -51,43 +47,57 @@ class Pool:
             if victim != client and used[victim] <= own:
                 continue
             for force in (False, True) if used[victim] > own + amount else (False,):
-                for hold in [*self._holds_by_client[victim]]:
+                for hold in [*self._evictable_by_client.get(victim, ())]:
                     if hold.evict is not None and hold.evict(force):
                         hold.release()
                         return True
         return False
 
-    def _add(self, hold: Hold, amount: int) -> None:
-        client = hold.client
-        hold.amount += amount
-        self.used += amount
-        holds = self._holds_by_client.setdefault(client, {})
+    def _make_room(self, hold: Hold, amount: int) -> None:
+        """Evict one hold for another that does not fit, or raise the errors of `Hold.grow`."""
+        largest = (self.capacity + 1) // 2
+        if hold.amount + amount > largest > 0:
+            raise LimitExceeded(f"the request's use of {self.what}", hold.amount + amount, largest, self.unit)
+        if not self._evict_one(hold.client, amount):
+            own = self._used_by_client.get(hold.client, 0)
+            raise Overloaded(
+                f"this client has used up its share of {self.what} ({own:,} of {self.capacity:,} {self.unit})",
+                self.capacity,
+            )
+
+    def _update_evictable(self, hold: Hold) -> None:
+        holds = self._evictable_by_client.setdefault(hold.client, {})
         holds.pop(hold, None)
-        if hold.amount:
+        if hold.amount and hold.evict is not None:
             holds[hold] = None
-        if holds:
-            self._used_by_client[client] = self._used_by_client.get(client, 0) + amount
-        else:
-            del self._holds_by_client[client]
-            self._used_by_client.pop(client, None)
+        elif not holds:
+            del self._evictable_by_client[hold.client]
 
 
 class Hold:
-    """An amount of a pool that one client uses for one purpose. As a context manager, it is released at the end.
+    """An amount of a pool that one client uses for one purpose. As a context manager, it is released at the end."""
 
-    Attributes:
-        evict: Gives up what is held and returns True, or returns False to keep it. Without its argument `force`, it
-            gives up only what the client can spare. `force` means that the client is over its share, and that a client
-            with less needs the room.
-    """
-
-    __slots__ = ("_pool", "amount", "client", "evict")
+    __slots__ = ("_evict", "_pool", "amount", "client")
 
     def __init__(self, pool: Pool, client: str) -> None:
         self._pool = pool
         self.client = client
         self.amount = 0
-        self.evict: Callable[[bool], bool] | None = None
+        self._evict: Callable[[bool], bool] | None = None
+
+    @property
+    def evict(self) -> Callable[[bool], bool] | None:
+        """A function that gives up what is held and returns True, or returns False to keep it.
+
+        Without its argument `force`, it gives up only what the client can spare. `force` means that the client is over
+        its share, and that a client with less needs the room.
+        """
+        return self._evict
+
+    @evict.setter
+    def evict(self, evict: Callable[[bool], bool] | None) -> None:
+        self._evict = evict
+        self._pool._update_evictable(self)
 
     def __enter__(self) -> Self:
         return self
@@ -103,29 +113,29 @@ class Hold:
             Overloaded: The client would exceed its share.
         """
         pool = self._pool
-        if not pool._fits(self.client, amount):
-            largest = (pool.capacity + 1) // 2
-            if self.amount + amount > largest > 0:
-                raise LimitExceeded(
-                    f"the request's use of {pool.what}", self.amount + amount, largest, pool.unit
-                )
-            while not pool._fits(self.client, amount):
-                if not pool._evict_one(self.client, amount):
-                    own = pool._used_by_client.get(self.client, 0)
-                    raise Overloaded(
-                        f"this client has used up its share of {pool.what} ({own:,} of {pool.capacity:,} {pool.unit})",
-                        pool.capacity,
-                    )
-        pool._add(self, amount)
+        while True:
+            free = pool.capacity - pool.used - amount
+            if free >= 0 and pool._used_by_client.get(self.client, 0) + amount <= free + 1:
+                break
+            pool._make_room(self, amount)
+        self.add(amount)
 
     def add(self, amount: int) -> None:
         """Count an amount that cannot be refused, or return a negative one. The hold becomes the most recently used."""
-        self._pool._add(self, max(amount, -self.amount))
+        pool = self._pool
+        if amount < 0:
+            amount = max(amount, -self.amount)
+        self.amount += amount
+        pool.used += amount
+        if own := pool._used_by_client.pop(self.client, 0) + amount:
+            pool._used_by_client[self.client] = own
+        if self._evict is not None:
+            pool._update_evictable(self)
 
     def release(self) -> None:
         """Return the whole amount. Safe to repeat."""
         if self.amount:
-            self._pool._add(self, -self.amount)
+            self.add(-self.amount)
 
 
 class Meter:

@@ -77,7 +77,7 @@ def test_counts_stay_exact_under_random_use():
         assert pool.used == sum(one.amount for one in holds) <= pool.capacity
     for one in holds:
         one.release()
-    assert (pool.used, pool._used_by_client, pool._holds_by_client) == (0, {}, {})
+    assert (pool.used, pool._used_by_client, pool._evictable_by_client) == (0, {}, {})
 
 
 def test_a_meter_allows_a_burst_and_then_its_rate():
