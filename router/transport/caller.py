@@ -112,10 +112,14 @@ class ClientTransport:
 
     def send_if_connected(self, actor: str, query: Query) -> asyncio.Future[Answer | Failure] | None:
         """Send a query on an open connection. Return a future for the response, or None if none is open."""
-        connection = self._connection_pool.get_if_open(actor)
-        return (
-            cast("asyncio.Future[Answer | Failure]", connection.start_request(query)) if connection else None
-        )
+        if (connection := self._connection_pool.get_if_open(actor)) is None:
+            return None
+        response = connection.start_request(query)
+        if (
+            query.expect_read or query.transaction
+        ):  # other writes share a group commit if they arrive together
+            connection.flush_to_keep_peer_busy()
+        return cast("asyncio.Future[Answer | Failure]", response)
 
     async def connection(self, actor: str) -> Connection:
         """Return the connection to an actor, and dial it if necessary."""

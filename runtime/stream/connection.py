@@ -58,6 +58,7 @@ ReplyCallback = Callable[[WireMessage | Error | None], None]
 """A callback that receives a request's reply, its error, or None for an empty reply."""
 UnexpectedErrorCallback = Callable[[BaseException], None]
 BytesLike = bytes | bytearray | memoryview
+_REQUESTS_PER_EARLY_FLUSH = 8
 _TIMER_RESOLUTION_SECONDS = 0.001
 """The resolution of uvloop's timers. A delayed write may be sent this much early, together with earlier ones."""
 
@@ -337,6 +338,14 @@ class Connection(asyncio.Protocol):
         waiting: asyncio.Future[WireMessage | None] = self._loop.create_future()
         self.send_with_callback(message, waiting)
         return waiting
+
+    def flush_to_keep_peer_busy(self) -> None:
+        """Write the queued requests now if the peer has no others, and after every few more.
+
+        A burst that is written only at its end makes the two processes take turns, instead of working in parallel.
+        """
+        if len(self._waiters) % _REQUESTS_PER_EARLY_FLUSH == 1:
+            self._write_batcher.flush()
 
     async def call(
         self, message: WireMessage, seconds: float = limits.ACTOR_CALL_TIMEOUT_SECONDS

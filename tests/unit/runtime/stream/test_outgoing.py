@@ -212,3 +212,17 @@ def test_a_request_that_is_still_on_its_delayed_way_has_not_left(run: Run) -> No
         await server.stop()
 
     run(body)
+
+
+def test_burst_of_reads_reaches_the_peer_before_its_end(run):
+    async def body():
+        transport, batcher = Written(), WriteBatcher(asyncio.get_running_loop())
+        connection = Connection(transport, None, None, None, None, write_batcher=batcher)
+        for number in range(1, 21):
+            connection.start_request(append(number))
+            connection.flush_to_keep_peer_busy()
+        assert (len(transport.writes), transport.numbers()[-1]) == (3, 17)
+        await turn()
+        assert transport.numbers() == [*range(1, 21)]
+
+    run(body())
