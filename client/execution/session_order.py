@@ -163,9 +163,11 @@ class SessionExecutor:
 
     async def _wait_for_reply(self, request: QueryRequest) -> QueryReply:
         """Return a request's reply. The reply releases the session lock, even if this wait is cancelled."""
-        request.reply.add_done_callback(partial(self._on_reply, request))
+        recorded: asyncio.Future[None] = request.reply.get_loop().create_future()
+        request.reply.add_done_callback(partial(self._on_reply, request, recorded))
         try:
-            return await asyncio.shield(request.reply)
+            await recorded
+            return request.reply.result()
         except asyncio.CancelledError:
             if request.query.key and not request.reply.done():
                 self.record_in_doubt_write(request.query)
@@ -235,8 +237,12 @@ class SessionExecutor:
         else:  # a script has no key, so its outcome cannot be resolved
             self.require_bookmark(FIRST_PRIMARY)
 
-    def _on_reply(self, request: QueryRequest, reply: asyncio.Future[QueryReply]) -> None:
+    def _on_reply(
+        self, request: QueryRequest, recorded: asyncio.Future[None], reply: asyncio.Future[QueryReply]
+    ) -> None:
         """Update the session's bookmark and in-doubt writes from a query's reply, and release the session lock."""
+        if not recorded.done():
+            recorded.set_result(None)
         if not reply.cancelled():
             failed = reply.exception()
             if failed is None:
