@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import io
 import os
 from collections.abc import Awaitable, Callable
 from typing import Final, Self, TypeVar
@@ -26,8 +25,6 @@ from raylite.runtime.platform.retry import retry
 ResultT = TypeVar("ResultT")
 
 _REST_PATH: Final = "/client/v4/accounts/raylite/d1"
-_LARGE_BODY_BYTES: Final = 1 << 19
-"""The size above which aiohttp gets a body as a file, which it sends in parts."""
 _LOOPBACK_HOSTS: Final = ("localhost", "127.0.0.1", "::1")
 
 
@@ -65,7 +62,7 @@ class GatewayClient:
             raise ParameterError("the token must be a str of printable ASCII characters")
         self.url = url
         parts = urlsplit(url)
-        self._headers = {"authorization": f"Bearer {token.strip()}"} if token.strip() else {}
+        self._token = token.strip()
         is_direct = parts.hostname in _LOOPBACK_HOSTS or proxy_bypass(parts.netloc)
         self._proxy = None if is_direct else getproxies().get(parts.scheme)
 
@@ -105,23 +102,15 @@ class GatewayClient:
         data = b"" if body is None else msgspec.json.encode(body)
         if len(data) > limits.HRANA_BODY_BYTES:
             raise LimitExceeded("the request", len(data), limits.HRANA_BODY_BYTES, "bytes of JSON")
-        session = (await HttpConnections.of_running_loop()).session
+        connections = await HttpConnections.of_running_loop()
         failure: Error
         try:
-            async with (
-                asyncio.timeout(seconds),
-                session.request(
-                    method,
-                    self.url + path,
-                    data=io.BytesIO(data) if len(data) > _LARGE_BODY_BYTES else data,
-                    headers=self._headers,
-                    proxy=self._proxy,
-                    allow_redirects=False,
-                ) as response,
-            ):
-                content = await response.read()
-            if response.status != 200:
-                raise self._error_from_status(response.status, content)
+            async with asyncio.timeout(seconds):
+                status, content = await connections.request(
+                    method, self.url + path, self._token, data, self._proxy
+                )
+            if status != 200:
+                raise self._error_from_status(status, content)
             return _DECODER.decode(content)
         except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError, aiohttp.InvalidURL) as error:
             failure = Unreachable(self.url, str(error), "Check the URL, and that its gateway is running.")

@@ -1,0 +1,98 @@
+"""raylite's client against the ways in which a proxy can frame, or break, a response."""
+
+import asyncio
+import gzip
+from contextlib import asynccontextmanager, closing, suppress
+
+import pytest
+
+from raylite.protocol.errors import NoReply
+from raylite.router.remote.gateway import GatewayClient
+
+BODY = b'{"result": "fine"}'
+OK = b"HTTP/1.1 200 OK\r\n"
+
+
+def sized(body, headers=b""):
+    return OK + headers + b"Content-Length: %d\r\n\r\n%b" % (len(body), body)
+
+
+@asynccontextmanager
+async def server(*responses):
+    """Yield a URL, and the connection and head of each request. A response's parts are bytes, pauses or a close."""
+    left, requests = [*responses], []
+
+    async def serve(reader, writer):
+        with closing(writer), suppress(EOFError, ConnectionError, asyncio.CancelledError):
+            while True:
+                requests.append((writer, await reader.readuntil(b"\r\n\r\n{}")))
+                for part in left.pop(0):
+                    if part is None:
+                        return
+                    await asyncio.sleep(part) if isinstance(part, float) else writer.write(part)
+
+    with closing(await asyncio.start_server(serve, "127.0.0.1", 0)) as listening:
+        yield f"http://127.0.0.1:{listening.sockets[0].getsockname()[1]}", requests
+
+
+def post(url, token="t", seconds=30):
+    return GatewayClient(url, token).rest("POST", "/x", str, seconds, {})
+
+
+@pytest.mark.parametrize(
+    ("parts", "connections"),
+    [
+        ([sized(BODY)], 1),
+        ([sized(BODY)[:9], 0.01, sized(BODY)[9:-3], 0.01, BODY[-3:]], 1),
+        ([OK, b"Transfer-Encoding: chunked\r\n\r\n%x\r\n%b\r\n" % (len(BODY), BODY), 0.01, b"0\r\n\r\n"], 1),
+        ([sized(gzip.compress(b" " * 3_000_000 + BODY), b"Content-Encoding: gzip\r\n")], 1),
+        ([b"HTTP/1.1 103 Early Hints\r\n\r\n", 0.01, sized(BODY)], 1),
+        ([sized(BODY, b"Connection: close\r\n")], 2),
+        ([b"HTTP/1.0 200 OK\r\n\r\n", BODY, None], 2),
+    ],
+)
+def test_valid_response_is_read_whole(parts, connections):
+    async def case():
+        async with server(parts, parts) as (url, requests):
+            assert [await post(url), await post(url)] == ["fine", "fine"]
+        assert len(dict(requests)) == connections
+
+    asyncio.run(case())
+
+
+@pytest.mark.parametrize(
+    "parts", [[None], [b"SSH-2.0\r\n\r\n"], [sized(BODY)[:-1], None], [0.6, sized(b'{"result": "late"}')]]
+)
+def test_broken_or_late_response_does_not_reach_the_next_request(parts):
+    async def case():
+        async with server(parts, [sized(BODY)]) as (url, requests):
+            with pytest.raises(NoReply):
+                await post(url, seconds=0.5)
+            assert await post(url) == "fine"
+        assert len(dict(requests)) == 2
+
+    asyncio.run(case())
+
+
+def test_each_request_has_its_own_token_and_a_quoted_path():
+    async def case():
+        async with server(*[[sized(BODY)]] * 3) as (url, requests):
+            for token in ("a", "b", ""):
+                await post(f"{url}/ü ber", token)
+        return [head for _, head in requests]
+
+    first, second, third = asyncio.run(case())
+    assert first.startswith(b"POST /%C3%BC%20ber/client/")
+    assert first.replace(b"Bearer a", b"Bearer b") == second != first
+    assert b"Bearer" not in third
+
+
+def test_proxy_gets_the_whole_url(monkeypatch):
+    async def case():
+        async with server([sized(BODY)]) as (url, requests):
+            monkeypatch.setenv("http_proxy", url)
+            monkeypatch.setenv("no_proxy", "")
+            assert await post("http://127.0.0.2:1") == "fine"
+        assert requests[0][1].startswith(b"POST http://127.0.0.2:1/client/")
+
+    asyncio.run(case())
