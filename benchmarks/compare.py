@@ -18,7 +18,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from functools import partial
 from itertools import count, cycle
@@ -32,6 +32,7 @@ import raylite
 
 PASSES = 10
 CALLERS = 32
+FEW_CALLERS = 8
 TRANSFERS_PER_CALLER = 3
 POOL_OF_HOSTED_DATABASES = 40
 KILLS = 3
@@ -109,6 +110,13 @@ def transfer(database: raylite.Database) -> None:
         transaction.execute(ADD, [1, 2])
 
 
+async def transfer_in(transaction: raylite.AsyncTransaction) -> None:
+    """Run the statements of `transfer`."""
+    await transaction.execute(BALANCE, [1])
+    await transaction.execute(ADD, [-1, 1])
+    await transaction.execute(ADD, [1, 2])
+
+
 async def transfer_concurrently(database: raylite.AsyncDatabase) -> None:
     """Run the transfers of many callers. The transactions are speculative, if this raylite has that option."""
     options = dict.fromkeys({"speculative"} & inspect.signature(database.transaction).parameters.keys(), True)
@@ -116,11 +124,43 @@ async def transfer_concurrently(database: raylite.AsyncDatabase) -> None:
     async def run_transfers() -> None:
         for _ in range(TRANSFERS_PER_CALLER):
             async with database.transaction(**options) as transaction:
-                await transaction.execute(BALANCE, [1])
-                await transaction.execute(ADD, [-1, 1])
-                await transaction.execute(ADD, [1, 2])
+                await transfer_in(transaction)
 
     await asyncio.gather(*(run_transfers() for _ in range(CALLERS)))
+
+
+def operations_of_many_callers(
+    runner: asyncio.Runner, port: int
+) -> dict[str, tuple[Callable[[], object], int]]:
+    """Return concurrent writes, reads and plain transfers in the cluster, and by URL if this raylite has that."""
+
+    async def transfer_once(database: raylite.AsyncDatabase) -> None:
+        async with database.transaction() as transaction:
+            await transfer_in(transaction)
+
+    def run(once: Callable[[], Awaitable[object]], calls: int) -> None:
+        async def caller() -> None:
+            for _ in range(calls // FEW_CALLERS):
+                await once()
+
+        async def callers() -> None:
+            await asyncio.gather(*(caller() for _ in range(FEW_CALLERS)))
+
+        runner.run(callers())
+
+    names = {"": "bench"}
+    if "token" in inspect.signature(raylite.connect_async).parameters:
+        names[" by URL"] = f"http://127.0.0.1:{port}/db/bench"
+    operations = {}
+    for way, name in names.items():
+        database = runner.run(raylite.connect_async(name))
+        for what, once, calls in (
+            ("writes", partial(database.execute, INSERT), 96),
+            ("reads", partial(database.execute, BALANCE, [1]), 160),
+            ("transfers", partial(transfer_once, database), 32),
+        ):
+            operations[f"{calls} {what} of {FEW_CALLERS} callers{way}"] = (partial(run, once, calls), 1)
+    return operations
 
 
 def create_hosted(numbers: Iterator[int]) -> raylite.Database:
@@ -130,8 +170,8 @@ def create_hosted(numbers: Iterator[int]) -> raylite.Database:
     return database
 
 
-def http_writer(data: Path) -> Callable[[], None]:
-    """Start the HTTP gateway, and return a function that writes through it."""
+def start_gateway(data: Path) -> int:
+    """Start the HTTP gateway, and return its port."""
     with socket.create_server(("127.0.0.1", 0)) as unused:
         port = unused.getsockname()[1]
     serve = [
@@ -145,6 +185,11 @@ def http_writer(data: Path) -> Callable[[], None]:
         f"--data={data}",
     ]
     subprocess.run(serve, stdout=subprocess.DEVNULL, check=True)
+    return port
+
+
+def http_writer(port: int) -> Callable[[], None]:
+    """Return a function that writes through the gateway."""
     connection, body = http.client.HTTPConnection("127.0.0.1", port), json.dumps({"sql": INSERT}).encode()
 
     def write() -> None:
@@ -183,6 +228,7 @@ def measure_round(folder: Path) -> dict[str, float]:
     database.exec("INSERT INTO accounts VALUES (1, 0), (2, 0)")
     figures = {"first answer": first_answer_ms, **measure_idle()}
     figures["failover"] = statistics.median(failover_ms(database) for _ in range(KILLS))
+    port = start_gateway(folder / "data")
     with asyncio.Runner() as runner:
         shared = runner.run(raylite.connect_async("bench"))
         many = f"{CALLERS * TRANSFERS_PER_CALLER} transfers of {CALLERS} callers"
@@ -193,7 +239,8 @@ def measure_round(folder: Path) -> dict[str, float]:
                 "transfer": (partial(transfer, database), 60),
                 many: (lambda: runner.run(transfer_concurrently(shared)), 1),
                 "read at the primary": (database.prepare("SELECT * FROM t WHERE rowid = 1").all, 500),
-                "HTTP write": (http_writer(folder / "data"), 50),
+                "HTTP write": (http_writer(port), 50),
+                **operations_of_many_callers(runner, port),
             },
             PASSES,
         )
@@ -253,7 +300,7 @@ def main() -> None:
         for figures in (other[-1], this[-1]):
             figures["first answer ÷ ray.init"] = figures["first answer"] / bare_ms
     table = Table("", "other", "this", "this ÷ other", "range", caption="Times are in milliseconds.")
-    for name in this[0]:
+    for name in (one for one in this[0] if one in other[0]):
         ratios = [ours[name] / theirs[name] for ours, theirs in zip(this, other, strict=True)]
         medians = (f"{statistics.median(one[name] for one in rounds):,.2f}" for rounds in (other, this))
         table.add_row(
