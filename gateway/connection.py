@@ -12,30 +12,33 @@ class HttpConnection(HttpToolsProtocol):
     """A second write would cost the gateway a system call, and its client a packet and a wake-up."""
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
-        super().connection_made(cast("asyncio.Transport", _JoiningTransport(transport)))
+        self._joining = _JoiningTransport(transport)
+        super().connection_made(cast("asyncio.Transport", self._joining))
+
+    def on_response_complete(self) -> None:
+        self._joining.flush()  # the response to HEAD has no body
+        super().on_response_complete()
 
 
 class _JoiningTransport:
-    """Holds a response's head until the next write, or else until the next iteration of the event loop."""
+    """Holds the head of a successful response until its body begins. A stream has no length, and so is not held."""
 
     def __init__(self, transport: asyncio.Transport) -> None:
         self._transport = transport
-        self._loop = asyncio.get_running_loop()
         self._head = b""
         self.is_closing = transport.is_closing
 
     def write(self, data: bytes) -> None:
-        if self._head or data[:12] != b"HTTP/1.1 200":
+        if self._head or data[:12] != b"HTTP/1.1 200" or b"\ncontent-length" not in data:
             self._transport.write(self._head + data)
             self._head = b""
         else:
             self._head = bytes(data)
-            self._loop.call_soon(self._flush)
 
-    def _flush(self) -> None:
+    def flush(self) -> None:
         if self._head and not self.is_closing():
             self.write(b"")
 
     def __getattr__(self, name: str) -> Any:
-        self._flush()  # `close` must not drop the head
+        self.flush()  # `close` must not drop the head
         return getattr(self._transport, name)

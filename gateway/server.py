@@ -7,7 +7,7 @@ import ipaddress
 import re
 import socket
 import sys
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import ExitStack
 from typing import Final
 
@@ -34,6 +34,8 @@ With only one descriptor, a busy gateway would leave a new connection for second
 """
 _GIL_SWITCH_SECONDS: Final = 0.0005
 """While a thread works for one client, the event loop waits this long after each system call. The default is 5 ms."""
+_GC_THRESHOLDS: Final = (5000, 1)
+"""With Python's 700, the objects of ten requests in flight start a collection. Older generations keep their pace."""
 LISTEN_FAILURE_ADVICE: Final = (
     "Check that the address belongs to the gateway's node, that the port is free, "
     "and that any TLS certificate and key are valid."
@@ -65,10 +67,9 @@ class HttpServer:
         self._is_stop_announced = True
 
     def _with_stop_notice(self, application: ASGIApp) -> ASGIApp:
-        async def serve(scope: Scope, receive: Receive, send: Send) -> None:
+        def serve(scope: Scope, receive: Receive, send: Send) -> Awaitable[None]:
             if not self._is_stop_announced:
-                await application(scope, receive, send)
-                return
+                return application(scope, receive, send)
 
             async def send_and_close(message: Message) -> None:
                 if message["type"] == "http.response.start":
@@ -76,7 +77,7 @@ class HttpServer:
                 await send(message)
 
             respond = JSONResponse({"ready": False}, 503) if scope["path"] == "/ready" else application
-            await respond(scope, receive, send_and_close)
+            return respond(scope, receive, send_and_close)
 
         return serve
 
@@ -91,6 +92,7 @@ class HttpServer:
         options = self._options
         settings = self._settings
         sys.setswitchinterval(_GIL_SWITCH_SECONDS)
+        gc.set_threshold(*_GC_THRESHOLDS)
         data = node_data_directory(settings.data_dir, settings.simulated_region_names)
         async with hosted(
             settings,
@@ -105,6 +107,7 @@ class HttpServer:
         ) as application:
             configuration = uvicorn.Config(
                 self._with_stop_notice(application),
+                interface="asgi3",
                 http=HttpConnection,
                 server_header=False,
                 lifespan="off",

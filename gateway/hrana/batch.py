@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from collections import ChainMap
 from collections.abc import AsyncGenerator, Callable, Iterator, Mapping, Sequence
-from functools import cache, partial
+from functools import cache
 from itertools import count
 from typing import Final
 
-from msgspec.structs import replace
-
 from raylite.client.execution.cursors import with_server_cursor_enabled
 from raylite.client.execution.parameters import build_validated_statement
+from raylite.gateway.hrana.arguments import bind
 from raylite.gateway.hrana.stream import NO_ROWS, READ_KEYWORDS, Control, Executed, Stream, parse_control
 from raylite.gateway.http.access import Access
 from raylite.protocol import limits
@@ -33,7 +32,6 @@ _MAX_CONDITION_DEPTH: Final = 32
 _MAX_CONDITIONS: Final = 10 * limits.HRANA_STEPS
 _MAX_STORED_SQL_CHARACTERS_PER_QUERY: Final = limits.HTTP_BODY_BYTES
 """The size to which stored SQL may expand in one query. A larger transaction runs step by step."""
-_BINDING_BYTES_PER_VALUE: Final = 32
 _BEGINS: Final = (Control.BEGIN, Control.BEGIN_READ_ONLY)
 
 
@@ -88,7 +86,7 @@ async def run_steps(
 
 async def run_statement(stream: Stream, stmt: Stmt, access: Access, *, uses_cursor: bool = False) -> Executed:
     """Run one statement on its own."""
-    statement = await _bind(stream, stmt, access)
+    statement = await bind(stream.resolve_sql(stmt), stmt, access.ticket.client)
     return await stream.execute(with_server_cursor_enabled(statement) if uses_cursor else statement)
 
 
@@ -101,14 +99,6 @@ def after_earlier_steps(error: Error, index: int) -> Error:
         return error
     kept = f"Statement {index + 1} failed. The statements before it have run."
     return PartlyApplied(type(error).__name__, error.summary, kept)
-
-
-async def _bind(stream: Stream, stmt: Stmt, access: Access) -> Statement:
-    size = _BINDING_BYTES_PER_VALUE * len(stmt.args or ())
-    if stmt.named_args:  # their names are looked for in the SQL
-        size += _BINDING_BYTES_PER_VALUE * len(stmt.named_args) + len(stream.resolve_sql(stmt))
-    statement = await access.ticket.client.run(partial(stream.bind, stmt), size)
-    return replace(statement, max_values=limits.HRANA_RESULT_VALUES)
 
 
 async def _run_whole_transaction(
@@ -162,7 +152,7 @@ async def _plan_transaction(
             break
         if kind is Control.BEGIN_READ_ONLY and keyword not in READ_KEYWORDS:
             break
-        statements[index] = await _bind(stream, stmt, access)
+        statements[index] = await bind(sql, stmt, access.ticket.client)
         assumed[index] = True
     return None
 

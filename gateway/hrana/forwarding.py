@@ -5,9 +5,9 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass
 from typing import Final, cast
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from raylite.client.features.feed.reader import FEED_PAGE_QUERY_SQL
@@ -48,8 +48,7 @@ _AUDIT_ACTIONS: Final = {
 }
 
 
-@dataclass(frozen=True)
-class Forwarder:
+class Forwarder(Struct, frozen=True):
     """Forwards for one HTTP request that may query the database."""
 
     access: Access
@@ -110,10 +109,11 @@ class Forwarder:
                     one.arg_rows.pop()
             return _validated(query) if may_write else _restricted_to_reads(_validated(query))
 
-        size = sum(
-            len(one.sql) + 32 * sum(map(len, (one.args, *one.arg_rows))) + 256 * (1 + len(one.arg_rows))
-            for one in message.stmts
-        )
+        size = 0
+        for one in message.stmts:
+            size += 256 + len(one.sql) + 32 * len(one.args)
+            if one.arg_rows:
+                size += 256 * len(one.arg_rows) + 32 * sum(map(len, one.arg_rows))
         if message.at:
             await access.require(Rules.READ_PAST)
         # An earlier attempt may have had more access, so a retry must not learn that nothing was applied.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import AsyncGenerator, Iterable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Iterable, Sequence
 from contextlib import ExitStack, aclosing
 from functools import partial
 from itertools import islice
@@ -17,6 +17,7 @@ from raylite.client.execution.cursors import RowBatch, ServerCursorReader
 from raylite.gateway.hrana.batch import after_earlier_steps, run_statement, run_steps
 from raylite.gateway.hrana.stream import Executed, Stream
 from raylite.gateway.http.access import Access
+from raylite.gateway.http.budget import Ticket
 from raylite.gateway.http.error_text import error_details
 from raylite.gateway.http.results import EncodedJson, dropped_rows_error, encode_in_parts, encode_results
 from raylite.protocol import limits
@@ -57,7 +58,8 @@ def encode_error(error: Error, bookmark: str = "") -> Json:
     return {"message": str(details.to_error()), "code": code, "raylite": details}
 
 
-def _encode_step_error(error: Error, access: Access) -> Json:
+def encode_step_error(error: Error, access: Access) -> Json:
+    """Return Hrana's error with the kind of code that the request's URL asks for."""
     encoded = encode_error(error)
     if access.request.path_params.get("option") == EXTENDED_CODES:
         encoded["code"] = encoded.get("extended_code", encoded["code"])
@@ -89,7 +91,7 @@ class Pipeline:
                 results.append({"type": "ok", "response": await self._respond(request)})
             except Error as error:
                 results.append(
-                    {"type": "error", "error": self._encode(_encode_step_error(error, self._access))}
+                    {"type": "error", "error": self._encode(encode_step_error(error, self._access))}
                 )
         return results
 
@@ -104,7 +106,7 @@ class Pipeline:
                 executed = await run_statement(stream, stmt, self._access)
                 if stmt.want_rows is False:
                     executed.rows.rows.clear()
-                (response["result"],) = await self._encode_results([executed.rows])
+                (response["result"],) = await encode_statement_results(self._access.ticket, [executed.rows])
             case m.RunBatch(batch):
                 response["result"] = await self._run_batch(batch.steps)
             case m.RunSequence():
@@ -130,10 +132,12 @@ class Pipeline:
         ) as outcomes:
             async for index, outcome in outcomes:
                 if isinstance(outcome, Error):
-                    errors[index] = self._encode(_encode_step_error(outcome, self._access))
+                    errors[index] = self._encode(encode_step_error(outcome, self._access))
                     continue
                 try:
-                    encoded = await self._encode_results([one.rows for one in outcome.values()])
+                    encoded = await encode_statement_results(
+                        self._access.ticket, [one.rows for one in outcome.values()]
+                    )
                 except Error as error:
                     # The step has succeeded, so the conditions of later ones would mislead.
                     raise after_earlier_steps(error, index) from None
@@ -164,13 +168,6 @@ class Pipeline:
             }
         )
 
-    async def _encode_results(self, results: Sequence[Rows]) -> list[EncodedJson]:
-        def build(index: int, rows: object) -> Json:
-            one = results[index]
-            return {"cols": m.encode_columns(one.columns, one.declared_types), "rows": rows, **_counters(one)}
-
-        return await encode_results(self._access.ticket, results, encode_rows, build)
-
     def _encode(self, value: object) -> msgspec.Raw:
         encoded = _ENCODER.encode(value)
         self._memory.add(len(encoded))
@@ -181,6 +178,16 @@ class Pipeline:
         if (size := self._memory.amount - self._body_bytes) > limits.HRANA_RESPONSE_BYTES:
             raise LimitExceeded("the response", size, limits.HRANA_RESPONSE_BYTES, "bytes")
         self._memory.grow(0)
+
+
+def encode_statement_results(ticket: Ticket, results: Sequence[Rows]) -> Awaitable[list[EncodedJson]]:
+    """Return Hrana's result for each statement of a query. See `encode_results` for the errors."""
+
+    def build(index: int, rows: object) -> Json:
+        one = results[index]
+        return {"cols": m.encode_columns(one.columns, one.declared_types), "rows": rows, **_counters(one)}
+
+    return encode_results(ticket, results, encode_rows, build)
 
 
 def _counters(result: Rows) -> Json:
@@ -216,7 +223,7 @@ async def stream_cursor(
             async for index, outcome in outcomes:
                 if isinstance(outcome, Error):
                     lines = encode_lines(
-                        [{"type": "step_error", "step": index, "error": _encode_step_error(outcome, access)}]
+                        [{"type": "step_error", "step": index, "error": encode_step_error(outcome, access)}]
                     )
                     if index + 1 < len(steps):
                         yield lines

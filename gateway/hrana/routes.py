@@ -14,6 +14,7 @@ from starlette.types import Receive, Scope, Send
 from raylite.gateway.hrana.affinity import Affinity
 from raylite.gateway.hrana.batons import OpenStream, StreamExpired, StreamTable
 from raylite.gateway.hrana.forwarding import Forwarder
+from raylite.gateway.hrana.lone_statement import needs_stream, run_lone_statement
 from raylite.gateway.hrana.responses import (
     EXTENDED_CODES,
     Json,
@@ -25,14 +26,15 @@ from raylite.gateway.hrana.responses import (
 from raylite.gateway.hrana.stream import Stream
 from raylite.gateway.hrana.wrong_urls import ask_for_http, ask_for_slash, refuse_websocket
 from raylite.gateway.http.access import Access, Rules
+from raylite.gateway.http.budget import THREAD_THRESHOLD_BYTES
 from raylite.gateway.http.leftover_pragmas import LeftoverPragmas, Owner, SchemaPragmas
 from raylite.gateway.http.ports import Authorizer, DatabaseFinder, TargetDatabase
 from raylite.gateway.http.queries import BOOKMARK_HEADER
 from raylite.gateway.http.reading import (
-    GatewayRequest,
+    CancelOnDisconnect,
     RejectedRequest,
     bearer_token,
-    cancel_on_disconnect,
+    header,
     normalize_database_name_or_id,
     read_body,
     rejecting,
@@ -83,6 +85,7 @@ _PREFIXES: Final = (
 )
 """Some drivers need a slash at the end of the URL, and others add a second one to it."""
 _CURSOR_HEADERS: Final = [(b"content-type", b"application/x-ndjson"), (b"x-accel-buffering", b"no")]
+_BOOKMARK_HEADER: Final = BOOKMARK_HEADER.encode()
 _CLOSED: Final[Json] = {"type": "ok", "response": {"type": "close"}}
 
 
@@ -115,7 +118,7 @@ class HranaRoutes:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Handle a pipeline, a cursor, or a request of Hrana 1."""
-        request = GatewayRequest(scope, receive)
+        request = Request(scope, receive)
         try:
             access, target = await self._authorize(request)
             match scope["path"].rpartition("/")[2]:
@@ -152,9 +155,8 @@ class HranaRoutes:
         return access, await self._databases.find_query_target(access.database)
 
     def _new_stream(self, access: Access, target: TargetDatabase) -> Stream:
-        constraint = access.request.headers.get(BOOKMARK_HEADER) or FIRST_PRIMARY
         pragmas = SchemaPragmas(self._leftover_pragmas, _owner(access, target))
-        return Stream(target, constraint, pragmas, may_write=access.may_write)
+        return Stream(target, _constraint(access), pragmas, may_write=access.may_write)
 
     def _open_stream(self, access: Access, target: TargetDatabase, baton: str | None) -> OpenStream:
         if baton is not None:
@@ -167,28 +169,35 @@ class HranaRoutes:
         self, access: Access, target: TargetDatabase, requests: list[StreamRequest]
     ) -> tuple[list[Json], Stream]:
         """Run a stream that ends with its first HTTP request, and so needs no baton."""
-        with closing(self._new_stream(access, target)) as stream:
-            return await cancel_on_disconnect(access.request, Pipeline(stream, access).run(requests)), stream
+        with closing(self._new_stream(access, target)) as stream, CancelOnDisconnect(access.request):
+            return await Pipeline(stream, access).run(requests), stream
 
     async def _run_pipeline(self, access: Access, target: TargetDatabase, body: _PipelineBody) -> Response:
-        match body.requests:
-            case [first, Close()] if body.baton is None and isinstance(first, ExtensionRequest):
-                results = [await _forward(access, target, first), _CLOSED]
-                return JsonResponse({"baton": None, "base_url": None, "results": results})
+        if body.baton is None and len(body.requests) == 2 and isinstance(body.requests[1], Close):
+            first = body.requests[0]
+            if isinstance(first, Execute) and not needs_stream(first.stmt):
+                with CancelOnDisconnect(access.request):
+                    result, bookmark = await run_lone_statement(
+                        access, target, first.stmt, _constraint(access)
+                    )
+                return _with_bookmark(_last_response([result, _CLOSED]), bookmark)
+            if isinstance(first, ExtensionRequest):
+                return _last_response([await _forward(access, target, first), _CLOSED])
         requests = [one for one in body.requests if not isinstance(one, ExtensionRequest)]
         if len(requests) < len(body.requests):
             raise RejectedRequest(400, "a `raylite_` request must be alone in its stream. Nothing was run.")
         self._affinity.check_pipeline(access.request, requests)
         if body.baton is None and requests and isinstance(requests[-1], Close):
             results, stream = await self._run_and_close(access, target, requests)
-            return _with_bookmark(JsonResponse({"baton": None, "base_url": None, "results": results}), stream)
+            return _with_bookmark(_last_response(results), stream.bookmark)
         entry = self._open_stream(access, target, body.baton)
         async with self._streams.use(entry):
-            results = await cancel_on_disconnect(access.request, Pipeline(entry.stream, access).run(requests))
+            with CancelOnDisconnect(access.request):
+                results = await Pipeline(entry.stream, access).run(requests)
         baton = None if entry.stream.is_closed else entry.baton
         base_url = self._affinity.base_url(access.request) if baton else None
         return _with_bookmark(
-            JsonResponse({"baton": baton, "base_url": base_url, "results": results}), entry.stream
+            JsonResponse({"baton": baton, "base_url": base_url, "results": results}), entry.stream.bookmark
         )
 
     async def _run_alone(
@@ -201,7 +210,7 @@ class HranaRoutes:
         response = (
             JsonResponse(result["error"], 400) if "error" in result else JsonResponse(result["response"])
         )
-        return _with_bookmark(response, stream)
+        return _with_bookmark(response, stream.bookmark)
 
     async def _send_cursor(
         self, access: Access, target: TargetDatabase, body: _CursorBody, send: Send
@@ -220,8 +229,8 @@ class HranaRoutes:
 
         async with self._streams.use(entry):
             # A driver disconnects to skip rows, and then continues the stream.
-            with suppress(RejectedRequest):
-                await cancel_on_disconnect(access.request, send_entries())
+            with suppress(RejectedRequest), CancelOnDisconnect(access.request):
+                await send_entries()
         await send({"type": "http.response.body", "body": bytes(tail)})
 
 
@@ -229,9 +238,17 @@ def _owner(access: Access, target: TargetDatabase) -> Owner:
     return Owner(target.database_id, (bearer_token(access.request), access.ticket.who), access.may_write)
 
 
-def _with_bookmark(response: Response, stream: Stream) -> Response:
-    if bookmark := FIRST_PRIMARY if stream.session.doubts else stream.session.bookmark:
-        response.raw_headers.append((BOOKMARK_HEADER.encode(), bookmark.encode()))
+def _constraint(access: Access) -> str:
+    return header(access.request, _BOOKMARK_HEADER) or FIRST_PRIMARY
+
+
+def _last_response(results: list[Json]) -> Response:
+    return JsonResponse({"baton": None, "base_url": None, "results": results})
+
+
+def _with_bookmark(response: Response, bookmark: str) -> Response:
+    if bookmark:
+        response.raw_headers.append((_BOOKMARK_HEADER, bookmark.encode()))
     return response
 
 
@@ -256,14 +273,16 @@ async def _read(access: Access, decoder: msgspec.json.Decoder[BodyT]) -> BodyT:
         has_typed_values=True,
     )
 
-    def decode() -> BodyT:
+    def decode_large() -> BodyT:
         with pause_gc():
             return decoder.decode(replace_lone_surrogate_escapes(body))
 
     await access.check_again()
     try:
+        if len(body) <= THREAD_THRESHOLD_BYTES:
+            return decoder.decode(replace_lone_surrogate_escapes(body))
         with rejecting(503):
-            return await access.ticket.client.run(decode, len(body))
+            return await access.ticket.client.run_on_thread(decode_large)
     except (ValueError, RecursionError) as error:
         raise RejectedRequest(400, f"invalid request body: {str(error)[:500]}. Nothing was run.") from error
 

@@ -19,7 +19,7 @@ from raylite.gateway.http.leftover_pragmas import SchemaPragmas
 from raylite.gateway.http.ports import TargetDatabase
 from raylite.integrations.dbapi.pragmas import PragmaSettings, build_client_side_result, parse_if_pragma
 from raylite.integrations.dbapi.savepoints import SAVEPOINT_KEYWORDS, Savepoints
-from raylite.policies.session import initial_session_state
+from raylite.policies.session import FIRST_PRIMARY, initial_session_state
 from raylite.protocol import limits
 from raylite.protocol.errors import (
     ConstraintError,
@@ -34,12 +34,10 @@ from raylite.protocol.hrana.messages import (
     GetAutocommit,
     RunBatch,
     SqlText,
-    Stmt,
     StreamRequest,
 )
-from raylite.protocol.hrana.values import decode_values
-from raylite.protocol.query import Answer, Mode, Query, Rows, Statement, Value
-from raylite.protocol.sql.description import DESCRIBE_SQL, Description, parameter_names
+from raylite.protocol.query import Answer, Mode, Query, Rows, Statement
+from raylite.protocol.sql.description import DESCRIBE_SQL, Description
 from raylite.protocol.sql.hints import statement_keywords
 from raylite.protocol.sql.tokens import first_word, tokens
 
@@ -152,6 +150,11 @@ class Stream:
         return self._transaction is None
 
     @property
+    def bookmark(self) -> str:
+        """The constraint with which a later stream continues this one's session, or ""."""
+        return FIRST_PRIMARY if self.session.doubts else self.session.bookmark
+
+    @property
     def stored_characters(self) -> int:
         """The total length of the stored SQL."""
         return sum(map(len, self._stored_sql.values()))
@@ -216,17 +219,6 @@ class Stream:
         if text.sql is None and text.sql_id in self._stored_sql:
             return self._stored_sql[text.sql_id]
         raise ParameterError("a statement needs either `sql`, or the `sql_id` of stored SQL")
-
-    def bind(self, stmt: Stmt) -> Statement:
-        """Return a validated statement with positional parameters."""
-        statement = build_validated_statement(
-            Mode.RUN, self.resolve_sql(stmt), decode_values(stmt.args or ())
-        )
-        if not stmt.named_args:
-            return statement
-        values = decode_values(one.value for one in stmt.named_args)
-        named = {one.name: value for one, value in zip(stmt.named_args, values, strict=True)}
-        return build_validated_statement(Mode.RUN, statement.sql, _merge_named_arguments(statement, named))
 
     async def execute(self, statement: Statement) -> Executed:
         """Run one statement, which may begin or end a transaction."""
@@ -321,20 +313,3 @@ class Stream:
         self._transaction = None
         self._savepoints.clear()
         self._pragmas.on_transaction_end()
-
-
-def _merge_named_arguments(statement: Statement, named: dict[str, Value]) -> tuple[Value, ...]:
-    """Return the value of each parameter. A named argument takes precedence over a positional one."""
-    values = [*statement.params]
-    unused = set(named)
-    for index, name in enumerate(parameter_names(statement.sql)):
-        # Some drivers put a colon before every name, whatever prefix the SQL uses.
-        spellings = (name, name[1:], f":{name[1:]}") if name else ()
-        if key := next((one for one in spellings if one in named), None):
-            values[index : index + 1] = [named[key]]
-            unused.discard(key)
-        elif index >= len(values):
-            raise ParameterError(f"no value was given for the parameter {name or index + 1}")
-    if unused:
-        raise ParameterError(f"the statement has no parameter named {min(unused)[:80]!r}")
-    return tuple(values)

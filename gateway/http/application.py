@@ -14,7 +14,7 @@ from fastapi import APIRouter, FastAPI
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import Response
-from starlette.routing import Match, Route
+from starlette.routing import Route
 from starlette.types import Receive, Scope, Send
 
 from raylite.gateway.http.analytics.routes import GraphqlRoutes
@@ -51,19 +51,19 @@ class D1Application(FastAPI):
     routes_bypassing_middleware: Sequence[tuple[str, Route]] = ()
 
     def add_fast_routes(self, routes: Sequence[Route]) -> None:
-        """Add routes that bypass FastAPI's middleware."""
+        """Add POST routes that bypass FastAPI's middleware."""
         added = [(one.path.rpartition("}")[2], one) for one in routes]
         self.routes_bypassing_middleware = [*added, *self.routes_bypassing_middleware]
         self.router.routes.extend(routes)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        for ending, route in self.routes_bypassing_middleware if scope["type"] == "http" else ():
-            if not scope["path"].endswith(ending):
-                continue
-            match, child_scope = route.matches(scope)
-            if match is Match.FULL:
-                await route.handle({**scope, **child_scope}, receive, send)
-                return
+        if scope.get("method") == "POST":
+            path = scope["path"].removeprefix(scope.get("root_path", ""))
+            for ending, route in self.routes_bypassing_middleware:
+                if path.endswith(ending) and (match := route.path_regex.match(path)):
+                    scope["path_params"] = scope.get("path_params", {}) | match.groupdict()
+                    await route.app(scope, receive, send)
+                    return
         await super().__call__(scope, receive, send)
 
     def openapi(self) -> dict[str, Any]:

@@ -24,7 +24,7 @@ from starlette.types import Scope as Connection
 from raylite.gateway.http.access import Access, Rules
 from raylite.gateway.http.error_text import InvalidQueryRequest, query_error_text
 from raylite.gateway.http.ports import Authorizer, DatabaseFinder, TargetDatabase
-from raylite.gateway.http.reading import GatewayRequest, RejectedRequest, cancel_on_disconnect, read_body
+from raylite.gateway.http.reading import HEADERS_KEY, CancelOnDisconnect, RejectedRequest, header, read_body
 from raylite.gateway.http.request_session import (
     HttpRequestDatabaseSession,
     d1_error_response_body,
@@ -80,7 +80,7 @@ class D1BindingRoutes:
         return [Route(path, self, methods=["POST"]) for path in paths]
 
     async def __call__(self, scope: Connection, receive: Receive, send: Send) -> None:
-        response = await self._handle_request(GatewayRequest(scope, receive, send))
+        response = await self._handle_request(Request(scope, receive, send))
         await response(scope, receive, send)
 
     async def _handle_request(self, request: Request) -> Response:
@@ -123,7 +123,8 @@ class D1BindingRoutes:
         except Error as error:
             return _json_response(d1_error_response_body(query_error_text(error)))
         try:
-            asked = await cancel_on_disconnect(access.request, request_session.run(groups))
+            with CancelOnDisconnect(access.request):
+                asked = await request_session.run(groups)
             results = await encode_d1_results(access.ticket, asked, groups, call.results_format)
         except Error as error:
             return _json_response(
@@ -137,7 +138,7 @@ def parse_d1_binding_request(request: Request) -> D1BindingRequest:
 
     miniflare sends the URL in a header, and adds a prefix to the names of the other headers.
     """
-    miniflare_url = request.headers.get(_MINIFLARE_URL_HEADER)
+    miniflare_url = _optional_header(request, _MINIFLARE_URL_HEADER)
     path = request.scope["path"]
     parameters = request.scope["query_string"].decode("latin-1")
     if miniflare_url is not None:
@@ -152,12 +153,18 @@ def parse_d1_binding_request(request: Request) -> D1BindingRequest:
         raise RejectedRequest(
             404, f"unknown action {action!r}. Nothing was run. End the path with /query or /execute."
         )
-    token = request.headers.get(
+    token = _optional_header(
+        request,
         SESSION_BOOKMARK_HEADER
         if miniflare_url is None
-        else _MINIFLARE_HEADER_PREFIX + SESSION_BOOKMARK_HEADER
+        else _MINIFLARE_HEADER_PREFIX + SESSION_BOOKMARK_HEADER,
     )
     return D1BindingRequest(action, parse_qs(parameters).get("resultsFormat", [""])[0], token)
+
+
+def _optional_header(request: Request, name: str) -> str | None:
+    key = name.lower().encode()
+    return header(request, key) if key in request.scope[HEADERS_KEY] else None
 
 
 def _json_response(content: object, status: int = 200, token: str = "") -> Response:

@@ -15,7 +15,7 @@ from typing import Any, Final, Self, TypeVar
 
 from starlette.types import Scope
 
-from raylite.gateway.http.waiting import guard_if_waiting
+from raylite.gateway.http.waiting import DelayedCalls
 from raylite.policies.shares import Hold, Meter, Pool
 from raylite.protocol import limits
 from raylite.protocol.errors import Overloaded
@@ -43,7 +43,7 @@ them short, because a client never reaches its share if the gateway gets only a 
 """
 _WAITING_RESERVATION_BYTES: Final = 1 << 20
 _RESERVATION_RETRY_SECONDS: Final = 0.02
-_THREAD_THRESHOLD_BYTES: Final = 64 << 10
+THREAD_THRESHOLD_BYTES: Final = 64 << 10
 
 
 class Budget:
@@ -61,6 +61,7 @@ class Budget:
         self.hrana_streams = Pool("the gateway's libSQL connections", limits.HRANA_STREAMS, "connections")
         self.transfers = Pool("the gateway's imports and exports", limits.HTTP_TRANSFERS, "transfers")
         self.disk = Pool("the gateway's disk for imports and exports", limits.HTTP_SPOOL_BYTES, "bytes")
+        self.disconnect_checks = DelayedCalls(limits.LONG_QUERY_SECONDS)
         self.paused_clients = 0
         self._clients: OrderedDict[str, Client] = OrderedDict()
         self._last_client: Client | None = None
@@ -80,11 +81,11 @@ class Budget:
         if client is not self._last_client:
             self._last_client = client
             self._last_switch_at = now
-        return 1 / (2 + self.paused_clients) if self.is_contended(now) else _SHARE_OF_ONLY_CLIENT
+        return _SHARE_OF_ONLY_CLIENT if self.is_alone(client, now) else 1 / (2 + self.paused_clients)
 
-    def is_contended(self, now: float) -> bool:
-        """Return whether more than one client is active."""
-        return now - self._last_switch_at <= _ACTIVE_SECONDS
+    def is_alone(self, client: Client, now: float) -> bool:
+        """Return whether no other client is active."""
+        return client is self._last_client and now - self._last_switch_at > _ACTIVE_SECONDS
 
 
 class Client:
@@ -107,9 +108,13 @@ class Client:
         self._reserving = asyncio.Lock()
         self._slice_began = math.inf
         self._iteration_seconds = 0.0
+        self._slice_clock = thread_time
+        self._is_slice_admitted = False
 
     def count_request(self) -> float:
         """Count a request against the rate limit and return 0.0, or return the seconds until one is allowed."""
+        if not self.budget.seconds_per_request:
+            return 0.0
         now = monotonic()
         if not (wait := self._rate.wait_seconds(now)):
             self._rate.spend(now, self.budget.seconds_per_request)
@@ -128,6 +133,7 @@ class Client:
     def charge(self, seconds: float) -> None:
         """Count CPU time that the gateway has just used for this client."""
         now = monotonic()
+        self._is_slice_admitted = False
         self._cpu.spend(now - seconds, seconds / self.budget.cpu_share(self, now))
 
     def metered(self, work: Coroutine[Any, Any, ResultT]) -> Coroutine[Any, Any, ResultT]:
@@ -140,10 +146,12 @@ class Client:
         Call this directly before a step that may take time. The client's waiting steps then start one at a time.
         Raise `Overloaded` if the wait takes too long.
         """
-        if thread_time() - self._slice_began > _SLICE_SECONDS:
+        if self._slice_clock() - self._slice_began > _SLICE_SECONDS:
             await asyncio.sleep(0)
+        if self._is_slice_admitted:
+            return
         now = monotonic()
-        must_yield = self._iteration_seconds > _ITERATION_SECONDS and self.budget.is_contended(now)
+        must_yield = self._iteration_seconds > _ITERATION_SECONDS
         if must_yield or self._cpu.wait_seconds(now) or self._paused.locked():
             async with _deadline_for_turn(), self._paused:
                 if must_yield:
@@ -154,6 +162,7 @@ class Client:
                         await asyncio.sleep(seconds)
                     finally:
                         self.budget.paused_clients -= 1
+        self._is_slice_admitted = True
 
     async def reserve(self, memory: Hold, size_bytes: int) -> None:
         """Grow a hold for a body. A large one waits until it fits, because the server also receives a refused body.
@@ -172,7 +181,7 @@ class Client:
 
     async def run(self, job: Callable[[], ResultT], size_bytes: int) -> ResultT:
         """Call `job`, which handles this many bytes. A large job runs on a thread. Raise the error of `pause`."""
-        return job() if size_bytes <= _THREAD_THRESHOLD_BYTES else await self.run_on_thread(job)
+        return job() if size_bytes <= THREAD_THRESHOLD_BYTES else await self.run_on_thread(job)
 
     async def run_on_thread(self, job: Callable[[], ResultT]) -> ResultT:
         """Call `job` on a thread, and charge its time. A client has one thread at a time. See `pause` for the error."""
@@ -195,12 +204,25 @@ class Client:
             self._thread.release()
             self.charge(cpu_seconds)
 
-    def _end_slice(self, seconds: float) -> None:
-        self._slice_began = math.inf
-        if not self._iteration_seconds:
-            asyncio.get_running_loop().call_soon(self._begin_iteration)
-        self._iteration_seconds += seconds
-        self.charge(seconds)
+    def run_slice(self, resume: Callable[..., ResultT], *arguments: object) -> ResultT:
+        """Resume a coroutine, and charge its time.
+
+        Wall time would charge a modest client for the time that others held the GIL or the core. CPU time costs
+        system calls, so it is used only while there are others.
+        """
+        is_alone = self.budget.is_alone(self, monotonic())
+        clock = self._slice_clock = monotonic if is_alone else thread_time
+        began = self._slice_began = clock()
+        try:
+            return resume(*arguments)
+        finally:
+            seconds = clock() - began
+            self._slice_began = math.inf
+            self.charge(seconds)
+            if not is_alone:
+                if not self._iteration_seconds:
+                    asyncio.get_running_loop().call_soon(self._begin_iteration)
+                self._iteration_seconds += seconds
 
     def _begin_iteration(self) -> None:
         self._iteration_seconds = 0.0
@@ -217,14 +239,11 @@ async def _deadline_for_turn(resource: str = "time") -> AsyncGenerator[None]:
 
 
 class _MeteredCoroutine(Coroutine[Any, Any, ResultT]):
-    """Times each slice of a coroutine, so that no code on a request's path runs for free.
-
-    It counts CPU time. Wall time would charge a modest client for the time that others held the GIL or the core.
-    """
+    """Times each slice of a coroutine, so that no code on a request's path runs for free."""
 
     def __init__(self, work: Coroutine[Any, Any, ResultT], client: Client) -> None:
         self._work = work
-        self._client = client
+        self._run_slice = client.run_slice
 
     def __await__(self) -> Generator[Any, Any, ResultT]:
         return self
@@ -244,14 +263,6 @@ class _MeteredCoroutine(Coroutine[Any, Any, ResultT]):
     def close(self) -> None:
         self._work.close()
 
-    def _run_slice(self, resume: Callable[..., Any], *arguments: Any) -> Any:
-        client = self._client
-        client._slice_began = began = thread_time()
-        try:
-            return resume(*arguments)
-        finally:
-            client._end_slice(thread_time() - began)
-
 
 class Ticket:
     """What one admitted request holds of its client's budget.
@@ -268,11 +279,8 @@ class Ticket:
         self.slot = Hold(client.budget.requests, client.name)
         self.memory = Hold(client.budget.memory, client.name)
 
-    def wait_for_client(self, work: Awaitable[ResultT], seconds: float) -> Awaitable[ResultT]:
+    async def wait_for_client(self, work: Awaitable[None], seconds: float) -> None:
         """Limit a wait for the client to send or to read. Raise `TimeoutError` earlier if others need the memory."""
-        return guard_if_waiting(work, self._wait_unless_evicted, seconds)
-
-    async def _wait_unless_evicted(self, work: Awaitable[ResultT], seconds: float) -> ResultT:
         is_evicted = False
 
         def evict(force: bool) -> bool:
@@ -285,12 +293,11 @@ class Ticket:
         async with asyncio.timeout(seconds) as timeout:
             self.memory.evict = evict
             try:
-                result = await work
+                await work
             finally:
                 self.memory.evict = None
         if is_evicted:
             raise TimeoutError
-        return result
 
     def move_to(self, pool: Pool) -> None:
         """Count the request in another pool. Raise `Overloaded` if the client has no room there."""

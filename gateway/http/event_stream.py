@@ -19,7 +19,7 @@ from raylite.gateway.http.envelope import (
     error_status_code_and_message,
     replace_unicode_surrogates,
 )
-from raylite.gateway.http.reading import RejectedRequest, cancel_on_disconnect, rejecting, wait_for_disconnect
+from raylite.gateway.http.reading import CancelOnDisconnect, RejectedRequest, rejecting, wait_for_disconnect
 from raylite.gateway.http.results import encode_json
 from raylite.protocol import limits
 
@@ -79,7 +79,8 @@ class EventStream(Response):
                 self._raise_if_stopping()
                 with rejecting(429):
                     ticket.move_to(ticket.client.budget.event_streams)
-                first = await cancel_on_disconnect(request, self._next_event())
+                with CancelOnDisconnect(request):
+                    first = await self._next_event()
                 await send({"type": "http.response.start", "status": 200, "headers": self.raw_headers})
                 last = await self._send_events_until_error(request, send, first or _HEARTBEAT_COMMENT)
         except ERRORS_WITH_HTTP_RESPONSE as error:

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection
-from contextlib import closing
 from typing import Final
 
 import msgspec
+from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
@@ -16,7 +16,9 @@ from raylite.gateway.http.envelope import CODE_GENERIC_FAILURE, OUTCOME_UNKNOWN_
 from raylite.gateway.http.event_source import is_event_source_request, send_retryable_errors_as_events
 from raylite.gateway.http.origins import browser_refusal
 from raylite.gateway.http.ports import Authorizer, identify
-from raylite.gateway.http.reading import GatewayRequest
+from raylite.gateway.http.reading import HEADERS_KEY, header, index_headers
+from raylite.gateway.http.tokens import token_of
+from raylite.gateway.http.waiting import run_until_waiting
 from raylite.policies.shares import Pool
 from raylite.protocol import limits
 from raylite.protocol.errors import Error, Overloaded
@@ -78,18 +80,20 @@ class AdmissionMiddleware:
             return
         if is_event_source_request(scope):
             send = send_retryable_errors_as_events(send)
-        request = GatewayRequest(scope)
-        if refusal := browser_refusal(request.headers, self._allowed_origins, local=self._is_loopback_only):
+        scope = index_headers(scope)
+        if refusal := browser_refusal(
+            scope[HEADERS_KEY], self._allowed_origins, local=self._is_loopback_only
+        ):
             await _rejection_response(403, refusal)(scope, receive, send)
             return
         if scope["path"] == "/health":
             await self._application(scope, receive, send)
             return
         address = (scope.get("client") or ("",))[0]
-        headers = request.headers
+        request = Request(scope)
         try:
-            with self._unidentified.take(headers.get("authorization") or headers.get("cookie") or address):
-                who = await identify(self._authorizer, request)
+            token = token_of(request, self._authorizer)
+            who = token.owner if token else await self._identify(request, address)
         except Error as error:
             await _rejection_response(429 if isinstance(error, Overloaded) else 503, str(error), 1.0)(
                 scope, receive, send
@@ -98,9 +102,15 @@ class AdmissionMiddleware:
         client = self.budget.client(f"client {who}" if who else f"address {address}")
         await client.metered(self._admit(client, who, scope, receive, send))
 
+    async def _identify(self, request: Request, address: str) -> str:
+        with self._unidentified.take(
+            header(request, b"authorization") or header(request, b"cookie") or address
+        ):
+            return await identify(self._authorizer, request)
+
     async def _admit(self, client: Client, who: str, scope: Scope, receive: Receive, send: Send) -> None:
-        ticket = Ticket(client, who)
-        with closing(ticket):
+        ticket = scope[TICKET_KEY] = Ticket(client, who)
+        try:
             try:
                 ticket.slot.grow(1)
                 if not (wait := client.count_request()):
@@ -113,33 +123,27 @@ class AdmissionMiddleware:
                     await self._serve(ticket, scope, receive, send)
                     return
                 rejection = _rejection_response(429, _RATE_LIMITED_MESSAGE, wait)
+        finally:
+            ticket.close()
         await asyncio.sleep(client.count_rejection())
         await rejection(scope, receive, send)
 
     async def _serve(self, ticket: Ticket, scope: Scope, receive: Receive, send: Send) -> None:
         has_begun = False
 
-        async def send_in_parts(message: Message) -> None:
-            """Send a message. Before each part of a body, the server waits until the client has read earlier ones."""
+        async def send_within_budget(message: Message) -> None:
             nonlocal has_begun
             if message.get("status") == 429:
                 await asyncio.sleep(ticket.client.count_rejection())
-            body: bytes = message.get("body", b"")
-            if uncounted := max(0, len(body) - ticket.memory.amount):
-                ticket.memory.add(uncounted)
-            for at in range(0, len(body) or 1, _RESPONSE_CHUNK_BYTES):
-                part = message
-                end = at + _RESPONSE_CHUNK_BYTES
-                if len(body) > _RESPONSE_CHUNK_BYTES:
-                    has_more = end < len(body) or message.get("more_body", False)
-                    part = {"type": message["type"], "body": body[at:end], "more_body": has_more}
-                await ticket.wait_for_client(send(part), limits.HTTP_SENDING_SECONDS)
-                has_begun = True
-            if uncounted:
-                ticket.memory.add(-uncounted)
+            size = len(message.get("body", b""))
+            if size > _RESPONSE_CHUNK_BYTES or size > ticket.memory.amount:
+                await _send_in_parts(ticket, send, message)
+            elif sending := run_until_waiting(send(message)):
+                await ticket.wait_for_client(sending, limits.HTTP_SENDING_SECONDS)
+            has_begun = True
 
         try:
-            await self._application({**scope, TICKET_KEY: ticket}, receive, send_in_parts)
+            await self._application(scope, receive, send_within_budget)
         except TimeoutError:  # The client stopped reading. uvicorn closes the connection.
             return
         # The server is stopping. It would respond with 500, which clients retry.
@@ -149,6 +153,19 @@ class AdmissionMiddleware:
             await _rejection_response(OUTCOME_UNKNOWN_HTTP_STATUS, _GATEWAY_STOPPED_MESSAGE)(
                 scope, receive, send
             )
+
+
+async def _send_in_parts(ticket: Ticket, send: Send, message: Message) -> None:
+    """Count and send a body. Before each part, the server waits until the client has read the earlier ones."""
+    body: bytes = message["body"]
+    uncounted = max(0, len(body) - ticket.memory.amount)
+    ticket.memory.add(uncounted)
+    for at in range(0, len(body), _RESPONSE_CHUNK_BYTES):
+        end = at + _RESPONSE_CHUNK_BYTES
+        has_more = end < len(body) or message.get("more_body", False)
+        part = {"type": message["type"], "body": body[at:end], "more_body": has_more}
+        await ticket.wait_for_client(send(part), limits.HTTP_SENDING_SECONDS)
+    ticket.memory.add(-uncounted)
 
 
 def _rejection_response(status: int, text: str, seconds: float = 0.0) -> Response:

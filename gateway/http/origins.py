@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from functools import lru_cache
 from ipaddress import ip_address
 from typing import Final
 from urllib.parse import urlsplit
 
-from starlette.datastructures import Headers
 from starlette.middleware.cors import CORSMiddleware
 from starlette.types import ASGIApp
 
@@ -52,27 +51,29 @@ def with_cors_headers(application: ASGIApp, origins: Collection[str]) -> ASGIApp
     )
 
 
-def browser_refusal(headers: Headers, origins: Collection[str], *, local: bool) -> str:
+def browser_refusal(headers: Mapping[bytes, bytes], origins: Collection[str], *, local: bool) -> str:
     """Return why a request may be a foreign page's misuse of its visitor's access, or "".
 
     That access is a cookie, or with `local` the visitor's machine. CORS alone would only hide the response.
     """
-    host = headers.get("host", "")
-    origin = headers.get("origin")
-    site = headers.get("sec-fetch-site")
+    host = headers.get(b"host", b"").decode("latin-1")
     # Any other name may have resolved to another machine when the page was loaded (DNS rebinding).
     if local and not _names_loopback(host):
         return (
             "the gateway runs without tokens, so the Host header must be localhost or a loopback address. "
             "Nothing was run."
         )
+    origin = headers[b"origin"].decode("latin-1") if b"origin" in headers else None
+    site = headers.get(b"sec-fetch-site")
+    if origin is None and site is None:
+        return ""
     # A browser never adds one itself.
-    has_token = headers.get("authorization", "").lower().startswith("bearer ")
+    has_token = headers.get(b"authorization", b"").lower().startswith(b"bearer ")
     if origin in origins or (ANY_ORIGIN in origins and has_token):
         return ""
     # Browsers send Sec-Fetch-Site only over HTTPS and to loopback.
-    checks_origin = local or (site is None and "cookie" in headers and not has_token)
-    if site in ("cross-site", "same-site") or (
+    checks_origin = local or (site is None and b"cookie" in headers and not has_token)
+    if site in (b"cross-site", b"same-site") or (
         checks_origin and origin not in (None, f"http://{host}", f"https://{host}")
     ):
         return (

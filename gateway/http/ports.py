@@ -107,8 +107,9 @@ def _call(
     method: Callable[..., Awaitable[ResultT]], request: Request, *arguments: object
 ) -> Awaitable[ResultT]:
     """Call a method of an authorizer with the request's token, and with the request itself if the method takes it."""
-    extra = {"request": request} if _takes_request(getattr(method, "__func__", method)) else {}
-    return method(bearer_token(request), *arguments, **extra)
+    if _takes_request(getattr(method, "__func__", method)):
+        return method(bearer_token(request), *arguments, request=request)
+    return method(bearer_token(request), *arguments)
 
 
 async def identify(authorizer: Authorizer, request: Request) -> str:

@@ -25,7 +25,7 @@ from raylite.gateway.http.models import (
     Sql,
 )
 from raylite.gateway.http.ports import DatabaseFinder
-from raylite.gateway.http.reading import bearer_token, cancel_on_disconnect, normalize_database_name_or_id
+from raylite.gateway.http.reading import CancelOnDisconnect, bearer_token, normalize_database_name_or_id
 from raylite.gateway.http.request_session import (
     ROWS_AND_COLUMNS_FORMAT,
     HttpRequestDatabaseSession,
@@ -104,7 +104,8 @@ class QueryRoutes:
         groups = [StatementGroup((one,)) for one in statements]
         request_session = HttpRequestDatabaseSession(target, session, may_write=access.may_write)
         try:
-            asked = await cancel_on_disconnect(request, request_session.run(groups))
+            with CancelOnDisconnect(request):
+                asked = await request_session.run(groups)
             results = await encode_d1_results(access.ticket, asked, groups, results_format)
         except NotAllowed as error:
             return error_response(

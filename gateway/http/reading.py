@@ -7,21 +7,24 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import AsyncGenerator, Coroutine, Generator
+from collections.abc import AsyncGenerator, Generator
 from contextlib import contextmanager
-from functools import cached_property, partial
-from typing import Any, Final, TypeVar
+from functools import partial
+from typing import Final
 
-from starlette.datastructures import Headers
 from starlette.requests import ClientDisconnect, Request
+from starlette.types import Receive, Scope
 
-from raylite.gateway.http.budget import ticket_of
+from raylite.gateway.http.budget import Client, ticket_of
 from raylite.gateway.http.json_bodies import JsonShape
+from raylite.gateway.http.waiting import run_until_waiting
+from raylite.policies.shares import Hold
 from raylite.protocol import limits
 from raylite.protocol.errors import InvalidName, LimitExceeded, Overloaded, ParameterError
 from raylite.protocol.names import checked_database_name
 
-ResultT = TypeVar("ResultT")
+HEADERS_KEY: Final = "raylite.headers"
+_TOKEN_KEY: Final = "raylite.token"
 _COPIES_OF_BODY: Final = 3
 """A body's text is in memory as it arrived, as decoded strings, and in the query that the gateway sends."""
 _LIKELY_BYTES_PER_BODY_BYTE: Final = 8
@@ -49,30 +52,26 @@ class RejectedRequest(Exception):
         self.api_error_code = api_error_code
 
 
-class _IndexedHeaders(Headers):
-    """Starlette's `get` scans all headers, and raises and catches an exception for each absent one."""
+def index_headers(scope: Scope) -> Scope:
+    """Return a copy of the scope for `header` and `bearer_token`.
 
-    def __init__(self, raw: list[tuple[bytes, bytes]]) -> None:
-        super().__init__(raw=raw)
-        self._first_values = dict(reversed(raw))
-
-    def get(self, key: str, default: Any = None) -> Any:
-        value = self._first_values.get(key.lower().encode("latin-1"))
-        return default if value is None else value.decode("latin-1")
+    Starlette scans all headers in each lookup, and raises and catches an exception for an absent one.
+    """
+    first_values = dict(reversed([*scope["headers"]]))
+    kind, _, token = first_values.get(b"authorization", b"").decode("latin-1").partition(" ")
+    return {**scope, HEADERS_KEY: first_values, _TOKEN_KEY: token.strip() if kind.lower() == "bearer" else ""}
 
 
-class GatewayRequest(Request):
-    """A request whose headers are cheap to look up, as the guards of a query do about ten times."""
-
-    @cached_property
-    def headers(self) -> Headers:
-        return _IndexedHeaders([*self.scope["headers"]])
+def header(request: Request, name: bytes) -> str:
+    """Return the first value of a header, or "". The name must be in lower case."""
+    value: bytes = request.scope[HEADERS_KEY].get(name, b"")
+    return value.decode("latin-1")
 
 
 def bearer_token(request: Request) -> str:
     """Return the bearer token of the Authorization header, or "" if there is none."""
-    kind, _, token = request.headers.get("authorization", "").partition(" ")
-    return token.strip() if kind.lower() == "bearer" else ""
+    token: str = request.scope[_TOKEN_KEY]
+    return token
 
 
 @contextmanager
@@ -80,10 +79,13 @@ def rejecting(http_status: int) -> Generator[None]:
     """Turn the budget's errors into `RejectedRequest`. Use this only before any part of the request has run."""
     try:
         yield
-    except Overloaded as error:
-        raise RejectedRequest(http_status, f"{error.summary}. Nothing was run. {error.advice}") from None
-    except LimitExceeded as error:
-        raise RejectedRequest(413, f"{error.summary}. Nothing was run. {error.advice}") from None
+    except (Overloaded, LimitExceeded) as error:
+        raise _rejection(error, http_status) from None
+
+
+def _rejection(error: Overloaded | LimitExceeded, http_status: int) -> RejectedRequest:
+    status = 413 if isinstance(error, LimitExceeded) else http_status
+    return RejectedRequest(status, f"{error.summary}. Nothing was run. {error.advice}")
 
 
 def external_base_url(request: Request) -> str:
@@ -106,97 +108,106 @@ async def read_body(request: Request, max_body_bytes: int, *, has_typed_values: 
     Raises `RejectedRequest` if it exceeds `max_body_bytes` or the client's share, is too slow or is incomplete.
     """
     ticket = ticket_of(request.scope)
-    declared = request.headers.get("content-length", "")
+    declared = header(request, b"content-length")
     announced = int(declared) if declared.isdecimal() and len(declared) < 20 else 0
     if announced > max_body_bytes:
         raise _body_too_large_error(max_body_bytes)
     client = ticket.client
     memory = ticket.memory
-    with rejecting(503):
-        # Reserve the likely need at once, or several large bodies could each get half way and then be refused.
-        likely = min(_LIKELY_BYTES_PER_BODY_BYTE * announced, client.budget.memory.capacity * 7 // 16)
-        try:
-            await client.reserve(memory, likely)
-        finally:
-            client.charge(_RECEIVING_SECONDS_PER_BYTE * announced)
-        body = await _receive_body(request, max_body_bytes)
-        containers = 0
-        items = len(body) // 2
-        if len(body) > _UNMEASURED_BODY_BYTES:
-            shape = JsonShape()
-            for at in range(0, len(body), _MEASURED_BLOCK_BYTES):
-                await client.pause()
-                shape.feed(body[at : at + _MEASURED_BLOCK_BYTES])
-            if shape.containers > (most := max_body_bytes // limits.HTTP_BODY_BYTES_PER_CONTAINER):
-                raise LimitExceeded("the request body", shape.containers, most, "arrays and objects")
-            containers = shape.containers - shape.typed_values * has_typed_values
-            items = shape.items
-        needed = (
-            _COPIES_OF_BODY * len(body) + _BYTES_PER_JSON_ITEM * items + _BYTES_PER_CONTAINER * containers
-        )
+    parts: list[bytes] = []
+    try:
+        if announced > _UNMEASURED_BODY_BYTES:
+            # Reserve the likely need at once, or several large bodies could each get half way and then be refused.
+            likely = min(_LIKELY_BYTES_PER_BODY_BYTE * announced, client.budget.memory.capacity * 7 // 16)
+            try:
+                await client.reserve(memory, likely)
+            finally:
+                client.charge(_RECEIVING_SECONDS_PER_BYTE * announced)
+        if receiving := run_until_waiting(_receive_parts(request.receive, parts, memory, max_body_bytes)):
+            await ticket.wait_for_client(receiving, limits.HTTP_BODY_SECONDS)
+        size = sum(map(len, parts))
+        body = parts[0] if len(parts) == 1 else await client.run(partial(b"".join, parts), size)
+        parts.clear()
+        if size > _UNMEASURED_BODY_BYTES:
+            objects = await _measure_objects(client, body, max_body_bytes, has_typed_values)
+        else:
+            objects = _BYTES_PER_JSON_ITEM * (size // 2)
         memory.release()
-        memory.grow(needed)
+        memory.grow(_COPIES_OF_BODY * size + objects)
         await client.pause()
+    except TimeoutError:
+        raise _body_timeout_error() from None
+    except (Overloaded, LimitExceeded) as error:
+        raise _rejection(error, 503) from None
+    finally:
+        parts.clear()
     return body
 
 
-async def _receive_body(request: Request, max_body_bytes: int) -> bytes:
-    ticket = ticket_of(request.scope)
-    parts = list[bytes]()
-
-    async def receive_parts() -> int:
-        size = 0
-        while (message := await request.receive())["type"] == "http.request":
-            part = message.get("body", b"")
-            size += len(part)
-            if size > max_body_bytes:
-                raise _body_too_large_error(max_body_bytes)
-            if (missing := _COPIES_OF_BODY * size - ticket.memory.amount) > 0:
-                ticket.memory.grow(missing)
-            if parts and len(parts[-1]) < _SMALL_PART_BYTES:
-                parts[-1] += part
-            else:
-                parts.append(part)
-            if not message.get("more_body"):
-                return size
-        raise _incomplete_body_error()
-
-    try:
-        size = await ticket.wait_for_client(receive_parts(), limits.HTTP_BODY_SECONDS)
-        return await ticket.client.run(partial(b"".join, parts), size)
-    except TimeoutError:
-        raise _body_timeout_error() from None
-    finally:
-        parts.clear()
+async def _receive_parts(receive: Receive, parts: list[bytes], memory: Hold, max_body_bytes: int) -> None:
+    size = 0
+    while (message := await receive())["type"] == "http.request":
+        part = message.get("body", b"")
+        size += len(part)
+        if size > max_body_bytes:
+            raise _body_too_large_error(max_body_bytes)
+        if size > _UNMEASURED_BODY_BYTES and (missing := _COPIES_OF_BODY * size - memory.amount) > 0:
+            memory.grow(missing)
+        if parts and len(parts[-1]) < _SMALL_PART_BYTES:
+            parts[-1] += part
+        else:
+            parts.append(part)
+        if not message.get("more_body"):
+            return
+    raise _incomplete_body_error()
 
 
-async def cancel_on_disconnect(request: Request, work: Coroutine[Any, Any, ResultT]) -> ResultT:
-    """Await `work` and return its result, but cancel it if the HTTP client disconnects.
+async def _measure_objects(client: Client, body: bytes, max_body_bytes: int, has_typed_values: bool) -> int:
+    """Return the memory of the objects that a body decodes to, without their text."""
+    shape = JsonShape()
+    for at in range(0, len(body), _MEASURED_BLOCK_BYTES):
+        await client.pause()
+        shape.feed(body[at : at + _MEASURED_BLOCK_BYTES])
+    if shape.containers > (most := max_body_bytes // limits.HTTP_BODY_BYTES_PER_CONTAINER):
+        raise LimitExceeded("the request body", shape.containers, most, "arrays and objects")
+    containers = shape.containers - shape.typed_values * has_typed_values
+    return _BYTES_PER_JSON_ITEM * shape.items + _BYTES_PER_CONTAINER * containers
+
+
+class CancelOnDisconnect:
+    """A context manager that cancels its block if the HTTP client disconnects.
 
     Disconnects are watched for only after `LONG_QUERY_SECONDS`. The request body must have been read.
     After a disconnect, this raises `RejectedRequest`, whose response no client receives.
     """
-    watchers: list[asyncio.Task[None]] = []
 
-    async def watch() -> None:
-        await wait_for_disconnect(request)
-        cancellation.reschedule(0)
+    _watcher: asyncio.Task[None] | None = None
+    _has_disconnected = False
 
-    timer = asyncio.get_running_loop().call_later(
-        limits.LONG_QUERY_SECONDS, lambda: watchers.append(asyncio.create_task(watch()))
-    )
-    try:
-        async with asyncio.timeout(None) as cancellation:
-            return await work
-    except TimeoutError:
-        if cancellation.expired():
+    def __init__(self, request: Request) -> None:
+        task = asyncio.current_task()
+        assert task is not None, "a request runs in a task"
+        self._task = task
+        self._request = request
+        self._checks = ticket_of(request.scope).client.budget.disconnect_checks
+
+    def __enter__(self) -> None:
+        self._checks.schedule(self._task.get_loop(), self._start_watching)
+
+    def __exit__(self, kind: type[BaseException] | None, error: object, traceback: object) -> None:
+        if self._watcher is None:
+            self._checks.cancel(self._start_watching)
+            return
+        self._watcher.cancel()
+        if self._has_disconnected and not self._task.uncancel() and kind is asyncio.CancelledError:
             raise RejectedRequest(499, "the client disconnected") from None
-        raise
-    finally:
-        timer.cancel()
-        for watcher in watchers:
-            watcher.cancel()
-            await asyncio.wait((watcher,))
+
+    def _start_watching(self) -> None:
+        self._watcher = asyncio.create_task(self._watch())
+
+    async def _watch(self) -> None:
+        await wait_for_disconnect(self._request)
+        self._has_disconnected = self._task.cancel()
 
 
 async def wait_for_disconnect(request: Request) -> None:

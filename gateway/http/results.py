@@ -26,6 +26,7 @@ _PART_BYTES: Final = 64 << 10
 _BYTES_PER_VALUE: Final = 56
 """The memory of a Python value and of the reference to it, without the content of a text or blob."""
 _COPIES_OF_CONTENT: Final = 2
+_CONTENT_TYPE: Final = (b"content-type", b"application/json")
 _PLACEHOLDER: Final = b"\0"
 """Marks the place of `JsonParts` in encoded JSON, which otherwise escapes this byte."""
 
@@ -77,7 +78,9 @@ class JsonResponse(Response):
         self._parts = deque(encode_json(content))
         self.status_code = status
         self.background = None
-        self.init_headers({**(headers or {}), "content-length": str(sum(map(len, self._parts)))})
+        self.raw_headers = [(b"content-length", b"%d" % sum(map(len, self._parts))), _CONTENT_TYPE]
+        for name, value in headers.items() if headers else ():
+            self.raw_headers.append((name.lower().encode("latin-1"), value.encode("latin-1")))
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         try:
@@ -95,6 +98,8 @@ class JsonResponse(Response):
 
     def _take_block(self) -> tuple[bytes, int]:
         """Remove the next bytes to send. Also return the size of the parts that end in them, and so are freed."""
+        if len(self._parts) == 1 and len(self._parts[0]) <= _PART_BYTES:
+            return bytes(self._parts.pop()), 0  # the end of the request frees the last part
         block: list[Part] = []
         room = _PART_BYTES
         freed_bytes = 0
@@ -131,16 +136,19 @@ async def encode_results(
         LimitExceeded, Overloaded: The results do not fit the client's share, and the query changed nothing.
         OutcomeUnknown: They do not fit, and the query changed something.
     """
-    batches = [one.rows for one in results]
-    column_count = sum(len(one.columns) for one in results)
-    if _is_small(batches, column_count):
-        small = [
-            msgspec.json.encode(build(index, convert(one, one.rows))) for index, one in enumerate(results)
-        ]
-        ticket.memory.add(sum(map(len, small)))
-        return [*map(msgspec.Raw, small)]
-
+    batches = []
+    column_count = 0
+    for one in results:
+        batches.append(one.rows)
+        column_count += len(one.columns)
     encoded: list[EncodedJson] = []
+    if _is_small(batches, column_count):
+        for one in results:
+            small = msgspec.json.encode(build(len(encoded), convert(one, one.rows)))
+            ticket.memory.add(len(small))
+            encoded.append(msgspec.Raw(small))
+        return encoded
+
     parts: list[Part] = []
     before = ticket.memory.amount
 
@@ -226,8 +234,15 @@ async def encode_in_parts(
 
 
 def _is_small(batches: Sequence[RowBatch], column_count: int) -> bool:
-    is_few = column_count + _count_objects(batches) <= _PART_VALUES
-    return is_few and sum(map(_content_bytes, batches)) <= _PART_BYTES
+    objects = column_count
+    size = 0
+    for rows in batches:
+        if rows:
+            objects += len(rows) + sum(map(len, rows))
+            if objects > _PART_VALUES:
+                return False
+            size += _content_bytes(rows)
+    return objects <= _PART_VALUES and size <= _PART_BYTES
 
 
 def _count_objects(batches: Sequence[RowBatch]) -> int:

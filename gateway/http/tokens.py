@@ -47,6 +47,7 @@ class TokenAuthorizer:
         self._look_up_database_id = database_id
         self._root_token = root_token.encode()
         self._tokens: dict[str, Token] = {}
+        self._verified: dict[str, Token] = {}  # by their text, since the last fetch
         self._cursor: TokenCursor | None = None
         self._fetch_started_at = float("-inf")
         self._fetch_lock = asyncio.Lock()
@@ -65,7 +66,7 @@ class TokenAuthorizer:
 
     async def check(self, token: str, scope: Scope, database: str) -> Leave | None:
         """Grant access if the token is valid and has the scope for the database. Return None to deny access."""
-        valid = await self._find_or_fetch_token(token)
+        valid = self.find_valid_token(token) or await self._fetch_token(token)
         if valid is None or not valid.scope.includes(scope):
             return None
         if valid.database_id in ("", database) or await self._resolves_to_database_id(
@@ -76,23 +77,26 @@ class TokenAuthorizer:
 
     async def who(self, token: str) -> str:
         """Return the name of the token's owner, or "" if the token is not valid."""
-        valid = await self._find_or_fetch_token(token)
+        valid = self.find_valid_token(token) or await self._fetch_token(token)
         return valid.owner if valid else ""
 
-    async def _find_or_fetch_token(self, text: str) -> Token | None:
-        found = self.find_valid_token(text)
-        if found is None and (parts := parse_token(text)) and parts[0] not in self._tokens:
+    async def _fetch_token(self, text: str) -> Token | None:
+        if (parts := parse_token(text)) and parts[0] not in self._tokens:
             await self._refresh_token_cache(parts[0])
             return self.find_valid_token(text)
-        return found
+        return None
 
     def find_valid_token(self, text: str) -> Token | None:
         """Return the cached token that matches the bearer token `text`, or None if it is unknown, wrong or expired."""
+        if (token := self._verified.get(text)) and not 0 < token.expires_us <= time.time_ns() // 1000:
+            return token
         if self._root_token and hmac.compare_digest(text.encode(), self._root_token):
             return _ROOT_TOKEN
         parts = parse_token(text)
         token = self._tokens.get(parts[0]) if parts else None
-        return token if parts and token and token.accepts_secret(parts[1], time.time_ns() // 1000) else None
+        if parts and token and token.accepts_secret(parts[1], time.time_ns() // 1000):
+            return self._verified.setdefault(text, token)
+        return None
 
     async def _resolves_to_database_id(self, database: str, database_id: str) -> bool:
         """Return whether a name or id refers to the database with `database_id`.
@@ -154,6 +158,7 @@ class TokenAuthorizer:
                 self._tokens.pop(token_id, None)
             else:
                 self._tokens[token_id] = token
+        self._verified.clear()
         self._cursor = changes.cursor
 
 

@@ -1,16 +1,21 @@
-"""What a small request costs a gateway, counted in tasks, timers, batons and socket writes."""
+"""What a small request costs a gateway, counted in tasks, timers, streams and socket writes."""
 
 import asyncio
 import json
 from collections import Counter
+from contextlib import closing
+from functools import partial
 
 import pytest
+import uvicorn
+from starlette.responses import PlainTextResponse
 from tests.services.gateway.by_url.test_hrana import execute
+from uvicorn.server import ServerState
 
 from raylite.client import api
-from raylite.gateway.connection import _JoiningTransport
+from raylite.gateway.connection import HttpConnection, _JoiningTransport
 from raylite.gateway.hosted import hosted
-from raylite.gateway.hrana.batons import StreamTable
+from raylite.gateway.hrana import routes
 
 REQUESTS = 50
 
@@ -22,8 +27,8 @@ REQUESTS = 50
         ("/d1/{}/query", {"sql": "SELECT 7"}),
     ],
 )
-def test_small_request_needs_no_task_and_no_baton(direct, tokens, tmp_path, monkeypatch, path, body):
-    monkeypatch.delattr(StreamTable, "add")
+def test_small_request_needs_no_task_and_no_stream(direct, tokens, tmp_path, monkeypatch, path, body):
+    monkeypatch.delattr(routes, "Stream")
     headers = [(b"authorization", f"Bearer {tokens['write']}".encode())]
     scope = {"type": "http", "method": "POST", "path": path.format(direct.name), "query_string": b""}
     counts = Counter()
@@ -53,11 +58,11 @@ def test_small_request_needs_no_task_and_no_baton(direct, tokens, tmp_path, monk
                 await request(application)
             return {name: total // REQUESTS for name, total in counts.items() if total >= REQUESTS}
 
-    # One timer looks for a disconnect, and one hedges the read.
-    assert asyncio.run(case()) == {"call_at": 2}
+    # The timer hedges the read.
+    assert asyncio.run(case()) == {"call_at": 1}
 
 
-def test_head_and_body_are_one_write_and_a_lone_head_is_not_held():
+def test_head_and_body_are_one_write_and_the_head_of_a_stream_is_not_held():
     class Transport(list):
         write = list.append
 
@@ -67,14 +72,26 @@ def test_head_and_body_are_one_write_and_a_lone_head_is_not_held():
         def close(self):
             self.append("closed")
 
+    head, endless = b"HTTP/1.1 200 OK\r\ncontent-length: 4\r\n\r\n", b"HTTP/1.1 200 OK\r\n\r\n"
+    joining = _JoiningTransport(written := Transport())
+    for data in (head, b"body", endless):
+        joining.write(data)
+    assert written == [head + b"body", endless]
+    joining.write(head)
+    joining.close()
+    assert written[2:] == [head, "closed"]
+
+
+def test_response_without_a_body_is_not_held():
     async def case():
-        head, joining = b"HTTP/1.1 200 OK\r\n\r\n", _JoiningTransport(written := Transport())
-        for data in (head, b"body", head):
-            joining.write(data)
-        await asyncio.sleep(0)
-        assert written == [head + b"body", head]
-        joining.write(head)
-        joining.close()
-        assert written[2:] == [head, "closed"]
+        config = uvicorn.Config(PlainTextResponse("body"), log_config=None, timeout_keep_alive=600)
+        accept = partial(HttpConnection, config, ServerState(), {})
+        with closing(await asyncio.get_running_loop().create_server(accept, "127.0.0.1", 0)) as server:
+            reader, writer = await asyncio.open_connection(*server.sockets[0].getsockname())
+            writer.write(b"HEAD / HTTP/1.1\r\nHost: a\r\n\r\n")
+            assert b"content-length: 4" in await asyncio.wait_for(reader.readuntil(b"\r\n\r\n"), 30)
+            writer.write_eof()
+            assert await reader.read() == b""
+            writer.close()
 
     asyncio.run(case())

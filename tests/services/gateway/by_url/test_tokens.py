@@ -1,6 +1,7 @@
 """Tokens that are created, listed and revoked by URL."""
 
 import time
+from unittest.mock import Mock
 
 import pytest
 from tests.services.http_server import call, serving
@@ -8,9 +9,10 @@ from tests.services.http_server import call, serving
 import raylite
 from raylite import http
 from raylite.client.catalogue import choose_admin
+from raylite.gateway.http.tokens import TokenAuthorizer
 from raylite.protocol import limits
 from raylite.protocol import operations as ops
-from raylite.protocol.tokens import Grant
+from raylite.protocol.tokens import Grant, Token, format_token, secret_digest
 from raylite.router.background import background
 
 ACCOUNT = "/client/v4/accounts/a/d1"
@@ -173,3 +175,15 @@ def test_custom_authorizer_creates_no_token(direct):
             raylite.create_token("ada", "read", f"{base}/db/{direct.name}")
         access = background.run(choose_admin(base)[0].send(ops.GetAccess(database=direct.name)))
         assert access == Grant("admin", direct.name)
+
+
+def test_verified_token_expires_although_no_refresh_succeeds(monkeypatch):
+    token_id, secret = "a" * 16, "b" * 64
+    authorizer = TokenAuthorizer(None, None)
+    token = authorizer._tokens[token_id] = Token(token_id, "a", secret_digest(secret), "read", "", 0, 2000)
+    for now_us, expected in ((1000, token), (1999, token), (2000, None)):
+        monkeypatch.setattr(
+            "raylite.gateway.http.tokens.time", Mock(time_ns=Mock(return_value=1000 * now_us))
+        )
+        assert authorizer.find_valid_token(format_token(token_id, secret)) is expected
+        assert authorizer.find_valid_token(format_token(token_id, "c" * 64)) is None

@@ -91,9 +91,9 @@ def test_allowed_origin_gets_cors_headers_on_errors_too(direct, tokens):
 
 def test_wildcard_origin_never_lends_a_visitors_access():
     page = {"host": "localhost", "origin": PAGE, "sec-fetch-site": "cross-site", "cookie": "user=ada"}
-    assert browser_refusal(Headers(page), ["*"], local=False)
-    assert not browser_refusal(Headers({**page, "authorization": "Bearer x"}), ["*"], local=False)
-    assert browser_refusal(Headers({**page, "host": "app.example"}), [PAGE], local=True)
+    assert browser_refusal(dict(Headers(page).raw), ["*"], local=False)
+    assert not browser_refusal(dict(Headers({**page, "authorization": "Bearer x"}).raw), ["*"], local=False)
+    assert browser_refusal(dict(Headers({**page, "host": "app.example"}).raw), [PAGE], local=True)
     for origin in ("*", "null", "app.example", "https://*.example", PAGE + "/page"):
         with pytest.raises(raylite.Invalid):
             checked_origins([origin], local=True)

@@ -264,9 +264,9 @@ def test_a_client_that_has_used_its_time_waits_and_another_does_not(monkeypatch)
     asyncio.run(case())
 
 
-@pytest.mark.parametrize(("is_alone", "steps"), [(False, 3), (True, 100)])
+@pytest.mark.parametrize(("is_alone", "steps"), [(False, 3), (True, 51)])
 def test_a_client_within_its_share_starts_few_steps_in_one_iteration(monkeypatch, is_alone, steps):
-    """The gateway gets a tenth of a core, so no client can use up its share."""
+    """The gateway gets a tenth of a core, so no client can use up its share. Only a lone one pays for wall time."""
     done = []
     monkeypatch.setattr(budget, "thread_time", lambda: 0.0009 * len(done))
     monkeypatch.setattr(budget, "monotonic", lambda: 0.009 * len(done))

@@ -12,12 +12,17 @@ from tests.unit.virtual_loop import run
 
 from raylite.gateway.http.budget import TICKET_KEY, Budget, Ticket
 from raylite.gateway.http.ports import TargetDatabase
-from raylite.gateway.http.reading import RejectedRequest, cancel_on_disconnect
+from raylite.gateway.http.reading import CancelOnDisconnect, RejectedRequest
 from raylite.gateway.http.request_session import HttpRequestDatabaseSession
 from raylite.gateway.http.requests import StatementGroup
 from raylite.protocol import limits
 from raylite.protocol.errors import NoReply, OutcomeUnknown, StorageFull
 from raylite.protocol.query import Statement
+
+
+async def cancel_on_disconnect(request, work):
+    with CancelOnDisconnect(request):
+        return await work
 
 
 def test_what_takes_long_is_cancelled_once_its_caller_has_left(monkeypatch: pytest.MonkeyPatch) -> None:
