@@ -8,6 +8,7 @@ import os
 from collections.abc import Callable, Sequence
 
 from raylite.actors.cluster import gateways, nodes, scheduling
+from raylite.actors.cluster.child_actor import run_in_child_actor
 from raylite.actors.cluster.head import run_head_request
 from raylite.client import api
 from raylite.client.process import process
@@ -20,6 +21,8 @@ from raylite.gateway.server import (
     is_loopback,
     open_listening_socket,
 )
+from raylite.gateway.workers.supervisor import Supervisor
+from raylite.gateway.workers.worker import Phase
 from raylite.protocol import limits
 from raylite.protocol.errors import Error, NotAllowed, Unreachable
 from raylite.protocol.gateways import STOP_NOTICE_SECONDS, GatewayOptions, gateway_name
@@ -41,12 +44,13 @@ class Gateway:
         self.name = name
         self.options = listen
         self.settings = settings
-        log.start_logging(
-            node_data_directory(settings.data_dir, settings.simulated_region_names) / "logs", name
-        )
+        logs = node_data_directory(settings.data_dir, settings.simulated_region_names) / "logs"
+        log.start_logging(logs, name)
         self._listen_attempted = asyncio.Event()
         self._listen_error = ""
-        self._server = HttpServer(listen.at_address(nodes.own_node_address()), settings)
+        on_node = listen.at_address(nodes.own_node_address())
+        self._server = HttpServer(on_node, settings)
+        self._workers = Supervisor(on_node, settings, lambda one: run_in_child_actor(name, logs, one.run))
         self._serve_task = asyncio.get_running_loop().create_task(self._listen_and_serve())
 
     async def up(self, listen: GatewayOptions) -> str:
@@ -60,14 +64,12 @@ class Gateway:
                 f"Use another port, or stop the running gateway with `raylite serve --stop --port {listen.port}`.",
             )
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(limits.ACTOR_START_TIMEOUT_SECONDS / 2):
+            async with asyncio.timeout(listen.start_seconds / 2):
                 await self._listen_attempted.wait()
         if self._listen_error:
             raise Unreachable(self.name, self._listen_error, LISTEN_FAILURE_ADVICE)
         if not self._listen_attempted.is_set():
-            raise Unreachable(
-                self.name, f"the gateway did not start within {limits.ACTOR_START_TIMEOUT_SECONDS / 2:g} s"
-            )
+            raise Unreachable(self.name, f"the gateway did not start within {listen.start_seconds / 2:g} s")
         return self.options.url
 
     async def drain(self, notice_seconds: float) -> None:
@@ -76,7 +78,9 @@ class Gateway:
         Before that, keep serving for `notice_seconds`, but tell load balancers and clients to go elsewhere.
         """
         self._server.announce_stop()
+        self._workers.advance(Phase.STOP_ANNOUNCED)
         await asyncio.sleep(notice_seconds)
+        self._workers.advance(Phase.DRAINING)
         if not self._server.drain():
             self._serve_task.cancel()
         await asyncio.wait([self._serve_task], timeout=limits.GATEWAY_DRAIN_SECONDS)
@@ -103,17 +107,22 @@ class Gateway:
         await draining
 
     async def status(self) -> ActorStatus:
-        """Return the gateway's state, and the reason if it cannot listen."""
+        """Return the gateway's state, and the reason if it cannot listen or a worker is missing."""
         state = self._server.state
-        problems = (f"{self._listen_error}. {LISTEN_FAILURE_ADVICE}",) if self._listen_error else ()
+        problems = (
+            (f"{self._listen_error}. {LISTEN_FAILURE_ADVICE}",)
+            if self._listen_error
+            else self._workers.problems
+        )
         return ActorStatus(self.name, "gateway", self.options.region, os.getpid(), state, problems=problems)
 
     async def _listen_and_serve(self) -> None:
+        hooks = self._workers.hooks if self.options.worker_count > 1 else None
         while True:
             try:
                 with open_listening_socket(self.options) as bound:
                     self._listen_error = ""
-                    await self._server.serve(bound, self._listen_attempted.set)
+                    await self._server.serve(bound, self._listen_attempted.set, hooks)
                 return
             except (OSError, Error) as error:
                 reason = error.summary if isinstance(error, Error) else error

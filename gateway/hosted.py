@@ -27,7 +27,7 @@ from raylite.gateway.hrana.routes import HranaRoutes
 from raylite.gateway.http.access import Access, Rules
 from raylite.gateway.http.application import application
 from raylite.gateway.http.envelope import success_response
-from raylite.gateway.http.gate import AdmissionMiddleware
+from raylite.gateway.http.gate import AdmissionMiddleware, RequestCounter
 from raylite.gateway.http.origins import checked_origins, with_cors_headers
 from raylite.gateway.http.ports import AllowAllAuthorizer, Authorizer
 from raylite.gateway.http.tokens import TokenAuthorizer
@@ -44,6 +44,7 @@ async def hosted(
     spool: Path,
     *,
     rate: float = 0.0,
+    count_request: RequestCounter | None = None,
     authorizer: Authorizer | None = None,
     root_token: str = "",
     is_stopping: Callable[[], bool] = lambda: False,
@@ -60,6 +61,7 @@ async def hosted(
         region: The region whose nearest replicas serve session reads.
         spool: A directory for import and export files, which nothing else may use.
         rate: The maximum number of requests per second for each client, or 0.0 for no limit.
+        count_request: Counts a request against `rate`, if several processes share that limit.
         authorizer: Custom access control, which replaces raylite's API tokens.
         root_token: A token that has all rights, besides the stored ones.
         is_stopping: Ends event streams early once it returns true.
@@ -109,7 +111,10 @@ async def hosted(
         app.add_api_route("/ready", ready, include_in_schema=False)
         app.add_api_route("/metrics", metrics, include_in_schema=False)
         yield with_cors_headers(
-            AdmissionMiddleware(app, authorizer, rate, local=is_open, allowed_origins=origins), origins
+            AdmissionMiddleware(
+                app, authorizer, rate, local=is_open, allowed_origins=origins, count_request=count_request
+            ),
+            origins,
         )
 
 

@@ -8,8 +8,8 @@ import re
 import socket
 import sys
 from collections.abc import Awaitable, Callable
-from contextlib import ExitStack
-from typing import Final
+from contextlib import AbstractAsyncContextManager, AsyncExitStack
+from typing import Final, NamedTuple
 
 import uvicorn
 from starlette.responses import JSONResponse
@@ -17,6 +17,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from raylite.gateway.connection import HttpConnection
 from raylite.gateway.hosted import hosted
+from raylite.gateway.http.gate import RequestCounter
 from raylite.gateway.http.origins import checked_origins
 from raylite.gateway.http.ports import AllowAllAuthorizer
 from raylite.protocol import limits
@@ -40,6 +41,22 @@ LISTEN_FAILURE_ADVICE: Final = (
     "Check that the address belongs to the gateway's node, that the port is free, "
     "and that any TLS certificate and key are valid."
 )
+
+
+class WorkerHooks(NamedTuple):
+    """Makes a server one of several workers on a port.
+
+    Attributes:
+        number: The worker's number, from 0.
+        application: Receives the requests from this server's connections.
+        count_request: Counts a request against the whole gateway's rate limit.
+        joined: Gets this worker's HTTP API and the listening socket. The server has connections only in its block.
+    """
+
+    number: int
+    application: ASGIApp
+    count_request: RequestCounter
+    joined: Callable[[ASGIApp, socket.socket], AbstractAsyncContextManager[None]]
 
 
 class HttpServer:
@@ -87,7 +104,9 @@ class HttpServer:
             self._uvicorn.should_exit = True
         return self._uvicorn is not None
 
-    async def serve(self, bound: socket.socket, on_ready: Callable[[], None]) -> None:
+    async def serve(
+        self, bound: socket.socket, on_ready: Callable[[], None], worker: WorkerHooks | None = None
+    ) -> None:
         """Serve requests until the server is drained. Raise `OSError` if the TLS files are not valid."""
         options = self._options
         settings = self._settings
@@ -97,8 +116,11 @@ class HttpServer:
         async with hosted(
             settings,
             options.region,
-            data / "gateways" / str(options.port),
+            data
+            / "gateways"
+            / (f"{options.port}.{worker.number}" if worker and worker.number else str(options.port)),
             rate=options.max_requests_per_second,
+            count_request=worker.count_request if worker else None,
             authorizer=AllowAllAuthorizer() if options.allows_unauthenticated else None,
             root_token=self._root_token,
             is_stopping=lambda: self.state == "draining",
@@ -106,7 +128,7 @@ class HttpServer:
             advertise_url=options.advertised_url,
         ) as application:
             configuration = uvicorn.Config(
-                self._with_stop_notice(application),
+                self._with_stop_notice(worker.application if worker else application),
                 interface="asgi3",
                 http=HttpConnection,
                 server_header=False,
@@ -119,9 +141,11 @@ class HttpServer:
                 timeout_graceful_shutdown=limits.HTTP_SHUTDOWN_SECONDS,
             )
             configuration.load()
-            self._uvicorn = uvicorn.Server(configuration)
             gc.freeze()  # a full collection would otherwise stall every client to visit all imported modules
-            with ExitStack() as stack:
+            async with AsyncExitStack() as stack:
+                if worker:
+                    await stack.enter_async_context(worker.joined(application, bound))
+                self._uvicorn = uvicorn.Server(configuration)
                 copies = [stack.enter_context(bound.dup()) for _ in range(_LISTENING_DESCRIPTORS - 1)]
                 on_ready()
                 await self._uvicorn.serve(sockets=[bound, *copies])

@@ -6,6 +6,7 @@ from typing import Final
 
 import msgspec
 
+from raylite.protocol import limits
 from raylite.protocol.system import Node, Settings
 
 GATEWAY_NAME_PREFIX: Final = "gateway:"
@@ -26,6 +27,7 @@ class GatewayOptions(msgspec.Struct, frozen=True):
         max_requests_per_second: The number of requests per second that one caller may make, or 0 for no limit.
         allowed_origins: The origins whose web pages may send requests.
         advertised_url: The URL at which libSQL's drivers reach only this gateway, or "". See `ADDRESS_PLACEHOLDER`.
+        worker_count: The number of processes that serve the port.
     """
 
     host: str
@@ -37,12 +39,18 @@ class GatewayOptions(msgspec.Struct, frozen=True):
     max_requests_per_second: float = 0.0
     allowed_origins: tuple[str, ...] = ()
     advertised_url: str = ""
+    worker_count: int = 1
 
     @property
     def url(self) -> str:
         """The URL at which the gateway listens."""
         host = f"[{self.host}]" if ":" in self.host else self.host
         return f"{'https' if self.certificate_path else 'http'}://{host}:{self.port}"
+
+    @property
+    def start_seconds(self) -> float:
+        """The time that the gateway may take to start. The other workers' processes start only after the first."""
+        return limits.ACTOR_START_TIMEOUT_SECONDS * (1 if self.worker_count == 1 else 3)
 
     def url_on(self, node: Node) -> str:
         """Return the URL for clients. It has the node's address if the gateway listens on all addresses."""

@@ -26,7 +26,7 @@ async def start_gateway(node: str, listen: GatewayOptions, settings: Settings) -
     name = gateway_name(node, listen.port)
     await run_head_request(start_gateway_actor, node, listen, settings)
     try:
-        url: str = await call(name, "up", listen, seconds=limits.ACTOR_START_TIMEOUT_SECONDS)
+        url: str = await call(name, "up", listen, seconds=listen.start_seconds)
     except Unreachable:
         await run_head_request(kill_actor_by_name, name)
         raise

@@ -70,6 +70,15 @@ _PEM_FILE_PARAM_TYPE = click.Path(exists=True, dir_okay=False, resolve_path=True
     help="Allow each API token N requests per second at each gateway. 0 means no limit.",
 )
 @click.option(
+    "--workers",
+    type=click.IntRange(1, 64),
+    default=1,
+    show_default=True,
+    metavar="N",
+    help="Run each gateway as N processes on the one port, to use N cores. They divide the databases among them, so "
+    "a single database gets no faster. Requires Linux.",
+)
+@click.option(
     "--insecure",
     is_flag=True,
     help="Accept requests without an access token. Allowed only if --host is a loopback address.",
@@ -122,6 +131,7 @@ def serve(
     certificate: str | None,
     private_key: str | None,
     rate: float,
+    workers: int,
     insecure: bool,
     origins: tuple[str, ...],
     advertise_url: str,
@@ -154,9 +164,20 @@ def serve(
     if local and ADDRESS_PLACEHOLDER in advertise_url:
         raise click.UsageError("With --local, --advertise-url cannot contain {address}.")
     listen = GatewayOptions(
-        host, port, region, certificate or "", private_key or "", insecure, rate, origins, advertise_url
+        host,
+        port,
+        region,
+        certificate or "",
+        private_key or "",
+        insecure,
+        rate,
+        origins,
+        advertise_url,
+        worker_count=workers,
     )
     if local:
+        if workers > 1:
+            raise click.UsageError("--local runs in one process, so it cannot be used with --workers.")
         if stop or every_node:
             raise click.UsageError("--local cannot be used together with --stop or --every-node.")
         _serve_locally(listen, data_dir, databases, as_json=as_json)

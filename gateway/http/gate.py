@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection
+from collections.abc import Awaitable, Callable, Collection
 from typing import Final
 
 import msgspec
@@ -24,10 +24,12 @@ from raylite.protocol import limits
 from raylite.protocol.errors import Error, Overloaded
 from raylite.protocol.hrana.errors import REJECTED_CODE
 
+RequestCounter = Callable[[Client], Awaitable[float]]
+
 _OVERLOADED_PREFIX: Final = "D1 DB is overloaded. Too many requests queued"
 """Cloudflare D1's documentation tells programs to retry on this text."""
 _RESPONSE_CHUNK_BYTES: Final = 64 << 10
-_GATEWAY_STOPPED_MESSAGE: Final = (
+GATEWAY_STOPPED_MESSAGE: Final = (
     "the gateway stopped while the request was in flight. A write may or may not have taken effect. "
     "Check whether it did before you retry the request."
 )
@@ -53,6 +55,7 @@ class AdmissionMiddleware:
         local: Whether the gateway runs without tokens. A request must then name a loopback host, and must not
             come from a page of another origin.
         allowed_origins: The origins whose pages are admitted nevertheless.
+        count_request: Replaces `Client.count_request`, if several processes share the rate limit.
     """
 
     def __init__(
@@ -63,8 +66,10 @@ class AdmissionMiddleware:
         *,
         local: bool = False,
         allowed_origins: Collection[str] = (),
+        count_request: RequestCounter | None = None,
     ) -> None:
         self.budget = Budget(rate)
+        self._count_request = count_request if rate else None
         self._application = application
         self._authorizer = authorizer
         self._is_loopback_only = local
@@ -84,7 +89,7 @@ class AdmissionMiddleware:
         if refusal := browser_refusal(
             scope[HEADERS_KEY], self._allowed_origins, local=self._is_loopback_only
         ):
-            await _rejection_response(403, refusal)(scope, receive, send)
+            await rejection_response(403, refusal)(scope, receive, send)
             return
         if scope["path"] == "/health":
             await self._application(scope, receive, send)
@@ -95,7 +100,7 @@ class AdmissionMiddleware:
             token = token_of(request, self._authorizer)
             who = token.owner if token else await self._identify(request, address)
         except Error as error:
-            await _rejection_response(429 if isinstance(error, Overloaded) else 503, str(error), 1.0)(
+            await rejection_response(429 if isinstance(error, Overloaded) else 503, str(error), 1.0)(
                 scope, receive, send
             )
             return
@@ -113,16 +118,17 @@ class AdmissionMiddleware:
         try:
             try:
                 ticket.slot.grow(1)
-                if not (wait := client.count_request()):
+                wait = await self._count_request(client) if self._count_request else client.count_request()
+                if not wait:
                     await client.pause()
             except Overloaded as error:
                 text = f"{_OVERLOADED_PREFIX}: {error.summary}. Nothing was run. Try again."
-                rejection = _rejection_response(503, text, 1.0)
+                rejection = rejection_response(503, text, 1.0)
             else:
                 if not wait:
                     await self._serve(ticket, scope, receive, send)
                     return
-                rejection = _rejection_response(429, _RATE_LIMITED_MESSAGE, wait)
+                rejection = rejection_response(429, _RATE_LIMITED_MESSAGE, wait)
         finally:
             ticket.close()
         await asyncio.sleep(client.count_rejection())
@@ -150,7 +156,7 @@ class AdmissionMiddleware:
         except asyncio.CancelledError:
             if has_begun:
                 raise
-            await _rejection_response(OUTCOME_UNKNOWN_HTTP_STATUS, _GATEWAY_STOPPED_MESSAGE)(
+            await rejection_response(OUTCOME_UNKNOWN_HTTP_STATUS, GATEWAY_STOPPED_MESSAGE)(
                 scope, receive, send
             )
 
@@ -168,7 +174,7 @@ async def _send_in_parts(ticket: Ticket, send: Send, message: Message) -> None:
     ticket.memory.add(-uncounted)
 
 
-def _rejection_response(status: int, text: str, seconds: float = 0.0) -> Response:
+def rejection_response(status: int, text: str, seconds: float = 0.0) -> Response:
     content = {
         "success": False,
         "error": text,
