@@ -175,6 +175,7 @@ async def _send_in_parts(ticket: Ticket, send: Send, message: Message) -> None:
 
 
 def rejection_response(status: int, text: str, seconds: float = 0.0) -> Response:
+    """Return an error that the clients of every protocol understand, with `seconds` as its `Retry-After`."""
     content = {
         "success": False,
         "error": text,

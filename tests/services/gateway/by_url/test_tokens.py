@@ -24,6 +24,13 @@ def works(url, token):
     return status == 200
 
 
+def wait_until_refused(url, token):
+    deadline = time.monotonic() + 30
+    while works(url, token):
+        assert time.monotonic() < deadline
+        time.sleep(0.05)
+
+
 def names(url, token):
     return [one.name for one in raylite.list_tokens(url, token=token)]
 
@@ -44,10 +51,7 @@ def test_revocation_is_immediate_at_its_gateway_and_reaches_the_others(url, dire
         assert works(f"{other}/db/{direct.name}", tenant.token)
         raylite.revoke_token(tenant.name, url, token=root)
         assert not works(url, tenant.token)
-        deadline = time.monotonic() + 30
-        while works(f"{other}/db/{direct.name}", tenant.token):
-            assert time.monotonic() < deadline
-            time.sleep(0.05)
+        wait_until_refused(f"{other}/db/{direct.name}", tenant.token)
 
 
 def test_replace_ends_the_old_token_and_spares_other_databases(url, root, tenant):
@@ -118,7 +122,7 @@ def test_deleted_databases_token_neither_blocks_its_name_nor_opens_the_successor
     derived = raylite.create_token("ci", "write", url, token=tenant.token)
     assert works(url, tenant.token)
     raylite.delete_database(url, token=root)
-    assert not works(url, tenant.token)
+    wait_until_refused(url, tenant.token)  # the gateway keeps the route until the routing actor withdraws it
     raylite.create_database(url, token=root)
     assert (works(url, tenant.token), works(url, derived.token), names(url, root)) == (False, False, [])
     new = raylite.create_token(tenant.name, "write", url, token=root)

@@ -264,9 +264,9 @@ def test_a_client_that_has_used_its_time_waits_and_another_does_not(monkeypatch)
     asyncio.run(case())
 
 
-@pytest.mark.parametrize(("is_alone", "steps"), [(False, 3), (True, 51)])
+@pytest.mark.parametrize(("is_alone", "steps"), [(False, 3), (True, 40)])
 def test_a_client_within_its_share_starts_few_steps_in_one_iteration(monkeypatch, is_alone, steps):
-    """The gateway gets a tenth of a core, so no client can use up its share. Only a lone one pays for wall time."""
+    """The gateway gets a tenth of a core, so no client can use up its share. A lone one stays within its burst."""
     done = []
     monkeypatch.setattr(budget, "thread_time", lambda: 0.0009 * len(done))
     monkeypatch.setattr(budget, "monotonic", lambda: 0.009 * len(done))
@@ -281,11 +281,11 @@ def test_a_client_within_its_share_starts_few_steps_in_one_iteration(monkeypatch
         shared = budget.Budget()
         shared.client("modest").charge(0.0)
         greedy, counts = shared.client("greedy"), []
-        tasks = asyncio.gather(*(greedy.metered(step(greedy, number)) for number in range(100)))
+        tasks = asyncio.gather(*(greedy.metered(step(greedy, number)) for number in range(40)))
         while not tasks.done():
             await asyncio.sleep(0)
             counts.append(len(done) - sum(counts))
-        assert (done, max(counts)) == ([*range(100)], steps)
+        assert (done, max(counts)) == ([*range(40)], steps)
 
     asyncio.run(case())
 
@@ -307,3 +307,21 @@ def test_a_flood_of_rejections_is_spread_out(monkeypatch):
     client = budget.Budget().client("a")
     delays = [client.count_rejection() for _ in range(2000)]
     assert (delays[40], delays[150], delays[-1]) == pytest.approx((0.0, 1.0, 10.0), abs=0.02)
+
+
+@pytest.mark.parametrize(("name", "must_wait"), [("alone", True), ("newcomer", False)])
+def test_only_a_lone_client_pays_for_time_without_the_core(monkeypatch, name, must_wait):
+    clock = [0.0]
+    monkeypatch.setattr(budget, "thread_time", lambda: 0.0)
+    monkeypatch.setattr(budget, "monotonic", lambda: clock[-1])
+
+    async def case():
+        shared = budget.Budget()
+        shared.client("alone").charge(0.0)
+        clock.append(10.0)
+        shared.client(name).run_slice(clock.append, 12.0)
+        pausing = asyncio.create_task(shared.client(name).pause())
+        await asyncio.sleep(0)
+        assert pausing.cancel() is must_wait
+
+    asyncio.run(case())

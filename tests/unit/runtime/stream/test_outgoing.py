@@ -225,4 +225,4 @@ def test_burst_of_reads_reaches_the_peer_before_its_end(run):
         await turn()
         assert transport.numbers() == [*range(1, 21)]
 
-    run(body())
+    run(body)
