@@ -62,7 +62,6 @@ def _cell(key: str, value: float | None) -> str:
 def _headline(results: Results) -> str:
     bench, calls, awake = results["bench"], results["calls"], results["awake"]
     systems = {one["system"]: one for one in bench["systems"]}
-    [by_url] = [one for one in results["bench-http"]["systems"] if one["system"] == "raylite, by URL"]
     transfers = {way["name"]: f"{_number(median(way['per_second']))}/s" for way in calls["ways"]}
 
     def compared(key: str, ours: str = "raylite", unit: str = "") -> list[str]:
@@ -84,16 +83,6 @@ def _headline(results: Results) -> str:
                 "The same transactions on the server, with `db.call` or a stored procedure",
                 transfers["raylite, `db.call`"],
                 transfers["PostgreSQL, stored procedure"],
-            ),
-            (
-                "By URL: insert one row; read one row",
-                "; ".join(_cell(key, median(by_url[key])) for key in ("write_ms", "read_ms")),
-                "n/a",
-            ),
-            (
-                f"By URL: those transactions, by {results['bench-http']['sessions']} clients",
-                f"{_number(median(by_url['transactions']))}/s",
-                "n/a",
             ),
             ("Start-up time, including Ray", f"{awake['start_seconds']:.1f} s", "not measured"),
             (
@@ -397,6 +386,26 @@ def _calls(results: Results) -> str:
     )
 
 
+def _headline_by_url(results: Results) -> str:
+    run = results["bench-http"]
+    systems = {one["system"]: one for one in run["systems"]}
+    labels = {
+        "write_ms": "Insert one row",
+        "read_ms": "Read one row by key",
+        "writes": f"Inserts per second, by {run['sessions']} clients",
+        "reads": f"Reads per second, by {run['sessions']} clients",
+        "transactions": f"Those transactions per second, by {run['sessions']} clients",
+    }
+    compared = (systems["raylite, by URL"], systems["D1 in workerd"])
+    return table(
+        ("By URL", "raylite", "D1 in workerd"),
+        (
+            (label, *(_cell(key, median(one[key]) if one[key] else None) for one in compared))
+            for key, label in labels.items()
+        ),
+    )
+
+
 def _runs(results: Results) -> str:
     rows_by_machine: dict[str, list[tuple[str, ...]]] = {}
     for run in results.values():
@@ -438,6 +447,7 @@ def _vectors(results: Results) -> str:
 
 _TABLES: dict[str, Callable[[Results], str]] = {
     "headline": _headline,
+    "headline-by-url": _headline_by_url,
     "cost": _cost,
     "durability": _durability,
     "latency": lambda results: _systems(results["bench"], _QUERY_LATENCIES, "PostgreSQL"),
