@@ -228,10 +228,7 @@ def _tenants(results: Results) -> str:
         ),
         (f"Memory of the whole system with {first_step:,} databases", f"{run['total_mb'][1]:,} MB"),
         (f"The same with {run['total']:,} databases, after a skewed load", f"{run['total_mb'][-1]:,} MB"),
-        (
-            f"Errors while creating and querying {run['total']:,} databases",
-            f"{run['errors']}; each request succeeded on a retry",
-        ),
+        (f"Errors while creating and querying {run['total']:,} databases", str(run["errors"])),
     )
 
 
