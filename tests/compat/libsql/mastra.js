@@ -20,6 +20,8 @@ store = open();
 assert.deepEqual(await store.listIndexes(), [indexName]);
 assert.ok(store.hasVectorIndex(indexName));
 store.logger.warn = (message, error) => assert.fail(error ?? message);
+// libSQL's approximate index sometimes misses an updated row, so the expected results come from a scan.
+if (process.env.URL.startsWith("file:")) store.vectorIndexes.clear();
 
 const searches = [];
 async function search(number, options) {
