@@ -19,7 +19,6 @@ from raylite.actors.core import replica as core
 from raylite.actors.core.replica import PublishToReaders
 from raylite.actors.features.extensions import READ_CONNECTION_EXTENSIONS
 from raylite.actors.replica.file import ReplicaFile
-from raylite.actors.scheduler.job import wait_until
 from raylite.actors.scheduler.read_pool import ReadOutcomeHandler, ReadPool, WriterChangeCounters
 from raylite.actors.scheduler.workers import DatabaseWorkerThreads, SerialJobQueue
 from raylite.actors.sqlite.engine import Engine
@@ -71,7 +70,6 @@ class ReplicaDatabase:
         self._name = database
         self._settings = settings
         self._queue = SerialJobQueue(workers)
-        self._integrity_check_queue = SerialJobQueue(workers)
         self._directory: DatabaseDirectory | None = None
         self._file: ReplicaFile | None = None
         self._applier: FileChangeApplier | None = None
@@ -332,9 +330,12 @@ class ReplicaDatabase:
             self._file.mark_unusable()
 
     async def check_integrity(self, actor: str, region: str) -> DatabaseFileCheck:
-        """Check the whole database file for corruption. Raise `Unreachable` if it is not open."""
+        """Check the whole database file for corruption. Raise `Unreachable` if it is not open and consistent yet.
+
+        New log entries wait meanwhile, so that the digest belongs to the reported bookmark.
+        """
         file = self._file
-        if file is None or self.is_closing:
+        if file is None or self.is_closing or not file.is_consistent:
             raise Unreachable(actor, "the replica has not opened its database file yet")
 
         def check() -> DatabaseFileCheck:
@@ -343,9 +344,9 @@ class ReplicaDatabase:
                     str(file.database_path), self._settings.config, READ_CONNECTION_EXTENSIONS
                 )
             ) as engine:
-                return check_file_integrity_and_digest(engine, actor, region, file.max_visible_position)
+                return check_file_integrity_and_digest(engine, actor, region, file.reader_visible_position)
 
-        return await self._integrity_check_queue.run(check)
+        return await self._queue.run(check)
 
     def stop_reads(self) -> None:
         """Reject queued and later reads, and interrupt running reads."""
@@ -357,7 +358,6 @@ class ReplicaDatabase:
         self.is_closing = True
         if self._read_pool is not None:
             await self._read_pool.close()
-        await wait_until(lambda: not self._integrity_check_queue)
         file = self._file
         self._file = None
         if file is not None:

@@ -771,7 +771,7 @@ class Engine:
         return [] if found == ["ok"] else found
 
     def compute_database_digest(self) -> tuple[int, str]:
-        """Return the page count and a digest of all pages of one snapshot."""
+        """Return the page count and a digest of all pages. No commit or checkpoint may run meanwhile."""
         try:
             return digest_database_pages(
                 self.connection, self.internal_sql_runner, self._size.page_size_bytes

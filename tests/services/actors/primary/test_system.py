@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import threading
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
 from pathlib import Path
 
@@ -12,8 +13,11 @@ import uvloop
 from tests.services.driver import Driver
 from tests.services.local_system import LocalSystem
 
+from raylite.actors.core.replica import PublishToReaders
 from raylite.actors.primary.primary import Primary
+from raylite.actors.replica.database import ReplicaDatabase
 from raylite.actors.replica.replica import Replica
+from raylite.actors.sqlite.engine import Engine
 from raylite.protocol import limits
 from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
 from raylite.protocol.errors import (
@@ -60,10 +64,47 @@ async def until(condition: Callable[[], Awaitable[bool]], seconds: float = 10.0)
 async def copies_agree(*services: Primary | Replica) -> None:
     async def same() -> bool:
         checks = await asyncio.gather(*(one.check() for one in services), return_exceptions=True)
-        whole = [one for one in checks if isinstance(one, DatabaseFileCheck) and not one.problems]
-        return len(whole) == len(services) and len({(one.bookmark, one.digest) for one in whole}) == 1
+        answers = [one for one in checks if isinstance(one, DatabaseFileCheck)]
+        bookmarks = {one.bookmark for one in answers}
+        assert not any(one.problems for one in answers)
+        assert len({(one.bookmark, one.digest) for one in answers}) == len(bookmarks)
+        return len(answers) == len(services) and len(bookmarks) == 1
 
     await until(same)
+
+
+def test_a_replicas_digest_is_of_its_bookmark_while_a_write_arrives(tmp_path, monkeypatch):
+    checking = threading.Event()
+    arrived = threading.Event()
+    digest = Engine.compute_database_digest
+    apply = ReplicaDatabase.apply_changes
+
+    def late_digest(engine):
+        checking.set()
+        assert arrived.wait(30)
+        return digest(engine)
+
+    def traced_apply(database, changes):
+        queued = apply(database, changes)
+        if any(isinstance(one, PublishToReaders) for one in changes):
+            arrived.set()
+        return queued
+
+    async def case(system):
+        primary = system.surroundings.services[PRIMARY]
+        replica = system.start_replica("weur")
+        await copies_agree(primary, replica)
+        expected = await primary.check()
+        monkeypatch.setattr(Engine, "compute_database_digest", late_digest)
+        monkeypatch.setattr(ReplicaDatabase, "apply_changes", traced_apply)
+        check = asyncio.create_task(replica.check())
+        assert await asyncio.to_thread(checking.wait, 30)
+        await system.query(PRIMARY, "INSERT INTO t VALUES (1, 'x')")
+        found = await check
+        assert (found.bookmark, found.digest) == (expected.bookmark, expected.digest)
+        await copies_agree(primary, replica)
+
+    run(tmp_path, case)
 
 
 def test_a_replica_shows_a_write_at_its_bookmark(tmp_path: Path) -> None:
