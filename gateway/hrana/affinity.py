@@ -27,12 +27,8 @@ class Affinity:
         """Return the URL at which the client continues its stream."""
         if not self._url:
             return None
-        return (
-            f"{self._url}/db/{quote(request.path_params['database'])}/{request.path_params['option']}".rstrip(
-                "/"
-            )
-            + "/"
-        )
+        url = f"{self._url}/db/{quote(request.path_params['database'])}/"
+        return f"{url}{option}/" if (option := request.path_params.get("option")) else url
 
     def check_pipeline(self, request: Request, pipeline: Sequence[m.StreamRequest]) -> None:
         """Reject a PRAGMA that is meant for the client's later streams, if those may reach another gateway.

@@ -17,8 +17,6 @@ import raylite.dbapi
 from raylite.gateway import hosted
 from raylite.gateway.hrana.routes import HranaRoutes
 
-pytestmark = pytest.mark.xdist_group("hrana")
-
 INSERT = "INSERT INTO t (id) VALUES (1)"
 
 
@@ -141,10 +139,13 @@ def test_cursor_reports_each_error_in_order(client, statements):
     assert entries[-1]["type"] == "step_error"
 
 
-def test_gateway_advertises_its_url_and_refuses_a_pragma_that_others_would_miss(tokens, direct, monkeypatch):
+@pytest.mark.parametrize("option", ["", "extended-codes/"])
+def test_gateway_advertises_its_url_and_refuses_a_pragma_that_others_would_miss(
+    tokens, direct, monkeypatch, option
+):
     monkeypatch.setattr(hosted, "hosted", partial(hosted.hosted, advertise_url="https://one.example/"))
     with serving(hosted.own_application()) as base:
-        path = f"/db/{direct.name}/extended-codes/"
+        path = f"/db/{direct.name}/{option}"
         client = Connection(base + path, tokens["write"])
         for route, body in [("v2/pipeline", {"requests": []}), ("/v3/cursor", {"batch": {"steps": []}})]:
             assert post(client, route, **body)[1]["base_url"] == f"https://one.example{path}"
