@@ -27,6 +27,8 @@ from raylite.gateway.hrana.stream import Stream
 from raylite.gateway.hrana.wrong_urls import ask_for_http, ask_for_slash, refuse_websocket
 from raylite.gateway.http.access import Access, Rules
 from raylite.gateway.http.budget import THREAD_THRESHOLD_BYTES
+from raylite.gateway.http.envelope import OUTCOME_UNKNOWN_HTTP_STATUS
+from raylite.gateway.http.guard import report_internal_error
 from raylite.gateway.http.leftover_pragmas import LeftoverPragmas, Owner, SchemaPragmas
 from raylite.gateway.http.ports import Authorizer, DatabaseFinder, TargetDatabase
 from raylite.gateway.http.queries import BOOKMARK_HEADER
@@ -138,6 +140,8 @@ class HranaRoutes:
             response = JsonResponse({"message": error.error_message, "code": code}, error.http_status)
         except Error as error:
             response = JsonResponse(encode_error(error), error.http_status)
+        except Exception as error:  # noqa: BLE001 - logged
+            response = JsonResponse(_internal_error(request, error), OUTCOME_UNKNOWN_HTTP_STATUS)
         await response(scope, receive, send)
 
     async def _authorize(self, request: Request) -> tuple[Access, TargetDatabase]:
@@ -194,11 +198,10 @@ class HranaRoutes:
         async with self._streams.use(entry):
             with CancelOnDisconnect(access.request):
                 results = await Pipeline(entry.stream, access).run(requests)
-        baton = None if entry.stream.is_closed else entry.baton
-        base_url = self._affinity.base_url(access.request) if baton else None
-        return _with_bookmark(
-            JsonResponse({"baton": baton, "base_url": base_url, "results": results}), entry.stream.bookmark
-        )
+            baton = None if entry.stream.is_closed else entry.baton
+            base_url = self._affinity.base_url(access.request) if baton else None
+            response = JsonResponse({"baton": baton, "base_url": base_url, "results": results})
+        return _with_bookmark(response, entry.stream.bookmark)
 
     async def _run_alone(
         self, access: Access, target: TargetDatabase, request: Execute | RunBatch
@@ -216,11 +219,10 @@ class HranaRoutes:
         self, access: Access, target: TargetDatabase, body: _CursorBody, send: Send
     ) -> None:
         entry = self._open_stream(access, target, body.baton)
-        head = encode_lines([{"baton": entry.baton, "base_url": self._affinity.base_url(access.request)}])
-
+        baton = entry.baton
         tail = bytearray()
 
-        async def send_entries() -> None:
+        async def send_entries(head: bytes) -> None:
             await send({"type": "http.response.start", "status": 200, "headers": _CURSOR_HEADERS.copy()})
             await send({"type": "http.response.body", "body": head, "more_body": True})
             async with aclosing(stream_cursor(entry.stream, body.batch.steps, access, tail)) as entries:
@@ -228,9 +230,14 @@ class HranaRoutes:
                     await send({"type": "http.response.body", "body": lines, "more_body": True})
 
         async with self._streams.use(entry):
-            # A driver disconnects to skip rows, and then continues the stream.
-            with suppress(RejectedRequest), CancelOnDisconnect(access.request):
-                await send_entries()
+            head = encode_lines([{"baton": baton, "base_url": self._affinity.base_url(access.request)}])
+            try:
+                # A driver disconnects to skip rows, and then continues the stream.
+                with suppress(RejectedRequest), CancelOnDisconnect(access.request):
+                    await send_entries(head)
+            except Exception as error:  # noqa: BLE001 - the status is already sent
+                entry.stream.close()
+                tail += encode_lines([{"type": "error", "error": _internal_error(access.request, error)}])
         await send({"type": "http.response.body", "body": bytes(tail)})
 
 
@@ -240,6 +247,11 @@ def _owner(access: Access, target: TargetDatabase) -> Owner:
 
 def _constraint(access: Access) -> str:
     return header(access.request, _BOOKMARK_HEADER) or FIRST_PRIMARY
+
+
+def _internal_error(request: Request, error: Exception) -> Json:
+    """Omit raylite's details. Its own client then treats the response as lost, and resolves the outcome."""
+    return {"message": str(report_internal_error(request, error)), "code": "OUTCOME_UNKNOWN"}
 
 
 def _last_response(results: list[Json]) -> Response:

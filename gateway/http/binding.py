@@ -5,7 +5,7 @@ cannot change their path, so a header can also name the database.
 
 A failed statement gets status 200 and a single JSON object, because that is what the binding reads. A request
 that fails earlier gets 401 without permission, 404 for an unknown database or path, 408 for a slow body, or
-413 for a large one.
+413 for a large one. An internal error gets 424.
 """
 
 from __future__ import annotations
@@ -22,7 +22,9 @@ from starlette.types import Receive, Send
 from starlette.types import Scope as Connection
 
 from raylite.gateway.http.access import Access, Rules
+from raylite.gateway.http.envelope import OUTCOME_UNKNOWN_HTTP_STATUS
 from raylite.gateway.http.error_text import InvalidQueryRequest, query_error_text
+from raylite.gateway.http.guard import report_internal_error
 from raylite.gateway.http.ports import Authorizer, DatabaseFinder, TargetDatabase
 from raylite.gateway.http.reading import HEADERS_KEY, CancelOnDisconnect, RejectedRequest, header, read_body
 from raylite.gateway.http.request_session import (
@@ -90,6 +92,9 @@ class D1BindingRoutes:
             return await self._run_statements(access, call, target, body)
         except RejectedRequest as rejected:
             return _json_response(d1_error_response_body(rejected.error_message), rejected.http_status)
+        except Exception as error:  # noqa: BLE001 - logged
+            message = str(report_internal_error(request, error))
+            return _json_response(d1_error_response_body(message), OUTCOME_UNKNOWN_HTTP_STATUS)
 
     async def _authorize_and_read(self, request: Request) -> tuple[Access, TargetDatabase, bytes]:
         name = request.path_params.get("database") or request.headers.get(DATABASE_ID_HEADER, "")

@@ -124,13 +124,9 @@ class EndpointGuard:
             status, _, outcome = error_status_code_and_message(error)
             is_denied = status in _ACCESS_DENIED_HTTP_STATUSES
             response = error_response(error)
-        except Exception as error:
-            # This is a bug in raylite. Clients retry a 500 automatically, and the request may have been a
-            # write.
-            _LOGGER.exception("internal error while handling an HTTP request")
+        except Exception as error:  # noqa: BLE001 - logged
             outcome = f"internal error ({type(error).__name__})"
-            reason = f"the gateway had an {outcome}, and its log has the traceback"
-            response = error_response(OutcomeUnknown(_database_name_for_audit(request) or "raylite", reason))
+            response = error_response(report_internal_error(request, error))
         finally:
             if (action := rule.audit) and (is_denied or rule not in _AUDITED_BY_THEIR_JOBS):
                 _write_audit_record(
@@ -160,6 +156,16 @@ class EndpointGuard:
         body = await read_body(request, max_body_bytes)
         await access.check_again()
         return await handler(BufferedRequest(request.scope, request.receive, body))
+
+
+def report_internal_error(request: Request, error: Exception) -> OutcomeUnknown:
+    """Log a bug in raylite, and return the error for the client.
+
+    The response must not have status 500. Clients and proxies retry that, and the request may have been a write.
+    """
+    _LOGGER.error("internal error while handling an HTTP request", exc_info=error)
+    reason = f"the gateway had an internal error ({type(error).__name__}), and its log has the traceback"
+    return OutcomeUnknown(_database_name_for_audit(request) or "raylite", reason)
 
 
 def access_denied(request: Request) -> RejectedRequest:
