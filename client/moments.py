@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import re
-from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any, Final
 
 from raylite.protocol.bookmark import Bookmark
 from raylite.protocol.errors import BookmarkError, ParameterError
 from raylite.runtime.platform.machine import wall_us
+from raylite.runtime.platform.signals import reraise_if_from_signal_handler
 
 Moment = str | int | float | datetime
 """A point in a database's history: a bookmark, a time as text, a Unix timestamp, or a datetime.
@@ -63,7 +63,8 @@ def parse_time_us(moment: Moment) -> int:
             )
         datetime.fromtimestamp(seconds, UTC)  # not every number is a time
         return round(seconds * 1_000_000)
-    except (ValueError, OverflowError, TypeError, OSError):
+    except (ValueError, OverflowError, TypeError, OSError) as error:
+        reraise_if_from_signal_handler(error)
         raise ParameterError(
             f"{moment!r} is neither a bookmark nor a valid time",
             "Give a time in ISO 8601 format, such as 2026-01-31T12:00:00Z, in seconds since 1970, "
@@ -80,12 +81,16 @@ def _parse_time_text(text: str) -> float | datetime:
         return float(text)
     if ago := _RELATIVE_TIME_PATTERN.fullmatch(text):
         return wall_us() / 1_000_000 - float(ago[1]) * _SECONDS_PER_UNIT[ago[2].lower()]
-    with suppress(ValueError):
+    try:
         return datetime.fromisoformat(_UTC_SUFFIX_PATTERN.sub("", text))
+    except ValueError as error:
+        reraise_if_from_signal_handler(error)
     with_offset = re.sub(r"\b(UTC|GMT)\b(?![+-])", "+0000", text)
     for layout in _DATE_FORMATS:
-        with suppress(ValueError):
+        try:
             return datetime.strptime(with_offset, layout)
+        except ValueError as error:
+            reraise_if_from_signal_handler(error)
     raise ValueError(text)
 
 

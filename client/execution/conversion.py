@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from raylite.protocol.errors import ParameterError
 from raylite.protocol.query import Value
+from raylite.runtime.platform.signals import reraise_if_from_signal_handler
 
 if TYPE_CHECKING:
     from typing_extensions import Buffer
@@ -107,7 +108,8 @@ def _convert_numpy_array(value: Any, position: int) -> Value:
 def _buffer_to_bytes(value: Any, position: int) -> bytes:
     try:
         view = memoryview(value)
-    except (TypeError, ValueError, BufferError):
+    except (TypeError, ValueError, BufferError) as error:
+        reraise_if_from_signal_handler(error)
         raise _unsupported_type_error(value, position) from None
     with view:
         if view.format.endswith("O"):  # the addresses of Python objects

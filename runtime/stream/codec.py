@@ -32,6 +32,7 @@ from raylite.protocol.query import (
     check_value_types,
 )
 from raylite.protocol.replication.messages import ReplicationMessage
+from raylite.runtime.platform.signals import reraise_if_from_signal_handler
 from raylite.runtime.stream.compression import FrameDecompressor
 
 WireMessage = (
@@ -183,6 +184,7 @@ def append_message_frame(buffer: bytearray, kind: int, number: int, payload: Wir
         _ENCODER.encode_into(payload, buffer, start + FRAME_HEADER_STRUCT.size)
     except (ValueError, TypeError, OverflowError) as error:
         del buffer[start:]
+        reraise_if_from_signal_handler(error)
         if isinstance(payload, Query):
             cause = "an integer does not fit in 64 bits" if "serialize ints" in str(error) else error
             raise ParameterError(f"the query cannot be sent: {cause}") from error

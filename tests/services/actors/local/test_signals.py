@@ -12,7 +12,13 @@ import pytest
 from tests.services.http_server import local_gateway
 
 import raylite
+from raylite.client.moments import parse_time_us
+from raylite.protocol.query import Mode, Query, Statement
+from raylite.router.transport.blocking_pool import BlockingConnectionPool, BorrowedConnection
 from raylite.runtime.platform.signals import is_from_signal_handler
+from raylite.runtime.stream.codec import encode_wire_message
+
+pytestmark = pytest.mark.filterwarnings("ignore:coroutine .* was never awaited", "ignore::ResourceWarning")
 
 INSERT = "INSERT INTO t VALUES (?)"
 names = count()
@@ -87,6 +93,17 @@ def interrupt_at(step, error, operation, only=()):
     return False
 
 
+def interrupt_every_step(db, run, kind):
+    for step in count():
+        # An interrupt can close the connection. The next run would then reconnect, and its steps would shift.
+        run(db, -1 - step)
+        if not interrupt_at(step, kind(), partial(run, db, step)):
+            break
+    gc.collect()
+    assert step > 10
+    assert db.execute("SELECT n FROM t GROUP BY n HAVING count(*) > 1").rows == []
+
+
 def transact(db, number):
     with db.transaction() as tx:
         tx.execute(INSERT, [number])
@@ -104,7 +121,6 @@ CAUGHT_BY_THE_CLIENT = {
 }
 
 
-@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited", "ignore::ResourceWarning")
 @pytest.mark.parametrize("operation", OPERATIONS)
 @pytest.mark.parametrize(
     ("db", "kind"),
@@ -112,14 +128,30 @@ CAUGHT_BY_THE_CLIENT = {
     indirect=["db"],
 )
 def test_exception_propagates_from_every_step(db, operation, kind):
-    run = OPERATIONS[operation]
-    run(db, -1)
-    for step in count():
-        if not interrupt_at(step, kind(), partial(run, db, step)):
-            break
-    gc.collect()
-    assert step > 10
-    assert db.execute("SELECT n FROM t GROUP BY n HAVING count(*) > 1").rows == []
+    interrupt_every_step(db, OPERATIONS[operation], kind)
+
+
+@pytest.mark.parametrize("kind", CAUGHT_BY_THE_CLIENT["dedicated"])
+@pytest.mark.parametrize("db", ["dedicated"], indirect=True)
+def test_exception_propagates_from_every_step_of_connecting(db, kind, monkeypatch):
+    monkeypatch.setattr(BlockingConnectionPool, "give_back", lambda _, connection: connection.shut_down())
+    monkeypatch.setattr(BlockingConnectionPool, "borrow", lambda pool: BorrowedConnection(pool, None))
+    interrupt_every_step(db, OPERATIONS["write"], kind)
+
+
+@pytest.mark.parametrize("kind", [ValueError, TypeError, OverflowError, TimeoutError])
+@pytest.mark.parametrize(
+    "convert",
+    [
+        partial(encode_wire_message, Query("shop", Mode.RUN, (Statement(INSERT, (1,)),), "", 1.0)),
+        partial(parse_time_us, "2026-01-31T12:00:00Z"),
+        partial(parse_time_us, "1769860800"),
+    ],
+    ids=["query", "date", "timestamp"],
+)
+def test_exception_is_not_taken_for_invalid_input(convert, kind):
+    convert()
+    assert next(step for step in count() if not interrupt_at(step, kind(), convert)) > 5
 
 
 @pytest.mark.parametrize("operation", ["write", "read", "transaction"])
