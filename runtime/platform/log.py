@@ -137,6 +137,9 @@ def start_logging(folder: Path, actor: str) -> None:
     """
     if _log_queue_listeners:
         return
+    with suppress(OSError):  # `raylite logs` needs the file, also before the first event
+        folder.mkdir(parents=True, exist_ok=True)
+        (folder / LOG_FILE_NAME).touch()
     _ROOT_LOGGER.setLevel(logging.INFO)
     stderr = logging.StreamHandler()
     stderr.addFilter(lambda line: line.levelno >= logging.WARNING or line.name == _AUDIT_LOGGER.name)

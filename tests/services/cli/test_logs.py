@@ -43,6 +43,12 @@ def test_events_are_formatted_and_filtered(tmp_path):
     assert cli("logs", "--data", tmp_path, "--json").stdout == (tmp_path / "logs/raylite.jsonl").read_text()
 
 
+def test_log_is_empty_before_the_first_event(tmp_path):
+    only_start = WRITE_EVENTS.partition("log.write_log_event")[0]
+    subprocess.run([sys.executable, "-c", only_start, tmp_path], check=True, timeout=90)
+    assert cli("logs", "--data", tmp_path).stdout == ""
+
+
 def test_follow_prints_each_event_once_across_rotations_and_partial_lines(tmp_path, monkeypatch):
     path, rotated = tmp_path / "logs/raylite.jsonl", tmp_path / "logs/raylite.jsonl.1"
     path.parent.mkdir()
