@@ -6,7 +6,7 @@ from typing import Final
 
 from raylite.protocol.errors import UnsupportedVersion
 
-RELEASE: Final = "0.4.0"
+RELEASE: Final = "0.5.0"
 """The version of this release. Other releases read `RELEASE` and `PROTOCOL` on a node, so both names must stay."""
 
 DATA_FORMAT_VERSION: Final = 5
@@ -15,10 +15,11 @@ DATA_FORMAT_VERSION: Final = 5
 Raise it whenever the previous release could misread anything that this one stores. Every earlier format stays readable.
 """
 
-PROTOCOL: Final = 9
+PROTOCOL: Final = 10
 """The version of the messages and actor calls between processes.
 
-All processes of a cluster must use the same version.
+All processes of a cluster must use the same version. Raise it with each release, because actors recognize a program
+that joined before an upgrade only by this number.
 """
 
 
