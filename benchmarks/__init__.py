@@ -1,1 +1,1 @@
-"""Performance beside a raw limit, as ratios in one run: `python -m benchmarks`."""
+"""Performance beside a raw limit, as ratios in one run: `just bench NAME`."""

@@ -295,7 +295,7 @@ def measure(names: list[str], seconds: float) -> list[dict[str, Any]]:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="just abuse", description=__doc__)
+    parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seconds", type=float, default=60, help="the duration of each kind of abuse")
     parser.add_argument(
         "--only", nargs="+", choices=ABUSES, default=[*ABUSES], help="the kinds of abuse to run"

@@ -20,8 +20,8 @@ from rich.console import Console
 from rich.table import Table
 
 import raylite
-from benchmarks.__main__ import Raylite, cpu_ms_since, cpu_seconds, one_round_ms, processes_by_system
 from benchmarks.peers import ACCOUNTS, Once, Postgres, postgres, two_accounts
+from benchmarks.queries import Raylite, cpu_ms_since, cpu_seconds, one_round_ms, processes_by_system
 from benchmarks.record import Recorder
 from raylite.router.background import background
 
@@ -102,7 +102,7 @@ def show(console: Console, ways: list[Way], callers: int) -> None:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="just calls", description=__doc__)
+    parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--callers", type=int, default=32)
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=float, default=3.0, help="for each way in each round")

@@ -278,7 +278,7 @@ def run_round(python: str, *options: str) -> dict[str, float]:
 
 def main() -> None:
     """Print the medians of both installations, and the median and range of the rounds' ratios."""
-    parser = argparse.ArgumentParser(prog="just compare", description=__doc__)
+    parser = argparse.ArgumentParser(prog="just bench compare", description=__doc__)
     parser.add_argument("python", help="the interpreter of the other installation")
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--round-in", type=Path, help=argparse.SUPPRESS)

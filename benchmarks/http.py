@@ -17,8 +17,8 @@ from tests.compat.d1_corpus.record import DATABASE, PORT, reference
 from tests.compat.d1_corpus.request import Request, rows, run
 
 import raylite
-from benchmarks.__main__ import ROUNDS, Raylite, Turns, in_turns, show_turns
 from benchmarks.peers import ACCOUNTS, TEXT, Once, free_ports
+from benchmarks.queries import ROUNDS, Raylite, Turns, in_turns, show_turns
 from benchmarks.record import Recorder
 from raylite.actors.cluster.gateways import GatewayOptions
 from raylite.gateway import gateway
@@ -102,11 +102,11 @@ async def measure(console: Console, port: int) -> list[Turns]:
 
 def main() -> None:
     """Measures on a system of its own."""
-    parser = argparse.ArgumentParser(prog="just bench-http", description=__doc__)
+    parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument(
         "--workerd", type=Path, default=WORKERD, help="its program; `just compat` installs it"
     )
-    recorder, console = Recorder("bench-http", parser), Console()
+    recorder, console = Recorder("http", parser), Console()
     given = recorder.arguments
     if not given.workerd.exists():
         sys.exit(f"{given.workerd} is not there: `just compat` installs it")

@@ -176,7 +176,7 @@ def measure_rates(folder: Path, count: int, rounds: int) -> dict[str, int]:
 
 def main() -> None:
     """Measure on a temporary system."""
-    parser = argparse.ArgumentParser(prog="just loading", description=__doc__)
+    parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument(
         "--rows", type=int, nargs="+", default=[1_000_000, 10_000_000], help="sizes of the table"
     )

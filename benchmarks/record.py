@@ -21,10 +21,11 @@ import msgspec
 class Recorder:
     """Parses a benchmark's arguments, adding `--json FILE`, and writes that benchmark's section of the file."""
 
-    def __init__(self, recipe: str, parser: argparse.ArgumentParser) -> None:
+    def __init__(self, name: str, parser: argparse.ArgumentParser) -> None:
+        parser.prog = f"just bench {name}"
         parser.add_argument("--json", type=Path, help="replace this benchmark's figures in a result file")
         self.arguments = parser.parse_args()
-        self._recipe, self._load = recipe, os.getloadavg()[0]
+        self._name, self._load = name, os.getloadavg()[0]
 
     def save(self, **figures: object) -> None:
         """Write the figures if `--json` was given. Other benchmarks' sections are kept."""
@@ -32,8 +33,8 @@ class Recorder:
         if path is None:
             return
         sections = msgspec.json.decode(path.read_bytes()) if path.exists() else {}
-        sections[self._recipe] = {
-            "command": shlex.join(["just", self._recipe, *sys.argv[1:]]),
+        sections[self._name] = {
+            "command": shlex.join(["just", "bench", self._name, *sys.argv[1:]]),
             "date": datetime.now(UTC).date().isoformat(),
             "machine": _machine(),
             "load": round(self._load, 1),

@@ -65,7 +65,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--databases", type=int, nargs="+", default=[50, 5000])
     parser.add_argument("--rounds", type=int, default=3)
-    recorder = Recorder("bench-recovery", parser)
+    recorder = Recorder("recovery", parser)
     with Server() as server, tempfile.TemporaryDirectory(prefix="raylite-bench-") as folder:
         for name in [name for name in os.environ if name.startswith("AWS_") or name == "RAY_ADDRESS"]:
             del os.environ[name]

@@ -107,7 +107,7 @@ def gateway_with(count: int) -> Iterator[Gateway]:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = argparse.ArgumentParser(prog="just bench tokens", description=__doc__)
     parser.add_argument("--tokens", type=int, default=50_000)
     parser.add_argument("--rounds", type=int, default=10)
     parser.add_argument("--requests", type=int, default=2500, help="in each round")

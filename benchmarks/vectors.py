@@ -198,7 +198,7 @@ async def compare(vectors: Any, queries: Any, socket_folder: Path | None) -> dic
 def main() -> None:
     """Measure on a temporary system."""
     parser = argparse.ArgumentParser(
-        prog="just vectors", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--rows", type=int, default=embeddings.ROWS, help="size of the table")
     parser.add_argument("--queries", type=int, default=embeddings.QUERIES, help="number of queries")

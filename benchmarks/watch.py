@@ -161,7 +161,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--writes", type=int, default=200, help="in each round")
     parser.add_argument("--crowd", type=int, default=32, help="the number of listeners in the last column")
-    recorder = Recorder("bench-watch", parser)
+    recorder = Recorder("watch", parser)
     given, console = recorder.arguments, Console()
     console.print(f"{os.cpu_count()} cores, load {os.getloadavg()[0]:.1f}")
     with tempfile.TemporaryDirectory(prefix="raylite-bench-") as name:

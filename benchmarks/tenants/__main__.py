@@ -178,7 +178,7 @@ async def measure(folder: Path, given: argparse.Namespace) -> None:
 
 def main() -> None:
     """Measure on a temporary system."""
-    parser = argparse.ArgumentParser(prog="just tenants", description=__doc__)
+    parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--databases", type=int, default=1000, help="tenants that are awake together")
     parser.add_argument("--with-replicas", type=int, default=300, help="tenants that get three replicas")
     parser.add_argument("--total", type=int, default=3000, help="tenants in the end")

@@ -60,7 +60,7 @@ def _cell(key: str, value: float | None) -> str:
 
 
 def _headline(results: Results) -> str:
-    bench, calls, awake = results["bench"], results["calls"], results["awake"]
+    bench, calls, awake = results["queries"], results["calls"], results["awake"]
     systems = {one["system"]: one for one in bench["systems"]}
     transfers = {way["name"]: f"{_number(median(way['per_second']))}/s" for way in calls["ways"]}
 
@@ -125,7 +125,7 @@ def _cost(results: Results) -> str:
 
 
 def _durability(results: Results) -> str:
-    systems = [*results["bench"]["systems"], *results["bench-http"]["systems"]]
+    systems = [*results["queries"]["systems"], *results["http"]["systems"]]
     stored = {one["system"].partition(",")[0]: one["acknowledged"] for one in systems}
     return table(("System", "An acknowledged write is"), stored.items())
 
@@ -135,7 +135,7 @@ def _measurements(*rows: Sequence[str]) -> str:
 
 
 def _bulk(results: Results) -> str:
-    bulk = results["bench"]["bulk"]
+    bulk = results["queries"]["bulk"]
     rows = f"{bulk['rows']:,} rows"
     return table(
         ("Operation", "Time relative to SQLite"),
@@ -158,7 +158,7 @@ def _recovery(results: Results) -> str:
     return _measurements(
         *(
             (f"{int(count):,} databases, median of {len(seconds)}", f"{median(seconds):.1f} s")
-            for count, seconds in results["bench-recovery"]["seconds"].items()
+            for count, seconds in results["recovery"]["seconds"].items()
         )
     )
 
@@ -287,7 +287,7 @@ def _loading(results: Results) -> str:
 
 
 def _watch(results: Results) -> str:
-    run = results["bench-watch"]
+    run = results["watch"]
     columns = {
         "write_ms": "Write acknowledged",
         "delay_ms": "One listener has it",
@@ -384,7 +384,7 @@ def _calls(results: Results) -> str:
 
 
 def _headline_by_url(results: Results) -> str:
-    run = results["bench-http"]
+    run = results["http"]
     systems = {one["system"]: one for one in run["systems"]}
     labels = {
         "write_ms": "Insert one row",
@@ -447,13 +447,13 @@ _TABLES: dict[str, Callable[[Results], str]] = {
     "headline-by-url": _headline_by_url,
     "cost": _cost,
     "durability": _durability,
-    "latency": lambda results: _systems(results["bench"], _QUERY_LATENCIES, "PostgreSQL"),
-    "cpu": lambda results: _systems(results["bench"], _CPU_TIMES, "PostgreSQL"),
+    "latency": lambda results: _systems(results["queries"], _QUERY_LATENCIES, "PostgreSQL"),
+    "cpu": lambda results: _systems(results["queries"], _CPU_TIMES, "PostgreSQL"),
     "throughput": lambda results: _systems(
-        results["bench"], {key: _RATES[key] for key in ("writes", "reads")}, "PostgreSQL"
+        results["queries"], {key: _RATES[key] for key in ("writes", "reads")}, "PostgreSQL"
     ),
     "http": lambda results: _systems(
-        results["bench-http"],
+        results["http"],
         {"write_ms": "Write", "read_ms": "Read", "transaction_ms": "Transfer", **_RATES},
         "D1 in workerd",
     ),
