@@ -9,6 +9,7 @@ from tests.simulation.core.faults import PARTITIONS, PAUSES, RESTARTS, Fault, In
 from tests.simulation.core.history import Kind, Outcome
 from tests.simulation.core.scan import Scan
 from tests.simulation.core.system import System
+from tests.simulation.watchdog import EndlessEvent, watching
 
 from raylite.protocol.errors import Error
 
@@ -70,10 +71,11 @@ class Run:
         """Runs to the end."""
         checkers = self.system.checkers
         try:
-            self.system.world.run(MOST_EVENTS)
+            with watching(lambda: self.system.world.events):
+                self.system.world.run(MOST_EVENTS)
             if not self.system.world.over:
                 checkers.violated(Checker.STUCK, f"no end after {MOST_EVENTS} events")
-        except (Error, AssertionError, LookupError) as error:
+        except (Error, AssertionError, LookupError, EndlessEvent) as error:
             checkers.violated("error", f"{type(error).__name__}: {error} at {self.system.world.now:.3f} s")
         Scan(checkers).check()
         return self._report()

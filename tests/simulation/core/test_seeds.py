@@ -9,7 +9,7 @@ from tests.simulation.core.command import run_all, summarize
 from tests.simulation.core.run import run
 
 SEEDS = int(os.environ.get("RAYLITE_SEEDS", "12"))
-"""CI runs thousands more (.ci/run)."""
+"""CI and the release check run more, by `just simulate`."""
 
 
 @pytest.mark.timeout(1800)

@@ -28,9 +28,6 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=0, help="the first")
     parser.add_argument("--seeds", type=int, default=1, help="how many")
     parser.add_argument("--processes", type=int, default=multiprocessing.cpu_count())
-    parser.add_argument(
-        "--seconds", type=float, default=float("inf"), help="count no more seeds after that long"
-    )
     parser.add_argument("--log", type=Path, help="write all that happens in the first seed here")
     parser.add_argument("--defect", type=int, help="with this one of test_defects.py put back")
     parser.add_argument("--hosted", type=float, default=HOSTED, help="the share of seeds that use hosts")
@@ -65,10 +62,9 @@ def _many(given: argparse.Namespace, scenario: Scenario) -> int:
     failed: list[Played] = []
     runs = changes = 0
     seeds = range(given.seed, given.seed + given.seeds)
+    print(f"running seeds {seeds[0]} to {seeds[-1]}", flush=True)
     with multiprocessing.get_context("fork").Pool(given.processes) as pool:
         for run in pool.imap_unordered(partial(played, scenario, given.resident), seeds):
-            if time.monotonic() - began > given.seconds:
-                break
             runs += 1
             if run.error:
                 failed.append(run)

@@ -7,6 +7,7 @@ import contextlib
 from random import Random
 
 from tests.simulation.system import function_processes
+from tests.simulation.system.checker import CheckFailed
 from tests.simulation.system.system import REGIONS, System
 from tests.simulation.system.workload import Violation, prepared
 
@@ -164,7 +165,7 @@ class Callers:
                 await asyncio.sleep(limits.RETRY_DELAY_SECONDS)
         applied = dict(increments.rows)
         if lost := sorted(self.returned.keys() - applied.keys()):
-            raise Violation(f"calls were acknowledged, but are not stored: {lost}")
+            raise CheckFailed("acknowledged calls are stored", f"missing: {lost}")
         if [n for _, n in increments.rows] != [*range(1, counter.rows[0][0] + 1)]:
             raise Violation(f"the increments are not 1 to {counter.rows[0][0]}: {increments.rows}")
         if len(applied) != len(increments):

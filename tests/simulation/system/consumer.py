@@ -8,6 +8,7 @@ from random import Random
 
 from tests.feed_mirror import Mirror
 from tests.simulation.system import callers
+from tests.simulation.system.checker import checker
 from tests.simulation.system.system import REGIONS, Driver, System
 from tests.simulation.system.workload import SECOND, Ledger, Violation, prepared
 
@@ -143,7 +144,8 @@ class Consumer:
         async for _ in database.changes(mirror.cursor, follow=False):
             return False
         for table, result in zip(TABLES, results, strict=True):
-            mirror.check(table, result.results)
+            with checker("the feed rebuilds the tables"):
+                mirror.check(table, result.results)
         return True
 
 

@@ -7,20 +7,26 @@ from collections.abc import Callable, Coroutine, Iterable
 from functools import partial
 from typing import Any
 
+from tests.simulation.system.checker import CheckFailed
 from tests.simulation.system.room import Scenario, play
 from tests.simulation.system.system import Driver, System
 
 from raylite.actors.follower.follower import Follower
 from raylite.client.database import AsyncDatabase
 from raylite.client.statements import AsyncPast
+from raylite.protocol import errors
 from raylite.protocol.quorum import Member, Members
 from raylite.protocol.system import REGISTRY_ACTOR_NAME, primary_actor_name
 
 
-def played(scenario: Scenario, **options: Any) -> None:
-    """Run a scenario with seed 1, and fail with the exception that it raised."""
-    found = play(1, scenario, **options)
-    assert not found.error, "\n".join([*found.noted, found.error])
+def played(scenario: Scenario, seed: int = 1, **options: Any) -> None:
+    """Run a scenario, and fail with the exception that it raised."""
+    found = play(seed, scenario, **options)
+    details = "\n".join([f"seed {seed}", *found.noted, found.error])
+    # An actor that a Python error ends can cause any symptom, so the checker's report then proves nothing.
+    if found.checker and all(hasattr(errors, one.split(": ")[1]) for one in found.crashes):
+        raise CheckFailed(found.checker, details)
+    assert not found.error, details
 
 
 def used(use: Callable[[System, Driver], Coroutine[Any, Any, None]], **options: Any) -> None:

@@ -7,24 +7,29 @@ import gc
 import os
 import pickle
 import shutil
+import signal
 import sys
 import tempfile
 import time
 import traceback
 import warnings
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any
 
 import apsw
 import msgspec
+from tests.simulation.system.checker import CheckFailed
 from tests.simulation.system.function_processes import SimulatedChild
 from tests.simulation.system.loop import running
 from tests.simulation.system.machines import Vfs, closed_with_its_process
 from tests.simulation.system.network import Connected
 from tests.simulation.system.store import ADDRESS
 from tests.simulation.system.system import System
+from tests.simulation.watchdog import watching
 
 from raylite.actors.cold.object_store import STORE_OPENERS_BY_SCHEME
 from raylite.actors.features.calls import process as function_process
@@ -61,17 +66,21 @@ SLOW_SHARE = 0.3
 SHORT_HANDOFF_SECONDS = 0.0002
 """About half of the simulated jobs take longer, so the event loop's wait for a thread often times out."""
 LONG_LEASE_SECONDS = 5.0
+RUN_SECONDS = 1800.0
+"""Real time after which the kernel ends a run. The watchdog cannot see one that blocks, or that loops in C."""
 
 
 class Played(msgspec.Struct):
     """What came of a scenario. found: what it returned; error: what it raised, with its traceback, "" for nothing.
 
     trace: a number for all that happened, in order; seconds: simulated; took: real ones; noted: see `System`.
+    checker: the name of the checker that reported the error, if one did.
     """
 
     seed: int
     found: Any = None
     error: str = ""
+    checker: str = ""
     trace: int = 0
     seconds: float = 0.0
     events: int = 0
@@ -83,31 +92,53 @@ class Played(msgspec.Struct):
 def play(seed: int, scenario: Scenario, *, log: Path | None = None, **options: Any) -> Played:
     """What comes of it; the same seed gives the same. options: of `System`; log: gets a line for all that happens."""
     reading, writing = os.pipe()
+    directory = Path(
+        tempfile.mkdtemp(prefix="raylite-", dir="/dev/shm" if os.path.isdir("/dev/shm") else None)
+    )
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", DeprecationWarning)  # the child needs no thread that its parent had
         child = os.fork()
     if child == 0:
-        os.close(reading)
         try:
-            played = _play(seed, scenario, log, options)
-            with os.fdopen(writing, "wb") as pipe:
-                pickle.dump(played, pipe)
-        except BrokenPipeError:
-            pass  # nobody waits for it any more
+            os.close(reading)
+            signal.signal(signal.SIGALRM, signal.SIG_DFL)
+            signal.setitimer(signal.ITIMER_REAL, RUN_SECONDS)
+            _play(seed, scenario, directory, log, options, partial(_send_and_exit, writing))
         except BaseException:  # noqa: BLE001 - a process's outermost frame
             traceback.print_exc()
         finally:
-            sys.stdout.flush()
-            sys.stderr.flush()
-            os._exit(0)  # nothing of what was simulated is tidied up
+            os._exit(1)
     os.close(writing)
-    with os.fdopen(reading, "rb") as pipe:
-        data = pipe.read()
-    os.waitpid(child, 0)
-    return pickle.loads(data) if data else Played(seed, error="its process died")
+    try:
+        with os.fdopen(reading, "rb") as pipe:
+            data = pipe.read()
+    except BaseException:
+        os.kill(child, signal.SIGKILL)
+        raise
+    finally:
+        status = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+        shutil.rmtree(directory, ignore_errors=True)
+    if status == -signal.SIGALRM:
+        return Played(seed, error=f"the run did not end within {RUN_SECONDS:g} s")
+    return Played(seed, error=f"its process died with status {status}") if status else pickle.loads(data)
 
 
-def _play(seed: int, scenario: Scenario, log: Path | None, options: dict[str, Any]) -> Played:
+def _send_and_exit(descriptor: int, played: Played) -> None:
+    with suppress(BrokenPipeError), os.fdopen(descriptor, "wb") as pipe:
+        pickle.dump(played, pipe)
+    sys.stdout.flush()
+    sys.stderr.flush()
+    os._exit(0)  # nothing of what was simulated is tidied up
+
+
+def _play(
+    seed: int,
+    scenario: Scenario,
+    directory: Path,
+    log: Path | None,
+    options: dict[str, Any],
+    exit_with: Callable[[Played], None],
+) -> None:
     gc.disable()  # what ends when it is collected would end at any time
     for name, value in QUICKER.items():
         setattr(limits, name, value)
@@ -121,9 +152,6 @@ def _play(seed: int, scenario: Scenario, log: Path | None, options: dict[str, An
     function_process.start = SimulatedChild
     InProcessReplica.find_live_replica = _found  # type: ignore[method-assign]
     InProcessReplica.read = _read_and_released  # type: ignore[assignment, method-assign]
-    directory = Path(
-        tempfile.mkdtemp(prefix="raylite-", dir="/dev/shm" if os.path.isdir("/dev/shm") else None)
-    )
     loop = Connected(seed)
     loop.set_exception_handler(lambda _loop, _context: None)
     loop.log = [] if log else None
@@ -145,20 +173,28 @@ def _play(seed: int, scenario: Scenario, log: Path | None, options: dict[str, An
         finally:
             del vfs
 
+    def finish(error: BaseException | None = None) -> None:
+        if error is not None:
+            error = _first(error)
+            played.error = "".join(traceback.format_exception(error))
+            played.checker = error.name if isinstance(error, CheckFailed) else ""
+        played.trace, played.events, played.seconds = loop.trace, loop.events, loop.now - 1000
+        played.took = time.perf_counter() - began
+        if system is not None:
+            played.noted, played.crashes = system.noted, system.crashes
+        if log is not None:
+            log.write_text("".join(loop.log or ()))
+        exit_with(played)
+
     try:
         asyncio.set_event_loop(loop)
-        played.found = loop.run_until_complete(main())
+        # The watchdog must not raise here: an exception would end only the looping task, and the run could pass.
+        with watching(lambda: loop.events, finish):
+            played.found = loop.run_until_complete(main())
     except BaseException as error:  # noqa: BLE001 - a scenario's outermost frame
-        played.error = "".join(traceback.format_exception(_first(error)))
-    finally:
-        shutil.rmtree(directory, ignore_errors=True)
-    played.trace, played.events, played.seconds = loop.trace, loop.events, loop.now - 1000
-    played.took = time.perf_counter() - began
-    if system is not None:
-        played.noted, played.crashes = system.noted, system.crashes
-    if log is not None:
-        log.write_text("".join(loop.log or ()))
-    return played
+        finish(error)
+    else:
+        finish()
 
 
 def _slow_down_queries(seed: int) -> None:

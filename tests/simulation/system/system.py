@@ -651,23 +651,22 @@ class SimulatedCluster:
     ) -> DiskScanResult:
         """Start extra followers for those that drain, and in regions that need five. A node that is down returns."""
         system = self._system
-        while spare and system.drains and len(staying := system.staying_sites) < limits.FOLLOWERS:
-            used = Counter(site.node for site in staying)
-            system.start_follower(min(used, key=used.__getitem__), follower_actor_name(len(system.sites)))
+        if spare and system.drains:
+            self._fill_up(system.staying_sites)
         within = scope.extra_node_request.within_regions
-        while (
-            0
-            < (
-                used := Counter(
-                    site.node
-                    for site in system.staying_sites
-                    if site.region in within and system.nodes[site.node].up
-                )
-            ).total()
-            < limits.FOLLOWERS
-        ):
-            system.start_follower(min(used, key=used.__getitem__), follower_actor_name(len(system.sites)))
+        self._fill_up(
+            [one for one in system.staying_sites if one.region in within and system.nodes[one.node].up]
+        )
         return DiskScanResult(tuple(system.sites))
+
+    def _fill_up(self, sites: Sequence[FollowerLocation]) -> None:
+        """Start extra followers on the nodes of these sites, until those nodes have five."""
+        used = Counter(site.node for site in sites)
+        for _ in range(limits.FOLLOWERS - len(sites) if sites else 0):
+            node = min(used, key=used.__getitem__)
+            used[node] += 1
+            # Every follower that has ever run has a disk, so this number is unused.
+            self._system.start_follower(node, follower_actor_name(len(self._system.disks)))
 
     async def store_registry_members(self, members: Members) -> None:
         self._system.members = members

@@ -9,9 +9,9 @@ import msgspec
 import pytest
 from tests.simulation.system import function_processes
 from tests.simulation.system.callers import Callers, create_counter, increment
+from tests.simulation.system.checker import checker
 from tests.simulation.system.function_processes import runs, started
 from tests.simulation.system.helpers import core_of, insert, played, until, used
-from tests.simulation.system.room import play
 from tests.simulation.system.workload import prepared
 
 from raylite.actors.features.calls import process
@@ -113,7 +113,8 @@ def test_call_that_is_too_large_to_record_runs_again_after_a_rollback_by_the_nex
         statements = (add, f"{add} -- {'x' * limits.MAX_GROUP_COMMIT_RESULT_BYTES}", f"{add} RETURNING n")
         found = await together(database.call(run_sql, *statements), database.call(increment, 0, "abort"))
         assert (found[0], type(found[1])) == ([(3,)], ConstraintError)
-        assert (await counter(database), runs[statements]) == (3, 2)
+        with checker("the call runs again"):
+            assert (await counter(database), runs[statements]) == (3, 2)
 
     used(use)
 
@@ -400,7 +401,7 @@ def test_random_calls_that_roll_each_other_back_lose_no_write():
         await callers.check()
 
     for seed in range(6):
-        assert not (error := play(seed, scenario).error), f"seed {seed}: {error}"
+        played(scenario, seed)
 
 
 def test_process_starts_the_next_quick_call_of_a_group_by_itself(monkeypatch):

@@ -6,6 +6,7 @@ import asyncio
 from datetime import UTC, datetime
 
 import pytest
+from tests.simulation.system.checker import checker
 from tests.simulation.system.helpers import (
     core_of,
     insert,
@@ -19,6 +20,7 @@ from tests.simulation.system.workload import prepared
 from raylite.protocol import limits
 from raylite.protocol.errors import (
     NotAllowed,
+    Overloaded,
 )
 from raylite.protocol.system import primary_actor_name
 
@@ -32,7 +34,8 @@ def test_queries_continue_during_verification() -> None:
         verifying = asyncio.create_task(database.verify())
         for number in range(1, 60):
             began = system.loop.now
-            await insert(database, number)
+            with checker("writes are not paused", Overloaded):
+                await insert(database, number)
             assert await rows(database)
             assert system.loop.now - began < 1.0
         system.bucket.seconds = 0.02
@@ -50,9 +53,10 @@ def test_replica_starts_while_cold_storage_denies_access() -> None:
             database = await prepared(driver, "shop")
             await insert(database, 1)
             session = database.with_session()
-            async with asyncio.timeout(30):
-                while (await session.prepare("SELECT n FROM t").all()).meta.served_by_primary:
-                    await asyncio.sleep(0.1)
+            with checker("a replica serves", TimeoutError):
+                async with asyncio.timeout(30):
+                    while (await session.prepare("SELECT n FROM t").all()).meta.served_by_primary:
+                        await asyncio.sleep(0.1)
             assert not system.crashes
 
         await driver.start(use())
@@ -100,9 +104,10 @@ def test_wrong_primary_clock_does_not_change_timestamps() -> None:
             await asyncio.sleep(10)
         for when, there in states:
             past = await database.at(datetime.fromtimestamp(when, UTC))
-            assert [
-                int(str(row[0])) for row in await past.prepare("SELECT n FROM t ORDER BY n").raw()
-            ] == there
+            with checker("timestamps"):
+                assert [
+                    int(str(row[0])) for row in await past.prepare("SELECT n FROM t ORDER BY n").raw()
+                ] == there
 
     used(use)
 

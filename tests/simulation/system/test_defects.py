@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import inspect
 import os
 import re
+import traceback
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -24,6 +26,7 @@ from tests.simulation.system import (
     test_transactions,
     test_writes,
 )
+from tests.simulation.system.checker import CheckFailed, checker
 from tests.unit.actors.writer import test_file as primary_file
 from tests.unit.actors.writer.test_file import Copy
 
@@ -50,22 +53,50 @@ from raylite.actors.writer.jobs import WriteJob
 from raylite.actors.writer.transactions import TransactionManager
 from raylite.actors.writer.writer import Writer
 from raylite.protocol import limits
-from raylite.protocol.errors import Overloaded, Unreachable
+from raylite.protocol.errors import Error, Overloaded, Unreachable
 from raylite.protocol.query import Mode
 from raylite.protocol.quorum import Members
 from raylite.protocol.replication import messages as m
 from raylite.protocol.sql import hints
 from raylite.runtime.platform.machine import boottime, wall_us
 
-Patch = pytest.MonkeyPatch
+
+class Patch:
+    """Replaces parts of raylite. A replacement that crashes leaves its traceback in a file, even in a child process."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, crash_log: Path) -> None:
+        self._monkeypatch, self._crash_log = monkeypatch, crash_log
+
+    def setattr(self, target: object, name: str, value: Any) -> None:
+        async def awaited(*args: Any, **kwargs: Any) -> Any:
+            with self._logging_crashes():
+                return await value(*args, **kwargs)
+
+        if isinstance(value, property):
+            watched = property(self._logging_crashes()(value.fget))
+        elif inspect.iscoroutinefunction(value):
+            watched = awaited
+        else:
+            watched = self._logging_crashes()(value) if inspect.isfunction(value) else value
+        self._monkeypatch.setattr(target, name, watched)
+
+    @contextlib.contextmanager
+    def _logging_crashes(self):
+        try:
+            yield
+        except Exception as error:
+            if not isinstance(error, Error):
+                self._crash_log.write_text(traceback.format_exc())
+            raise
 
 
 class Defect(msgspec.Struct, frozen=True):
-    """what: was wrong; put_back: makes it so again; breaks: the scenario that must fail then."""
+    """what: was wrong; put_back: makes it so again; breaks: the scenario whose `checker` must report it then."""
 
     what: str
     put_back: Callable[[Patch], None]
     breaks: Callable[[], None]
+    checker: str
 
 
 def _founded_anew(patch: Patch) -> None:
@@ -146,9 +177,10 @@ def _opens_the_file_once_more() -> None:
     """Two processes have the file open, so this one is no simulation."""
     with TemporaryDirectory() as folder, contextlib.closing(Copy(Path(folder) / "primary")) as copy:
         copy.write("CREATE TABLE t (a)")
-        primary_file.test_after_a_snapshot_nobody_else_copies_what_is_not_committed_into_the_file(
-            copy, Path(folder)
-        )
+        with checker("uncommitted pages stay in the WAL"):
+            primary_file.test_after_a_snapshot_nobody_else_copies_what_is_not_committed_into_the_file(
+                copy, Path(folder)
+            )
 
 
 def _holds_snapshots_for_long(patch: Patch) -> None:
@@ -276,66 +308,79 @@ DEFECTS: list[Defect] = [
         "a follower that is told late who the members are forgets what it holds",
         _founded_anew,
         test_followers.test_follower_that_missed_log_creation_keeps_acknowledged_writes,
+        "writes resume",
     ),
     Defect(
         "a primary forgets the end of a change of members that it finds half done",
         _forgets_proposals,
         test_followers.test_interrupted_membership_change_finishes_and_allows_the_next,
+        "the change ends",
     ),
     Defect(
         "nobody looks after the followers of databases that are asleep",
         _leaves_sleepers,
         test_hibernation.test_hibernating_database_survives_three_successive_disk_losses,
+        "the database wakes",
     ),
     Defect(
         "a damaged copy stays",
         _keeps_damaged_copies,
         partial(test_storage.test_corrupt_file_is_rebuilt, 4096),
+        "the file is rebuilt",
     ),
     Defect(
         "a change of members is refused because clients wait",
         _refuses_own_work,
         test_followers.test_membership_change_succeeds_while_write_queue_is_full,
+        "the primary survives the change",
     ),
     Defect(
         "entries are dated by a clock that steps",
         _dates_by_its_clock,
         test_cold_storage.test_wrong_primary_clock_does_not_change_timestamps,
+        "timestamps",
     ),
     Defect(
         "a snapshot drops the locks that SQLite has on the primary's file",
         _drops_sqlites_locks,
         _opens_the_file_once_more,
+        "uncommitted pages stay in the WAL",
     ),
     Defect(
         "a snapshot is held while cold storage is waited for",
         _holds_snapshots_for_long,
         test_cold_storage.test_queries_continue_during_verification,
+        "writes are not paused",
     ),
     Defect(
         "a replica cannot start while cold storage refuses access",
         _needs_cold_storage,
         test_cold_storage.test_replica_starts_while_cold_storage_denies_access,
+        "a replica serves",
     ),
     Defect(
         "a follower that hangs is waited for whenever a database wakes",
         _waits_for_all_followers,
         test_hibernation.test_hung_follower_does_not_delay_waking,
+        "time to wake",
     ),
     Defect(
         "a primary goes on after a commit that it could not read back",
         _goes_on_after_a_lost_commit,
         test_storage.test_unreadable_commit_restarts_the_primary,
+        "the primary restarts",
     ),
     Defect(
         "others write while a transaction is open",
         _lets_others_in,
         test_transactions.test_open_transaction_allows_reads_and_queues_writes_in_order,
+        "one writer",
     ),
     Defect(
         "a transaction stays open though its caller has gone",
         _keeps_what_was_left,
         test_transactions.test_transaction_ends_when_its_client_dies,
+        "the writer is released",
     ),
     Defect(
         "nobody knows a transaction's COMMIT again",
@@ -344,58 +389,92 @@ DEFECTS: list[Defect] = [
             test_transactions.test_interrupted_commit_applies_at_most_once,
             dies=False,
         ),
+        "reported outcome",
     ),
     Defect(
         "a statement that was reported as stuck is replicated",
         _replicates_stuck_writes,
         partial(test_writes.test_statement_reported_as_stuck_is_never_applied, 1),
+        "refused writes are absent",
     ),
     Defect(
         "a write with an unknown outcome can apply after the next read",
         _does_not_cancel_lost_writes,
         test_writes.test_late_write_is_rejected_after_a_read_that_did_not_see_it,
+        "the late write is absent",
     ),
     Defect(
         "writes continue while the WAL is too large",
         _never_pauses_writes,
         partial(test_storage.test_wal_of_busy_database_is_bounded, stuck=True),
+        "writes pause",
     ),
     Defect(
         "slow reads keep a large WAL from restarting",
         _never_pauses_reads,
         test_reads.test_slow_read_waits_while_the_wal_is_large,
+        "slow reads pause",
     ),
     Defect(
         "slow reads block fast reads",
         _has_no_short_read_connection,
         test_reads.test_slow_reads_block_neither_fast_reads_nor_writes,
+        "fast queries finish",
     ),
     Defect(
         "a table is counted on the event loop",
         _counts_on_the_loop,
         test_reads.test_only_fast_reads_without_count_run_on_the_event_loop,
+        "thread of a read",
     ),
     Defect(
         "the change feed has the changes of a statement that was rolled back",
         _records_rolled_back_changes,
         test_feed.test_consumer_rebuilds_the_tables_over_a_failover,
+        "the feed rebuilds the tables",
     ),
     Defect(
         "the statements of a late call are missing when its group is replayed",
         _records_calls_only_at_first,
         test_calls.test_random_calls_that_roll_each_other_back_lose_no_write,
+        "acknowledged calls are stored",
     ),
     Defect(
         "a call that was too large to record counts as replayed",
         _replays_discarded_recordings,
         test_calls.test_call_that_is_too_large_to_record_runs_again_after_a_rollback_by_the_next_call,
+        "the call runs again",
     ),
 ]
 
 
 @pytest.mark.parametrize("defect", DEFECTS, ids=lambda one: one.what)
-def test_it_is_noticed_that(defect: Defect, monkeypatch: Patch) -> None:
+def test_it_is_noticed_that(defect: Defect, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """Without the defect the same scenario is a test of its own."""
-    defect.put_back(monkeypatch)
-    with pytest.raises(AssertionError):
+    crash_log = tmp_path / "crash"
+    defect.put_back(Patch(monkeypatch, crash_log))
+    with pytest.raises(CheckFailed) as failed:
         defect.breaks()
+    assert not crash_log.exists(), f"the mutant crashed: {crash_log.read_text()}"
+    assert failed.value.name == defect.checker, f"another checker failed: {failed.value}"
+
+
+@pytest.mark.parametrize(
+    ("change", "reason"),
+    [
+        ({"checker": "timestamps"}, "another checker failed"),
+        (
+            {
+                "put_back": lambda patch: patch.setattr(
+                    TransactionManager, "_on_client_disconnected", lambda self, *_: self.renamed
+                )
+            },
+            "no attribute 'renamed'",
+        ),
+    ],
+    ids=["another checker", "a crash with the same symptom"],
+)
+def test_other_failures_do_not_count_as_detection(change, reason, monkeypatch, tmp_path):
+    (defect,) = (one for one in DEFECTS if one.put_back is _keeps_what_was_left)
+    with pytest.raises(AssertionError, match=reason):
+        test_it_is_noticed_that(msgspec.structs.replace(defect, **change), monkeypatch, tmp_path)

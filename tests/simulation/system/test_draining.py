@@ -4,20 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from functools import partial
 from itertools import count
 
-import msgspec
 import pytest
 from tests.simulation.system.helpers import insert, rows, until, used
 from tests.simulation.system.test_placement import ask, created
+from tests.simulation.system.test_restored_disks import simulate
 
 from raylite.actors.cold import prefetch
 from raylite.actors.registry.repair.audit import member_follower_names
 from raylite.client.system.draining import poll_drain_status
 from raylite.protocol import limits
 from raylite.protocol.errors import DrainIncomplete, NotAllowed, TransactionLost, Unreachable
-from raylite.protocol.status import PRIMARY_BLOCKED_STATE, DrainStatus
+from raylite.protocol.status import DrainStatus
 from raylite.protocol.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME
 from raylite.runtime.platform.machine import boottime
 
@@ -289,16 +288,17 @@ def test_followers_of_a_dead_node_are_replaced_on_request():
 
 
 def test_blocked_primary_stays_on_its_node():
-    async def use(system, driver):
-        await populated(system, driver, own="dedicated")
-        primary = system.service("primary:own")
-        blocked = msgspec.structs.replace(
-            await driver.peers.call("primary:own", "status"), state=PRIMARY_BLOCKED_STATE
-        )
-        primary.status = partial(asyncio.sleep, 0, blocked)
-        await ask(driver, "start_node_drain", NODE)
+    async def case(shop):
+        late = await shop.restore_one_disk(evidence="copy")
+        await asyncio.sleep(limits.RESTART_WAIT_SECONDS + 5)
+        assert "stays closed to prevent data loss" in await shop.problems()
+        actor, primary = shop.system.find("primary:shop")
+        await start_drain(shop.driver, actor.node.name)
         with pytest.raises(DrainIncomplete, match="evidence of a lost write"):
-            await drained(driver, seconds=12.0)
-        assert system.service("primary:own") is primary
+            await drained(shop.driver, actor.node.name, seconds=30.0)
+        assert shop.system.service("primary:shop") is primary
+        shop.start(late)
+        await drained(shop.driver, actor.node.name)
+        assert await rows(shop.db) == list(range(1, 12))
 
-    used(use)
+    simulate(case)

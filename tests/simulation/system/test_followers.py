@@ -7,6 +7,7 @@ import contextlib
 from typing import Any
 
 import pytest
+from tests.simulation.system.checker import checker
 from tests.simulation.system.helpers import (
     core_of,
     elsewhere,
@@ -28,6 +29,8 @@ from raylite.protocol import limits
 from raylite.protocol.errors import (
     Error,
     NotAllowed,
+    OutcomeUnknown,
+    Unreachable,
 )
 from raylite.protocol.system import REGISTRY_ACTOR_NAME, primary_actor_name
 from raylite.runtime.platform import machine
@@ -65,7 +68,8 @@ def test_follower_that_missed_log_creation_keeps_acknowledged_writes() -> None:
             await asyncio.sleep(5)
             for one in nodes[1:3]:
                 system.power_off(one)
-            await insert(database, 99)
+            with checker("writes resume", OutcomeUnknown):
+                await insert(database, 99)
             system.kill(primary_actor_name("shop"))
             for one in nodes[1:3]:
                 system.power_on(one)
@@ -93,9 +97,10 @@ def test_interrupted_membership_change_finishes_and_allows_the_next() -> None:
         with contextlib.suppress(Error):
             await change
         await insert(database, 1)
-        await until(
-            lambda: core_of(system) and core_of(system).leader and not core_of(system).members.incoming
-        )
+        with checker("the change ends", TimeoutError):
+            await until(
+                lambda: core_of(system) and core_of(system).leader and not core_of(system).members.incoming
+            )
         assert first not in {one.follower for one in core_of(system).members.current}
         system.power_off(system.actors[second].node.name)
         await until(lambda: second not in {one.follower for one in core_of(system).members.current})
@@ -120,7 +125,8 @@ def test_membership_change_succeeds_while_write_queue_is_full() -> None:
         )
         await asyncio.sleep(5)
         node.slow = 0.0
-        await change
+        with checker("the primary survives the change", Unreachable):
+            await change
         await asyncio.gather(*waiting, return_exceptions=True)
         assert not system.crashes
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import msgspec
+from tests.simulation.system.checker import checker
 from tests.simulation.system.helpers import (
     core_of,
     insert,
@@ -17,6 +18,7 @@ from tests.simulation.system.system import Driver, System
 from tests.simulation.system.workload import prepared
 
 from raylite.protocol import limits
+from raylite.protocol.errors import Unreachable
 from raylite.protocol.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME, primary_actor_name
 
 
@@ -35,7 +37,8 @@ def test_hibernating_database_survives_three_successive_disk_losses() -> None:
         system.lose_disk(nodes[3])
         await asyncio.sleep(100)
         await until(lambda: primary_actor_name("shop") not in system.actors)
-        assert await rows(database) == [1]
+        with checker("the database wakes", Unreachable):
+            assert await rows(database) == [1]
 
     used(use, rest_seconds=5.0)
 
@@ -83,7 +86,8 @@ def test_hung_follower_does_not_delay_waking() -> None:
         await asyncio.sleep(0.5)  # they wait until it is known that one of their followers is silent
         began = system.loop.now
         await asyncio.gather(*(_wake(driver, name) for name in names))
-        assert system.loop.now - began < 3.0, "it was waited for"
+        with checker("time to wake"):
+            assert system.loop.now - began < 3.0, "it was waited for"
         assert not all(one.done() for one in others)
         await asyncio.gather(*others)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
+from tests.simulation.system.checker import checker
 from tests.simulation.system.helpers import (
     core_of,
     insert,
@@ -93,7 +94,8 @@ def test_only_fast_reads_without_count_run_on_the_event_loop() -> None:
             for _ in range(3):
                 await database.prepare(sql).all()
                 await asyncio.sleep(1)
-            assert (on_loop[0], on_loop[-1]) == (False, expected), sql
+            with checker("thread of a read"):
+                assert (on_loop[0], on_loop[-1]) == (False, expected), sql
 
     used(use)
 
@@ -107,9 +109,10 @@ def test_slow_reads_block_neither_fast_reads_nor_writes() -> None:
             *(database.prepare(SLOW_SQL).raw() for _ in range(limits.MAX_CONCURRENT_SLOW_READS))
         )
         await until(lambda: len(starts) == limits.MAX_CONCURRENT_SLOW_READS, 1.0)
-        async with asyncio.timeout(0.5):
-            await insert(database, 1)
-            assert await rows(database) == [0, 1]
+        with checker("fast queries finish", TimeoutError):
+            async with asyncio.timeout(0.5):
+                await insert(database, 1)
+                assert await rows(database) == [0, 1]
         await slow
 
     used(use)
@@ -150,7 +153,8 @@ def test_slow_read_waits_while_the_wal_is_large() -> None:
         pause_bytes, limits.WAL_PAUSE_BYTES = limits.WAL_PAUSE_BYTES, 0
         slow = asyncio.create_task(database.prepare(SLOW_SQL).raw())
         await asyncio.sleep(system.settings.config.query_seconds / 4)
-        assert (len(starts), slow.done()) == (1, False)
+        with checker("slow reads pause"):
+            assert (len(starts), slow.done()) == (1, False)
         async with asyncio.timeout(0.5):
             assert await rows(database) == [0]
         limits.WAL_PAUSE_BYTES = pause_bytes

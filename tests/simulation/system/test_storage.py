@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tests.simulation.system.checker import checker
 from tests.simulation.system.helpers import (
     insert,
     insert_many,
@@ -48,7 +49,8 @@ def test_corrupt_file_is_rebuilt(first: int) -> None:
             for page in range(first, len(data), 4096):
                 data[page : page + 64] = b"\xa5" * 64
             file.write_bytes(data)
-        assert await rows(database) == list(range(60))
+        with checker("the file is rebuilt", Corrupt):
+            assert await rows(database) == list(range(60))
         for region in ("enam", "weur", "apac"):
             near = (await driver.connect("shop", region)).with_session()
             assert len(await near.prepare("SELECT n FROM t").raw()) == 60
@@ -115,9 +117,10 @@ def test_unreadable_commit_restarts_the_primary() -> None:
         WalReader.read_commit = lost  # type: ignore[method-assign]
         with contextlib.suppress(Error):
             await insert(database, 2)
-        async with asyncio.timeout(10):
-            await insert(database, 3)
-            assert await rows(database) in ([1, 3], [1, 2, 3])
+        with checker("the primary restarts", TimeoutError):
+            async with asyncio.timeout(10):
+                await insert(database, 3)
+                assert await rows(database) in ([1, 3], [1, 2, 3])
 
     used(use)
 
@@ -145,7 +148,8 @@ def test_wal_of_busy_database_is_bounded(stuck: bool) -> None:
                 distant.start(write_from_afar()),
             )
             await asyncio.wait([writing], timeout=5)
-            assert writing.done() is not stuck
+            with checker("writes pause"):
+                assert writing.done() is not stuck
             assert (96 << 10 if stuck else 32 << 10) <= size_of(wals) < (160 << 10 if stuck else 80 << 10)
             PrimaryDatabaseFile.checkpoint = checkpoint  # type: ignore[method-assign]
             await writing

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Awaitable
 
 import pytest
+from tests.simulation.system.checker import checker
 from tests.simulation.system.helpers import insert, rows, used
 from tests.simulation.system.system import Driver, System
 from tests.simulation.system.workload import prepared
@@ -68,7 +69,8 @@ def test_interrupted_commit_applies_at_most_once(dies: bool) -> None:
             outcome = (await asyncio.gather(commit, return_exceptions=True))[0]
             there = (await rows(database)).count(number)
             if not isinstance(outcome, OutcomeUnknown):
-                assert there == (outcome is None), outcome
+                with checker("reported outcome"):
+                    assert there == (outcome is None), outcome
             assert there <= 1
             came_to.add(type(outcome).__name__)
         assert came_to >= {"NoneType", "TransactionLost"}
@@ -94,7 +96,8 @@ def test_transaction_ends_when_its_client_dies() -> None:
         await asyncio.sleep(1)
         assert not write.done()
         system.end_program(other)
-        assert await write < 1.5
+        with checker("the writer is released"):
+            assert await write < 1.5
         assert await rows(database) == [2]
 
     used(use)
@@ -133,7 +136,7 @@ def test_open_transaction_allows_reads_and_queues_writes_in_order() -> None:
                 assert await rows(database) == [0]
                 assert machine.boottime() - began < 0.3
                 await asyncio.sleep(0.05)
-            with pytest.raises(Overloaded, match="not run"):
+            with checker("one writer"), pytest.raises(Overloaded, match="not run"):
                 await late
             assert not any(one.done() for one in writes)
             assert await tx.prepare("SELECT count(*) AS n FROM t").first("n") == 2

@@ -8,6 +8,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from tests.simulation.system.checker import checker
 from tests.simulation.system.helpers import (
     core_of,
     elsewhere,
@@ -73,7 +74,8 @@ def test_statement_reported_as_stuck_is_never_applied(callers: int) -> None:
             refused = [one for one, error in zip(numbers, told, strict=True) if error is not None]
             assert [type(error) for error in told if error is not None] == [LimitExceeded]
             await asyncio.sleep(10)
-            assert await rows(database) == [0, *(one for one in numbers if one not in refused)]
+            with checker("refused writes are absent"):
+                assert await rows(database) == [0, *(one for one in numbers if one not in refused)]
 
         await driver.start(use())
 
@@ -291,7 +293,8 @@ def test_late_write_is_rejected_after_a_read_that_did_not_see_it() -> None:
         assert not arrived.is_set()
         await asyncio.sleep(10)
         assert arrived.is_set()
-        assert await rows(database) == []
+        with checker("the late write is absent"):
+            assert await rows(database) == []
 
     used(use)
 
