@@ -8,9 +8,11 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from importlib import metadata
 
 import pytest
 from tests import next_release
+from tests.releases import add
 from tests.services.http_server import unassigned_port
 
 import raylite
@@ -65,17 +67,27 @@ def write(db, stopping):
 
 
 @pytest.fixture
-def connect(tmp_path, monkeypatch):
+def old(request, tmp_path):
+    """The command that starts the system."""
+    if getattr(request, "param", "this source") == "this source":
+        return CURRENT
+    python = add.install(add.last_release(), tmp_path / "old") / "bin/python"
+    # An upgrade keeps Ray's processes, so both releases need the same Ray.
+    same_ray = ["uv", "pip", "install", "--quiet", "--compile-bytecode", f"ray=={metadata.version('ray')}"]
+    subprocess.run([*same_ray, f"--python={python}"], check=True, timeout=300)
+    return [str(python), *CURRENT[1:]]
+
+
+@pytest.fixture
+def connect(old, tmp_path, monkeypatch):
     monkeypatch.setenv("RAYLITE_DATA", str(tmp_path / "data"))
     monkeypatch.delenv("RAY_ADDRESS", raising=False)
     options = "--no-dashboard", "--regions", "enam", "--set", "transaction_idle_seconds=120"
     try:
-        url = run(
-            CURRENT, "up", *options, "--set", "transaction_seconds=120", "--http", str(unassigned_port())
-        )["http"]
-        monkeypatch.setenv(
-            "RAYLITE_TOKEN", run(CURRENT, "token", "create", "app", "--scope", "admin")["token"]
-        )
+        url = run(old, "up", *options, "--set", "transaction_seconds=120", "--http", str(unassigned_port()))[
+            "http"
+        ]
+        monkeypatch.setenv("RAYLITE_TOKEN", run(old, "token", "create", "app", "--scope", "admin")["token"])
 
         def create(name, placement):
             db = raylite.connect(f"{url}/db/{name}", create=True, placement=placement)
@@ -88,10 +100,14 @@ def connect(tmp_path, monkeypatch):
 
 
 @pytest.mark.timeout(600)
-def test_queries_pause_and_an_open_transaction_finishes(connect, tmp_path):
-    new = next_release.install(tmp_path / "new")
+@pytest.mark.parametrize("old", ["this source", "last release"], indirect=True)
+def test_queries_pause_and_an_open_transaction_finishes(old, connect, tmp_path):
+    if old is CURRENT:
+        new, release = next_release.install(tmp_path / "new"), next_release.RELEASE
+    else:
+        new, release = CURRENT, raylite.__version__
     shop, stock = connect("shop", "shared"), connect("stock", "dedicated")
-    old_program = start([sys.executable, "-P", "-c", OLD_PROGRAM])
+    old_program = start([old[0], "-P", "-c", OLD_PROGRAM])
     assert old_program.stdout.readline() == "1\n"
     stopping = threading.Event()
     with ThreadPoolExecutor() as pool:
@@ -101,13 +117,13 @@ def test_queries_pause_and_an_open_transaction_finishes(connect, tmp_path):
                 transaction.execute("INSERT INTO t VALUES (1)")
                 upgrade = run_until("open transactions", new, "--set", "query_seconds=120")
                 time.sleep(2)
-            assert next_release.RELEASE in finish(upgrade)["to"]
+            assert release in finish(upgrade)["to"]
         finally:
             stopping.set()
     assert [row[0] for row in shop.prepare("SELECT n FROM t ORDER BY n").raw()] == [*range(written.result())]
     assert stock.prepare("SELECT sum(n) AS n FROM t").first("n") == 1
-    assert f"Restart the program with raylite {next_release.RELEASE}" in finish(old_program, 1)
-    assert "takes over from releases" in run(CURRENT, "upgrade", status=3)
+    assert f"Restart the program with raylite {release}" in finish(old_program, 1)
+    assert "takes over from releases" in run(old, "upgrade", status=3)
     status = json.loads(start(new, "status", "--json").communicate(timeout=60)[0])
     assert (status["settings"]["query_seconds"], status["settings"]["transaction_seconds"]) == (120, 120)
 

@@ -14,32 +14,42 @@ from pathlib import Path
 HERE = Path(__file__).parent.absolute()
 
 
+def git(*arguments):
+    return subprocess.check_output(["git", "-C", HERE.parents[1], *arguments], timeout=60)
+
+
+def last_release():
+    """Return the newest commit that has fixtures."""
+    releases = [one.name for one in (HERE / "fixtures").iterdir() if one.is_dir()]
+    return git("rev-list", "--topo-order", "--max-count=1", *releases).decode().strip()
+
+
+def install(commit, folder):
+    """Install a commit with its locked dependencies in a folder, and return the new environment."""
+    source, venv = folder / "source", folder / "venv"
+    source.mkdir(parents=True)
+    subprocess.run(["tar", "-xC", source], input=git("archive", commit), check=True)
+    command = [
+        "uv",
+        "sync",
+        "--quiet",
+        "--frozen",
+        f"--python={sys.executable}",
+        "--all-extras",
+        "--no-default-groups",
+        "--no-editable",
+        "--compile-bytecode",  # or Ray's processes may miss their start-up deadlines
+    ]
+    subprocess.run(command, cwd=source, env=os.environ | {"UV_PROJECT_ENVIRONMENT": str(venv)}, check=True)
+    return venv
+
+
 def add(revision):
-    git = ["git", "-C", HERE.parents[1]]
-    commit = subprocess.check_output(
-        [*git, "rev-parse", "--short=7", f"{revision}^{{commit}}"], text=True
-    ).strip()
+    commit = git("rev-parse", "--short=7", f"{revision}^{{commit}}").decode().strip()
     with tempfile.TemporaryDirectory() as folder:
         home = Path(folder)
-        source, output, venv = home / "source", home / "output", home / "venv"
-        source.mkdir()
+        venv, output = install(commit, home), home / "output"
         output.mkdir()
-        subprocess.run(
-            ["tar", "-xC", source], input=subprocess.check_output([*git, "archive", commit]), check=True
-        )
-        install = [
-            "uv",
-            "sync",
-            "--quiet",
-            "--frozen",
-            "--all-extras",
-            "--no-default-groups",
-            "--no-editable",
-            "--compile-bytecode",  # or Ray's processes may miss their start-up deadlines
-        ]
-        subprocess.run(
-            install, cwd=source, env=os.environ | {"UV_PROJECT_ENVIRONMENT": str(venv)}, check=True
-        )
 
         # Releases before 0.2.0 do not keep Ray from contacting cloud metadata services and its usage server.
         (home / "ray_bootstrap_config.yaml").write_text("{}")
