@@ -8,6 +8,7 @@ import secrets
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
+from unittest.mock import patch
 
 from msgspec.structs import replace
 
@@ -16,6 +17,7 @@ from raylite.actors.primary.primary import Primary
 from raylite.actors.replica.replica import Replica
 from raylite.actors.service.service import ActorService
 from raylite.actors.storage.files import FileSystem
+from raylite.protocol import limits
 from raylite.protocol.catalogue import DatabaseEntry
 from raylite.protocol.database_limits import NO_LIMITS
 from raylite.protocol.errors import Error, Unreachable
@@ -42,6 +44,11 @@ from raylite.runtime.stream.handshake import Endpoint, Identity
 from raylite.runtime.stream.server import connect
 
 REGIONS = ("enam", "weur", "apac")
+
+
+def short_quorum_wait():
+    """Use this only around a request that must fail. On a busy machine, any other would fail too."""
+    return patch.object(limits, "CONFIRM_SECONDS", 0.2)
 
 
 class LocalSurroundings:

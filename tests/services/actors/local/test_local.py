@@ -14,6 +14,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from tests.services.local_system import short_quorum_wait
 
 import raylite
 from raylite.actors.local.system import LOCAL_NODE_ID, LocalSystem
@@ -189,7 +190,7 @@ def test_fork_waits_briefly_for_a_quorum(tmp_path, monkeypatch, refusals):
         if refusals == 2:
             assert await (await database.fork("copy")).prepare("SELECT n FROM t").first("n") == 7
         else:
-            with pytest.raises(raylite.errors.NoQuorum):
+            with short_quorum_wait(), pytest.raises(raylite.errors.NoQuorum):
                 await database.fork("copy")
 
     run(tmp_path, case)

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 from tests.services.actors.primary.test_system import PRIMARY, copies_agree, run, until
-from tests.services.local_system import LocalSystem
+from tests.services.local_system import LocalSystem, short_quorum_wait
 from tests.services.small_disk import SmallDisk
 from tests.small_mount import small_mount
 
@@ -147,7 +147,7 @@ def test_a_follower_that_finds_its_disk_full_at_its_start_says_so_and_goes_on_by
             return any("Free space" in one for one in (await status_of(system, "follower:0")).problems)
 
         await until(says_so)
-        with pytest.raises((NoQuorum, OutcomeUnknown)):
+        with short_quorum_wait(), pytest.raises((NoQuorum, OutcomeUnknown)):
             await system.query(PRIMARY, "INSERT INTO t VALUES (1, 'no')")
         disk.room = PLENTY
         await writes_again(system, 2)

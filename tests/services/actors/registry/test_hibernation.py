@@ -249,7 +249,9 @@ def with_primary(
     uvloop.run(main())
 
 
-def test_an_idle_primary_asks_for_rest_and_gives_everything_up_when_it_is_told_to(tmp_path: Path) -> None:
+def test_an_idle_primary_asks_for_rest_and_gives_everything_up_when_it_is_told_to(tmp_path, monkeypatch):
+    monkeypatch.setattr(limits, "MIN_AWAKE_BEFORE_HIBERNATE_SECONDS", 1.0)
+
     async def case(system: LocalSystem, primary: Primary) -> None:
         await system.query("primary:shop", "CREATE TABLE t (a)")
 

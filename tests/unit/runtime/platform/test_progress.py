@@ -37,7 +37,10 @@ asyncio.run(main())
     ("state", "expected"),
     [("idle", True), ("spinning", True), ("stopped", False), ("deadlocked", sys.platform != "linux")],
 )
-def test_only_a_loop_that_stands_still_makes_no_progress(state, expected):
+def test_only_a_loop_that_stands_still_makes_no_progress(state, expected, monkeypatch):
+    if not expected:
+        monkeypatch.setattr(progress, "LOOP_STALL_THRESHOLD_SECONDS", 0.6)
+
     async def verdicts(pid):
         """On a busy machine, the child takes a while to reach its state."""
         first = await progress.probe_event_loop_health(pid)
