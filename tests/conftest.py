@@ -1,8 +1,10 @@
-"""What all tests share: quiet Ray, and how much hypothesis tries."""
+"""What all tests share: quiet Ray, seeded property tests, and which tests run in which process."""
 
 from __future__ import annotations
 
+import gc
 import os
+import signal
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -12,6 +14,9 @@ os.environ["RAY_USAGE_STATS_ENABLED"] = "0"
 os.environ["RAY_USAGE_STATS_REPORT_URL"] = "disabled"
 # Under `uv run`, Ray would upload this repository and build an environment for it on every node of a test's cluster.
 os.environ["RAY_ENABLE_UV_RUN_RUNTIME_ENV"] = "0"
+
+# A script's background job inherits an ignored SIGINT, and the tests of Ctrl-C would hang there.
+signal.signal(signal.SIGINT, signal.default_int_handler)
 
 # A deadline per example measures the machine's other work; pytest's time limit bounds a test that hangs.
 settings.register_profile(
@@ -25,3 +30,32 @@ settings.load_profile("seeded")
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
     """Half as many again as there are cores: many tests wait, for disks, processes or a second to pass."""
     return (os.cpu_count() or 1) * 3 // 2
+
+
+def pytest_configure(config):
+    """Without a path or `-m`, run only the quick tests."""
+    if config.args_source is pytest.Config.ArgsSource.TESTPATHS and not config.option.markexpr:
+        config.option.markexpr = "not slow and not release"
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection():
+    """Hide the modules and the collected tests from the garbage collector, which would scan them over and over."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.collect()
+        gc.freeze()
+        gc.enable()
+
+
+def pytest_itemcollected(item):
+    is_first_case = hasattr(item, "callspec") and not any(item.callspec.indices.values())
+    if is_first_case:
+        item.own_markers[:] = [one for one in item.own_markers if not one.kwargs.get("except_first")]
+
+    # The tests that share a fixture of their file go to one worker, so that only one worker builds it.
+    scopes = {one[-1].scope for one in item._fixtureinfo.name2fixturedefs.values()}
+    if scopes & {"module", "class"} and not item.get_closest_marker("xdist_group"):
+        item.add_marker(pytest.mark.xdist_group(f"{item.path.parent.name}-{item.path.stem}"))

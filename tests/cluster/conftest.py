@@ -19,12 +19,15 @@ _numbers = count()
 
 
 @pytest.hookimpl(tryfirst=True)
+def pytest_itemcollected(item: pytest.Item) -> None:
+    item.add_marker(pytest.mark.xdist_group("one Ray cluster at a time"))
+
+
+@pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """There can be one system at a time: first come the tests that start their own, then those that share one."""
     here = [item for item in items if item.path.is_relative_to(Path(__file__).parent)]
     here.sort(key=_shares_the_system)
-    for item in here:
-        item.add_marker(pytest.mark.xdist_group("one Ray cluster at a time"))
     items[:] = [item for item in items if item not in here] + here
 
 

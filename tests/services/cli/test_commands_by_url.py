@@ -13,8 +13,6 @@ import raylite
 from raylite.cli.main import COMMANDS_BY_HELP_HEADING
 from raylite.cli.session import CliSession
 
-pytestmark = pytest.mark.xdist_group("commands by URL")
-
 
 @pytest.fixture(scope="module")
 def gateway():

@@ -15,8 +15,6 @@ from raylite.protocol import operations as ops
 from raylite.protocol.hosting import PlacementMode
 from raylite.router.background import background
 
-pytestmark = pytest.mark.xdist_group("admin")
-
 _numbers = count()
 CHECKS = {}
 

@@ -17,8 +17,6 @@ from raylite.protocol.query import Mode, Query, Statement
 from raylite.protocol.system import Settings
 from raylite.router.background import background
 
-pytestmark = pytest.mark.xdist_group("pickling")
-
 
 @pytest.fixture(scope="module")
 def shop():

@@ -11,8 +11,6 @@ import raylite
 from raylite import dbapi
 from raylite.client import catalogue
 
-pytestmark = pytest.mark.xdist_group("python habits")
-
 
 @pytest.fixture(scope="module")
 def shop():

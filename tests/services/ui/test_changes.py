@@ -11,8 +11,6 @@ from raylite.ui.edits import PendingEdits
 from raylite.ui.scripts import run_sql
 from raylite.ui.table_sql import describe_table, fetch_rows
 
-pytestmark = pytest.mark.xdist_group("ui-changes")
-
 _numbers = count()
 
 

@@ -83,10 +83,11 @@ def test_databases_of_a_lost_node_take_writes_within_the_lease_and_a_second(vict
 
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("head", ["up", "down"])
-def test_a_thousand_databases_fail_over_with_the_registry(head):
+@pytest.mark.parametrize("count", [100, pytest.param(1000, marks=pytest.mark.release)])
+def test_many_databases_fail_over_with_the_registry(count, head):
     async def use(system, driver):
-        databases = await fleet(system, driver, 1000)
-        assert min(primaries_by_node(system).values()) > 150
+        databases = await fleet(system, driver, count)
+        assert min(primaries_by_node(system).values()) > 0.15 * count
         system.start_seconds = (30, 30)
         node = node_of(system, "registry")
         guests = system.guests
@@ -94,7 +95,7 @@ def test_a_thousand_databases_fail_over_with_the_registry(head):
         system.is_head_down = head == "down"
         seconds = await longest_pause(system, node, affected)
         assert seconds < DEADLINE_SECONDS
-        assert primaries_by_node(system).total() == 1000
+        assert primaries_by_node(system).total() == count
         print(f"{len(affected)} databases took a write after {seconds:.2f} s")
 
     used(use, **FIVE)

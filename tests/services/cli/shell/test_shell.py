@@ -26,8 +26,6 @@ from raylite.protocol import limits
 from raylite.router.background import background
 from raylite.router.query.request import QueryRequest
 
-pytestmark = pytest.mark.xdist_group("shell")
-
 SCHEMA = """
     CREATE TABLE t (a UNIQUE);
     CREATE TABLE orders (id INTEGER PRIMARY KEY, customer TEXT, "unit price" REAL);

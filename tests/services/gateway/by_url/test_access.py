@@ -20,8 +20,6 @@ from raylite.protocol import limits
 from raylite.protocol.hrana.extension import TRANSFER_MESSAGES
 from raylite.protocol.tokens import Scope
 
-pytestmark = pytest.mark.xdist_group("access")
-
 LIST = "/client/v4/accounts/raylite/d1/database"
 ACCOUNT = "/client/v4/accounts/*/d1"
 REST = f"{ACCOUNT}/database"

@@ -20,8 +20,6 @@ from raylite.protocol import limits
 from raylite.protocol.sql import hints
 from raylite.router.query.router import Router
 
-pytestmark = pytest.mark.xdist_group("budget")
-
 MB = 1 << 20
 REST = "/client/v4/accounts/raylite/d1/database"
 CLOSE = {"type": "close"}

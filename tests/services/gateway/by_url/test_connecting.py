@@ -23,7 +23,6 @@ from raylite.client import api
 from raylite.protocol import limits
 from raylite.router.remote.gateway import GatewayClient
 
-pytestmark = pytest.mark.xdist_group("connecting by url")
 INSERT = "INSERT INTO t (v) VALUES (1)"
 
 

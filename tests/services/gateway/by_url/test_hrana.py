@@ -16,8 +16,6 @@ from raylite.protocol import limits
 from raylite.protocol.query import Mode
 from raylite.router.query.router import Router
 
-pytestmark = pytest.mark.xdist_group("hrana")
-
 
 class Connection:
     def __init__(self, url, token, baton=None):

@@ -11,8 +11,6 @@ import raylite
 from raylite.gateway.http.leftover_pragmas import LeftoverPragmas, Owner
 from raylite.protocol import limits
 
-pytestmark = pytest.mark.xdist_group("hrana")
-
 FAMILY = """
 CREATE TABLE child (
     cascades REFERENCES t ON DELETE CASCADE, nulls REFERENCES t ON DELETE SET NULL,

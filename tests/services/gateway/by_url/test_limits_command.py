@@ -7,8 +7,6 @@ from tests.services.local_cli import cli, refusal
 
 import raylite
 
-pytestmark = pytest.mark.xdist_group("limits command")
-
 
 @pytest.fixture(params=["name", "url"])
 def target(request, url, direct, tokens, monkeypatch):

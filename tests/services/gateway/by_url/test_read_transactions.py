@@ -12,8 +12,6 @@ from raylite.actors.scheduler.resources import HOST_SUBPROCESS_READER_COUNT
 from raylite.actors.sqlite.engine import Engine
 from raylite.errors import LimitExceeded, StatementError, TransactionLost
 
-pytestmark = pytest.mark.xdist_group("hrana")
-
 INSERT = "INSERT INTO t (v) VALUES (1)"
 
 

@@ -20,7 +20,6 @@ from raylite.integrations.mcp.server import MAX_ROWS, build_server
 from raylite.router.query.router import Router
 from raylite.sqlalchemy import get_bookmark
 
-pytestmark = pytest.mark.xdist_group("tools by url")
 RAYLITE = [sys.executable, "-m", "raylite.cli.main"]
 
 

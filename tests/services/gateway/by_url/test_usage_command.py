@@ -7,8 +7,6 @@ from tests.services.local_cli import cli, refusal
 
 import raylite
 
-pytestmark = pytest.mark.xdist_group("usage command")
-
 
 @pytest.fixture(scope="module")
 def tenants(gateway):

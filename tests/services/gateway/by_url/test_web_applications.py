@@ -13,7 +13,6 @@ import raylite
 from raylite import http
 from raylite.gateway.http.origins import browser_refusal, checked_origins
 
-pytestmark = pytest.mark.xdist_group("web applications")
 PAGE = "https://app.example"
 
 

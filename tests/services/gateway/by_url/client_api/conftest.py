@@ -17,6 +17,11 @@ from raylite.gateway.http.gate import AdmissionMiddleware
 from raylite.gateway.http.ports import AllowAllAuthorizer, TargetDatabase
 
 
+def pytest_itemcollected(item):
+    if item.path.name not in ("test_sessions.py", "test_transactions.py", "test_cursors.py"):
+        item.add_marker(pytest.mark.slow)
+
+
 @pytest.fixture(scope="module")
 def served():
     """The usual system, with a gateway in each region that a test uses."""
