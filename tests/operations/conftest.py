@@ -16,7 +16,7 @@ _pauses = []
 @contextmanager
 def new_machines(logs):
     if os.geteuid() != 0 or not shutil.which("nginx"):
-        pytest.skip("needs root and nginx")
+        (pytest.fail if os.environ.get("CI") else pytest.skip)("needs root and nginx")
     say(f"the logs are in {logs}")
     with ExitStack() as cleanup:
         root = Path(tempfile.mkdtemp(prefix="op", dir="/tmp"))  # socket paths must be short

@@ -102,6 +102,11 @@ class Deployment:
         self.lan.run(*_PROGRAM, "sign_up", _URL_PREFIX, name, environment=self._url_environment)
         say(f"created {name}")
 
+    def use_libsql(self):
+        name = f"libsql-{secrets.token_hex(4)}"
+        self.lan.run(*_PROGRAM, "use_libsql", _URL_PREFIX, name, environment=self._url_environment)
+        say("libSQL's drivers work")
+
     def environment(self, name):
         return read_environment((self.machines[name].folder / "raylite.env").read_text())
 

@@ -5,6 +5,7 @@ PREFIX precedes a database's name. It is a URL, or empty for a client in the Ray
 
 import itertools
 import json
+import os
 import random
 import sys
 import threading
@@ -76,6 +77,23 @@ def sign_up(prefix, name):
     assert db.prepare("SELECT n FROM t").first("n") == 1
 
 
+def use_libsql(prefix, name):
+    """Commit and roll back with each of libSQL's Python drivers, which follow the gateways' `--advertise-url`."""
+    import libsql
+    import turso_serverless
+
+    db = raylite.connect(prefix + name, create=True, placement="shared")
+    db.exec("CREATE TABLE t (n)")
+    for number, driver in enumerate((libsql, turso_serverless), 1):
+        connection = driver.connect(prefix + name, auth_token=os.environ["RAYLITE_TOKEN"])
+        for end in connection.rollback, connection.commit:
+            connection.execute("INSERT INTO t VALUES (?)", (number,))
+            assert connection.execute("SELECT count(*) FROM t").fetchall() == [(number,)]
+            end()
+        connection.close()
+    assert db.execute("SELECT n FROM t").rows == [(1,), (2,)]
+
+
 def dump(prefix):
     def read(name):
         db = raylite.connect(prefix + name)
@@ -87,4 +105,4 @@ def dump(prefix):
 
 
 if __name__ == "__main__":
-    {"create": create, "write": write, "sign_up": sign_up, "dump": dump}[sys.argv[1]](*sys.argv[2:])
+    {one.__name__: one for one in (create, write, sign_up, use_libsql, dump)}[sys.argv[1]](*sys.argv[2:])

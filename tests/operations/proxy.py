@@ -26,6 +26,7 @@ def start_nginx(lan):
     lan.run(
         "openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-days", "2",
         "-subj", "/CN=lan", "-addext", "subjectAltName=DNS:lan",
+        "-addext", "basicConstraints=CA:FALSE",  # libsql refuses a CA's certificate as a server's
         "-keyout", folder / "tls/privkey.pem", "-out", certificate(lan),
     )  # fmt: skip
     site = lan.localize((PRODUCTION / "nginx.conf").read_text())
