@@ -4,6 +4,7 @@ Every example runs unless `CANNOT_RUN` lists it. An example is one shell command
 The examples of one page, or of one command's help, run in order and in one folder. That *source* gets:
 
 - a home directory of its own and no system, if one of its examples starts or stops a system;
+- otherwise a running system of two nodes, if an example names a node. The source must leave that node usable;
 - otherwise a running system with a gateway, and no databases if it is a guide;
 - otherwise also the databases of `DATABASES`, an admin token in RAYLITE_TOKEN, and a past time in EARLIER.
 
@@ -270,7 +271,7 @@ SETUPS = {
             "raylite replace-follower follower:5 --with follower:3", prints="follower:5", then=has_orders()
         ),
     },
-    "raylite drain": {"10.0.3.17": Setup(TWO_NODES, prints="drained", then=has_orders())},
+    "raylite drain": {"10.0.3.17": Setup(prints="drained", then=has_orders())},
     "raylite serve": {
         "serve$": Setup(then='curl -sf "http://127.0.0.1:$PORT/ready"'),
         "--tls-cert": Setup(
@@ -290,7 +291,6 @@ SETUPS = {
     },
     "raylite token revoke": {"app": Setup("raylite token create app --scope read")},
     "raylite mcp": dict.fromkeys(("mcp$", "--fork", "--url"), AGENT),
-    "raylite.drain_node": {r"\.drain": Setup(f"import raylite\nrun_shell({TWO_NODES!r})")},
     "raylite.read_sql": {
         "id": Setup(
             'import raylite\nraylite.connect("shop").exec("ALTER TABLE orders ADD id; UPDATE orders SET id = rowid")'
@@ -299,7 +299,7 @@ SETUPS = {
     "docs/tutorial.md": {"export": Setup(then="head -c 15 shop.db | grep -q 'SQLite format 3'")},
     "docs/operations/nodes.md": {"--labels": Setup(NEW_HEAD)},
     "docs/operations/head-node.md": {"--address": Setup(NEW_HEAD)},
-    "docs/operations/draining.md": {"drain 10.0.3.17$": Setup(TWO_NODES, prints="drained")},
+    "docs/operations/draining.md": {"drain 10.0.3.17$": Setup(prints="drained")},
     "docs/operations/recovery.md": {
         "raylite backup": Setup(f"{UP}; {FILL}", prints="shop"),
         "raylite restore": Setup(START_OVER, then=has_orders()),
@@ -436,9 +436,13 @@ def runnable(source):
     return found
 
 
-def starts_its_own_system(source):
+def system_of(source):
+    """Return "own" if the source starts a system, or else which shared system it needs."""
+    code = [one.code for one in runnable(source)]
     before = [setup.before for setup in SETUPS.get(source, {}).values()]
-    return any(map(_STARTS_A_SYSTEM.search, [one.code for one in runnable(source)] + before))
+    if any(map(_STARTS_A_SYSTEM.search, code + before)):
+        return "own"
+    return "two nodes" if any("10.0.3.17" in one for one in code) else "one node"
 
 
 def check_stays_on_this_machine(example):

@@ -20,8 +20,8 @@ from pathlib import Path
 
 import psutil
 import pytest
-from tests.doc_examples import ROOT, examples, program, reader_environment, run
-from tests.example_setups import DATABASES, SOURCES, runnable, starts_its_own_system, steps
+from tests.doc_examples import ROOT, Example, examples, program, reader_environment, run
+from tests.example_setups import DATABASES, SOURCES, TWO_NODES, runnable, steps, system_of
 from tests.source import FOLDERS
 from tests.unit.s3_server import Server
 
@@ -32,6 +32,7 @@ from raylite.cli.lifecycle.cluster import find_free_ports
 
 pytestmark = pytest.mark.timeout(600)
 
+IN_CI = "docs/tutorial.md", "docs/operations/recovery.md"
 CLONE = (*FOLDERS, "src", "tests", "pyproject.toml", "README.md", "LICENSE")
 START_RAY_NODE = """#!/bin/sh
 export {settings}
@@ -130,8 +131,13 @@ def run_source(source, folder, variables, port=None):
     return port or free_port
 
 
-def sources(*, own_system):
-    found = [one for one in SOURCES if runnable(one) and starts_its_own_system(one) == own_system]
+def sources(system):
+    assert set(IN_CI) <= SOURCES.keys()
+    found = [
+        pytest.param(one, marks=[pytest.mark.ci] if one in IN_CI else [])
+        for one in SOURCES
+        if runnable(one) and system_of(one) == system
+    ]
     return pytest.mark.parametrize("source", found, ids=lambda source: re.sub("[ /]", "-", source))
 
 
@@ -148,7 +154,7 @@ class TestOnOneSystem:
             made = run(["raylite", "token", "create", "tests", "--scope", "admin", "--json"], **options)
             yield variables, port, json.loads(made)["token"]
 
-    @sources(own_system=False)
+    @sources("one node")
     def test_examples(self, source, running, tmp_path):
         variables, port, token = running
         url, text = f"http://127.0.0.1:{port}/db/", "\n".join(one.code for one in runnable(source))
@@ -171,7 +177,22 @@ class TestOnOneSystem:
                 subprocess.run(["raylite", "token", "revoke", name], check=False, **options)
 
 
-@sources(own_system=True)
+class TestOnTwoNodes:
+    @pytest.fixture(scope="class")
+    @staticmethod
+    def variables(tmp_path_factory, s3):
+        folder = tmp_path_factory.mktemp("nodes")
+        start = f"import json, os\nrun_shell({TWO_NODES!r})\nprint(json.dumps(dict(os.environ)))\n"
+        code, _ = program([Example("python", start)])
+        with reader(folder, s3) as variables:
+            yield json.loads(run([sys.executable, "-c", code], cwd=folder, env=variables, timeout=300))
+
+    @sources("two nodes")
+    def test_examples(self, source, variables, tmp_path):
+        run_source(source, tmp_path, variables)
+
+
+@sources("own")
 def test_examples_that_start_a_system(source, tmp_path, s3):
     with reader(tmp_path, s3) as variables:
         run_source(source, tmp_path, variables)
