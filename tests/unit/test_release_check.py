@@ -25,6 +25,8 @@ compat-hang:
     @test -e .cache/fixed || sleep 600
 compat-ui:
     @echo ui >> .cache/ran
+simulate-system *args:
+    @echo {{args}} >> .cache/ran; echo '200 seeds in 3 s: writes 9 acknowledged'; test -e .cache/fixed
 test *args:
     @echo {{file_name(args)}} >> .cache/ran
 """
@@ -94,6 +96,7 @@ def test_every_compat_recipe_and_cluster_file_is_a_suite(project):
     assert project.check("--table") == (1, [])
     assert project.rows.keys() == {
         *(f"compat-{name}" for name in ("good", "flaky", "empty", "hang", "ui")),
+        *("ci", "release", "seeds/protocol", "seeds/system", "distribution"),
         *("portable", "recovery", "wan", "operations", "chaos", "cluster/one", "cluster/two"),
     }
     assert project.check("cluster/two") == (0, ["test_two.py"])
@@ -109,6 +112,18 @@ def test_rerun_repeats_only_what_has_not_passed(project):
     good = project.rows["compat-good"]
     assert (good["Result"], good["Counts"]) == ("passed", "3 passed, 1 skipped")
     assert "3 passed" in (project.path / good["Log"]).read_text()
+
+
+def test_each_commit_draws_and_prints_its_own_seeds(project, capfd):
+    status, drawn = project.check("seeds/system")
+    assert status == 1
+    assert "--seeds=200" in drawn
+    assert " ".join(drawn) in capfd.readouterr().err
+    (project.cache / "fixed").touch()
+    assert project.check("seeds/system") == (0, drawn)
+    assert project.rows["seeds/system"]["Counts"] == "200 seeds"
+    project.commit()
+    assert project.check("seeds/system")[1][0] != drawn[0]
 
 
 def test_logs_of_failed_runs_are_kept(project):

@@ -1,1 +1,1 @@
-"""Runs the test suites that CI leaves out: `just release-check`."""
+"""Runs every test suite: `just release-check`."""

@@ -1,9 +1,10 @@
-"""Run the suites that CI leaves out, and print a table. A suite that has passed at this commit is not run again."""
+"""Run every test suite, and print a table. A suite that has passed at this commit is not run again."""
 
 from __future__ import annotations
 
 import argparse
 import os
+import shlex
 import signal
 import subprocess
 import sys
@@ -55,7 +56,7 @@ def main() -> None:
     parser.add_argument("--minutes", type=float, help="replace the deadline of each suite")
     options = parser.parse_args()
 
-    known = discover()
+    known = discover(current_commit())
     for name in options.names:
         if not any(suite.is_named(name) for suite in known):
             parser.error(
@@ -74,7 +75,7 @@ def main() -> None:
     pending = [suite for suite in dict.fromkeys(suites) if not is_done(suite)]
     with suppress(KeyboardInterrupt):
         for suite in [] if options.table else pending.copy():
-            print(f"Running {suite.name}: {results.log_path(suite.name)}", file=sys.stderr)
+            print(f"just {shlex.join(suite.arguments)} > {results.log_path(suite.name)}", file=sys.stderr)
             result = check(suite, options.minutes or suite.deadline_minutes)
             results.store(suite.name, result)
             print(f"{suite.name}: {result.outcome}", file=sys.stderr)

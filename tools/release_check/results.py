@@ -15,6 +15,7 @@ PASSED = "passed"
 _PYTEST_SUMMARY = re.compile(r"^=* ?(\d+ \w+.*) in [\d.]+s\b", re.MULTILINE)
 _UNITTEST_TOTAL = re.compile(r"^Ran (\d+) tests? in ", re.MULTILINE)
 _UNITTEST_SUMMARY = re.compile(r"^(?:OK|FAILED) \((.*)\)$", re.MULTILINE)
+_SIMULATOR_SUMMARY = re.compile(r"^\d+ seeds\b", re.MULTILINE)
 _CHAOS_SUMMARY = re.compile(r"^\d+ campaigns, \d+ violations$", re.MULTILINE)
 
 
@@ -68,10 +69,10 @@ def store(name: str, result: Result) -> None:
 
 
 def counts_in(output: str) -> Counter[str]:
-    """Add up the summaries of pytest, unittest and chaos campaigns. A recipe can print several."""
+    """Add up the summaries of pytest, unittest, the simulators and chaos campaigns. A recipe can print several."""
     counts: Counter[str] = Counter()
-    for summary in _PYTEST_SUMMARY.findall(output) + _CHAOS_SUMMARY.findall(output):
-        for number, kind in re.findall(r"(\d+) (\w+)", summary):
+    for pattern in _PYTEST_SUMMARY, _SIMULATOR_SUMMARY, _CHAOS_SUMMARY:
+        for number, kind in re.findall(r"(\d+) (\w+)", ", ".join(pattern.findall(output))):
             if not kind.startswith(("deselected", "warning")):
                 counts[kind] += int(number)
     for total in _UNITTEST_TOTAL.findall(output):

@@ -9,6 +9,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 PREREQUISITES = {
+    "ci": ("root",),
+    "cluster/examples": ("curl", "jq", "openssl"),
     "cluster/head_loss": ("redis-server",),
     "cluster/stays_local": ("unshare", "ip", "ss"),
     "compat": ("npm",),
@@ -19,13 +21,17 @@ PREREQUISITES = {
     "wan": ("root", "ip", "/usr/sbin/sshd", "rsync"),
 }
 DEADLINE_MINUTES = {
+    "ci": 90,
     "cluster/examples": 60,
     "compat-django": 60,
     "compat-programs": 40,
     "operations": 60,
+    "seeds/system": 90,
     "wan": 40,
 }
 DEFAULT_DEADLINE_MINUTES = 30
+SYSTEM_SEEDS = 200
+PROTOCOL_SEEDS = 1000
 
 
 @dataclass(frozen=True)
@@ -53,17 +59,26 @@ class Suite:
         ]
 
 
-def discover() -> list[Suite]:
-    """Return the suites of the project in the working directory."""
+def discover(commit: str) -> list[Suite]:
+    """Return the suites of the project in the working directory.
+
+    The commit's hash draws the simulators' seeds. Each commit gets new ones, and a second run cannot evade a failure.
+    """
+    seeds = f"--seed={int(commit[:6], 16) * PROTOCOL_SEEDS}", f"--processes={os.cpu_count() or 1}"
     recipes = subprocess.check_output(["just", "--summary"], text=True, timeout=60).split()
     whole = [
         *(name for name in recipes if name.startswith("compat")),
+        "distribution",
         "portable",
         "recovery",
         "wan",
         "operations",
     ]
     return [
+        Suite("ci", ("ci",)),
+        Suite("release", ("test", "-m", "release")),
+        Suite("seeds/protocol", ("simulate", *seeds, f"--seeds={PROTOCOL_SEEDS}")),
+        Suite("seeds/system", ("simulate-system", *seeds, f"--seeds={SYSTEM_SEEDS}")),
         *(Suite(name, (name,)) for name in whole),
         Suite("chaos", ("chaos", "--seed=1", "--minutes=0")),
         *(
