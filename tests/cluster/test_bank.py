@@ -8,12 +8,15 @@ import random
 import signal
 from collections import Counter
 
+import pytest
 from tests.cluster.test_faults import copies_agree
 from tests.cluster.writers import send
 
 import raylite
 from raylite.protocol.system import primary_actor_name
 from raylite.router.background import background
+
+pytestmark = pytest.mark.ci
 
 CLIENTS, ACCOUNTS, EACH = 32, 100, 50
 SECONDS, PAUSE = float(os.environ.get("RAYLITE_BANK", "12")), 3.0

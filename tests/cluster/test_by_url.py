@@ -7,6 +7,7 @@ import signal
 from collections import Counter
 
 import aiohttp
+import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 from tests.cluster.test_gateway import free_port
@@ -16,6 +17,8 @@ from raylite.actors.cluster import ray_calls
 from raylite.actors.cluster.gateways import GatewayOptions, list_gateway_names
 from raylite.gateway import gateway
 from raylite.router.background import background
+
+pytestmark = pytest.mark.ci
 
 INCREMENT = "UPDATE counter SET n = n + 1 RETURNING n"
 

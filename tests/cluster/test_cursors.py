@@ -4,8 +4,12 @@ from __future__ import annotations
 
 from contextlib import closing
 
+import pytest
+
 import raylite
 from raylite import dbapi
+
+pytestmark = pytest.mark.ci
 
 ROWS = 20_000
 FILL = "WITH RECURSIVE c(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM c) INSERT INTO big SELECT i FROM c"

@@ -18,6 +18,8 @@ from raylite.actors.cluster import ray_calls
 from raylite.protocol.status import DatabaseFileCheck
 from raylite.router.background import background
 
+pytestmark = pytest.mark.ci
+
 KILLS = int(os.environ.get("RAYLITE_KILLS", "3"))
 
 Case = Callable[[raylite.AsyncDatabase, Writers], Awaitable[None]]

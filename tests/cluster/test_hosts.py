@@ -11,6 +11,8 @@ from raylite.actors.cluster import ray_actors, ray_calls
 from raylite.client.api import delete_database
 from raylite.router.background import background
 
+pytestmark = pytest.mark.ci
+
 
 def until(condition):
     deadline = time.monotonic() + 90

@@ -31,6 +31,8 @@ from raylite.protocol.routes import RouteChanges
 from raylite.protocol.system import ROUTING_ACTOR_NAME
 from raylite.router.background import background
 
+pytestmark = pytest.mark.ci
+
 
 def test_names_are_checked_and_taken_once(system: Path) -> None:
     raylite.connect("taken", create=True)

@@ -25,6 +25,7 @@ def test_a_session_reads_its_own_writes_from_its_own_region(database: raylite.Da
     reads_its_own_writes(lambda region: raylite.connect_async(database.name, region=region))
 
 
+@pytest.mark.slow
 def test_session_that_wrote_is_passed_to_100_tasks(database: raylite.Database) -> None:
     @ray.remote(num_cpus=1, max_retries=0)
     def read(session: raylite.Session, written: str, n: int) -> tuple[bool, int]:
@@ -60,6 +61,7 @@ database.execute("SELECT 1")
 """
 
 
+@pytest.mark.slow
 def test_exit_handler_registered_before_first_use_can_query(system: Path, database: raylite.Database) -> None:
     command = [sys.executable, "-c", EXIT_HANDLER, str(system), database.name]
     done = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)

@@ -50,7 +50,7 @@ def namespaces():
 
 
 @pytest.mark.timeout(320)
-@pytest.mark.parametrize("scenario", ["up", "embedded"])
+@pytest.mark.parametrize("scenario", ["up", pytest.param("embedded", marks=pytest.mark.ci)])
 def test_local_system_stays_local(tmp_path, scenario):
     home, log = tmp_path / "home", tmp_path / "audit.log"
     home.mkdir()

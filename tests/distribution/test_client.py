@@ -22,7 +22,7 @@ def like_windows(folder):
 
 
 @pytest.mark.parametrize("platform", ["native", "windows"])
-@pytest.mark.parametrize("program", ["bare", "extras"])
+@pytest.mark.parametrize("program", [pytest.param("bare", marks=pytest.mark.ci), "extras"])
 def test_program(client_environment, local_gateway, tmp_path, program, platform):
     client = client_environment("pytest", extras=",".join(EXTRAS) if program == "extras" else "")
     variables = {"GATEWAY": local_gateway.url, "RAYLITE_TOKEN": local_gateway.token}

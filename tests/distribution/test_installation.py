@@ -19,6 +19,7 @@ def check_is_small_and_works(client, gateway):
     assert "42" in client.run("raylite", *arguments, env={"RAYLITE_TOKEN": gateway.token}).stdout
 
 
+@pytest.mark.ci
 def test_wheel(client_wheel, local_gateway, tmp_path):
     check_is_small_and_works(Environment.create(tmp_path, "--compile-bytecode", client_wheel), local_gateway)
 

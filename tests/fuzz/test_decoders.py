@@ -30,6 +30,7 @@ REFUSED_SEEDS = {"a hello", "a welcome", "a proof"}
 """Decoders among whose seeds are frames that they do not take."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("decoder", DECODERS, ids=lambda one: one.what)
 @tried(60)
 @given(data=st.data())
@@ -37,6 +38,7 @@ def test_damaged_bytes_are_refused_or_were_not_harmed(decoder: Decoder, data: st
     decoder.check(data.draw(mutated(decoder.seeds)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("decoder", FORGED, ids=lambda one: one.what)
 @tried(60)
 @given(data=st.data())

@@ -72,6 +72,7 @@ def test_stored_result_of_a_call_loads(pickles):
     assert (result.rows, result.meta.served_by_primary, record["v"]) == (ROWS, True, 2.5)
 
 
+@pytest.mark.slow
 def test_handles_load_and_work(release, pickles, tmp_path):
     unpack(release, "features", tmp_path)
     with raylite.local(tmp_path):
@@ -110,11 +111,13 @@ def test_path_in_the_manual_of_a_release_can_be_imported(path):
     assert isinstance(pkgutil.resolve_name(path), type)
 
 
+@pytest.mark.slow
 def test_former_module_of_the_command_line_runs():
     command = [sys.executable, "-m", "raylite.router.cli.main", "--version"]
     assert raylite.__version__ in subprocess.check_output(command, text=True, timeout=60)
 
 
+@pytest.mark.slow
 def test_handles_with_a_url_load_and_work(monkeypatch):
     """Release 0.3.0 has pickled a database, and a statement of its session. Here they get a running gateway."""
     pickled = (FIXTURES.parent / "url-handles-0.3.0.pickle").read_bytes()

@@ -32,6 +32,7 @@ async def databases(world):
     }
 
 
+@pytest.mark.slow(except_first=True)
 @pytest.mark.parametrize("fixture", ["stopped", "killed", "recovered"])
 @pytest.mark.parametrize("release", RELEASES)
 def test_data_directory_opens_whole(release, fixture, tmp_path):
@@ -76,6 +77,7 @@ def test_data_directory_opens_whole(release, fixture, tmp_path):
     assert codec.envelope_version(newest_marker.read_bytes()) == DATA_FORMAT_VERSION
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("release", RELEASES)
 def test_backup_restores_every_database(release, tmp_path):
     expected = unpack(release, "backup", tmp_path)
@@ -95,6 +97,7 @@ def test_backup_restores_every_database(release, tmp_path):
     assert found == {name: rows_of(sql) for name, sql in expected["sql"].items()}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("release", RELEASES)
 def test_first_entry_after_a_recovery_is_recomputed_as_its_release_wrote_it(release, tmp_path):
     """A follower that missed the recovery gets this entry as the base of its log."""

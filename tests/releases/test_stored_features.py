@@ -6,6 +6,8 @@ from tests.releases.write_features import TENANTS, VECTORS, vector
 
 import raylite
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(params=sorted(path.parent.name for path in FIXTURES.glob("*/features.tar.xz")))
 def expected(request, tmp_path):

@@ -57,11 +57,13 @@ def later(request, tmp_path):
     assert fingerprint(tmp_path) == before
 
 
+@pytest.mark.slow
 def test_local_start_is_refused(later):
     with pytest.raises(UnsupportedVersion, match=BOTH_VERSIONS):
         run(later)
 
 
+@pytest.mark.slow
 def test_commands_are_refused_before_ray_starts(later, monkeypatch):
     monkeypatch.setattr("subprocess.Popen", lambda *_, **__: pytest.fail("a process was started"))
     for command in (["up"], ["recover"], ["restore", str(later / "cold")]):
@@ -97,6 +99,7 @@ def test_later_journals_are_refused_even_if_the_directory_does_not_say_so(tmp_pa
     assert fingerprint(tmp_path / "followers") == before
 
 
+@pytest.mark.slow
 def test_later_catalogue_is_refused_even_if_the_directory_does_not_say_so(tmp_path):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(schema.migrate, "__defaults__", ((*schema.MIGRATIONS, ()),))

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+import pytest
 from tests.scenarios import seats
 from tests.scenarios.names import DATABASE, Entries, member_of, members_of
 from tests.scenarios.script import Command
@@ -145,6 +146,7 @@ def check(disks: dict[str, Disk], before: Stored) -> None:
     assert core.leader.members == (named[-1] if named else members_of(OLD))
 
 
+@pytest.mark.slow
 def test_a_change_of_members_survives_the_loss_of_all_power_at_every_write() -> None:
     whole = bootstrapped()
     before = Stored(whole)

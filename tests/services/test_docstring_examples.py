@@ -23,6 +23,8 @@ from types import CodeType
 from typing import Any
 from unittest.mock import patch
 
+import pytest
+
 SHOP = """
 CREATE TABLE orders (id INTEGER PRIMARY KEY, customer TEXT, qty INTEGER);
 INSERT INTO orders VALUES (1, 'ada', 3), (2, 'grace', 5);
@@ -33,6 +35,7 @@ NEED_RAY += ("raylite.drain_node", "raylite.undrain_node")
 EXAMPLE = re.compile(r"^Example:\n +```python\n(.+?)\n +```$", re.MULTILINE | re.DOTALL)
 
 
+@pytest.mark.slow
 def test_every_example_of_the_public_api_runs(tmp_path: Path) -> None:
     done = subprocess.run(
         [sys.executable, "-P", __file__],

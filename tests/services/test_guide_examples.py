@@ -43,6 +43,7 @@ def python_examples(page):
     return [one for one in examples(f"docs/{page}.md") if one.language == "python"]
 
 
+@pytest.mark.slow(except_first=True)
 @pytest.mark.parametrize("guide", [*WITHOUT_RAY, "import-export", "usage"])
 def test_guide_examples_print_what_the_guide_shows(guide, tmp_path):
     found = python_examples(f"guides/{guide}")
@@ -55,6 +56,7 @@ def test_guide_examples_print_what_the_guide_shows(guide, tmp_path):
     assert run([sys.executable, "-c", start + code], cwd=tmp_path, timeout=100) == output
 
 
+@pytest.mark.slow
 def test_pytest_example_passes(tmp_path):
     [example] = [one for one in python_examples("guides/connecting") if "def test_" in one.code]
     (tmp_path / "test_example.py").write_text(example.code)

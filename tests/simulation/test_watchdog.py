@@ -3,6 +3,7 @@
 import asyncio
 import time
 
+import pytest
 from tests.simulation import watchdog
 from tests.simulation.core.run import DEFAULT_PLAN, PRODUCTION, Run
 from tests.simulation.system import room
@@ -13,6 +14,7 @@ def spin():
         pass
 
 
+@pytest.mark.slow
 def test_endless_event_of_the_protocol_simulator_is_a_violation(monkeypatch):
     monkeypatch.setattr(watchdog, "EVENT_CPU_SECONDS", 0.2)
     run = Run(1, PRODUCTION, DEFAULT_PLAN)
@@ -20,6 +22,7 @@ def test_endless_event_of_the_protocol_simulator_is_a_violation(monkeypatch):
     assert "in spin" in run.run().violations[0]
 
 
+@pytest.mark.slow
 def test_endless_callback_fails_the_run_although_nothing_awaits_it(monkeypatch):
     async def start(system):
         system.loop.call_soon(spin)
@@ -38,6 +41,7 @@ def test_endless_polling_fails_the_run():
     assert "Livelock" in room.play(1, poll).error
 
 
+@pytest.mark.slow
 def test_blocked_run_is_killed(monkeypatch):
     monkeypatch.setattr(room, "RUN_SECONDS", 0.2)
     assert room.play(1, lambda _: time.sleep(600)).error == "the run did not end within 0.2 s"

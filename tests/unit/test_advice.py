@@ -54,6 +54,7 @@ def missing_words(message):
     return ""
 
 
+@pytest.mark.slow
 def test_advice_works_by_url():
     wrong = [
         f"{name} lacks {words!r}: {message}"

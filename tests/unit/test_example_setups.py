@@ -10,12 +10,14 @@ from tests.example_setups import CANNOT_RUN, EVERYWHERE, SETUPS, SOURCES, parts,
 EXAMPLES = [one for found in SOURCES.values() for one in found]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("source", SOURCES)
 def test_examples_have_a_runner_and_stay_on_this_machine(source):
     for step in steps(source, 1, 2):
         compile(step.code, source, "exec")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("page", MANUAL, ids=lambda page: str(page.relative_to(ROOT)))
 def test_no_block_is_overlooked(page):
     fences = re.findall(r"```|~~~", page.read_text())
@@ -34,6 +36,7 @@ def test_every_replacement_is_used():
     ] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("source", SETUPS)
 def test_every_setup_has_exactly_one_example(source):
     for pattern in SETUPS[source]:

@@ -44,6 +44,7 @@ def find_cycle(sources):
     return []
 
 
+@pytest.mark.slow
 def test_package_has_no_import_cycle():
     sources = sources_in(Path(raylite.__file__).parent, "raylite")
     assert "raylite.client.database" in sources

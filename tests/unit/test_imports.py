@@ -3,6 +3,8 @@
 import subprocess
 import sys
 
+import pytest
+
 SERVER = "cluster cold follower host hosting local primary registry replica routing scheduler service startup writer"
 SERVER_PACKAGES = {f"raylite.actors.{name}" for name in SERVER.split()}
 ENGINE = {"apsw", "raylite.actors.scheduler", "raylite.actors.sqlite"}
@@ -21,6 +23,7 @@ def test_client_loads_neither_ray_nor_the_server():
     assert loaded & {"ray", "raylite.actors.features", *SERVER_PACKAGES, *ENGINE} == set()
 
 
+@pytest.mark.slow
 def test_local_system_runs_without_ray():
     program = """
 import raylite
@@ -36,6 +39,7 @@ with raylite.local():
     assert modules_after(program) & {"ray", "raylite.actors.cluster"} == set()
 
 
+@pytest.mark.slow
 def test_local_system_ignores_the_request_for_ray_calls():
     program = """
 import os, sys, raylite
@@ -47,6 +51,7 @@ with raylite.local(placement="dedicated"):
     assert "raylite.actors.local" in modules_after(program)
 
 
+@pytest.mark.slow
 def test_replica_reader_is_loaded_only_for_a_replica_on_this_node(tmp_path):
     program = f"""
 import pathlib
@@ -60,6 +65,7 @@ assert backends.open_local_replica(pathlib.Path({str(tmp_path / "replica-weur")!
     assert "raylite.actors.replica.in_process" in modules_after(program)
 
 
+@pytest.mark.slow
 def test_follower_on_ray_loads_no_sql_engine():
     """These are the modules that Ray unpickles in a follower's process."""
     loaded = modules_after(

@@ -52,6 +52,7 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> zipfile.ZipFile:
     return zipfile.ZipFile(built)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("folder", FOLDERS)
 def test_the_wheel_holds_every_file_of_the_folder_and_nothing_else(
     wheel: zipfile.ZipFile, folder: str
@@ -62,6 +63,7 @@ def test_the_wheel_holds_every_file_of_the_folder_and_nothing_else(
     assert all(wheel.read(prefix + name) == (_ROOT / folder / name).read_bytes() for name in packed)
 
 
+@pytest.mark.slow
 def test_the_wheel_puts_nothing_beside_the_package_but_what_pytest_loads(wheel: zipfile.ZipFile) -> None:
     roots = {name.split("/")[0] for name in wheel.namelist()}
     assert _PROJECT["project"]["entry-points"]["pytest11"] == {"raylite": "pytest_raylite"}
@@ -123,6 +125,7 @@ for module in pkgutil.walk_packages(raylite.__path__, "raylite."):
 """
 
 
+@pytest.mark.slow
 def test_everything_but_the_extras_is_there_without_them() -> None:
     """`pip install .` brings none of them, and has to be enough for all that the README shows first."""
     done = subprocess.run(

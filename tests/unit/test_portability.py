@@ -52,6 +52,7 @@ def unportable(source):
     return names | {text for text in texts if TEXT.search(text)}
 
 
+@pytest.mark.slow
 def test_only_the_machine_makes_calls_that_differ_on_macos():
     folders = (*FOLDERS, "src")
     paths = [path for folder in folders for path in (ROOT / folder).rglob("*.py") if path.resolve() == path]
@@ -83,6 +84,7 @@ def test_search_finds(source):
     assert unportable(source)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="the emulation is for Linux")
 def test_emulation_reaches_a_child_that_skips_site():
     child = """
@@ -108,6 +110,7 @@ except FileNotFoundError:
     )
 
 
+@pytest.mark.slow
 def test_a_server_on_windows_gets_one_line_that_names_wsl():
     program = """
 import sys, asyncio, click, msgspec, rich.console, sqlite3

@@ -92,6 +92,7 @@ def project(tmp_path):
     return Project(tmp_path)
 
 
+@pytest.mark.slow
 def test_every_compat_recipe_and_cluster_file_is_a_suite(project):
     assert project.check("--table") == (1, [])
     assert project.rows.keys() == {
@@ -104,6 +105,7 @@ def test_every_compat_recipe_and_cluster_file_is_a_suite(project):
     assert project.check("compat-good", "typo") == (2, [])
 
 
+@pytest.mark.slow
 def test_rerun_repeats_only_what_has_not_passed(project):
     assert project.check("compat-flaky", "compat-good") == (1, ["flaky", "good"])
     assert project.rows["compat-flaky"]["Result"] == "failed"
@@ -114,6 +116,7 @@ def test_rerun_repeats_only_what_has_not_passed(project):
     assert "3 passed" in (project.path / good["Log"]).read_text()
 
 
+@pytest.mark.slow
 def test_each_commit_draws_and_prints_its_own_seeds(project, capfd):
     status, drawn = project.check("seeds/system")
     assert status == 1
@@ -126,6 +129,7 @@ def test_each_commit_draws_and_prints_its_own_seeds(project, capfd):
     assert project.check("seeds/system")[1][0] != drawn[0]
 
 
+@pytest.mark.slow
 def test_logs_of_failed_runs_are_kept(project):
     commit = project.commit()
     project.check("compat-flaky")
@@ -139,6 +143,7 @@ def test_logs_of_failed_runs_are_kept(project):
     assert all("failed" in log.read_text() for log in kept)
 
 
+@pytest.mark.slow
 def test_pass_of_other_code_counts_only_if_kept(project):
     first = project.commit()
     project.check("compat-good")
@@ -153,17 +158,20 @@ def test_pass_of_other_code_counts_only_if_kept(project):
         assert project.rows["compat-good"]["Commit"] == f"{second}+"
 
 
+@pytest.mark.slow
 def test_suite_that_cannot_test_anything_does_not_pass(project):
     for name, outcome in (("compat-ui", "needs chromium"), ("compat-empty", "all skipped")):
         assert project.check(name) == (1, [])
         assert project.rows[name]["Result"] == outcome
 
 
+@pytest.mark.slow
 def test_suite_that_misses_its_deadline_is_stopped(project):
     assert project.check("compat-hang", "--minutes=0.01") == (1, [])
     assert project.rows["compat-hang"]["Result"] == "timed out"
 
 
+@pytest.mark.slow
 def test_interrupted_suite_leaves_no_process_and_runs_again(project):
     process = project.start("compat-hang", "compat-good")
     pid = project.detached_process()

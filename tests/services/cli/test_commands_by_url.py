@@ -49,6 +49,7 @@ def test_every_command_about_a_database_has_the_option():
     assert lacking == {"create", "backup", "restore", "copy", "new-key", "rotate-key"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "line",
     ["list", "list s*", "placement shop", "durability shop", "time-travel info shop", "verify shop"],
@@ -77,6 +78,7 @@ def test_tokens(remote, url, monkeypatch):
     assert raylite.list_tokens("shop") == []
 
 
+@pytest.mark.slow
 def test_new_databases_take_limits(remote):
     remote("create", "limited", "--max-size", "1MB", "--protected")
     remote("fork", "limited", "limited-fork", "--read-only")
@@ -138,6 +140,7 @@ def test_variable_leaves_a_script_for_the_local_system_alone(url, monkeypatch):
     assert "shop" in cli("list").stdout
 
 
+@pytest.mark.slow
 def test_variable_applies_on_a_machine_without_a_system(url, tmp_path):
     """A stopped system counts too, or its state would decide which database a script deletes."""
     raylite.connect("doomed", create=True)

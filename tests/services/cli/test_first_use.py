@@ -41,6 +41,7 @@ def test_restore_of_a_database_points_to_time_travel(tmp_path, monkeypatch):
     assert not Path("data").exists()
 
 
+@pytest.mark.slow
 def test_command_that_only_reads_does_not_mention_writes(shop):
     assert "applied" not in refusal("tail", "shop")
     assert "applied" not in refusal("shell", "shop", ".mode nonsense")
@@ -56,6 +57,7 @@ def rows(database, table="t"):
     return [tuple(row) for row in database.execute(f"SELECT * FROM {table}")]
 
 
+@pytest.mark.slow
 def test_script_creates_a_misspelled_database_with_a_warning(shop):
     assert (
         "Created the database 'shpo'. Did you mean 'shop'?"
@@ -64,6 +66,7 @@ def test_script_creates_a_misspelled_database_with_a_warning(shop):
     assert raylite.list_databases() == ["shop", "shpo"]
 
 
+@pytest.mark.slow
 def test_terminal_is_asked_only_about_a_misspelled_database(shop, terminal):
     sql = "CREATE TABLE u (a)"
     assert "Did you mean 'shop'?" in cli("execute", "shpo", sql, stdin="\n", status=1).stderr
@@ -74,6 +77,7 @@ def test_terminal_is_asked_only_about_a_misspelled_database(shop, terminal):
     assert raylite.list_databases() == ["shop", "shops", "shpo", "tenant-1", "tenant-22"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("option", ["--bookmark", "--timestamp"])
 @pytest.mark.parametrize(
     ("is_terminal", "options", "answer", "restores"),
@@ -87,6 +91,7 @@ def test_restore_asks_only_at_a_terminal(shop, monkeypatch, option, is_terminal,
     assert rows(shop) == ([(1,)] if restores else [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("file", "options", "table"),
     [
@@ -102,6 +107,7 @@ def test_file_is_a_positional_argument(shop, file, options, table):
     assert rows(raylite.connect("other"), table) == [(1,)]
 
 
+@pytest.mark.slow
 def test_file_must_be_given_once_and_exist(shop):
     assert "Missing argument 'FILE'" in cli("export", "shop", status=2).stderr
     assert "only once" in cli("export", "shop", "a.sql", "--output", "b.sql", status=2).stderr
@@ -109,6 +115,7 @@ def test_file_must_be_given_once_and_exist(shop):
     assert raylite.list_databases() == ["shop"]
 
 
+@pytest.mark.slow
 def test_import_and_export_print_one_sentence_at_a_terminal(shop, terminal):
     Path("a.sql").write_text("INSERT INTO t VALUES (2), (3);")
     assert (
@@ -132,6 +139,7 @@ def test_up_prints_the_token_for_a_script_and_next_steps_at_a_terminal(monkeypat
     assert "127.0.0.01" not in printed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("line", "instead"), [(r"\dt", ".tables"), (r"\d+ t", ".schema"), ("\\", ".help")])
 def test_psql_command_points_to_the_dot_command(shop, line, instead):
     assert is_input_ready_to_run(line)
@@ -139,6 +147,7 @@ def test_psql_command_points_to_the_dot_command(shop, line, instead):
     assert cli("shell", "shop", f"SELECT '\n{line}' AS a", "--mode", "list").stdout == f"a\n\n{line}\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("job_control", "expected"), [("-m", b"True"), ("+m", b"False")])
 def test_script_that_runs_in_a_terminal_is_not_asked(job_control, expected):
     program = f"from {output.__name__} import is_at_terminal; print(is_at_terminal())"

@@ -5,6 +5,7 @@ import subprocess
 import sys
 from types import SimpleNamespace
 
+import pytest
 from tests.services.local_cli import cli, refusal
 
 from raylite.cli import logs
@@ -75,6 +76,7 @@ def test_missing_log_is_an_error(tmp_path):
     assert f"cannot read the log {tmp_path}" in refusal("logs", "--data", tmp_path)
 
 
+@pytest.mark.slow
 def test_json_is_valid_if_the_locale_lacks_a_character(tmp_path, monkeypatch):
     event = {"text": "Zoë 中 🙂"}
     (tmp_path / "logs").mkdir()

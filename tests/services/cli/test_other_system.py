@@ -19,6 +19,8 @@ from raylite.cli.commands.help import Command
 from raylite.cli.commands.target import DatabaseCommand
 from raylite.cli.main import main
 
+pytestmark = pytest.mark.slow
+
 LEAVE_THE_SYSTEM_ALONE = {
     *("cold copy", "cold new-key", "cold rotate-key", "demo", "migrations create", "simulate"),
     *("info", "insights", "list", "logs", "queries", "status", "time-travel info", "token list", "top", "verify"),

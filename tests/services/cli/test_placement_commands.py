@@ -32,6 +32,7 @@ def test_placement_is_shown_and_set(monkeypatch):
         raylite.connect("shop").set_placement("hosted")
 
 
+@pytest.mark.slow
 def test_replica_that_starts_on_demand_is_no_problem(monkeypatch):
     lookup = Registry.lookup
 
@@ -46,6 +47,7 @@ def test_replica_that_starts_on_demand_is_no_problem(monkeypatch):
     assert "does not respond" not in text
 
 
+@pytest.mark.slow
 def test_status_of_one_database_fails_if_an_actor_is_missing(monkeypatch):
     lookup = Registry.lookup
 

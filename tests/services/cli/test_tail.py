@@ -39,6 +39,7 @@ def tail(*options):
     return [json.loads(line) for line in cli("tail", "shop", "--no-follow", *options).stdout.splitlines()]
 
 
+@pytest.mark.slow
 def test_pipe_gets_exact_json_lines_of_the_chosen_tables(db):
     start = db.change_feed().cursor
     db.batch(["INSERT INTO t VALUES (1, x'00ff'), (2, 9e999)", "INSERT INTO u VALUES (1)"])
@@ -67,6 +68,7 @@ def test_terminal_gets_escaped_text(db, print_to):
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ["closed pipe", "interrupt"])
 def test_following_ends_quietly(db, print_to, capsys, end):
     start, (reading, writing) = db.change_feed().cursor, os.pipe()

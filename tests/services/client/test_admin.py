@@ -249,6 +249,7 @@ def get_access(send, db):
         assert (grant.scope, grant.database) == ("admin", "")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ops.all_operations(), ids=lambda kind: kind.__name__)
 def test_operation(kind, send, db):
     CHECKS[kind](send, db)
@@ -271,6 +272,7 @@ def operations_on(db):
     return [replace(one, database=db.name) for one in found]
 
 
+@pytest.mark.slow
 def test_operation_on_a_missing_database_says_so(send, db):
     for operation in (*operations_on(db), ops.UndeleteDatabase()):
         for name in ("missing", "../../missing", ""):
@@ -278,6 +280,7 @@ def test_operation_on_a_missing_database_says_so(send, db):
                 send(replace(operation, database=name))
 
 
+@pytest.mark.slow
 def test_operation_spares_the_next_database_of_the_name(send, db):
     former = db.info().database_id
     operations = operations_on(db)
@@ -312,12 +315,14 @@ def faults(monkeypatch):
 LOST = raylite.Unreachable("the registry", "no response")
 
 
+@pytest.mark.slow
 def test_repeatable_change_is_retried(send, db, faults):
     faults.append(LOST)
     assert send(ops.SetLimits({"protected": True}, database=db.name)).protected
     assert not faults
 
 
+@pytest.mark.slow
 def test_refused_retry_does_not_deny_the_first_attempt(send, db, faults, monkeypatch):
     monkeypatch.setattr(ops.SetLimits, "seconds", 1.0)
     faults.extend([LOST, *[raylite.Overloaded("the registry", 1)] * 100])
@@ -333,12 +338,14 @@ def test_other_change_is_not_retried(send, db, faults):
     assert len(faults) == 1
 
 
+@pytest.mark.slow
 def test_opened_handle_works(admin, db):
     router, own = background.run(admin.open(db.name, database_id := db.info().database_id))
     opened = raylite.Database(raylite.AsyncDatabase(router, database_id, own))
     assert (opened.execute("SELECT n FROM t").rows, opened.info().name) == ([(1,)], db.name)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("by_url", [False, True])
 def test_python_creates_undeletes_and_switches_replication(gateway, by_url):
     name = f"python-{by_url}"
@@ -355,6 +362,7 @@ def test_python_creates_undeletes_and_switches_replication(gateway, by_url):
     assert rows(name) == [(1,)]
 
 
+@pytest.mark.slow
 def test_status_by_url_names_no_directory_of_the_server(gateway, db, monkeypatch):
     monkeypatch.setattr(Relocator, "step_and_problem", lambda *_: ("", "cannot write /srv/secret/file.db"))
     assert "/srv/secret" in db.info().move_problem

@@ -33,6 +33,7 @@ WRONG: list[tuple[str, tuple[Value, ...], type[Error]]] = [
 ]
 
 
+@pytest.mark.slow
 def test_actors_refuse_what_clients_should_not_have_sent(tmp_path: Path) -> None:
     async def case(system: LocalSystem) -> None:
         system.start_replica("weur")

@@ -90,6 +90,7 @@ def sent(served: PythonSystem, kind: type) -> int:
     return sum(name == kind.__name__ for driver in served.drivers for _, name in driver.requests)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("source", ["database", "session", "transaction", "past", "past at a replica"])
 def test_stream_reads_one_snapshot_in_batches(database: Database, source: str) -> None:
     session = database.with_session("first-primary")
@@ -182,6 +183,7 @@ def test_slow_batch_times_out(connection: dbapi.Connection) -> None:
         cursor.fetchall()
 
 
+@pytest.mark.slow
 def test_unread_cursor_holds_no_snapshot_and_no_connection(served: PythonSystem, database: Database) -> None:
     streams = [database.prepare(ALL).stream() for _ in range(2 * limits.MAX_CONCURRENT_SLOW_READS)]
     eventually(lambda: not service(served)._dispatcher.read_pool.may_block_wal_restart)
@@ -307,6 +309,7 @@ def test_reads_continue_on_a_full_disk(
         database.prepare(WIDE).stream()
 
 
+@pytest.mark.slow
 def test_program_writes_and_commits_while_it_iterates(connection: dbapi.Connection) -> None:
     connection.execute("UPDATE t SET i = i WHERE i = 0")
     for count, (one,) in enumerate(connection.execute(ALL), 1):
@@ -340,6 +343,7 @@ def test_closing_a_connection_closes_its_cursors(served: PythonSystem, database:
         cursor.fetchone()
 
 
+@pytest.mark.slow
 def test_pandas_and_sqlalchemy_fetch_only_what_they_need(served: PythonSystem, engine: Engine) -> None:
     with engine.connect() as connection:
         with connection.execute(text(STALLING).execution_options(yield_per=5)) as result:
@@ -377,6 +381,7 @@ def test_later_batches_are_counted(served: PythonSystem, database: Database) -> 
     assert tally.rows_read >= ROWS
 
 
+@pytest.mark.slow
 def test_restart_raises_instead_of_ending_the_result(
     served: PythonSystem, database: Database, monkeypatch: pytest.MonkeyPatch
 ) -> None:

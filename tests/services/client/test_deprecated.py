@@ -48,6 +48,7 @@ def test_answer_needs_exactly_one_mode(answer, options):
         answer([Statement("SELECT 1")], **options)
 
 
+@pytest.mark.slow
 def test_simulate_runs_in_a_checkout(monkeypatch, pytestconfig):
     monkeypatch.chdir(pytestconfig.rootpath)
     monkeypatch.setattr(sys, "path", [*sys.path])

@@ -70,6 +70,7 @@ def orders_in_sqlite(script):
         return [user for (user,) in plain.execute(ORDERS)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", PATHS)
 def test_every_spelling_of_off_keeps_child_rows(database, run, path):
     for off in (
@@ -88,6 +89,7 @@ def test_every_spelling_of_off_keeps_child_rows(database, run, path):
         database.exec(ORPHAN)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", PATHS)
 def test_cascades_run_after_keys_are_switched_on_again(database, run, path):
     script = OFF + REBUILD + DELETE + "PRAGMA foreign_keys(0x2);" + DELETE
@@ -95,6 +97,7 @@ def test_cascades_run_after_keys_are_switched_on_again(database, run, path):
     assert orders(database) == orders_in_sqlite(script) == [1, 3]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", [*FILES, "executescript"])
 @pytest.mark.parametrize(
     "script",
@@ -110,6 +113,7 @@ def test_pragma_takes_effect_at_its_position(database, run, path, script):
     assert orders(database) == orders_in_sqlite(script)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", FILES)
 def test_file_cannot_hide_an_orphan(database, run, path):
     for script in (
@@ -147,6 +151,7 @@ def test_old_orphan_in_an_unrelated_table_does_not_block_an_import(database, run
     assert orders(database) == [1, 2, 3, 9]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", FILES)
 @pytest.mark.parametrize("end", ["COMMIT;", f"{ON} COMMIT;"])
 def test_off_after_begin_keeps_child_rows_but_commits_no_orphan(database, run, path, end):
@@ -157,6 +162,7 @@ def test_off_after_begin_keeps_child_rows_but_commits_no_orphan(database, run, p
     assert orders(database) == [3]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", FILES)
 @pytest.mark.parametrize(
     "rest",
@@ -191,6 +197,7 @@ def test_off_in_the_middle_of_a_transaction_is_refused(database, run, path):
     assert orders(database) == [1, 2, 3]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("script", "kept"),
     [

@@ -42,6 +42,7 @@ def with_pydantic(value):
 ENCODERS = pytest.mark.parametrize("encode", [jsonable_encoder, with_flask, with_pydantic])
 
 
+@pytest.mark.slow
 @ENCODERS
 @pytest.mark.parametrize("sql", [PAIRS, "SELECT 1", "SELECT 1, 2, 3", "SELECT 1, 2 WHERE 0"])
 def test_result_encodes_as_in_d1(db, encode, sql):
@@ -107,6 +108,7 @@ def test_every_public_record_has_a_json_schema():
         assert [*TypeAdapter(record).json_schema()["properties"]] == [*record.__struct_fields__]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["usage", "info", "span", "set_limits", "verify"])
 def test_fastapi_returns_an_administrative_result(db, method):
     result = getattr(db, method)()

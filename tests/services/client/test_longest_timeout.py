@@ -25,6 +25,7 @@ def database():
         yield raylite.connect("shop", create=True)
 
 
+@pytest.mark.slow
 def test_statement_accepts_the_longest_timeout(database):
     with patch("raylite.client.sync.statement.boottime", lambda: NOW):
         assert database.prepare("CREATE TABLE a (n)").run(timeout=LONGEST).meta.changed_db

@@ -11,6 +11,7 @@ def db():
         yield raylite.connect("shop", create=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("value", "advice"),
     [([1, 2], "bind(*values)"), ((1, 2), "bind(*values)"), ({"a": 1}, "named parameters"), (1j, "`str`")],

@@ -22,6 +22,7 @@ def message(package, extra):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("package", "extra", "use"),
     [

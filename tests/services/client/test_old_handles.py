@@ -36,6 +36,7 @@ CALLS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", CALLS)
 def test_administrative_call_compares_the_id(old, method):
     db, _, bookmark = old
@@ -51,6 +52,7 @@ def test_change_of_replication_compares_the_id(old):
     assert background.run(process.peers.registry_proxy(60).lookup("shop")).replication == "auto"
 
 
+@pytest.mark.slow
 def test_import_and_export_compare_the_id(old, tmp_path):
     db, _, _ = old
     (tmp_path / "in.sql").write_text("INSERT INTO t VALUES (1);")

@@ -32,6 +32,7 @@ def test_a_frame_is_written_and_read_back_as_it_was(engine: sa.Engine) -> None:
     ].tolist() == [1, 2]
 
 
+@pytest.mark.slow
 def test_more_rows_than_a_statement_takes_are_written_in_one_transaction(engine: sa.Engine) -> None:
     large = pd.DataFrame({"n": range(120_000)})
     large.to_sql("large", engine, index=False)

@@ -3,10 +3,13 @@
 import time
 from pathlib import Path
 
+import pytest
+
 import raylite
 from raylite.actors.replica.in_process import InProcessReplica
 
 
+@pytest.mark.slow
 def test_in_process_reads_count_as_queries_of_the_replica(monkeypatch):
     find = InProcessReplica.find_live_replica
 

@@ -40,6 +40,7 @@ def db(system):
     return database
 
 
+@pytest.mark.slow
 def test_limits_still_apply_to_users_after_an_own_query(db):
     db.enable_changes("notes")
     for source in (db, db.with_session("first-primary")):
@@ -49,6 +50,7 @@ def test_limits_still_apply_to_users_after_an_own_query(db):
                 source.execute(sql)
 
 
+@pytest.mark.slow
 def test_feed_and_snapshot(db):
     db.enable_changes("notes", "wide")
     assert db.change_feed().tables == ("notes", "wide")
@@ -59,6 +61,7 @@ def test_feed_and_snapshot(db):
     assert [one.new["text"] for one in db.changes(snapshot.cursor, follow=False)] == [LONG] * 3
 
 
+@pytest.mark.slow
 def test_vector_indexes(db, monkeypatch):
     monkeypatch.setattr(limits, "VECTOR_EXACT_ROWS", 1000)
     stored = vectors(1200)
@@ -70,6 +73,7 @@ def test_vector_indexes(db, monkeypatch):
     assert db.vector_search("wide", "column_0", stored[6], k=1, columns=["rowid"]).rows[0][0] == 7
 
 
+@pytest.mark.slow
 def test_migrations(db, tmp_path):
     for number in range(3):
         (tmp_path / f"{number}_step.sql").write_text(f"CREATE TABLE step_{number} (x);")
@@ -77,6 +81,7 @@ def test_migrations(db, tmp_path):
     assert db.execute("SELECT count(*) FROM d1_migrations").rows == [(3,)]
 
 
+@pytest.mark.slow
 def test_load_and_export_of_a_table(db, tmp_path):
     row = dict.fromkeys(COLUMNS, "value") | {"column_0": LONG}
     db.load("wide", pa.Table.from_pylist([row, row]))
@@ -85,11 +90,13 @@ def test_load_and_export_of_a_table(db, tmp_path):
         assert list(csv.DictReader(file)) == [row, row]
 
 
+@pytest.mark.slow
 def test_staging_of_datasets_beside_each_other(db):
     stagings = [StagingTable(db, "wide") for _ in range(3)]
     assert [one.name for one in stagings[-1].target_table.columns.values()] == COLUMNS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["dump.sql", "copy.sqlite"])
 def test_export_and_import_of_a_database(db, tmp_path, name):
     db.export(tmp_path / name)
@@ -98,12 +105,14 @@ def test_export_and_import_of_a_database(db, tmp_path, name):
     assert copy.execute("SELECT sum(length(text)) FROM notes").rows == [(len(LONG) + 5,)]
 
 
+@pytest.mark.slow
 def test_file_of_statements_that_return_no_rows(db, tmp_path):
     (tmp_path / "file.sql").write_text("INSERT INTO notes VALUES (1);\n" * 20)
     cli("execute", db.name, "--file", tmp_path / "file.sql")
     assert db.execute("SELECT count(*) FROM notes").rows == [(22,)]
 
 
+@pytest.mark.slow
 def test_schema_listings(db):
     assert "column_99" in cli("shell", db.name, ".schema").stdout
     assert cli("shell", db.name, ".tables").stdout.split() == ["notes", "wide"]
@@ -112,6 +121,7 @@ def test_schema_listings(db):
     assert list(table_sql.list_tables(db)) == ["notes", "wide"]
 
 
+@pytest.mark.slow
 def test_list_of_databases(db):
     raylite.connect(f"{db.name}-other", create=True)
     assert {db.name, f"{db.name}-other"} <= set(raylite.list_databases())

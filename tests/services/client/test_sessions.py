@@ -57,6 +57,7 @@ def test_a_batch_is_one_transaction(weur: Database) -> None:
     assert weur.prepare("SELECT count(*) AS n FROM t").first("n") == 2
 
 
+@pytest.mark.slow
 def test_a_statement_runs_with_many_rows_of_values_in_one_transaction(weur: Database) -> None:
     for asked in (weur, weur.with_session()):
         insert = asked.prepare("INSERT INTO t VALUES (?)")
@@ -75,6 +76,7 @@ def test_a_statement_runs_with_many_rows_of_values_in_one_transaction(weur: Data
         assert asked.prepare("SELECT max(n) FROM t").raw() == [[3]]
 
 
+@pytest.mark.slow
 def test_concurrent_queries_of_one_session_run_in_order(weur: Database, served: PythonSystem) -> None:
     session = weur.with_session()
     insert = session.prepare("INSERT INTO t VALUES (?)")
@@ -159,6 +161,7 @@ def newest(database: Database) -> str:
     return session.bookmark
 
 
+@pytest.mark.slow
 def test_bad_input_gets_its_own_error_and_leaves_everything_intact(weur: Database) -> None:
     weur.exec(
         "CREATE TABLE u (a INTEGER PRIMARY KEY); INSERT INTO u VALUES (1);"
@@ -176,6 +179,7 @@ def test_bad_input_gets_its_own_error_and_leaves_everything_intact(weur: Databas
     assert weur.prepare("SELECT group_concat(a) AS a FROM u").first("a") == "1"
 
 
+@pytest.mark.slow
 def test_what_sqlite_can_hold_comes_back_as_it_was(weur: Database) -> None:
     weur.exec("CREATE TABLE kept (name TEXT PRIMARY KEY, value ANY) STRICT")
     session = weur.with_session()
@@ -184,6 +188,7 @@ def test_what_sqlite_can_hold_comes_back_as_it_was(weur: Database) -> None:
         assert session.prepare("SELECT value FROM kept WHERE name = ?").bind(name).first("value") == value
 
 
+@pytest.mark.slow
 def test_scripts_and_batches_are_checked_whole(weur: Database) -> None:
     weur.exec("CREATE TABLE x (a INTEGER PRIMARY KEY)")
     before = newest(weur)
@@ -204,6 +209,7 @@ def test_scripts_and_batches_are_checked_whole(weur: Database) -> None:
     assert weur.prepare("SELECT group_concat(a) AS a FROM x").first("a") == "7"
 
 
+@pytest.mark.slow
 def test_bookmarks_that_do_not_belong_are_refused(weur: Database) -> None:
     session = weur.with_session()
     session.prepare("INSERT INTO t VALUES (5)").run()

@@ -50,6 +50,7 @@ def take(database: Database | Transaction, number: int = 1) -> int:
     return database.prepare("UPDATE stock SET left = left - 1 WHERE id = ?").bind(number).run().meta.changes
 
 
+@pytest.mark.slow
 def test_it_sees_what_it_wrote_and_others_see_all_of_it_after_its_end(shop: Database) -> None:
     with shop.transaction() as tx:
         assert (take(tx), left(tx), left(shop)) == (1, 4, 5)
@@ -185,6 +186,7 @@ def test_empty_transaction_sends_no_request(shop: Database, monkeypatch: pytest.
     assert sent == [Mode.RUN, Mode.COMMIT]
 
 
+@pytest.mark.slow
 def test_transactions_of_many_run_one_after_the_other(shop: Database, served: PythonSystem) -> None:
     """Each reads, decides and writes: together they take what there is, and no more."""
     taken = list[int]()
@@ -215,6 +217,7 @@ def test_what_sqlite_takes_back_by_itself_is_lost(shop: Database) -> None:
     assert left(shop) == 5
 
 
+@pytest.mark.slow
 def test_work_is_done_again_while_its_transaction_is_lost(shop: Database) -> None:
     times = list[int]()
 
@@ -229,6 +232,7 @@ def test_work_is_done_again_while_its_transaction_is_lost(shop: Database) -> Non
     assert (len(times), left(shop)) == (3, 4)
 
 
+@pytest.mark.slow
 def test_a_caller_that_is_cancelled_holds_up_nobody(shop: Database, served: PythonSystem) -> None:
     async def use() -> None:
         database = Driver(served.system, "weur").database()
@@ -289,6 +293,7 @@ def test_a_statement_that_fails_keeps_no_row_though_it_says_so(shop: Database) -
     assert shop.prepare("SELECT count(*) AS n FROM stock").first("n") == 2
 
 
+@pytest.mark.slow
 def test_what_a_transaction_sets_ends_with_it(shop: Database) -> None:
     shop.exec("CREATE TABLE line (item REFERENCES stock)")
     insert = "INSERT INTO line VALUES (77)"
@@ -315,6 +320,7 @@ def test_a_first_statement_that_is_too_large_to_be_sent_begins_nothing(
     assert left(shop) == 4
 
 
+@pytest.mark.slow
 def test_who_catches_a_timeout_holds_up_nobody(shop: Database, served: PythonSystem) -> None:
     async def use() -> None:
         database = Driver(served.system, "weur").database()
@@ -332,6 +338,7 @@ def test_who_catches_a_timeout_holds_up_nobody(shop: Database, served: PythonSys
     assert left(shop) == 7
 
 
+@pytest.mark.slow
 def test_who_gives_up_before_its_turn_ends_nothing_of_others(shop: Database, served: PythonSystem) -> None:
     async def use() -> None:
         database = Driver(served.system, "weur").database()
@@ -351,6 +358,7 @@ def test_who_gives_up_before_its_turn_ends_nothing_of_others(shop: Database, ser
     assert left(shop) == 7
 
 
+@pytest.mark.slow
 def test_those_who_wait_keep_nobody_from_ending_what_they_wait_for(
     shop: Database, served: PythonSystem, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -381,6 +389,7 @@ def example(name: str) -> Any:
     return module
 
 
+@pytest.mark.slow
 def test_the_lease_of_the_examples_has_one_holder_and_numbers_that_rise(shop: Database) -> None:
     make = example("lease").Lease
     one, other = make(shop, "leader", 0.3), make(shop, "leader", 30.0)
@@ -401,6 +410,7 @@ def test_the_lease_of_the_examples_has_one_holder_and_numbers_that_rise(shop: Da
         assert (other.holds(tx), third.holds(tx)) == (False, True)
 
 
+@pytest.mark.slow
 def test_the_ledger_of_the_examples_counts_each_unit_once(shop: Database, served: PythonSystem) -> None:
     ledger = example("ledger")
     ledger.prepare(shop)

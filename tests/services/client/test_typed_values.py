@@ -55,6 +55,7 @@ def test_commands_refuse_future_times(shop, command):
     assert "in the future" in refusal(*command.split(), soon())
 
 
+@pytest.mark.slow
 def test_http_refuses_future_times(tmp_path):
     async def case(client):
         for method, action in (("GET", "bookmark"), ("POST", "restore")):
@@ -87,6 +88,7 @@ def test_replica_region_without_nodes_gives_a_warning(shop):
     assert "no replica in 'oc'" in result.stderr
 
 
+@pytest.mark.slow
 def test_database_stored_with_a_mistyped_region_still_works(shop):
     background.run(process.peers.call("registry", "create", "earlier", "", "", "wuer"))
     raylite.connect("earlier").exec("CREATE TABLE t(a); INSERT INTO t VALUES (1)")

@@ -61,6 +61,7 @@ def kept():
     return background.run(process.peers.registry_proxy().kept_gateways(80))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("node", "every_node", "left"), [("a", False, 1), ("app", True, 0), ("app", False, 2)]
 )
@@ -72,6 +73,7 @@ def test_stopping_a_kept_gateway_withdraws_the_record(running, monkeypatch, node
     assert (len(running), kept()) == (left, OPTIONS if left == 2 else None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("options", "every_node"), [(OPTIONS, False), (INSECURE, True)])
 def test_single_and_insecure_gateways_leave_no_record(running, options, every_node):
     serve(options, every_node)

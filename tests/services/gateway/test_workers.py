@@ -106,6 +106,7 @@ def rows_in(database, table):
     return len([*database.execute(f"SELECT 1 FROM {table}")])
 
 
+@pytest.mark.slow
 def test_transaction_continues_at_any_worker(urls, token, database):
     baton = None
     for url, sql in zip(
@@ -126,6 +127,7 @@ def test_leftover_pragma_keeps_child_rows_at_any_worker(urls, token, database, r
     assert (rows_in(database, "sqlite_schema WHERE name = 'parent'"), rows_in(database, "child")) == (0, 1)
 
 
+@pytest.mark.slow
 def test_import_and_export_continue_at_any_worker(urls, token, database):
     def step(worker, route, **body):
         return call(f"{urls[worker]}{REST}/{database.name}/{route}", token, body)[1]["result"]
@@ -145,11 +147,13 @@ def test_import_and_export_continue_at_any_worker(urls, token, database):
         assert call(url + urlsplit(state["result"]["signed_url"]).path, method="GET")[1].count(value) == 30
 
 
+@pytest.mark.slow
 def test_unread_body_does_not_reach_the_next_request(urls, token, database):
     assert pipeline(urls[0], "wrong", database, "SELECT 1" + " " * 1_000_000)[0] == 401
     assert rest_query(urls[0], token, database, "SELECT 7 a")[1]["result"][0]["results"] == [{"a": 7}]
 
 
+@pytest.mark.slow
 def test_token_that_one_worker_revokes_ends_a_stream_at_the_other(urls, token, database):
     own = new_token("tenant", "write", database.name)
     baton = pipeline(urls[0], own, database, "SELECT 1")[1]["baton"]
@@ -158,12 +162,14 @@ def test_token_that_one_worker_revokes_ends_a_stream_at_the_other(urls, token, d
     assert [pipeline(one, own, database, "SELECT 1", baton)[0] for one in urls] == [401, 401]
 
 
+@pytest.mark.slow
 def test_rate_holds_for_the_whole_gateway(token):
     with two_workers(max_requests_per_second=0.001) as (urls, _):
         for order, client in ((urls, token), (urls[::-1], new_token("other", "read"))):
             assert [call(f"{one}/system", client, method="GET")[0] for one in order] == [200, 429]
 
 
+@pytest.mark.slow
 def test_drained_worker_finishes_the_requests_of_other_workers(token, database):
     body = b'{"sql": "INSERT INTO parent DEFAULT VALUES"}'
     with two_workers() as (urls, drain):

@@ -43,6 +43,7 @@ def stored(db):
     return db.execute("SELECT * FROM t").rows
 
 
+@pytest.mark.slow
 def test_edits_commit_together_and_keep_other_writes(db):
     table, (first, second) = page(db)
     edits = PendingEdits()
@@ -58,6 +59,7 @@ def test_edits_commit_together_and_keep_other_writes(db):
     assert stored(db) == [(2, "y", 5), (7, "same", 5)]
 
 
+@pytest.mark.slow
 def test_edit_does_not_overwrite_a_value_that_the_user_never_saw(db):
     earlier = run_sql(db, "SELECT 1")[1]
     db.execute("UPDATE t SET a = 'later' WHERE id = 2")
@@ -101,6 +103,7 @@ def test_deletion_counts_each_cascaded_row_once_and_needs_that_effect(db):
     assert stored(db) == [(2, "y", 0)]
 
 
+@pytest.mark.slow
 def test_full_page_is_deleted_from_a_table_with_many_children(db):
     db.prepare("INSERT INTO t (id) VALUES (?)").run_many([(n,) for n in range(3, 101)])
     child = "CREATE TABLE c{0} (t REFERENCES t ON DELETE CASCADE); INSERT INTO c{0} SELECT id FROM t;"
@@ -108,6 +111,7 @@ def test_full_page_is_deleted_from_a_table_with_many_children(db):
     assert delete_rows(db, *page(db), None) == DeletionEffect(100, {f"c{n}": 100 for n in range(6)}, 700)
 
 
+@pytest.mark.slow
 def test_script_runs_begin_to_commit_as_one_transaction(db):
     failing = "BEGIN; UPDATE t SET b = 9; UPDATE t SET a = 1; COMMIT"
     with pytest.raises(raylite.ConstraintError):
@@ -124,6 +128,7 @@ def test_script_runs_begin_to_commit_as_one_transaction(db):
     assert stored(db) == stored(raylite.connect(db.name).at(bookmark)) == [(1, "x", 2), (2, "y", 2)]
 
 
+@pytest.mark.slow
 def test_incomplete_transaction_runs_nothing(db):
     for rest in (
         "BEGIN; SELECT 1",

@@ -27,6 +27,7 @@ def everything(db, table):
     return fetch_rows(db, table.matching_rows_sql())
 
 
+@pytest.mark.slow
 def test_sorting_and_paging_cover_the_whole_table(db):
     table = create(
         db, "many", "CREATE TABLE many (id INTEGER PRIMARY KEY, balance); CREATE INDEX b ON many (balance)"

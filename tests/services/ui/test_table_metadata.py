@@ -25,6 +25,7 @@ def test_schema_shows_only_keys_that_are_unique_in_the_whole_table(db):
     assert found == ["PRIMARY KEY", "NOT NULL, UNIQUE", "UNIQUE (b, a)", "UNIQUE (b, a)", "UNIQUE", ""]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("target", ["PARENT", "parent (B, A)"])
 def test_link_of_a_composite_foreign_key_selects_exactly_the_parent(db, target):
     db.exec(f"""CREATE TABLE Parent (a, b, PRIMARY KEY (b, a));
@@ -41,12 +42,14 @@ def test_link_of_a_composite_foreign_key_selects_exactly_the_parent(db, target):
     assert key.parent_location({"x": None, "y": 1}) is None
 
 
+@pytest.mark.slow
 def test_foreign_key_without_a_parent_has_no_link(db):
     db.exec("CREATE TABLE child (x REFERENCES missing)")
     (key,) = read_foreign_keys(db, "child")
     assert (str(key), key.parent_location({"x": 1})) == ("missing", None)
 
 
+@pytest.mark.slow
 def test_row_counts_stop_at_their_limit(db):
     names = [f"t {number}" for number in range(MAX_LISTED_TABLES)]
     db.batch([db.prepare(f'CREATE TABLE "{name}" (a)') for name in names])
@@ -55,6 +58,7 @@ def test_row_counts_stop_at_their_limit(db):
     assert count_rows(db, names) == dict.fromkeys(names, "0") | {"t 0": "10,000", "t 1": "10,000+"}
 
 
+@pytest.mark.slow
 def test_completions_are_quoted_and_survive_a_broken_view(db):
     db.exec('CREATE TABLE "order" (id, "unit price"); CREATE VIEW broken AS SELECT * FROM missing')
     assert [one["apply"] for one in read_completions(db)] == ["broken", '"order"', "id", '"unit price"']

@@ -16,6 +16,8 @@ from tests.simulation.core.mutant_logs import holding, promising
 from tests.simulation.core.run import DEFAULT_PLAN, run
 from tests.simulation.core.steering import steered
 
+pytestmark = pytest.mark.slow
+
 MOST_SEEDS = 60
 CLEAN_SEEDS = 3
 

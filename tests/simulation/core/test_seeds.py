@@ -25,6 +25,7 @@ def test_no_seed_breaks_a_promise(capsys: pytest.CaptureFixture[str]) -> None:
     assert all(share >= 0.3 for share in summary.shares().values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [187, 2918, 7153])
 def test_seeds_that_once_failed(seed: int) -> None:
     """187: a follower was never brought up to date; 2918: writes waited for both sets as a change of members ended;
@@ -32,5 +33,6 @@ def test_seeds_that_once_failed(seed: int) -> None:
     assert not run(seed).violations
 
 
+@pytest.mark.slow
 def test_a_seed_always_does_the_same() -> None:
     assert run(7) == run(7)

@@ -75,6 +75,7 @@ async def send(system, call):
     return answer
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("config", [Config(), SHARED], ids=["dedicated", "shared"])
 def test_failing_calls_neither_undo_nor_rerun_the_others_of_their_commit(config):
     async def use(system, driver):
@@ -91,6 +92,7 @@ def test_failing_calls_neither_undo_nor_rerun_the_others_of_their_commit(config)
     used(use, config=config)
 
 
+@pytest.mark.slow
 def test_call_that_reaches_its_process_late_survives_a_rollback_by_the_next_call():
     """The primary finds the first call slow. The process finds it quick, and so starts the second call."""
 
@@ -106,6 +108,7 @@ def test_call_that_reaches_its_process_late_survives_a_rollback_by_the_next_call
     used(use)
 
 
+@pytest.mark.slow
 def test_call_that_is_too_large_to_record_runs_again_after_a_rollback_by_the_next_call():
     async def use(system, driver):
         database, limits.MAX_GROUP_COMMIT_RESULT_BYTES = await warm(driver), 1000
@@ -119,6 +122,7 @@ def test_call_that_is_too_large_to_record_runs_again_after_a_rollback_by_the_nex
     used(use)
 
 
+@pytest.mark.slow
 def test_function_runs_again_if_its_replayed_sql_gives_other_rows():
     async def use(system, driver):
         database, draw = await warm(driver), "INSERT INTO increments VALUES (random(), 0) RETURNING n"
@@ -129,6 +133,7 @@ def test_function_runs_again_if_its_replayed_sql_gives_other_rows():
     used(use)
 
 
+@pytest.mark.slow
 def test_call_that_only_reads_never_returns_a_value_that_a_replay_changed():
     async def use(system, driver):
         database = await warm(driver)
@@ -142,6 +147,7 @@ def test_call_that_only_reads_never_returns_a_value_that_a_replay_changed():
     used(use)
 
 
+@pytest.mark.slow
 def test_deferred_keys_and_pragmas_apply_to_each_call_separately():
     async def use(system, driver):
         database = await warm(driver)
@@ -159,6 +165,7 @@ def test_deferred_keys_and_pragmas_apply_to_each_call_separately():
     used(use)
 
 
+@pytest.mark.slow
 def test_slow_function_lets_the_earlier_calls_of_its_group_commit():
     async def use(system, driver):
         database, began = await warm(driver), machine.boottime()
@@ -174,6 +181,7 @@ def test_slow_function_lets_the_earlier_calls_of_its_group_commit():
     used(use)
 
 
+@pytest.mark.slow
 def test_call_behind_a_slow_function_of_its_group_times_out_with_a_known_outcome():
     async def use(system, driver):
         database = await warm(driver)
@@ -185,6 +193,7 @@ def test_call_behind_a_slow_function_of_its_group_times_out_with_a_known_outcome
     used(use)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dies", [True, False])
 def test_interrupted_calls_return_one_to_n(dies):
     """The primary dies, or the connection breaks. Each round interrupts the call later."""
@@ -204,6 +213,7 @@ def test_interrupted_calls_return_one_to_n(dies):
     used(use)
 
 
+@pytest.mark.slow
 def test_retry_gets_the_stored_outcome_without_running_the_function():
     def large(tx, size):
         tx.execute("UPDATE counter SET n = n + 1")
@@ -247,6 +257,7 @@ def test_late_attempt_does_not_write_after_a_retry_that_only_read():
     used(use)
 
 
+@pytest.mark.slow
 def test_operator_can_switch_functions_off():
     async def use(system, driver):
         database = await create_counter(driver, "shop")
@@ -263,6 +274,7 @@ def test_operator_can_switch_functions_off():
     used(use, config=Config(functions="off"))
 
 
+@pytest.mark.slow
 def test_only_a_call_of_a_python_client_runs_code():
     async def use(system, driver):
         database = await create_counter(driver, "shop")
@@ -282,6 +294,7 @@ def test_only_a_call_of_a_python_client_runs_code():
     used(use)
 
 
+@pytest.mark.slow
 def test_time_limit_starts_when_the_process_is_ready_and_writes_do_not_wait_for_that():
     async def use(system, driver):
         database = await create_counter(driver, "shop")
@@ -298,6 +311,7 @@ def test_time_limit_starts_when_the_process_is_ready_and_writes_do_not_wait_for_
     used(use, config=Config(transaction_seconds=1))
 
 
+@pytest.mark.slow
 def test_process_that_cannot_start_gives_a_clear_error():
     def refuse(config):
         raise OSError(12, "Cannot allocate memory")
@@ -312,6 +326,7 @@ def test_process_that_cannot_start_gives_a_clear_error():
     used(use)
 
 
+@pytest.mark.slow
 def test_running_call_is_listed_and_can_be_cancelled():
     async def use(system, driver):
         database = await warm(driver)
@@ -327,6 +342,7 @@ def test_running_call_is_listed_and_can_be_cancelled():
     used(use)
 
 
+@pytest.mark.slow
 def test_processes_start_on_demand_are_replaced_and_end_when_idle():
     async def use(system, driver):
         database, limits.CALL_IDLE_SECONDS = await create_counter(driver, "shop"), 3.0
@@ -349,6 +365,7 @@ def test_processes_start_on_demand_are_replaced_and_end_when_idle():
     used(use)
 
 
+@pytest.mark.slow
 def test_guests_take_turns_with_the_processes_of_their_host():
     async def use(system, driver):
         limits.CALL_PROCESSES = 1
@@ -365,6 +382,7 @@ def test_guests_take_turns_with_the_processes_of_their_host():
     used(use, config=SHARED)
 
 
+@pytest.mark.slow
 def test_stopping_guest_ends_its_function():
     async def use(system, driver):
         database = await warm(driver)
@@ -380,6 +398,7 @@ def test_stopping_guest_ends_its_function():
     used(use, config=SHARED)
 
 
+@pytest.mark.slow
 def test_random_calls_survive_killed_primaries():
     async def scenario(system):
         callers = Callers(system, "shop", share=1.0)
@@ -394,6 +413,7 @@ def test_random_calls_survive_killed_primaries():
     played(scenario)
 
 
+@pytest.mark.slow
 def test_random_calls_that_roll_each_other_back_lose_no_write():
     async def scenario(system):
         callers = Callers(system, "shop", calm=True, share=1.0)
@@ -404,6 +424,7 @@ def test_random_calls_that_roll_each_other_back_lose_no_write():
         played(scenario, seed)
 
 
+@pytest.mark.slow
 def test_process_starts_the_next_quick_call_of_a_group_by_itself(monkeypatch):
     sends = []
     send = function_processes.SimulatedChild.send
@@ -423,6 +444,7 @@ def test_process_starts_the_next_quick_call_of_a_group_by_itself(monkeypatch):
     used(use)
 
 
+@pytest.mark.slow
 def test_call_that_is_rejected_after_its_process_started_it_writes_nothing(monkeypatch):
     following = FunctionCallGroup._peek_next_call
 

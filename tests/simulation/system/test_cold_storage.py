@@ -24,6 +24,8 @@ from raylite.protocol.errors import (
 )
 from raylite.protocol.system import primary_actor_name
 
+pytestmark = pytest.mark.slow
+
 
 def test_queries_continue_during_verification() -> None:
     async def use(system: System, driver: Driver) -> None:
@@ -112,6 +114,7 @@ def test_wrong_primary_clock_does_not_change_timestamps() -> None:
     used(use)
 
 
+@pytest.mark.release(except_first=True)
 @pytest.mark.parametrize("hours", [2, -2])
 def test_timestamps_recover_when_a_shared_clock_is_corrected(hours: int) -> None:
     """On a single machine, a primary can start while every clock is wrong."""

@@ -14,6 +14,8 @@ from raylite.protocol import limits
 from raylite.protocol.errors import CursorLost
 from raylite.protocol.system import primary_actor_name
 
+pytestmark = pytest.mark.slow
+
 ALL = "SELECT n FROM t ORDER BY n"
 EXPECTED = [(one,) for one in range(11)]
 

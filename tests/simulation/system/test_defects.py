@@ -60,6 +60,8 @@ from raylite.protocol.replication import messages as m
 from raylite.protocol.sql import hints
 from raylite.runtime.platform.machine import boottime, wall_us
 
+pytestmark = pytest.mark.slow
+
 
 class Patch:
     """Replaces parts of raylite. A replacement that crashes leaves its traceback in a file, even in a child process."""

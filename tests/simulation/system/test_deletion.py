@@ -7,6 +7,7 @@ from tests.simulation.system.workload import prepared
 from raylite.protocol.system import REGISTRY_ACTOR_NAME
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cold", [True, False])
 def test_script_for_the_new_database_is_not_lost_in_the_dying_primary(cold):
     """A killed process can keep its sockets open for a moment. A script that it received could not be retried."""

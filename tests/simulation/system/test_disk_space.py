@@ -2,11 +2,13 @@
 
 import asyncio
 
+import pytest
 from tests.simulation.system.helpers import used
 
 from raylite.actors.follower.disk_space import RECOVERY_SECONDS
 
 
+@pytest.mark.slow
 def test_follower_reports_a_full_disk_while_its_journal_has_room():
     async def use(system, driver):
         disk = system.disks["node-0"]

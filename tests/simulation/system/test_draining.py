@@ -20,6 +20,8 @@ from raylite.protocol.status import DrainStatus
 from raylite.protocol.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME
 from raylite.runtime.platform.machine import boottime
 
+pytestmark = pytest.mark.slow
+
 NODE, FOLLOWER = "node-0", "follower:0"
 
 

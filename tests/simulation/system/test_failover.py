@@ -17,6 +17,8 @@ from raylite.protocol.config import Config
 from raylite.router.transport.connections import ConnectionPool
 from raylite.runtime.ports.peers import PeerActorClient
 
+pytestmark = pytest.mark.slow
+
 FIVE = {"regions": ["enam"] * 5, "config": Config(placement="shared")}
 DEADLINE_SECONDS = Config().lease_seconds + 1
 
@@ -69,6 +71,7 @@ async def longest_pause(system, node, databases, *, reads=False):
     return seconds
 
 
+@pytest.mark.release(except_first=True)
 @pytest.mark.parametrize("head", ["up", "down"])
 @pytest.mark.parametrize("victim", ["registry", "routing", "standby", "primary:db0", "replica:db0:enam"])
 def test_databases_of_a_lost_node_take_writes_within_the_lease_and_a_second(victim, head):
@@ -101,6 +104,7 @@ def test_many_databases_fail_over_with_the_registry(count, head):
     used(use, **FIVE)
 
 
+@pytest.mark.release(except_first=True)
 @pytest.mark.parametrize(
     ("kind", "method"),
     [(Failover, "_fail_over"), (Standby, "_stand_by_for_registry"), (ConnectionPool, "drop_if_silent")],
@@ -133,6 +137,7 @@ def test_a_promotion_in_progress_does_not_delay_the_failover():
     used(use, **FIVE)
 
 
+@pytest.mark.release(except_first=True)
 @pytest.mark.parametrize(("fault", "head"), [("power", "up"), ("power", "down"), ("disk", "up")])
 def test_databases_are_created_without_two_nodes_which_get_the_logs_later(fault, head):
     async def use(system, driver):
@@ -176,6 +181,7 @@ def test_a_second_node_fails_over_without_the_head():
     used(use, **FIVE)
 
 
+@pytest.mark.release(except_first=True)
 @pytest.mark.parametrize("victim", ["registry", "primary:db0"])
 def test_failover_needs_no_cold_storage_where_a_replica_has_the_file(victim):
     async def use(system, driver):
@@ -199,6 +205,7 @@ def test_failover_needs_no_cold_storage_where_a_replica_has_the_file(victim):
     used(use, **FIVE)
 
 
+@pytest.mark.release(except_first=True)
 @pytest.mark.parametrize("victim", ["registry", "primary:db0"])
 def test_the_system_returns_to_its_intended_state(victim):
     async def use(system, driver):
@@ -251,6 +258,7 @@ def test_primaries_stay_and_serve_reads_when_most_disks_fill_up():
     used(use, **FIVE)
 
 
+@pytest.mark.release(except_first=True)
 @pytest.mark.parametrize("actor", ["primary:db0", "replica:db0:enam"])
 def test_queries_wait_for_no_lease_and_no_new_process_in_a_drain(actor):
     async def use(system, driver):
@@ -383,6 +391,7 @@ async def random_losses(system):
     assert "primary:db0" in system.actors
 
 
+@pytest.mark.release(except_first=True)
 @pytest.mark.parametrize("seed", range(1, 5))
 def test_histories_stay_clean_when_nodes_and_the_standby_fail_at_random(seed):
     found = play(seed, random_losses, **FIVE)

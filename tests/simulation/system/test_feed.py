@@ -12,6 +12,8 @@ from raylite.actors.replica.subscription import LogSubscription
 from raylite.protocol.errors import DatabaseNotFound
 from raylite.protocol.system import REGISTRY_ACTOR_NAME
 
+pytestmark = pytest.mark.slow
+
 
 def test_consumer_rebuilds_the_tables_over_a_failover():
     async def scenario(system):

@@ -14,6 +14,8 @@ from raylite.protocol.regions import Regions
 from raylite.protocol.system import Settings
 from raylite.runtime.platform.machine import boottime
 
+pytestmark = pytest.mark.slow
+
 placements = pytest.mark.parametrize("placement", ["dedicated", "shared"])
 
 

@@ -35,6 +35,8 @@ from raylite.protocol.errors import (
 from raylite.protocol.system import REGISTRY_ACTOR_NAME, primary_actor_name
 from raylite.runtime.platform import machine
 
+pytestmark = pytest.mark.slow
+
 
 def test_follower_that_missed_log_creation_keeps_acknowledged_writes() -> None:
     """A late bootstrap must not erase the log, or two more absent followers lose an acknowledged write."""
@@ -165,6 +167,7 @@ def test_returned_follower_is_replaced_again() -> None:
     used(use)
 
 
+@pytest.mark.release(except_first=True)
 @pytest.mark.parametrize("meanwhile", ["replaced", "replaced, asleep", "asleep", "replaced, deleted"])
 def test_returned_follower_keeps_no_untrimmed_log(meanwhile: str) -> None:
     """One untrimmed log would retain every later segment of the journal until the disk is full."""

@@ -14,6 +14,8 @@ from raylite.protocol.errors import NotAllowed
 from raylite.protocol.gateways import GatewayOptions, gateway_name
 from raylite.protocol.system import REGISTRY_ACTOR_NAME
 
+pytestmark = pytest.mark.slow
+
 OPTIONS = GatewayOptions("0.0.0.0", 80, "", allowed_origins=("https://example.com",))
 
 

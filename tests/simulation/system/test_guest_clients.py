@@ -26,6 +26,7 @@ def lose_next_response(driver):
     driver.peers.call_top_level_actor = lossy
 
 
+@pytest.mark.slow
 def test_ray_calls_reach_a_guest_and_apply_each_write_once():
     async def use(system, driver):
         driver._runtime.uses_direct_connections = False

@@ -23,6 +23,8 @@ from raylite.protocol.errors import InvalidName, NotAllowed, Unavailable
 from raylite.protocol.system import REGISTRY_ACTOR_NAME, follower_actor_name
 from raylite.runtime.platform.machine import token_hex
 
+pytestmark = pytest.mark.slow
+
 NODE, FOLLOWER = "node-1", "follower:1"
 
 

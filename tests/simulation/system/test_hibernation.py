@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import msgspec
+import pytest
 from tests.simulation.system.checker import checker
 from tests.simulation.system.helpers import (
     core_of,
@@ -20,6 +21,8 @@ from tests.simulation.system.workload import prepared
 from raylite.protocol import limits
 from raylite.protocol.errors import Unreachable
 from raylite.protocol.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME, primary_actor_name
+
+pytestmark = pytest.mark.slow
 
 
 def test_hibernating_database_survives_three_successive_disk_losses() -> None:

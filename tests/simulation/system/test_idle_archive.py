@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
 from tests.simulation.system.helpers import core_of, insert, rows, used
 from tests.simulation.system.workload import prepared
 
 from raylite.actors.cold.retention import RetentionPass
 from raylite.protocol import limits
 from raylite.protocol.system import primary_actor_name
+
+pytestmark = pytest.mark.slow
 
 PRIMARY = primary_actor_name("shop")
 

@@ -144,6 +144,7 @@ def hosted(use: Callable[[World], Awaitable[None]], *, cold: bool = False) -> No
     played(scenario, cold=cold)
 
 
+@pytest.mark.slow
 def test_idle_primary_sends_nothing_and_is_not_missed() -> None:
     async def use(world: World) -> None:
         await world.rows("shop", "INSERT INTO t VALUES (zeroblob(200000))")
@@ -168,6 +169,7 @@ def test_idle_primary_sends_nothing_and_is_not_missed() -> None:
     hosted(use)
 
 
+@pytest.mark.slow
 def test_continuous_reads_keep_the_lease() -> None:
     async def use(world: World) -> None:
         for _ in range(10):
@@ -188,6 +190,7 @@ def test_superseded_idle_primary_serves_no_stale_read() -> None:
     hosted(use)
 
 
+@pytest.mark.slow
 def test_returning_follower_resumes_only_the_databases_that_it_lacks(monkeypatch) -> None:
     # A registry that restarts with the node would let the unused sixth node replace it.
     monkeypatch.setattr(FollowerNodeMonitor, "find_empty_nodes", lambda *_: asyncio.sleep(0))
@@ -211,6 +214,7 @@ def test_returning_follower_resumes_only_the_databases_that_it_lacks(monkeypatch
     hosted(use)
 
 
+@pytest.mark.slow
 def test_idle_primary_serves_after_all_followers_restarted() -> None:
     async def use(world: World) -> None:
         await world.rest(3.0)
@@ -223,6 +227,7 @@ def test_idle_primary_serves_after_all_followers_restarted() -> None:
     hosted(use)
 
 
+@pytest.mark.slow
 def test_follower_that_lost_its_disk_rejoins_an_idle_primary() -> None:
     async def use(world: World) -> None:
         await world.rest(3.0)
@@ -239,6 +244,7 @@ def test_follower_that_lost_its_disk_rejoins_an_idle_primary() -> None:
     hosted(use)
 
 
+@pytest.mark.slow
 def test_idle_primary_replaces_a_follower_that_is_gone() -> None:
     async def use(world: World) -> None:
 
@@ -255,6 +261,7 @@ def test_idle_primary_replaces_a_follower_that_is_gone() -> None:
     hosted(use)
 
 
+@pytest.mark.slow
 def test_hibernation_trims_and_a_wake_takes_two_round_trips() -> None:
     async def use(world: World) -> None:
         database_id = world.configs["shop"].database_id
@@ -276,6 +283,7 @@ def test_hibernation_trims_and_a_wake_takes_two_round_trips() -> None:
     hosted(use, cold=True)
 
 
+@pytest.mark.slow
 def test_settled_guest_that_is_not_closed_asks_for_a_restart() -> None:
     async def use(world: World) -> None:
         limits.RESTART_AFTER_QUIESCE_SECONDS = 2.0
@@ -288,6 +296,7 @@ def test_settled_guest_that_is_not_closed_asks_for_a_restart() -> None:
     hosted(use)
 
 
+@pytest.mark.slow
 def test_replicas_do_not_miss_an_idle_primary_and_a_fenced_one_serves_nothing() -> None:
     async def use(world: World) -> None:
         system, database_id = world.system, world.configs["shop"].database_id
@@ -343,6 +352,7 @@ def test_replicas_do_not_miss_an_idle_primary_and_a_fenced_one_serves_nothing() 
     hosted(use)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seconds", [0.0, 0.004, 1.0])
 def test_guest_stops_at_any_moment_and_concurrently(seconds: float) -> None:
     async def use(world: World) -> None:
@@ -359,6 +369,7 @@ def test_guest_stops_at_any_moment_and_concurrently(seconds: float) -> None:
     hosted(use)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("losing", [1, 5])
 def test_primary_keeps_working_until_it_owes_nothing(losing: int) -> None:
     """Some followers lose their appends for a moment. No later query or connection wakes the primary."""
@@ -388,6 +399,7 @@ def test_primary_keeps_working_until_it_owes_nothing(losing: int) -> None:
     hosted(use)
 
 
+@pytest.mark.slow
 def test_superseded_idle_primary_stops_without_a_query_and_drops_its_replica() -> None:
     async def use(world: World) -> None:
         followers.MISSING_LOG_CHECK_INTERVAL_SECONDS = 4.0
@@ -416,6 +428,7 @@ def test_superseded_idle_primary_stops_without_a_query_and_drops_its_replica() -
     hosted(use)
 
 
+@pytest.mark.slow
 def test_guest_that_has_not_opened_does_not_hibernate() -> None:
     """Its predecessor's last writes are only on the followers."""
 

@@ -14,6 +14,8 @@ from raylite.protocol.config import Config
 from raylite.protocol.errors import StorageFull
 from raylite.runtime.platform.machine import wall_seconds
 
+pytestmark = pytest.mark.slow
+
 
 def test_a_past_read_a_past_fork_and_a_restore_download_no_whole_file():
     async def use(system, driver):
@@ -87,6 +89,7 @@ def test_archived_past_is_readable_while_uploads_fail(failure):
     used(use)
 
 
+@pytest.mark.release(except_first=True)
 @pytest.mark.parametrize("event", ["crash", "placement"])
 def test_unused_file_of_a_fork_is_removed_although_its_parent_stops(event):
     async def use(system, driver):

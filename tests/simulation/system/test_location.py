@@ -57,6 +57,7 @@ async def under_load(database, work):
     assert await rows(database) == expected
 
 
+@pytest.mark.slow(except_first=True)
 def test_a_move_and_both_changes_of_durability_fail_no_query(run):
     async def use(system, driver):
         database = await created(driver, "shop", LocationRequest())
@@ -77,6 +78,8 @@ def test_a_move_and_both_changes_of_durability_fail_no_query(run):
     run(use)
 
 
+@pytest.mark.slow
+@pytest.mark.release(except_first=True)
 def test_a_distant_follower_joins_although_it_always_lacks_the_newest_commit(run):
     async def use(system, driver):
         database = await created(driver, "shop", REGIONAL)
@@ -90,6 +93,7 @@ def test_a_distant_follower_joins_although_it_always_lacks_the_newest_commit(run
     run(use)
 
 
+@pytest.mark.slow
 def test_a_regional_database_commits_without_the_other_regions():
     async def use(system, driver):
         database = await created(driver, "shop", LocationRequest())
@@ -105,6 +109,7 @@ def test_a_regional_database_commits_without_the_other_regions():
     used(use, config=Config(durability="region"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("moment", ["followers", "switch"])
 def test_a_new_registry_finishes_a_move(run, moment):
     async def use(system, driver):
@@ -132,6 +137,7 @@ def test_a_new_registry_finishes_a_move(run, moment):
     run(use)
 
 
+@pytest.mark.slow
 def test_the_destination_has_the_file_before_the_switch_and_an_open_transaction_delays_it(run):
     async def use(system, driver):
         database = await created(driver, "shop", LocationRequest())
@@ -152,6 +158,7 @@ def test_the_destination_has_the_file_before_the_switch_and_an_open_transaction_
     run(use)
 
 
+@pytest.mark.slow
 def test_a_hibernating_database_moves_and_its_fork_and_undeleted_copy_stay_regional(run):
     async def use(system, driver):
         database, registry = await created(driver, "shop", REGIONAL), driver.peers.registry_proxy()
@@ -170,6 +177,7 @@ def test_a_hibernating_database_moves_and_its_fork_and_undeleted_copy_stay_regio
     run(use, rest_seconds=3.0)
 
 
+@pytest.mark.slow
 def test_a_blocked_move_reports_why_and_finishes_later():
     async def use(system, driver):
         database = await created(driver, "shop", LocationRequest())
@@ -187,6 +195,7 @@ def test_a_blocked_move_reports_why_and_finishes_later():
     used(use)
 
 
+@pytest.mark.slow
 def test_a_regional_database_is_recovered_in_the_nearest_region_after_its_own_is_lost():
     async def use(system, driver):
         database = await created(driver, "shop", REGIONAL, "apac")
@@ -202,6 +211,7 @@ def test_a_regional_database_is_recovered_in_the_nearest_region_after_its_own_is
     used(use)
 
 
+@pytest.mark.slow
 def test_requests_that_would_leave_the_regions_are_refused(run):
     async def use(system, driver):
         database, registry = await created(driver, "shop", IN_EAST, "enam"), driver.peers.registry_proxy()
@@ -228,6 +238,8 @@ def test_requests_that_would_leave_the_regions_are_refused(run):
     run(use)
 
 
+@pytest.mark.slow
+@pytest.mark.release(except_first=True)
 def test_a_database_waits_for_its_lost_region(run):
     async def use(system, driver):
         database = await created(driver, "shop", IN_EU)
@@ -251,6 +263,7 @@ def test_a_database_waits_for_its_lost_region(run):
     run(use)
 
 
+@pytest.mark.slow
 def test_a_drain_moves_within_the_regions_and_stops_at_their_last_node(run):
     async def use(system, driver):
         database, registry = await created(driver, "shop", IN_EU), driver.peers.registry_proxy()
@@ -268,6 +281,7 @@ def test_a_drain_moves_within_the_regions_and_stops_at_their_last_node(run):
     run(use)
 
 
+@pytest.mark.slow
 def test_no_process_of_a_restricted_database_can_restart_outside():
     async def use(system, driver):
         database = await created(driver, "shop", IN_EAST, "weur")
@@ -290,6 +304,7 @@ def test_no_process_of_a_restricted_database_can_restart_outside():
     used(use, config=Config(placement="shared"), resident=True)
 
 
+@pytest.mark.slow
 def test_a_restricted_database_gets_no_replica_outside_while_it_hibernates_or_wakes():
     async def use(system, driver):
         database, registry = await created(driver, "shop", IN_EAST), driver.peers.registry_proxy()
@@ -302,6 +317,7 @@ def test_a_restricted_database_gets_no_replica_outside_while_it_hibernates_or_wa
     used(use, rest_seconds=3.0, resident=True)
 
 
+@pytest.mark.slow
 def test_a_replacement_follower_comes_from_the_allowed_regions_or_not_at_all():
     async def use(system, driver):
         database, registry = await created(driver, "shop", IN_EU), driver.peers.registry_proxy()
@@ -314,6 +330,7 @@ def test_a_replacement_follower_comes_from_the_allowed_regions_or_not_at_all():
     used(use, resident=True)
 
 
+@pytest.mark.slow
 def test_a_restricted_regional_database_does_not_fall_back_to_another_region():
     async def use(system, driver):
         await created(driver, "shop", LocationRequest("region", ("weur",)))
@@ -323,6 +340,7 @@ def test_a_restricted_regional_database_does_not_fall_back_to_another_region():
     used(use, resident=True)
 
 
+@pytest.mark.slow
 def test_a_starting_registry_erases_the_sql_that_an_earlier_release_stored():
     async def use(system, driver):
         database = await created(driver, "shop", IN_EU)

@@ -25,6 +25,8 @@ from raylite.protocol.config import Config
 from raylite.protocol.errors import CursorLost, DrainIncomplete, OutcomeUnknown, TransactionLost
 from raylite.runtime.platform.machine import wall_seconds
 
+pytestmark = pytest.mark.slow
+
 PRIMARY = "primary:shop"
 
 
@@ -102,6 +104,7 @@ def before_fence(system, driver, work):
     return tasks
 
 
+@pytest.mark.release(except_first=True)
 @pytest.mark.parametrize("request_", [script, query, call, import_file, load, export])
 def test_requests_survive_promotion_and_demotion(request_, tmp_path):
     async def use(system, driver):
@@ -256,6 +259,7 @@ def test_primary_that_is_drained_before_it_opens_admits_nothing():
     used(use)
 
 
+@pytest.mark.release(except_first=True)
 @pytest.mark.parametrize("obstacle", ["cursor", "transaction"])
 def test_scripts_survive_a_node_drain_that_cannot_wait(obstacle):
     async def use(system, driver):
@@ -334,6 +338,7 @@ async def restore(database, bookmark):
     assert (await rows(database), await rows(await database.at(undo))) == ([1], [1, 2])
 
 
+@pytest.mark.release(except_first=True)
 @pytest.mark.parametrize("request_", [read_the_past, read_at_a_time, span, fork, verify, restore])
 @pytest.mark.parametrize("event", ["crash", "move"])
 @pytest.mark.parametrize("placement", ["shared", "dedicated"])

@@ -2,6 +2,7 @@
 
 import asyncio
 
+import pytest
 from tests.simulation.system.helpers import core_of, elsewhere, insert, rows, until, used
 from tests.simulation.system.workload import prepared
 
@@ -9,6 +10,7 @@ from raylite.protocol.quorum import Member
 from raylite.protocol.replication.messages import CreateLogRequest
 
 
+@pytest.mark.slow
 def test_takeover_succeeds_with_a_new_follower_that_missed_the_joint_membership():
     async def use(system, driver):
         database = await prepared(driver, "shop")

@@ -63,6 +63,7 @@ def one_slot():
     )
 
 
+@pytest.mark.slow
 def test_databases_beyond_the_dedicated_slots_run_in_a_host():
     async def use(system, driver):
         one_slot()
@@ -89,6 +90,7 @@ def test_databases_beyond_the_dedicated_slots_run_in_a_host():
     used(use)
 
 
+@pytest.mark.slow
 def test_replicas_start_on_demand_unless_listed_and_hibernation_forgets_them():
     async def use(system, driver):
         database = await created(driver, "a", "auto")
@@ -106,6 +108,7 @@ def test_replicas_start_on_demand_unless_listed_and_hibernation_forgets_them():
     used(use, config=SHARED, rest_seconds=5.0)
 
 
+@pytest.mark.slow
 def test_full_hosts_hibernate_idle_databases_and_then_refuse():
     async def use(system, driver):
         databases = [await created(driver, f"db{number}") for number in range(10)]
@@ -143,6 +146,7 @@ def test_guests_return_after_their_host_fails(fault):
     used(use, config=SHARED)
 
 
+@pytest.mark.slow
 def test_reports_never_end_a_guest_without_a_lease():
     async def use(system, driver):
         await created(driver, "a")
@@ -157,6 +161,7 @@ def test_reports_never_end_a_guest_without_a_lease():
     used(use, config=SHARED)
 
 
+@pytest.mark.slow
 def test_follower_learns_that_an_idle_guest_does_not_need_it():
     async def use(system, driver):
         await created(driver, "a")
@@ -169,6 +174,7 @@ def test_follower_learns_that_an_idle_guest_does_not_need_it():
     used(use, config=SHARED)
 
 
+@pytest.mark.slow
 def test_host_that_misses_an_assignment_gets_a_complete_list():
     async def use(system, driver):
         await created(driver, "a")
@@ -184,6 +190,7 @@ def test_host_that_misses_an_assignment_gets_a_complete_list():
     used(use, config=SHARED)
 
 
+@pytest.mark.slow
 def test_host_that_cannot_reach_its_followers_moves_to_another_node():
     async def use(system, driver):
         database = await created(driver, "a")
@@ -198,6 +205,7 @@ def test_host_that_cannot_reach_its_followers_moves_to_another_node():
     used(use, config=SHARED)
 
 
+@pytest.mark.slow
 def test_stuck_guest_is_pinned_and_its_neighbours_leave_before_the_host_is_replaced():
     async def use(system, driver):
         stuck, neighbour = await created(driver, "stuck"), await created(driver, "neighbour")
@@ -233,6 +241,7 @@ async def writing(system, database, pause=0.05):
     assert await rows(database) == [*range(len(durations))]
 
 
+@pytest.mark.slow
 def test_pinning_moves_a_database_both_ways_without_waiting_for_a_lease():
     async def use(system, driver):
         database = await created(driver, "a", "weur")
@@ -249,6 +258,7 @@ def test_pinning_moves_a_database_both_ways_without_waiting_for_a_lease():
     used(use, config=SHARED)
 
 
+@pytest.mark.slow
 def test_promotion_is_undone_and_retried_if_the_guest_does_not_drain():
     async def use(system, driver):
         database = await created(driver, "a")
@@ -270,6 +280,7 @@ def test_promotion_is_undone_and_retried_if_the_guest_does_not_drain():
     used(use, config=SHARED)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("target", ["dedicated", "shared"])
 @pytest.mark.parametrize(
     ("owner", "step"), [(DatabaseMover, "_drain_primary_queries"), (DatabaseActorReconciler, "_stop_actor")]
@@ -297,6 +308,7 @@ def test_move_converges_if_the_registry_dies_before_or_after_the_commit(target, 
     used(use)
 
 
+@pytest.mark.slow
 def test_database_that_stays_busy_displaces_an_idle_one():
     async def use(system, driver):
         one_slot()
@@ -313,6 +325,7 @@ def test_database_that_stays_busy_displaces_an_idle_one():
     used(use)
 
 
+@pytest.mark.slow
 def test_concurrent_callers_get_one_new_database_and_its_log_is_created_once():
     async def use(system, driver):
         found, calls = LogBootstrapper.bootstrap, []
@@ -332,6 +345,7 @@ def test_concurrent_callers_get_one_new_database_and_its_log_is_created_once():
     used(use, config=SHARED)
 
 
+@pytest.mark.slow
 def test_overview_of_a_large_system_relies_on_the_audit():
     async def use(system, driver):
         overview.MAX_DATABASES_PROBED_PER_OVERVIEW, audit.DATABASES_PER_AUDIT_PAGE = 1, 2
@@ -365,6 +379,7 @@ def test_overview_of_a_large_system_relies_on_the_audit():
     used(use)
 
 
+@pytest.mark.slow
 def test_hung_host_does_not_delay_other_databases():
     async def use(system, driver):
         await created(driver, "hosted", placement="shared")
@@ -379,6 +394,7 @@ def test_hung_host_does_not_delay_other_databases():
     used(use, cold=False)
 
 
+@pytest.mark.slow
 def test_database_wakes_on_the_node_that_has_its_file():
     async def use(system, driver):
         host_placement.GUESTS_PER_HOST_BEFORE_SCALE_OUT = 1
@@ -394,6 +410,7 @@ def test_database_wakes_on_the_node_that_has_its_file():
     used(use, config=Config(placement="shared", hosts_per_node=1), rest_seconds=5.0)
 
 
+@pytest.mark.slow
 def test_idle_primary_with_a_busy_replica_does_not_hide_other_idle_guests():
     async def use(system, driver):
         load.MAX_REPORTED_IDLE_GUESTS = 1
@@ -409,6 +426,7 @@ def test_idle_primary_with_a_busy_replica_does_not_hide_other_idle_guests():
     used(use, config=SHARED, rest_seconds=5.0)
 
 
+@pytest.mark.slow
 def test_guest_serves_again_soon_if_the_registry_dies_during_its_hibernation():
     async def use(system, driver):
         database, quiesce, settled = await created(driver, "a"), hibernation.quiesce_primary, []
@@ -428,6 +446,7 @@ def test_guest_serves_again_soon_if_the_registry_dies_during_its_hibernation():
     used(use, config=SHARED, rest_seconds=5.0)
 
 
+@pytest.mark.slow
 def test_followers_trim_the_log_of_an_evicted_database():
     async def use(system, driver):
         await insert(await created(driver, "a"), 1)
@@ -445,6 +464,7 @@ def test_followers_trim_the_log_of_an_evicted_database():
     used(use, config=SHARED)
 
 
+@pytest.mark.slow
 def test_host_over_its_buffer_budget_evicts_idle_guests():
     async def use(system, driver):
         await created(driver, "a")
@@ -462,6 +482,7 @@ def test_host_over_its_buffer_budget_evicts_idle_guests():
     used(use, config=SHARED)
 
 
+@pytest.mark.slow
 def test_guest_unlocks_its_directory_after_it_has_closed_its_file():
     async def use(system, driver):
         await created(driver, "a")
@@ -485,6 +506,7 @@ def test_guest_unlocks_its_directory_after_it_has_closed_its_file():
     used(use, config=SHARED)
 
 
+@pytest.mark.slow
 def test_host_releases_memory_only_after_a_guest_has_closed():
     async def use(system, driver):
         releases = []

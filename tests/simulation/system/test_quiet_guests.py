@@ -4,11 +4,14 @@ import asyncio
 import sys
 from collections import Counter
 
+import pytest
 from tests.simulation.system.helpers import core_of, insert, rows, until, used
 from tests.simulation.system.test_placement import SHARED, ask, created, guests
 
 from raylite.actors.host import followers, load, monitor
 from raylite.protocol import limits
+
+pytestmark = pytest.mark.slow
 
 
 def become_quiet_soon():

@@ -18,6 +18,8 @@ from raylite.protocol.errors import DatabaseNotFound, Overloaded, TransactionLos
 from raylite.protocol.query import Mode, Query, Statement
 from raylite.protocol.system import primary_actor_name
 
+pytestmark = pytest.mark.slow
+
 PRIMARY = primary_actor_name("shop")
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
+import pytest
 from tests.simulation.system.checker import checker
 from tests.simulation.system.helpers import (
     core_of,
@@ -25,6 +26,8 @@ from raylite.protocol.errors import Error
 from raylite.protocol.query import Statement
 from raylite.protocol.system import REGISTRY_ACTOR_NAME, primary_actor_name
 from raylite.runtime.platform import machine
+
+pytestmark = pytest.mark.slow
 
 SLOW_SQL = "SELECT max(n) FROM t"
 

@@ -39,6 +39,8 @@ from raylite.protocol.rebuilt import RebuiltDatabase
 from raylite.protocol.system import REGISTRY_ACTOR_NAME, primary_actor_name
 from raylite.runtime.platform import machine
 
+pytestmark = pytest.mark.slow
+
 
 def test_database_is_recovered_while_others_keep_running() -> None:
     """Recovery combines cold storage with the newer entries of the remaining followers."""

@@ -36,6 +36,8 @@ from raylite.protocol.errors import (
 from raylite.protocol.system import REGISTRY_ACTOR_NAME, primary_actor_name
 from raylite.runtime.platform import machine
 
+pytestmark = pytest.mark.slow
+
 
 def test_registry_survives_losing_its_quorum_at_startup() -> None:
     async def use(system: System, driver: Driver) -> None:
@@ -146,6 +148,7 @@ def test_undelete_restores_every_setting() -> None:
     used(use)
 
 
+@pytest.mark.release(except_first=True)
 @pytest.mark.parametrize("rest_seconds", [0.0, 5.0])
 def test_undelete_keeps_writes_acknowledged_during_a_delayed_deletion(
     rest_seconds: float,

@@ -13,6 +13,8 @@ from raylite.actors.cold.succession import CHECK_SECONDS
 from raylite.protocol.errors import NotAllowed, Unreachable
 from raylite.protocol.versions import DATA_FORMAT_VERSION
 
+pytestmark = pytest.mark.slow
+
 OUTAGE = Unreachable("the bucket", "a simulated outage")
 SUCCESSOR = marker.OwnerMarker("successor", REGISTRY_ID)
 

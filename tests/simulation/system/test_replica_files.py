@@ -16,6 +16,8 @@ from raylite.protocol.query import IDEMPOTENCY_KEY_BYTES, Answer, Mode, Query, S
 from raylite.protocol.system import ReplicaConfig, primary_or_replica_directory
 from raylite.runtime.stream.codec import decode_wire_message, encode_wire_message
 
+pytestmark = pytest.mark.slow
+
 NEXT = "host:weur:7"
 
 
@@ -90,6 +92,7 @@ class Failover:
         return self.file("primary").stat().st_ino == self.inode
 
 
+@pytest.mark.release(except_first=True)
 @pytest.mark.parametrize("own_file", [False, True])
 @pytest.mark.parametrize("stops_after", [0, 0.4])
 @pytest.mark.parametrize("is_killed", [False, True])
@@ -128,6 +131,7 @@ def test_primary_with_its_own_file_leaves_that_of_a_restarting_replica():
     hosted(use, cold=True)
 
 
+@pytest.mark.release(except_first=True)
 @pytest.mark.parametrize(
     "fault", ["behind", "diverged", "diverged target", "rebooted", "invalid", "header", "truncated"]
 )

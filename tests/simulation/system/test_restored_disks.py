@@ -20,6 +20,8 @@ from raylite.protocol.errors import Error, NotPrimary, Unreachable
 from raylite.protocol.replication import messages as m
 from raylite.protocol.system import REGISTRY_ACTOR_NAME
 
+pytestmark = pytest.mark.slow
+
 PRIMARY = "primary:shop"
 
 
@@ -147,6 +149,7 @@ def test_ordinary_failover_does_not_wait_for_absent_followers():
     simulate(case)
 
 
+@pytest.mark.release(except_first=True)
 @pytest.mark.parametrize("evidence", ["cold storage", "copy"])
 def test_database_stays_closed_while_a_committed_entry_is_missing(evidence):
     async def case(shop):
@@ -193,6 +196,7 @@ def test_operator_can_open_a_database_without_a_committed_entry():
 
 
 # The lost history has the epoch that the new one would reach without a gap, or a far higher one.
+@pytest.mark.release(except_first=True)
 @pytest.mark.parametrize(("writes", "skipped_epochs"), [(15, 3), (1, 5000)])
 def test_lost_writes_are_reported_and_kept_until_the_operator_saves_them(writes, skipped_epochs):
     async def case(shop):

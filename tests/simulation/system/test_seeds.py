@@ -11,9 +11,12 @@ import pytest
 from tests.simulation.system.room import play
 from tests.simulation.system.run import everything
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[3]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("first", range(0, 4, 2))
 def test_no_seed_breaks_a_promise(first: int) -> None:
     for seed in range(first, first + 2):

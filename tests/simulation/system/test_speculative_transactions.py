@@ -11,6 +11,8 @@ from raylite.protocol.errors import StatementError, TransactionLost
 from raylite.protocol.replication.messages import AppendRequest
 from raylite.runtime.stream.connection import Connection
 
+pytestmark = pytest.mark.slow
+
 placements = pytest.mark.parametrize("placement", ["dedicated", "shared"])
 
 
@@ -57,6 +59,7 @@ ENDINGS = {
 }
 
 
+@pytest.mark.release(except_first=True)
 @pytest.mark.parametrize("is_lost", [False, True])
 @pytest.mark.parametrize("ending", ENDINGS)
 def test_every_ending_waits_for_the_quorum_and_fails_if_the_reads_were_lost(ending, is_lost):

@@ -34,6 +34,8 @@ from raylite.protocol.errors import (
 )
 from raylite.protocol.system import primary_actor_name
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("first", [0, 4096])
 def test_corrupt_file_is_rebuilt(first: int) -> None:

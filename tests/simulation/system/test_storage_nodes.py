@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
 from tests.simulation.system.helpers import insert, played, rows, until
 from tests.simulation.system.system import SimulatedCluster, System
 from tests.simulation.system.workload import prepared
@@ -16,6 +17,7 @@ from raylite.runtime.ports.cluster import DiskScanResult
 UNHELD = "node-5"
 
 
+@pytest.mark.slow
 def test_sixth_node_is_taken_only_after_a_storage_node_is_lost(monkeypatch):
     start_follower = System.start_follower
 

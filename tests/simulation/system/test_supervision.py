@@ -48,6 +48,8 @@ async def seconds_until_replaced(system, name, limit=300):
     return system.loop.now - began
 
 
+@pytest.mark.slow
+@pytest.mark.release(except_first=True)
 @pytest.mark.parametrize("name", ACTORS)
 def test_actor_that_waits_for_a_cpu_is_not_replaced(name, reported):
     async def case(system, actor):
@@ -70,6 +72,7 @@ def test_stopped_actor_is_replaced(name, seconds, reported):
     with_actor(name, case)
 
 
+@pytest.mark.slow
 def test_actor_that_never_responds_is_replaced_late_and_its_successor_later():
     async def case(system, _):
         for factor in (1, 2):
@@ -85,6 +88,7 @@ def test_actor_that_never_responds_is_replaced_late_and_its_successor_later():
     with_actor("host:enam:0", case)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_everywhere", [False, True])
 def test_silent_node_is_lost_only_if_another_node_responds(is_everywhere, reported):
     async def case(system, actor):
@@ -104,6 +108,7 @@ def test_silent_node_is_lost_only_if_another_node_responds(is_everywhere, report
     with_actor("host:enam:0", case)
 
 
+@pytest.mark.slow
 def test_forks_succeed_while_every_process_starts_slowly(reported):
     async def use(system, driver):
         template = await created(driver, "template", "auto")
@@ -120,6 +125,7 @@ def test_forks_succeed_while_every_process_starts_slowly(reported):
     used(use)
 
 
+@pytest.mark.slow
 def test_few_processes_start_at_a_time_and_primaries_go_first(reported):
     async def use(system, driver):
         reconciler.CONCURRENT_STARTS_PER_NODE = 1
@@ -139,6 +145,7 @@ def test_few_processes_start_at_a_time_and_primaries_go_first(reported):
     used(use, config=Config(placement="dedicated"))
 
 
+@pytest.mark.slow
 def test_new_registry_starts_the_actors_that_waited_for_their_turn():
     async def use(system, driver):
         system.start_seconds = (5, 6)
@@ -151,6 +158,7 @@ def test_new_registry_starts_the_actors_that_waited_for_their_turn():
     used(use)
 
 
+@pytest.mark.slow
 def test_database_wakes_in_a_host_once_there_are_more_databases_than_slots():
     async def use(system, driver):
         one_slot()
@@ -164,6 +172,7 @@ def test_database_wakes_in_a_host_once_there_are_more_databases_than_slots():
     used(use, rest_seconds=5.0)
 
 
+@pytest.mark.slow
 def test_fork_waits_while_its_template_wakes_in_a_slowly_starting_host():
     async def use(system, driver):
         await driver.entry("template")

@@ -15,6 +15,8 @@ from raylite.protocol.database_limits import DatabaseLimits, VersionedLimits
 from raylite.protocol.errors import NotAllowed, PartlyApplied, StatementError, Unreachable
 from raylite.protocol.system import REGISTRY_ACTOR_NAME
 
+pytestmark = pytest.mark.slow
+
 PRIMARY = "primary:shop"
 placements = pytest.mark.parametrize("placement", ["dedicated", "shared"])
 
@@ -24,6 +26,7 @@ async def check_read_only(database):
         await insert(database, 2)
 
 
+@pytest.mark.release(except_first=True)
 @placements
 @pytest.mark.parametrize(
     "event", ["crash", "hibernation", "move", "placement", "undelete", "drain", "recovery"]

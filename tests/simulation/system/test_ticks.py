@@ -2,11 +2,14 @@
 
 import asyncio
 
+import pytest
 from tests.simulation.system.helpers import core_of, insert, used
 from tests.simulation.system.workload import prepared
 
 from raylite.protocol.config import Config
 from raylite.runtime.platform.machine import boottime
+
+pytestmark = pytest.mark.slow
 
 
 def record_ticks(ticking):

@@ -49,6 +49,8 @@ def test_transaction_that_loses_its_primary_applies_nothing_and_is_retried() -> 
     used(use)
 
 
+@pytest.mark.slow
+@pytest.mark.release(except_first=True)
 @pytest.mark.parametrize("dies", [True, False])
 def test_interrupted_commit_applies_at_most_once(dies: bool) -> None:
     """The primary dies, or the connection breaks and the COMMIT is retried. Each round interrupts it later."""
@@ -78,6 +80,7 @@ def test_interrupted_commit_applies_at_most_once(dies: bool) -> None:
     used(use)
 
 
+@pytest.mark.slow
 def test_transaction_ends_when_its_client_dies() -> None:
     async def use(system: System, driver: Driver) -> None:
         database = await prepared(driver, "shop")
@@ -103,6 +106,7 @@ def test_transaction_ends_when_its_client_dies() -> None:
     used(use)
 
 
+@pytest.mark.slow
 def test_timed_out_transaction_reports_the_reason() -> None:
     async def use(system: System, driver: Driver) -> None:
         database = await prepared(driver, "shop")
@@ -147,6 +151,7 @@ def test_open_transaction_allows_reads_and_queues_writes_in_order() -> None:
     used(use)
 
 
+@pytest.mark.slow
 def test_async_run_transaction_does_not_repeat_a_function_that_has_committed():
     async def work(tx):
         await insert(tx, 1)

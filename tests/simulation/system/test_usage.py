@@ -22,6 +22,8 @@ async def inserts(database):
     return (await database.usage()).total.write_queries - 2  # `prepared` creates two tables
 
 
+@pytest.mark.slow
+@pytest.mark.release(except_first=True)
 @pytest.mark.parametrize("event", ["hibernation", "move", "placement", "undelete", "drain"])
 def test_planned_event_loses_nothing(event, placement):
     async def use(system, driver):
@@ -36,6 +38,8 @@ def test_planned_event_loses_nothing(event, placement):
     used(use, config=Config(placement=placement), rest_seconds=5.0 * (event == "hibernation"))
 
 
+@pytest.mark.slow
+@pytest.mark.release(except_first=True)
 def test_crashes_count_nothing_twice_and_lose_only_the_last_interval(placement):
     async def use(system, driver):
         database = await prepared(driver, "shop")
@@ -52,6 +56,8 @@ def test_crashes_count_nothing_twice_and_lose_only_the_last_interval(placement):
     used(use, config=Config(placement=placement))
 
 
+@pytest.mark.slow
+@pytest.mark.release(except_first=True)
 def test_reads_count_where_they_were_served_and_idleness_writes_nothing(placement):
     async def use(system, driver):
         database = await prepared(driver, "shop")
@@ -71,6 +77,8 @@ def test_reads_count_where_they_were_served_and_idleness_writes_nothing(placemen
     used(use, config=Config(placement=placement))
 
 
+@pytest.mark.slow
+@pytest.mark.release(except_first=True)
 def test_registry_deletes_expired_usage_by_itself(placement, monkeypatch):
     async def use(system, driver):
         database = await prepared(driver, "shop")
@@ -84,6 +92,7 @@ def test_registry_deletes_expired_usage_by_itself(placement, monkeypatch):
     used(use, config=Config(placement=placement))
 
 
+@pytest.mark.slow
 def test_too_many_readers_are_rejected(placement, monkeypatch):
     async def use(system, driver):
         database = await prepared(driver, "shop")

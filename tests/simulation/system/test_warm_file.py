@@ -16,6 +16,8 @@ from raylite.protocol import limits
 from raylite.protocol.errors import Unreachable
 from raylite.protocol.replication import messages as m
 
+pytestmark = pytest.mark.slow
+
 
 class Standby:
     """Updates a file of "shop". The first `silent` followers never respond, and all report `commit` if it is set."""

@@ -59,6 +59,7 @@ async def ask(driver, method, *arguments):
     return await driver.peers.call(REGISTRY_ACTOR_NAME, method, *arguments, seconds=60.0)
 
 
+@pytest.mark.slow
 def test_wait_ends_at_the_next_commit_or_at_its_deadline():
     async def use(system, driver):
         db = await prepared(driver, "shop")
@@ -80,6 +81,7 @@ def test_wait_ends_at_the_next_commit_or_at_its_deadline():
     used(use)
 
 
+@pytest.mark.slow
 def test_live_query_survives_failures_moves_and_a_restore_until_the_database_is_deleted():
     async def use(system, driver):
         db = await prepared(driver, "shop")
@@ -160,6 +162,7 @@ def test_commit_during_a_run_is_not_missed():
     used(use)
 
 
+@pytest.mark.slow
 def test_identical_queries_share_runs_and_unchanged_results_are_not_sent():
     async def use(system, driver):
         db = await prepared(driver, "shop")
@@ -190,6 +193,7 @@ def test_identical_queries_share_runs_and_unchanged_results_are_not_sent():
     used(use)
 
 
+@pytest.mark.slow
 def test_watchers_in_a_host_keep_to_their_share_of_the_cpu():
     async def use(system, driver):
         databases = [await prepared(driver, name) for name in ("shop", "stock")]
@@ -216,6 +220,7 @@ def test_watchers_in_a_host_keep_to_their_share_of_the_cpu():
     used(use, config=Config(placement="shared"))
 
 
+@pytest.mark.slow
 def test_burst_of_cheap_queries_does_not_hold_back_an_expensive_one():
     async def use(system, driver):
         db = await prepared(driver, "shop")
@@ -236,6 +241,7 @@ def test_burst_of_cheap_queries_does_not_hold_back_an_expensive_one():
     used(use)
 
 
+@pytest.mark.slow
 def test_idle_timeout_does_not_drop_a_committed_change():
     async def use(system, driver):
         db = await prepared(driver, "shop")
@@ -258,6 +264,7 @@ def test_idle_timeout_does_not_drop_a_committed_change():
     used(use)
 
 
+@pytest.mark.slow
 def test_wait_for_an_earlier_commit_ends_at_once_and_needs_no_room():
     async def use(system, driver):
         limits.WATCHERS = 0
@@ -267,6 +274,7 @@ def test_wait_for_an_earlier_commit_ends_at_once_and_needs_no_room():
     used(use)
 
 
+@pytest.mark.slow
 def test_waiters_are_bounded_and_leave_ordinary_queries_alone():
     async def use(system, driver):
         limits.WATCHERS = 30
@@ -298,6 +306,7 @@ def test_waiters_are_bounded_and_leave_ordinary_queries_alone():
     used(use)
 
 
+@pytest.mark.slow
 def test_waiting_keeps_a_database_awake_but_an_unread_live_query_does_not():
     async def use(system, driver):
         db = await prepared(driver, "shop")
@@ -318,6 +327,7 @@ def test_waiting_keeps_a_database_awake_but_an_unread_live_query_does_not():
     used(use, rest_seconds=2.0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("actor", [PRIMARY, REPLICA])
 @pytest.mark.parametrize("waits_for", ["result", "commit"])
 def test_copy_is_never_idle_while_a_client_waits(actor, waits_for):
@@ -357,6 +367,7 @@ async def slow_consumers(system, db, count, seconds, **options):
     return consumers, delay_reads(SLOW, seconds)
 
 
+@pytest.mark.slow
 def test_slow_run_outlasts_its_polls_and_does_not_block_a_fast_one():
     async def use(system, driver):
         db = await prepared(driver, "shop")
@@ -373,6 +384,7 @@ def test_slow_run_outlasts_its_polls_and_does_not_block_a_fast_one():
     used(use)
 
 
+@pytest.mark.slow
 def test_query_that_was_slow_once_does_not_wait_for_slow_runs():
     async def use(system, driver):
         db = await prepared(driver, "shop")
@@ -389,6 +401,8 @@ def test_query_that_was_slow_once_does_not_wait_for_slow_runs():
     used(use)
 
 
+@pytest.mark.slow
+@pytest.mark.release(except_first=True)
 @pytest.mark.parametrize("timeout", [2.0, limits.LIVE_QUERY_LONG_POLL_SECONDS, 4.0])
 @pytest.mark.parametrize("blockers", ["live queries", "reads"])
 def test_blocked_live_query_reaches_its_own_timeout(blockers, timeout):
@@ -414,6 +428,7 @@ def test_blocked_live_query_reaches_its_own_timeout(blockers, timeout):
     used(use)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_successor", [False, True])
 def test_run_is_cancelled_when_its_client_has_left(has_successor):
     """A later client of the same query cannot use the old run, so it must not keep that run alive."""

@@ -40,6 +40,8 @@ from raylite.protocol.query import Mode, Query, Statement
 from raylite.protocol.system import primary_actor_name
 from raylite.runtime.platform import machine
 
+pytestmark = pytest.mark.slow
+
 
 def delay_next_write(seconds: float) -> None:
     """Block the next statement that writes at its very end, where it cannot be interrupted."""

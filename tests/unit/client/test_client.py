@@ -348,6 +348,7 @@ def test_waiting_for_its_turn_counts_against_a_querys_timeout() -> None:
     run(scenario())
 
 
+@pytest.mark.slow
 def test_a_session_has_room_for_so_many_and_says_so() -> None:
     async def scenario() -> None:
         world = World()

@@ -14,6 +14,7 @@ from raylite.gateway import server
 from raylite.protocol.errors import ParameterError
 
 
+@pytest.mark.slow
 def test_a_queue_of_connections_is_accepted_in_few_iterations(tmp_path, monkeypatch):
     iterations, served_in = 0, []
 

@@ -46,6 +46,7 @@ def test_a_cut_stops_the_ways_that_it_names_until_it_ends(tmp_path: Path) -> Non
     assert world.cut("a", "b") is None
 
 
+@pytest.mark.slow
 def test_what_arrives_through_a_cut_is_held_until_it_ends_or_the_connection_breaks(tmp_path: Path) -> None:
     def agree(_connection: Connection, message: WireMessage) -> WireMessage:
         return AppendReply("db", 1, 1, empty_log_bookmark("db"))
@@ -93,6 +94,7 @@ def test_a_failed_sync_costs_what_it_covered_and_nothing_before(tmp_path: Path) 
     again.close()
 
 
+@pytest.mark.slow
 def test_a_full_disk_opens_no_journal_and_a_slow_one_takes_its_time(tmp_path: Path) -> None:
     world = World(tmp_path)
     rules.write(tmp_path, [Disk("follower:1", DiskFault.FULL, soon())])
@@ -128,6 +130,7 @@ def test_a_torn_write_ends_the_process_and_what_was_synced_is_there(tmp_path: Pa
     again.close()
 
 
+@pytest.mark.slow
 def test_every_bit_that_is_flipped_in_a_journal_is_noticed_or_leaves_all_that_counts(tmp_path: Path) -> None:
     world, first = World(tmp_path), entries("a", 3)
     journal = journal_on(tmp_path, world)
@@ -150,6 +153,7 @@ def test_every_bit_that_is_flipped_in_a_journal_is_noticed_or_leaves_all_that_co
     assert lost
 
 
+@pytest.mark.slow
 def test_clocks_are_off_while_the_rule_lasts_and_that_of_leases_never_goes_back(tmp_path: Path) -> None:
     clocks = WrongClocks(World(tmp_path, "follower:1"))
     now = clocks.boottime

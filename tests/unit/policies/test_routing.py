@@ -124,6 +124,7 @@ _CANDIDATES = st.lists(
 )
 
 
+@pytest.mark.slow
 @given(_CANDIDATES, st.sampled_from(["enam", "rack-7", "rack-9"]), st.booleans())
 def test_ranking_keeps_the_primary_leaves_out_the_useless_and_never_prefers_what_is_clearly_farther(
     replicas: list[Candidate], caller: str, alive: bool

@@ -67,6 +67,7 @@ def test_a_bookmark_of_another_database_is_refused() -> None:
         session.advance_bookmark(str(_mark(2, 6, _ELSEWHERE)))
 
 
+@pytest.mark.slow
 @given(st.lists(_MARKS, min_size=1))
 def test_a_session_never_goes_back_and_ends_at_the_highest_that_it_has_seen(marks: list[Bookmark]) -> None:
     states = [initial_session_state()]

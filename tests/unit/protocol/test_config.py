@@ -50,6 +50,7 @@ def test_range_is_inclusive(name: str) -> None:
             config_with_overrides({name: value})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", RANGES_BY_SETTING)
 @pytest.mark.parametrize("value", [float("nan"), float("inf"), "10", None, True])
 def test_value_must_be_a_finite_number(name, value) -> None:

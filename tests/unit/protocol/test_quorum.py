@@ -64,6 +64,7 @@ def test_any_two_quorums_of_the_same_members_share_one(members: Members) -> None
     assert all(a & b for a, b in combinations(quorums, 2))
 
 
+@pytest.mark.slow
 @given(_SETS, _SETS)
 def test_a_quorum_during_a_change_overlaps_every_quorum_before_and_after_it(
     current: tuple[Member, ...], following: tuple[Member, ...]
@@ -90,6 +91,7 @@ def test_everyone_is_named_once_in_order() -> None:
     assert Members(_POOL[:3], _POOL[1:4]).all_members == _POOL[:4]
 
 
+@pytest.mark.slow
 @given(_MEMBERS, st.sets(st.sampled_from(_POOL)))
 def test_the_others_may_agree_as_long_as_some_of_them_are_a_quorum(
     members: Members, out: set[Member]

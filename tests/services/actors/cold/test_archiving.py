@@ -106,6 +106,7 @@ async def says(primary: Primary, text: str) -> None:
     await until(so)
 
 
+@pytest.mark.slow
 def test_what_is_committed_comes_to_cold_storage_and_can_be_restored_from_it_alone(tmp_path: Path) -> None:
     async def case(system: ColdSystem, primary: Primary) -> None:
         await system.query("primary:shop", "CREATE TABLE t (n INTEGER, b BLOB)")
@@ -126,6 +127,7 @@ def test_what_is_committed_comes_to_cold_storage_and_can_be_restored_from_it_alo
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_the_next_primary_goes_on_where_the_last_one_stopped(tmp_path: Path) -> None:
     async def case(system: ColdSystem, primary: Primary) -> None:
         await system.query("primary:shop", "CREATE TABLE t (n INTEGER)")
@@ -142,6 +144,7 @@ def test_the_next_primary_goes_on_where_the_last_one_stopped(tmp_path: Path) -> 
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("trimmed", [False, True])
 def test_what_cold_storage_loses_meanwhile_is_made_good(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, trimmed: bool
@@ -179,6 +182,7 @@ def test_what_cold_storage_loses_meanwhile_is_made_good(
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_without_the_stores_marker_nothing_is_uploaded_and_writes_go_on(tmp_path: Path) -> None:
     async def case(system: ColdSystem, primary: Primary) -> None:
         await system.query("primary:shop", "CREATE TABLE t (n INTEGER)")
@@ -193,6 +197,7 @@ def test_without_the_stores_marker_nothing_is_uploaded_and_writes_go_on(tmp_path
     run(tmp_path, case, claimed=False)
 
 
+@pytest.mark.slow
 def test_a_store_that_fails_is_a_problem_in_status_until_it_is_back(tmp_path: Path) -> None:
     async def case(system: ColdSystem, primary: Primary) -> None:
         first = await system.query("primary:shop", "CREATE TABLE t (n INTEGER)")
@@ -219,6 +224,7 @@ def test_a_store_that_fails_is_a_problem_in_status_until_it_is_back(tmp_path: Pa
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_writes_are_refused_once_too_much_waits(tmp_path: Path) -> None:
     async def case(system: ColdSystem, primary: Primary) -> None:
         first = await system.query("primary:shop", "CREATE TABLE t (n INTEGER)")
@@ -252,6 +258,7 @@ def test_writes_are_refused_once_too_much_waits(tmp_path: Path) -> None:
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_what_a_follower_holds_and_nobody_has_committed_is_not_uploaded(tmp_path: Path) -> None:
     async def case(system: ColdSystem, primary: Primary) -> None:
         first = await system.query("primary:shop", "CREATE TABLE t (n INTEGER)")
@@ -292,6 +299,7 @@ def test_times_lead_to_bookmarks(tmp_path: Path) -> None:
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_the_past_is_read_as_it_was_and_cannot_be_written(tmp_path: Path) -> None:
     async def case(system: ColdSystem, _: Primary) -> None:
         await system.query("primary:shop", "CREATE TABLE t (n INTEGER)")
@@ -333,6 +341,7 @@ def test_without_cold_storage_there_is_no_past(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_a_restore_is_a_write_that_replicas_and_sessions_follow_and_that_can_be_undone(
     tmp_path: Path,
 ) -> None:

@@ -14,6 +14,8 @@ from raylite.client import api
 from raylite.client.process import process
 from raylite.protocol.errors import NotAllowed
 
+pytestmark = pytest.mark.slow
+
 IGNORES = "ignores conditional writes"
 
 

@@ -87,6 +87,7 @@ async def restarted(system: ColdSystem, directory: str) -> Primary:
     return system.start_primary(directory)
 
 
+@pytest.mark.slow
 def test_a_primary_without_files_is_rebuilt_from_cold_storage_and_what_followers_still_hold(
     tmp_path: Path,
 ) -> None:
@@ -100,6 +101,7 @@ def test_a_primary_without_files_is_rebuilt_from_cold_storage_and_what_followers
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_cold_storage_and_three_disks_of_followers_are_enough_for_all_that_was_acknowledged(
     tmp_path: Path,
 ) -> None:
@@ -125,6 +127,7 @@ def test_cold_storage_and_three_disks_of_followers_are_enough_for_all_that_was_a
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_a_primary_uses_its_own_files_as_long_as_cold_storage_leads_on_from_there(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -147,6 +150,7 @@ def test_a_primary_uses_its_own_files_as_long_as_cold_storage_leads_on_from_ther
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_replicas_that_are_new_or_far_behind_begin_with_what_cold_storage_holds(tmp_path: Path) -> None:
     async def case(system: ColdSystem) -> None:
         await begin(system)
@@ -165,6 +169,7 @@ def test_replicas_that_are_new_or_far_behind_begin_with_what_cold_storage_holds(
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_a_follower_that_was_away_begins_where_the_others_do(tmp_path: Path) -> None:
     async def case(system: ColdSystem) -> None:
         primary, _ = await begin(system)
@@ -187,6 +192,7 @@ def test_a_follower_that_was_away_begins_where_the_others_do(tmp_path: Path) -> 
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_followers_that_restart_know_where_their_logs_begin(tmp_path: Path) -> None:
     async def case(system: ColdSystem) -> None:
         _, place = await begin(system)
@@ -221,6 +227,7 @@ def test_a_follower_that_does_not_see_the_store_keeps_everything(tmp_path: Path)
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_without_the_store_a_primary_that_needs_it_says_so_and_opens_once_it_is_back(tmp_path: Path) -> None:
     async def case(system: ColdSystem) -> None:
         _, place = await begin(system)

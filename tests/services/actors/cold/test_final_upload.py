@@ -41,12 +41,14 @@ def upload(path, before=None, *, closing=False):
     )
 
 
+@pytest.mark.slow
 def test_upload_covers_the_catalogue_and_every_database(tmp_path):
     assert upload(tmp_path) == UploadReport(UploadOutcome.COMPLETE)
     assert cold_rows(tmp_path) == {"a": [1], "b": [1]}
     raylite.connect("a").exec("INSERT INTO t VALUES (2)")
 
 
+@pytest.mark.slow
 def test_closing_includes_writes_during_the_upload_and_accepts_none_later(tmp_path):
     async def write(actor, method):
         if (actor, method) == ("primary:a", "quiesce"):
@@ -61,6 +63,7 @@ def test_closing_includes_writes_during_the_upload_and_accepts_none_later(tmp_pa
         database.exec("INSERT INTO t VALUES (4)", timeout=0.2)
 
 
+@pytest.mark.slow
 def test_database_deleted_during_the_upload_is_no_failure(tmp_path):
     calls = []
 
@@ -72,6 +75,7 @@ def test_database_deleted_during_the_upload_is_no_failure(tmp_path):
     assert upload(tmp_path, delete) == UploadReport(UploadOutcome.COMPLETE)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "broken", [("primary:a", "flush_to_cold_storage"), ("registry", "list_database_page")]
 )

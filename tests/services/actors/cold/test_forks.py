@@ -62,6 +62,7 @@ async def rows(system: ColdSystem, actor: str, database_id: str, bookmark: str =
     return [row[0] for row in answer.results[0].rows]
 
 
+@pytest.mark.slow
 def test_a_fork_begins_as_its_parent_was_and_both_go_on_by_themselves(tmp_path: Path) -> None:
     async def case(system: ColdSystem, primary: Primary) -> None:
         await system.query("primary:shop", "CREATE TABLE t (n INTEGER)")
@@ -95,6 +96,7 @@ STATES: dict[str, tuple[str, ...]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("steps", STATES.values(), ids=STATES.keys())
 def test_a_clone_for_a_fork_is_byte_for_byte_what_cold_storage_gives(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, steps: tuple[str, ...]
@@ -131,6 +133,7 @@ async def checkpoint(system: ColdSystem, primary: Primary, monkeypatch: pytest.M
         await until(done)
 
 
+@pytest.mark.slow
 def test_a_fork_of_now_needs_nothing_from_cold_storage_to_begin_with(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -153,6 +156,7 @@ def test_a_fork_of_now_needs_nothing_from_cold_storage_to_begin_with(
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("taken", [True, False])
 def test_a_clone_that_nobody_takes_goes_after_a_while(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, taken: bool
@@ -180,6 +184,7 @@ def test_a_clone_that_nobody_takes_goes_after_a_while(
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_half_a_clone_is_not_used(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def full(snapshot: Snapshot, target: Path, _report) -> None:
         target.write_bytes(b"half of it" * 1000)
@@ -196,6 +201,7 @@ def test_half_a_clone_is_not_used(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_a_fork_of_now_has_what_was_acknowledged_before_and_nothing_of_what_came_after(
     tmp_path: Path,
 ) -> None:
@@ -225,6 +231,7 @@ def test_a_fork_of_now_has_what_was_acknowledged_before_and_nothing_of_what_came
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_a_fork_is_kept_in_cold_storage_by_itself_and_can_be_forked_again(tmp_path: Path) -> None:
     async def case(system: ColdSystem, primary: Primary) -> None:
         await system.query("primary:shop", "CREATE TABLE t (n INTEGER)")
@@ -298,6 +305,7 @@ def test_verify_finds_a_page_that_is_not_what_was_written_and_leaves_nothing_beh
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_a_fork_lives_on_when_its_parent_is_deleted(tmp_path: Path) -> None:
     async def case(system: ColdSystem, primary: Primary) -> None:
         await system.query("primary:shop", "CREATE TABLE t (n INTEGER)")

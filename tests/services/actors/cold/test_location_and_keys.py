@@ -50,6 +50,7 @@ def filled(name, **options):
     return db
 
 
+@pytest.mark.slow
 def test_a_store_is_converted_and_its_key_rotated(tmp_path, monkeypatch):
     data, key_file = tmp_path / "data", tmp_path / "key"
     old, new = (cli("cold", "new-key").stdout for _ in range(2))
@@ -81,6 +82,7 @@ def test_a_store_is_converted_and_its_key_rotated(tmp_path, monkeypatch):
         raylite.local(data)
 
 
+@pytest.mark.slow
 def test_a_new_system_with_a_key_stores_nothing_readable(tmp_path, monkeypatch):
     monkeypatch.setenv("RAYLITE_COLD_KEY", "0a" * 32)
     with raylite.local(tmp_path / "data", settings={"jurisdictions": f"eu=local@{tmp_path}/eu"}):
@@ -89,6 +91,7 @@ def test_a_new_system_with_a_key_stores_nothing_readable(tmp_path, monkeypatch):
     assert not files_with_marker(tmp_path / "eu") + files_with_marker(tmp_path / "data/cold")
 
 
+@pytest.mark.slow
 def test_a_key_is_never_used_with_an_unencrypted_store(tmp_path, monkeypatch):
     data, eu = tmp_path / "data", f"eu=local@{tmp_path}/eu"
     with raylite.local(data, settings={"jurisdictions": eu}):
@@ -143,6 +146,7 @@ def test_stores_and_backups_of_jurisdictions_are_kept_apart(tmp_path, monkeypatc
     assert not files_with_marker(tmp_path / "restored")
 
 
+@pytest.mark.slow
 def test_a_jurisdiction_keeps_its_own_store_and_a_start_needs_that_store(tmp_path):
     data, setting = tmp_path / "data", f"eu=local@{tmp_path}/eu;us=enam@{tmp_path}/us"
     with raylite.local(data, settings={"jurisdictions": setting}):
@@ -168,6 +172,7 @@ def test_a_jurisdiction_keeps_its_own_store_and_a_start_needs_that_store(tmp_pat
         assert not raylite.connect("copy", jurisdiction="eu").verify().problems
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("placement", ["dedicated", "shared"])
 def test_the_sql_of_a_database_in_a_jurisdiction_is_shown_but_not_stored_outside(tmp_path, placement):
     settings, sql = {"jurisdictions": f"eu=local@{tmp_path}/eu"}, f"SELECT v FROM t WHERE v = ? -- {MARKER}"
@@ -190,6 +195,7 @@ def test_the_sql_of_a_database_in_a_jurisdiction_is_shown_but_not_stored_outside
     assert files_with_marker(tmp_path), "the check finds the SQL of an unrestricted database"
 
 
+@pytest.mark.slow
 def test_residency_by_url_and_with_the_option_of_d1(tmp_path):
     with (
         raylite.local(settings={"jurisdictions": f"eu=local@{tmp_path}"}),

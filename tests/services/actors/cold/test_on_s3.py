@@ -38,6 +38,7 @@ def bucket(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     )  # every follower looks at cold storage as often
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.__name__.removeprefix("test_"))
 def test_on_s3(case: Case, tmp_path: Path) -> None:
     case(tmp_path)

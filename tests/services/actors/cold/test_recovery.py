@@ -211,6 +211,7 @@ def test_all_is_rebuilt_up_to_what_was_uploaded_and_bookmarks_of_what_is_lost_ar
     asyncio.run(within(new, live_again))
 
 
+@pytest.mark.slow
 def test_only_the_archive_of_a_waking_database_is_read(tmp_path):
     async def live():
         for name in ("shop", "stock"):
@@ -243,6 +244,7 @@ def committed_of(primary: Primary) -> Bookmark:
     return place
 
 
+@pytest.mark.slow
 def test_cut_after_each_step_the_next_start_goes_on_and_nothing_is_rebuilt_twice(tmp_path: Path) -> None:
     async def live() -> None:
         for name in ("shop", "stock"):
@@ -287,6 +289,7 @@ def test_cut_after_each_step_the_next_start_goes_on_and_nothing_is_rebuilt_twice
     asyncio.run(within(new, begin))
 
 
+@pytest.mark.slow
 def test_a_database_that_cannot_be_rebuilt_is_named_and_holds_no_other_up(tmp_path: Path) -> None:
     async def live() -> None:
         for name in ("shop", "stock"):
@@ -319,6 +322,7 @@ def test_a_database_that_cannot_be_rebuilt_is_named_and_holds_no_other_up(tmp_pa
     asyncio.run(within(new, live_again))
 
 
+@pytest.mark.slow
 def test_the_system_of_old_times_is_told_that_the_store_is_not_its_own_any_more(tmp_path: Path) -> None:
     async def live() -> None:
         await old.create("shop")

@@ -30,6 +30,7 @@ async def verified(primary: Primary) -> float:
     return found
 
 
+@pytest.mark.slow
 def test_status_says_how_long_ago_it_was_also_after_a_restart(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -56,6 +57,7 @@ def test_status_says_how_long_ago_it_was_also_after_a_restart(
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_its_age_is_a_metric(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def case(system: ColdSystem, primary: Primary) -> None:
         async def exported() -> bool:
@@ -72,6 +74,7 @@ def test_its_age_is_a_metric(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_what_is_corrupt_is_found_without_being_asked_for(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -87,6 +87,7 @@ def test_busiest_guests_are_limited_and_filtered(tmp_path, monkeypatch):
     asyncio.run(body())
 
 
+@pytest.mark.slow
 def test_queries_of_guests_are_listed_and_cancelled(tmp_path):
     endless = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT count(*) FROM n"
 

@@ -73,6 +73,7 @@ def interrupt_after_response(connection):
     raise KeyboardInterrupt
 
 
+@pytest.mark.slow
 def test_successful_writes_and_transactions_start_no_task(db, monkeypatch):
     tasks, start = [], background._BlockingCall.start_task
     monkeypatch.setattr(
@@ -111,6 +112,7 @@ def test_slow_response_is_awaited_without_another_attempt(db, on_next_receive):
     assert rows(db) == [0, 1]
 
 
+@pytest.mark.slow
 def test_failure_of_another_query_does_not_close_the_socket_of_a_transaction(db, on_next_receive):
     with db.transaction() as tx:
         tx.execute(INSERT, [1])
@@ -137,6 +139,7 @@ def test_session_resolves_an_interrupted_write(db, on_next_receive, is_commit):
     assert not session._executor.doubts
 
 
+@pytest.mark.slow
 def test_interrupt_cancels_a_long_write(db, on_next_receive):
     on_next_receive(interrupt)
     with pytest.raises(KeyboardInterrupt):
@@ -157,6 +160,7 @@ def test_interrupted_statement_rolls_back_its_transaction(db, on_next_receive):
     assert rows(db) == [3]
 
 
+@pytest.mark.slow
 def test_interrupt_during_the_handover_releases_the_session(db, on_next_receive, monkeypatch):
     session = db.with_session()
     on_next_receive(lambda connection: connection.receive(30) and None)
@@ -167,6 +171,7 @@ def test_interrupt_during_the_handover_releases_the_session(db, on_next_receive,
     assert rows(session) == [1], kept_traceback
 
 
+@pytest.mark.slow
 def test_threads_share_a_session_and_a_transaction(db):
     session = db.with_session()
     with ThreadPoolExecutor(8) as pool:

@@ -91,12 +91,14 @@ with raylite.local():
 """
 
 
+@pytest.mark.slow
 def test_a_schema_with_functions_goes_wherever_a_database_does(tmp_path: Path) -> None:
     command = [sys.executable, "-c", FUNCTIONS, str(tmp_path)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
     assert done.stdout.splitlines() == ["[['cba']] ()"] * 3, done.stdout + done.stderr
 
 
+@pytest.mark.slow
 def test_a_test_has_a_database_of_its_own(tmp_path: Path) -> None:
     (tmp_path / "test_mine.py").write_text(TEST)
     command = [sys.executable, "-m", "pytest", "-q", "-p", "pytest_raylite", str(tmp_path)]
@@ -107,6 +109,7 @@ def test_a_test_has_a_database_of_its_own(tmp_path: Path) -> None:
     assert "5 passed" in done.stdout, done.stdout + done.stderr
 
 
+@pytest.mark.slow
 def test_its_files_stay_where_a_program_says_so(tmp_path: Path) -> None:
     for number in (1, 2):
         command = [sys.executable, "-c", PROGRAM, str(tmp_path), str(number)]
@@ -114,6 +117,7 @@ def test_its_files_stay_where_a_program_says_so(tmp_path: Path) -> None:
         assert done.stdout.splitlines() == [f"{number} copy-{number}", "NotAllowed", "[]"], done.stderr
 
 
+@pytest.mark.slow
 def test_an_actor_that_fails_begins_anew_unless_the_system_ends(tmp_path: Path) -> None:
     async def use() -> None:
         system = LocalSystem(tmp_path)
@@ -172,6 +176,7 @@ def run(directory: Path, case: Callable[[World], Awaitable[None]]) -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("refusals", [2, 1000])
 def test_fork_waits_briefly_for_a_quorum(tmp_path, monkeypatch, refusals):
     async def case(world):
@@ -196,6 +201,7 @@ def test_fork_waits_briefly_for_a_quorum(tmp_path, monkeypatch, refusals):
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_a_fork_of_now_opens_though_its_first_answer_was_lost(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -228,6 +234,7 @@ def test_a_fork_of_now_opens_though_its_first_answer_was_lost(
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_a_restore_that_cannot_begin_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def case(world: World) -> None:
         database = open_database_handle(
@@ -253,6 +260,7 @@ def test_a_restore_that_cannot_begin_says_so(tmp_path: Path, monkeypatch: pytest
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_a_deleted_database_leaves_no_connection_open(tmp_path: Path) -> None:
     """In one process, which does not end with its actors."""
 
@@ -273,6 +281,7 @@ def test_a_deleted_database_leaves_no_connection_open(tmp_path: Path) -> None:
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_a_deleted_database_comes_back_with_all_that_it_had(tmp_path: Path) -> None:
     """Also with what was written, and imported, until the moment of its deletion."""
 
@@ -332,6 +341,7 @@ def test_a_deleted_database_comes_back_with_all_that_it_had(tmp_path: Path) -> N
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_a_database_whose_deletion_fails_answers_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -352,6 +362,7 @@ def test_a_database_whose_deletion_fails_answers_again(
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_a_program_may_end_without_leaving_it() -> None:
     program = "import raylite; raylite.local(); print(raylite.connect('x', create=True).name)"
     done = subprocess.run(
@@ -384,6 +395,7 @@ threading.Thread(target=work).start()
 """
 
 
+@pytest.mark.slow
 def test_threads_can_query_after_the_main_thread_returns(tmp_path: Path) -> None:
     environment = os.environ | {"TMPDIR": str(tmp_path)}
     done = subprocess.run(
@@ -398,6 +410,7 @@ def test_threads_can_query_after_the_main_thread_returns(tmp_path: Path) -> None
     assert not list(tmp_path.glob("raylite-*")), "the shutdown at exit removes the temporary directory"
 
 
+@pytest.mark.slow
 def test_settings_apply_and_are_stored(tmp_path: Path) -> None:
     with raylite.local(tmp_path, settings={"query_seconds": 7}):
         assert asyncio.run(raylite.connect_async("shop", create=True)).seconds == 7

@@ -22,6 +22,7 @@ def listening_ports():
     return {one.laddr.port for one in sockets if one.status == psutil.CONN_LISTEN}
 
 
+@pytest.mark.slow
 def test_actors_listen_only_in_their_range_also_after_a_restart(tmp_path):
     allowed, earlier = free_range(8), listening_ports()
     setting = {"actor_ports": f"{allowed[0]}-{allowed[-1]}"}
@@ -38,6 +39,7 @@ def test_actors_listen_only_in_their_range_also_after_a_restart(tmp_path):
             assert used <= set(allowed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("placement", ["dedicated", "shared"])
 def test_actor_without_a_port_says_so_and_resumes_when_one_is_free(tmp_path, placement):
     allowed = free_range(8)
@@ -67,6 +69,7 @@ def test_network_file_system_causes_a_warning_and_a_log_line(tmp_path, monkeypat
         assert "network file system (nfs)" in caplog.text
 
 
+@pytest.mark.slow
 def test_finder_files_are_ignored(tmp_path):
     with raylite.local(tmp_path):
         db = raylite.connect("shop", create=True)

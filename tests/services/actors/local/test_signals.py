@@ -121,6 +121,7 @@ CAUGHT_BY_THE_CLIENT = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("operation", OPERATIONS)
 @pytest.mark.parametrize(
     ("db", "kind"),
@@ -131,6 +132,7 @@ def test_exception_propagates_from_every_step(db, operation, kind):
     interrupt_every_step(db, OPERATIONS[operation], kind)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", CAUGHT_BY_THE_CLIENT["dedicated"])
 @pytest.mark.parametrize("db", ["dedicated"], indirect=True)
 def test_exception_propagates_from_every_step_of_connecting(db, kind, monkeypatch):
@@ -154,6 +156,7 @@ def test_exception_is_not_taken_for_invalid_input(convert, kind):
     assert next(step for step in count() if not interrupt_at(step, kind(), convert)) > 5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("operation", ["write", "read", "transaction"])
 @pytest.mark.parametrize("kind", [raylite.Unreachable, raylite.OutcomeUnknown, raylite.ParameterError])
 @pytest.mark.parametrize("db", ["dedicated"], indirect=True)

@@ -77,6 +77,7 @@ def open_files():
     return found
 
 
+@pytest.mark.slow
 def test_primary_stopped_during_replay_writes_into_no_other_file(tmp_path, monkeypatch):
     unrelated, descriptors = tmp_path / "unrelated", []
 
@@ -94,6 +95,7 @@ def test_primary_stopped_during_replay_writes_into_no_other_file(tmp_path, monke
     assert unrelated.stat().st_size == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("actor", "owner", "name"),
     [

@@ -128,6 +128,7 @@ def many_snapshots(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ArchiveState.needs_snapshot, "__defaults__", (1 << 20, 20))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_every_moment_of_a_busy_hour_is_as_it_was(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int

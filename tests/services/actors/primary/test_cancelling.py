@@ -110,6 +110,7 @@ def test_a_transaction_that_waits_for_its_caller_is_shown_and_can_be_ended(tmp_p
     run(tmp_path, scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sql", [ENDLESS, FILLED])
 @pytest.mark.parametrize("share", [0.1, 1.2])
 def test_a_long_query_ends_when_its_caller_has_gone(tmp_path: Path, sql: str, share: float) -> None:
@@ -125,6 +126,7 @@ def test_a_long_query_ends_when_its_caller_has_gone(tmp_path: Path, sql: str, sh
     run(tmp_path, scenario)
 
 
+@pytest.mark.slow
 def test_no_read_over_http_runs_on_the_writer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Some steps of SQLite's take for ever, and nothing interrupts them: `instr` of long texts."""
     runs, texts = PrimaryDatabaseFile.run_query, list[str]()

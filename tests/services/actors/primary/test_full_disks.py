@@ -63,6 +63,7 @@ async def writes_again(system: LocalSystem, a: int) -> None:
     await until(works)
 
 
+@pytest.mark.slow
 def test_two_followers_without_room_hold_nothing_up_and_a_third_ends_writes_at_once(tmp_path: Path) -> None:
     async def case(system: LocalSystem) -> None:
         disks = [await shrink(system, index, LITTLE) for index in range(2)]
@@ -85,6 +86,7 @@ def test_two_followers_without_room_hold_nothing_up_and_a_third_ends_writes_at_o
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_a_transaction_that_fills_the_disks_is_committed_once_there_is_room(tmp_path: Path) -> None:
     async def case(system: LocalSystem) -> None:
         disks = [await shrink(system, index, LITTLE) for index in range(2)]
@@ -110,6 +112,7 @@ def test_a_transaction_that_fills_the_disks_is_committed_once_there_is_room(tmp_
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_a_full_disk_still_takes_what_a_new_primary_needs(tmp_path: Path) -> None:
     async def case(system: LocalSystem) -> None:
         disks = [await shrink(system, index, NEARLY_NOTHING) for index in range(2)]
@@ -135,6 +138,7 @@ def test_a_full_disk_still_takes_what_a_new_primary_needs(tmp_path: Path) -> Non
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_a_follower_that_finds_its_disk_full_at_its_start_says_so_and_goes_on_by_itself(
     tmp_path: Path,
 ) -> None:
@@ -155,6 +159,7 @@ def test_a_follower_that_finds_its_disk_full_at_its_start_says_so_and_goes_on_by
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_writes_of_one_database_are_refused_without_any_lost(tmp_path: Path) -> None:
     """Clients write without pause while three disks lose their room and get it back."""
 
@@ -193,6 +198,7 @@ async def _grows(acknowledged: set[int], count: int) -> bool:
     return len(acknowledged) > count + 20
 
 
+@pytest.mark.slow
 def test_a_replica_without_room_shows_what_it_has_and_goes_on_by_itself(tmp_path: Path) -> None:
     async def case(system: LocalSystem) -> None:
         replica = system.start_replica("weur")
@@ -285,6 +291,7 @@ def test_a_primary_without_room_refuses_writes_answers_reads_and_goes_on_by_itse
         run(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_a_primary_that_finds_its_disk_full_says_so_and_opens_once_there_is_room(tmp_path: Path) -> None:
     async def case(system: LocalSystem) -> None:
         for a in range(300):

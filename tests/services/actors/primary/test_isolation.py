@@ -119,6 +119,7 @@ def has_numpy(pid: int) -> bool:
     return "numpy" in Path(f"/proc/{pid}/maps").read_text()
 
 
+@pytest.mark.slow
 def test_no_sql_and_no_large_entry_runs_on_the_loop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     threads, execute, apply = set[int](), Engine.execute, FileChangeApplier.apply
 
@@ -197,6 +198,7 @@ def test_greedy_query_is_stopped_before_the_heap_is_full(
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_write_that_lacked_memory_beside_another_query_runs_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -222,6 +224,7 @@ def test_write_that_lacked_memory_beside_another_query_runs_again(
     asyncio.run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("pressure_bytes", "expected"), [(0, TransactionLost), (1 << 40, LimitExceeded)])
 def test_transaction_that_a_neighbour_left_without_memory_can_be_retried(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, pressure_bytes: int, expected: type[Exception]
@@ -256,6 +259,7 @@ def test_results_have_a_budget_for_the_host(tmp_path: Path, monkeypatch: pytest.
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_one_database_cannot_use_up_admission(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shared, "MAX_HOST_QUERIES_IN_FLIGHT", 20)
 
@@ -272,6 +276,7 @@ def test_one_database_cannot_use_up_admission(tmp_path: Path, monkeypatch: pytes
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_shared_child_keeps_no_file_between_queries(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         async with tenants(tmp_path, monkeypatch) as host:
@@ -285,6 +290,7 @@ def test_shared_child_keeps_no_file_between_queries(tmp_path: Path, monkeypatch:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_idle_database_releases_connections_and_threads(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -19,6 +19,7 @@ from raylite.protocol.replication import messages as m
 from raylite.runtime.platform.machine import boottime
 
 
+@pytest.mark.slow
 def test_followers_report_a_primary_that_ended_without_a_word(tmp_path: Path) -> None:
     async def case(system: LocalSystem) -> None:
         await system.query(PRIMARY, "INSERT INTO t VALUES (1, 'before')")
@@ -33,6 +34,7 @@ def test_followers_report_a_primary_that_ended_without_a_word(tmp_path: Path) ->
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_followers_forget_a_primary_whose_database_is_gone(tmp_path: Path) -> None:
     async def case(system: LocalSystem) -> None:
         system.surroundings.gone.add(system.database_id)
@@ -71,6 +73,7 @@ def test_a_follower_in_anothers_directory_answers_nothing_and_says_why(tmp_path:
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_a_follower_that_is_ended_while_it_starts_leaves_its_journal_to_the_next_one(tmp_path: Path) -> None:
     """A thread went on to take the journal's lock, and kept it for as long as the process lived."""
 

@@ -79,6 +79,7 @@ def run(directory: Path, case: Callable[[Shop], Coroutine[object, object, None]]
     uvloop.run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("actor", [PRIMARY, REPLICA])
 def test_expected_read_never_writes(tmp_path: Path, actor: str) -> None:
     async def case(shop: Shop) -> None:
@@ -98,6 +99,7 @@ def test_expected_read_never_writes(tmp_path: Path, actor: str) -> None:
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_read_connections_report_the_counters_of_committed_writes(tmp_path: Path) -> None:
     async def case(shop: Shop) -> None:
         sql = "SELECT last_insert_rowid(), changes(), total_changes()"
@@ -113,6 +115,7 @@ def test_read_connections_report_the_counters_of_committed_writes(tmp_path: Path
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("actor", [PRIMARY, REPLICA])
 def test_uninterruptible_read_only_query_harms_no_other_client(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, actor: str
@@ -135,6 +138,7 @@ def test_uninterruptible_read_only_query_harms_no_other_client(
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("actor", [PRIMARY, REPLICA])
 def test_read_only_client_cannot_write(tmp_path: Path, actor: str) -> None:
     async def case(shop: Shop) -> None:
@@ -151,6 +155,7 @@ def test_read_only_client_cannot_write(tmp_path: Path, actor: str) -> None:
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flag", ["expect_read", "only_reads"])
 def test_transaction_never_stays_open_on_a_read_connection(tmp_path: Path, flag: str) -> None:
     async def case(shop: Shop) -> None:
@@ -175,6 +180,7 @@ def test_failed_write_does_not_affect_the_rest_of_its_group(tmp_path: Path) -> N
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_slow_step_in_a_group_is_not_stuck_before_its_timeout(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -188,6 +194,7 @@ def test_slow_step_in_a_group_is_not_stuck_before_its_timeout(
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_deletion_fails_queued_reads(tmp_path: Path) -> None:
     async def case(shop: Shop) -> None:
         reads = [shop.submit(ENDLESS, expect_read=True) for _ in range(limits.MAX_CONCURRENT_SLOW_READS + 3)]

@@ -40,6 +40,7 @@ async def is_there_once(system: LocalSystem, first: Answer) -> None:
     assert count.results[0].rows == [(1,)]
 
 
+@pytest.mark.slow
 def test_the_next_primary_knows_it_whatever_it_begins_with(tmp_path: Path) -> None:
     async def case(system: ColdSystem) -> None:
         primary, _ = await begin(system)
@@ -68,6 +69,7 @@ def test_a_replica_forwards_it_with_its_key(tmp_path: Path) -> None:
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_a_replica_that_has_waited_leaves_the_primary_the_rest_of_the_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -99,6 +101,7 @@ def test_a_replica_that_has_waited_leaves_the_primary_the_rest_of_the_time(
     assert 0 < forwarded <= asked - waited
 
 
+@pytest.mark.slow
 def test_what_a_second_attempt_failed_with_stays_so_for_a_late_first(tmp_path: Path) -> None:
     async def case(system: ColdSystem) -> None:
         await begin(system)

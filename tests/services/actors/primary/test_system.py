@@ -107,6 +107,7 @@ def test_a_replicas_digest_is_of_its_bookmark_while_a_write_arrives(tmp_path, mo
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_a_replica_shows_a_write_at_its_bookmark(tmp_path: Path) -> None:
     async def case(system: LocalSystem) -> None:
         system.start_replica("weur")
@@ -121,6 +122,7 @@ def test_a_replica_shows_a_write_at_its_bookmark(tmp_path: Path) -> None:
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_a_replica_that_comes_late_reads_the_log_from_a_follower(tmp_path: Path) -> None:
     async def case(system: LocalSystem) -> None:
         primary = system.surroundings.services[PRIMARY]
@@ -138,6 +140,7 @@ def test_a_replica_that_comes_late_reads_the_log_from_a_follower(tmp_path: Path)
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_a_new_replica_answers_nothing_itself_before_it_has_all_that_was_committed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -166,6 +169,7 @@ def test_a_new_replica_answers_nothing_itself_before_it_has_all_that_was_committ
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_a_transaction_of_many_chunks_arrives_whole(tmp_path: Path) -> None:
     async def case(system: LocalSystem) -> None:
         primary = system.surroundings.services[PRIMARY]
@@ -224,6 +228,7 @@ def test_everything_acknowledged_survives_the_end_of_all_processes(tmp_path: Pat
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_a_second_primary_fences_the_first_and_has_all_that_it_acknowledged(tmp_path: Path) -> None:
     async def case(system: LocalSystem) -> None:
         first = system.surroundings.services.pop(PRIMARY)
@@ -265,6 +270,7 @@ def test_bookmarks_that_do_not_belong_are_refused_everywhere(tmp_path: Path) -> 
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_the_wal_is_checkpointed_under_steady_writes(tmp_path: Path) -> None:
     async def case(system: LocalSystem) -> None:
         primary = system.surroundings.services[PRIMARY]
@@ -297,6 +303,7 @@ def test_an_error_in_a_batch_leaves_nothing_and_carries_a_bookmark(tmp_path: Pat
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("actor", [PRIMARY, "replica:shop:weur"])
 def test_slow_reads_block_no_other_query(tmp_path: Path, actor: str) -> None:
     endless = "WITH RECURSIVE n (i) AS (VALUES (1) UNION ALL SELECT i + 1 FROM n) SELECT max(i) FROM n"
@@ -315,6 +322,7 @@ def test_slow_reads_block_no_other_query(tmp_path: Path, actor: str) -> None:
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_a_text_that_was_quick_holds_up_no_replica_with_other_values(tmp_path: Path) -> None:
     counted = (
         "WITH RECURSIVE n (i) AS (VALUES (1) UNION ALL SELECT i + 1 FROM n WHERE i < ?) SELECT max(i) FROM n"
@@ -333,6 +341,7 @@ def test_a_text_that_was_quick_holds_up_no_replica_with_other_values(tmp_path: P
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_who_reads_need_not_wait_for_a_write_that_takes_long(tmp_path: Path) -> None:
     async def case(system: LocalSystem) -> None:
         await system.query(PRIMARY, "INSERT INTO t (b) VALUES ('x')")
@@ -351,6 +360,7 @@ def test_who_reads_need_not_wait_for_a_write_that_takes_long(tmp_path: Path) -> 
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_writes_whose_time_is_over_before_they_begin_are_told_so_and_never_run(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -383,6 +393,7 @@ def test_writes_whose_time_is_over_before_they_begin_are_told_so_and_never_run(
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_writes_run_in_order_behind_a_slow_write_and_reads_do_not_wait(tmp_path: Path) -> None:
     async def case(system: LocalSystem) -> None:
         many = "WITH RECURSIVE n (i) AS (VALUES (1) UNION ALL SELECT i + 1 FROM n WHERE i < 1000000) SELECT i FROM n"

@@ -9,6 +9,7 @@ from raylite.actors.core.leader import Leader
 from raylite.runtime.platform.machine import boottime, wall_us
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("error_us", [-200_000, 200_000])
 def test_delay_in_reading_the_followers_clocks_does_not_misdate_writes(monkeypatch, error_us):
     offset = property(lambda _: wall_us() - int(boottime() * 1e6) + error_us, lambda _, value: None)

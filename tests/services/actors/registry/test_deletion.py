@@ -18,6 +18,7 @@ from raylite.protocol.errors import NotPrimary
 from raylite.protocol.replication import messages as m
 
 
+@pytest.mark.slow
 def test_a_dropped_database_stays_dropped_through_restarts_and_late_messages(tmp_path: Path) -> None:
     async def case(system: LocalSystem) -> None:
         await system.query(PRIMARY, "INSERT INTO t VALUES (1, 'x')")

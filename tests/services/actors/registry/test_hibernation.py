@@ -45,6 +45,7 @@ async def id_of(world: World, name: str) -> str:
     return (await world.now.lookup(name)).database_id
 
 
+@pytest.mark.slow
 def test_a_new_database_has_followers_and_no_actors_until_it_is_woken(tmp_path: Path) -> None:
     async def case(world: World) -> None:
         entry = await world.now.create("a", "weur", "enam", "auto")
@@ -88,6 +89,7 @@ async def create_many(world: World) -> list[str]:
     return names
 
 
+@pytest.mark.slow
 def test_of_many_that_are_woken_at_once_few_start_at_the_same_time(tmp_path: Path) -> None:
     def started(world: World) -> int:
         return len({one[1] for one in world.cluster.done if one[0] == "primary"})
@@ -105,6 +107,7 @@ def test_of_many_that_are_woken_at_once_few_start_at_the_same_time(tmp_path: Pat
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_who_waits_long_to_be_woken_is_told_so_and_can_ask_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -122,6 +125,7 @@ def test_who_waits_long_to_be_woken_is_told_so_and_can_ask_again(
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_an_idle_database_is_settled_then_its_actors_end_and_routers_are_told(tmp_path: Path) -> None:
     async def case(world: World) -> None:
         await world.create("a")
@@ -141,6 +145,7 @@ def test_an_idle_database_is_settled_then_its_actors_end_and_routers_are_told(tm
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("why", ["a copy was used", "it cannot quiesce", "it is unknown"])
 def test_what_is_in_use_or_not_safe_stays_awake(tmp_path: Path, why: str) -> None:
     async def case(world: World) -> None:
@@ -186,6 +191,7 @@ def test_a_registry_that_dies_before_it_ends_the_actors_leaves_nobody_awake(tmp_
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_what_could_not_be_started_when_it_was_woken_is_tried_again(tmp_path: Path) -> None:
     async def case(world: World) -> None:
         await world.now.create("a", "weur", "enam", "auto")
@@ -202,6 +208,7 @@ def test_what_could_not_be_started_when_it_was_woken_is_tried_again(tmp_path: Pa
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_a_deleted_database_that_was_asleep_leaves_its_name_free(tmp_path: Path) -> None:
     async def case(world: World) -> None:
         first = await world.now.create("a", "weur", "enam", "auto")
@@ -249,6 +256,7 @@ def with_primary(
     uvloop.run(main())
 
 
+@pytest.mark.slow
 def test_an_idle_primary_asks_for_rest_and_gives_everything_up_when_it_is_told_to(tmp_path, monkeypatch):
     monkeypatch.setattr(limits, "MIN_AWAKE_BEFORE_HIBERNATE_SECONDS", 1.0)
 
@@ -278,6 +286,7 @@ def test_an_idle_primary_asks_for_rest_and_gives_everything_up_when_it_is_told_t
     with_primary(tmp_path, case, 1.0)
 
 
+@pytest.mark.slow
 def test_one_that_settled_and_is_not_ended_starts_anew(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -302,6 +311,7 @@ def test_one_that_settled_and_is_not_ended_starts_anew(
     with_primary(tmp_path, case, 1.0)
 
 
+@pytest.mark.slow
 def test_without_a_time_a_primary_never_asks_for_rest(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -8,6 +8,7 @@ from raylite.actors.registry.registry import Registry
 from raylite.client import api
 
 
+@pytest.mark.slow
 def test_placement_reaches_the_registry(monkeypatch):
     created, create = {}, Registry.create
 

@@ -127,6 +127,7 @@ def test_a_database_is_made_with_five_followers_and_copies_in_every_region(tmp_p
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_followers_that_do_not_answer_or_whose_node_is_gone_are_passed_over(tmp_path: Path) -> None:
     async def case(world: World) -> None:
         await world.system.end("follower:2")
@@ -145,6 +146,7 @@ def test_followers_that_do_not_answer_or_whose_node_is_gone_are_passed_over(tmp_
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_it_waits_for_followers_that_are_soon_back(tmp_path: Path) -> None:
     async def case(world: World) -> None:
         await world.create("a")
@@ -161,6 +163,7 @@ def test_it_waits_for_followers_that_are_soon_back(tmp_path: Path) -> None:
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_without_a_quorum_it_still_says_who_should_be_there(tmp_path: Path) -> None:
     """Who looks then wants to know who is away."""
 
@@ -233,6 +236,7 @@ def test_who_the_members_are_is_what_the_log_says_whatever_was_noted(tmp_path: P
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_a_database_whose_actors_do_not_start_holds_no_other_up_and_is_tried_again(tmp_path: Path) -> None:
     async def case(world: World) -> None:
         await world.create("a")
@@ -261,6 +265,7 @@ def test_a_database_whose_actors_do_not_start_holds_no_other_up_and_is_tried_aga
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_routers_are_told_of_a_database_whose_wake_failed_once_its_actors_are_there(tmp_path: Path) -> None:
     async def case(world: World) -> None:
         await world.now.create("a", "", "enam", "auto")
@@ -277,6 +282,7 @@ def test_routers_are_told_of_a_database_whose_wake_failed_once_its_actors_are_th
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_a_later_registrys_tables_are_newer_than_all_of_an_earlier_one(tmp_path: Path) -> None:
     async def case(world: World) -> None:
         for number in range(3):
@@ -291,6 +297,7 @@ def test_a_later_registrys_tables_are_newer_than_all_of_an_earlier_one(tmp_path:
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_a_routing_actor_with_another_table_gets_this_one(tmp_path: Path) -> None:
     async def case(world: World) -> None:
         await world.create("a")
@@ -305,6 +312,7 @@ def test_a_routing_actor_with_another_table_gets_this_one(tmp_path: Path) -> Non
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_followers_are_told_which_databases_there_are_not(tmp_path: Path) -> None:
     async def case(world: World) -> None:
         await world.create("a")
@@ -318,6 +326,7 @@ def test_followers_are_told_which_databases_there_are_not(tmp_path: Path) -> Non
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_a_lost_replica_is_replaced_if_there_should_be_one(tmp_path: Path) -> None:
     async def case(world: World) -> None:
         await world.create("a")
@@ -328,6 +337,7 @@ def test_a_lost_replica_is_replaced_if_there_should_be_one(tmp_path: Path) -> No
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_a_region_whose_first_node_comes_later_gets_a_replica_of_what_wants_one_there(tmp_path: Path) -> None:
     """It had none of the databases that were there before."""
 
@@ -351,6 +361,7 @@ def test_a_region_whose_first_node_comes_later_gets_a_replica_of_what_wants_one_
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_followers_of_what_began_on_one_node_move_to_those_that_came_later(tmp_path: Path) -> None:
     async def case(world: World) -> None:
         await world.system.end(REGISTRY_ACTOR_NAME)
@@ -399,6 +410,7 @@ def test_where_replicas_are_can_be_changed_awake_and_asleep(tmp_path: Path) -> N
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("missed", ["primary:a", "replica:a:weur"])
 @pytest.mark.parametrize("again", [False, True])
 def test_a_name_that_is_given_away_meanwhile_is_not_touched(tmp_path: Path, missed: str, again: bool) -> None:
@@ -441,6 +453,7 @@ def test_a_deletion_of_an_id_leaves_another_database_of_that_name(tmp_path: Path
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_an_actor_that_could_not_be_ended_is_before_another_database_gets_it(tmp_path: Path) -> None:
     """Ray gave the new database the old one's replica, which refused its queries for ever."""
 
@@ -464,6 +477,7 @@ def test_an_actor_that_could_not_be_ended_is_before_another_database_gets_it(tmp
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_a_deletion_waits_for_a_replacement_and_ends_whom_that_started(tmp_path: Path) -> None:
     async def case(world: World) -> None:
         deletions: list[asyncio.Task[None]] = []
@@ -484,6 +498,7 @@ def test_a_deletion_waits_for_a_replacement_and_ends_whom_that_started(tmp_path:
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_deletion_waits_for_the_completion_of_a_half_created_database(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

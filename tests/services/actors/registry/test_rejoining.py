@@ -86,6 +86,7 @@ def test_a_follower_that_lost_its_disk_joins_anew_while_clients_write_and_then_i
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_after_all_have_joined_anew_a_primary_that_was_told_of_the_first_members_finds_the_others(
     tmp_path: Path,
 ) -> None:
@@ -107,6 +108,7 @@ def test_after_all_have_joined_anew_a_primary_that_was_told_of_the_first_members
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_a_follower_whose_journal_was_damaged_joins_anew(tmp_path: Path) -> None:
     async def case(system: LocalSystem, primary: Primary) -> None:
         await write(system, *range(3))
@@ -123,6 +125,7 @@ def test_a_follower_whose_journal_was_damaged_joins_anew(tmp_path: Path) -> None
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_without_a_quorum_nobody_joins_anew(tmp_path: Path) -> None:
     async def case(system: LocalSystem, primary: Primary) -> None:
         await write(system, 1)

@@ -74,6 +74,7 @@ async def problems(primary: Primary) -> str:
     return " ".join((await primary.status()).problems)
 
 
+@pytest.mark.slow
 def test_two_that_are_gone_are_replaced_while_clients_write_and_then_the_others_word_counts(
     tmp_path: Path,
 ) -> None:
@@ -95,6 +96,7 @@ def test_two_that_are_gone_are_replaced_while_clients_write_and_then_the_others_
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_whoever_was_replaced_and_comes_back_counts_for_nothing(tmp_path: Path) -> None:
     async def case(system: LocalSystem, primary: Primary) -> None:
         await write(system, 1)
@@ -111,6 +113,7 @@ def test_whoever_was_replaced_and_comes_back_counts_for_nothing(tmp_path: Path) 
     run(tmp_path, case, followers=7)
 
 
+@pytest.mark.slow
 def test_a_primary_that_knows_only_followers_that_are_all_gone_asks_the_registry(tmp_path: Path) -> None:
     async def case(system: LocalSystem, primary: Primary) -> None:
         for gone in range(5):
@@ -131,6 +134,7 @@ def test_a_primary_that_knows_only_followers_that_are_all_gone_asks_the_registry
     run(tmp_path, case, followers=10)
 
 
+@pytest.mark.slow
 def test_the_next_primary_goes_on_where_a_change_was_cut_off(tmp_path: Path) -> None:
     async def case(system: LocalSystem, primary: Primary) -> None:
         await write(system, *range(20))
@@ -155,6 +159,7 @@ def test_the_next_primary_goes_on_where_a_change_was_cut_off(tmp_path: Path) -> 
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_without_another_follower_status_says_what_is_needed(tmp_path: Path) -> None:
     async def case(system: LocalSystem, primary: Primary) -> None:
         await system.end("follower:4")
@@ -174,6 +179,7 @@ def test_without_another_follower_status_says_what_is_needed(tmp_path: Path) -> 
     run(tmp_path, case, followers=5)
 
 
+@pytest.mark.slow
 def test_without_a_quorum_nobody_is_asked_to_join(
     tmp_path: Path, patient: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -197,6 +203,7 @@ def test_without_a_quorum_nobody_is_asked_to_join(
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_a_newcomer_that_does_not_answer_is_passed_over(tmp_path: Path) -> None:
     async def case(system: LocalSystem, primary: Primary) -> None:
         dead = system.surroundings.services.pop("follower:5")
@@ -236,6 +243,7 @@ def test_a_command_that_cannot_be_carried_out_says_why(tmp_path: Path, patient: 
     run(tmp_path, case, followers=5)
 
 
+@pytest.mark.slow
 def test_a_newcomer_without_room_is_passed_over(tmp_path: Path) -> None:
     async def case(system: LocalSystem, primary: Primary) -> None:
         system.start_follower(5, SmallDisk(96 << 10))
@@ -252,6 +260,7 @@ def test_a_newcomer_without_room_is_passed_over(tmp_path: Path) -> None:
     run(tmp_path, case, followers=5)
 
 
+@pytest.mark.slow
 def test_two_that_are_lost_at_once_do_not_end_one_anothers_change(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -280,6 +289,7 @@ def test_two_that_are_lost_at_once_do_not_end_one_anothers_change(
     assert len(changes) <= 4, "a newcomer for each, and for each that was not the first choice another"
 
 
+@pytest.mark.slow
 def test_a_change_whose_newcomer_has_gone_is_given_up(tmp_path: Path, patient: None) -> None:
     """The database never slept again."""
 

@@ -29,6 +29,7 @@ def values(database):
     return [a for (a,) in database.execute("SELECT a FROM t ORDER BY a")]
 
 
+@pytest.mark.slow
 def test_rows_beyond_the_limit_of_a_result_are_streamed(shop, tmp_path):
     assert "over the limit" in refusal("execute", "shop", NUMBERS, "--json")
     (tmp_path / "query.sql").write_text(NUMBERS)

@@ -34,6 +34,7 @@ def test_backup_holds_the_catalogue_and_writes_that_were_not_uploaded_yet(tmp_pa
     assert cold_rows(copy) == {"dedicated": [1], "shared": [1]}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scheme", ["s3", "gs", "az"])
 def test_backup_to_a_bucket(scheme, tmp_path, monkeypatch):
     with Server() as server, raylite.local(tmp_path):
@@ -48,6 +49,7 @@ def test_backup_to_a_bucket(scheme, tmp_path, monkeypatch):
         assert marker.find_store_owner(bucket)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("written_with", "restored_with", "message"),
     [("", KEY, "raylite cold copy"), (KEY, "", "without its key"), (KEY, "1b" * 32, "without its key")],

@@ -61,6 +61,7 @@ def before_import(monkeypatch, hook):
     )
 
 
+@pytest.mark.slow
 def test_pattern_migrates_only_the_matches():
     listed = cli("migrations", "list", "tenant-[ab]")
     assert listed.stdout.splitlines() == [
@@ -79,6 +80,7 @@ def test_pattern_migrates_only_the_matches():
     assert pending == {"other": ["1_a.sql", "2_b.sql"], **{name: [] for name in TENANTS}}
 
 
+@pytest.mark.slow
 def test_failure_is_named_and_other_databases_continue():
     raylite.connect("tenant-a").exec("CREATE TABLE log (n CHECK (n < 2))")
     found = apply("--parallel", 1, status=1)
@@ -165,6 +167,7 @@ def test_schema_change_needs_no_import(folder, monkeypatch):
     assert raylite.connect("tenant-a").prepare("SELECT * FROM log").raw(column_names=True) == [["n", "m"]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("commits", [True, False])
 def test_batch_with_unknown_outcome_is_applied_once(folder, monkeypatch, commits):
     batch = AsyncDatabase.batch
@@ -199,6 +202,7 @@ def test_files_are_read_once(folder, monkeypatch):
     assert logs() == [[1, 2]] * 3
 
 
+@pytest.mark.slow
 def test_deleted_database_is_not_a_failure(monkeypatch):
     raylite.connect("tenant-gone", create=True)
 
@@ -239,6 +243,7 @@ def test_concurrency_is_bounded():
         assert len(started) == min(10, consumed + 3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("text", ["", "-- Migration number: 3\n", "\ufeff/* soon */ ;\r\n"])
 def test_file_without_statements_is_not_recorded(folder, text):
     (folder / "3_c.sql").write_text(text)
@@ -255,6 +260,7 @@ def warnings_of(*arguments):
     return [line for line in cli("migrations", *arguments).stderr.splitlines() if "has changed" in line]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["list", "apply"])
 @pytest.mark.parametrize("first", ["tenant-a", "tenant-[a]"])
 def test_changed_file_gets_a_warning(folder, command, first):
@@ -273,6 +279,7 @@ def test_changed_file_gets_a_warning(folder, command, first):
     assert logs() == [[1, 2], [1, 22], [1, 22]]
 
 
+@pytest.mark.slow
 def test_migrations_that_wrangler_recorded_have_no_checksum_and_may_be_blank(folder):
     cli("migrations", "apply", "tenant-a")
     database = raylite.connect("tenant-a")
@@ -288,6 +295,7 @@ def test_migrations_that_wrangler_recorded_have_no_checksum_and_may_be_blank(fol
     assert database.execute("SELECT n FROM log").rows == [(1,), (2,), (3,), (4,)]
 
 
+@pytest.mark.slow
 def test_forks_exports_and_restores_carry_the_checksums(folder, tmp_path):
     source = raylite.connect("tenant-a")
     session = source.with_session("first-primary")

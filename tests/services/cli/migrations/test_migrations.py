@@ -139,6 +139,7 @@ def test_of_two_who_apply_one_at_the_same_time_one_does(tmp_path: Path, folder: 
     run(tmp_path, case)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("applied", [True, False, None])
 def test_whether_it_was_applied_is_looked_up_when_nobody_says(
     tmp_path: Path, folder: Path, monkeypatch: pytest.MonkeyPatch, applied: bool | None
@@ -205,6 +206,7 @@ def migrate(database, served, tmp_path):
     return migrate
 
 
+@pytest.mark.slow
 def test_all_layouts_are_applied_once_in_numeric_order(migrate, tmp_path, capsys):
     ordered = [
         "1_a.sql",

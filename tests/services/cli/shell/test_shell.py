@@ -117,6 +117,7 @@ def test_quit_ends_the_script_with_its_status(shop):
     assert piped(".exit 7\nSELECT 1;", status=7).stdout == ""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stop", [BrokenPipeError, KeyboardInterrupt])
 def test_rows_are_printed_before_the_query_ends_and_stopping_the_output_stops_it(shop, monkeypatch, stop):
     class Head(io.StringIO):
@@ -205,6 +206,7 @@ def test_open_switches_the_database(shop):
     assert values(shop) == [1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("script", "message"),
     [

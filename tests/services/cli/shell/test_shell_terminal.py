@@ -18,6 +18,7 @@ def pasted(text):
     return f"\x1b[200~{text}\x1b[201~"
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_session_on_a_terminal(tmp_path):
     history = tmp_path / "history"
@@ -71,6 +72,7 @@ def numbers(count):
     return f"WITH c(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM c LIMIT {count}) SELECT 'row ' || i FROM c;{ENTER}"
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.skipif(not shutil.which("less"), reason="less is not installed")
 def test_long_output_opens_in_the_pager(tmp_path, monkeypatch):

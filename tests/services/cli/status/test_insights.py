@@ -15,6 +15,7 @@ from raylite.client.monitoring.insights import (
 )
 
 
+@pytest.mark.slow
 def test_the_texts_that_cost_most_come_first_with_what_they_scan(served: PythonSystem) -> None:
     served.database("enam").exec("CREATE TABLE big (a INTEGER PRIMARY KEY, b)")
     whole, single, joined, gone = (
@@ -43,6 +44,7 @@ def test_the_texts_that_cost_most_come_first_with_what_they_scan(served: PythonS
     assert [one.text for one in rank_statements(statements, "runs", 1)] == [single]
 
 
+@pytest.mark.slow
 def test_insights_leave_out_their_own_queries():
     with raylite.local():
         database = raylite.connect("shop", create=True)

@@ -48,6 +48,7 @@ def default_name(db):
     return db.execute("INSERT INTO team DEFAULT VALUES RETURNING name").rows[0][0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["execute", "batch", "script", "transaction", "file"])
 def test_only_the_definition_changes(db, way, tmp_path):
     rows, objects = content(db), schema(db)
@@ -67,6 +68,7 @@ def test_only_the_definition_changes(db, way, tmp_path):
     assert (content(db), schema(db), default_name(db)) == (rows, objects, "x,);")
 
 
+@pytest.mark.slow
 def test_refused_change_leaves_nothing_and_keeps_the_transaction(db):
     db.enable_changes("team")
     before = content(db), schema(db)
@@ -167,6 +169,7 @@ def test_keys_that_order_the_rows_cannot_change(db):
             db.execute(f"ALTER TABLE {change}")
 
 
+@pytest.mark.slow
 def test_export_fork_and_restore(db, tmp_path):
     session = db.with_session("first-primary")
     rows, before = content(session), session.bookmark

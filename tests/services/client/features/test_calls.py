@@ -77,6 +77,7 @@ def balance(db):
     return db.prepare("SELECT balance FROM accounts").first("balance")
 
 
+@pytest.mark.slow
 def test_function_has_the_api_of_a_transaction(db):
     def work(tx):
         tx.executemany("INSERT INTO accounts VALUES (?, 0)", [(2,), (3,)])
@@ -114,6 +115,7 @@ class Raises:
         return True
 
 
+@pytest.mark.slow
 def test_session_sees_the_writes_of_its_call(db):
     session = db.with_session()
     assert session.call(lambda tx: tx.execute("INSERT INTO accounts VALUES (7, 0)").meta.changes) == 1
@@ -407,6 +409,7 @@ def eat_memory():
     return eaten
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("harm", "seconds", "error", "message"),
     [
@@ -447,6 +450,7 @@ def test_process_is_replaced_if_a_function_leaves_a_thread_behind(db):
     assert not psutil.pid_exists(db.call(work))
 
 
+@pytest.mark.slow
 def test_process_ends_with_its_parent():
     """A fork of the parent keeps the socket open, so the process gets no end of file."""
     program = (

@@ -48,6 +48,7 @@ def items(source, after=None):
     return [change.new["item"] for change in source.changes(after, follow=False)]
 
 
+@pytest.mark.slow
 def test_plain_loop_gets_the_inserts_and_then_waits_for_more(db):
     for item in "abc":
         db.execute(INSERT, [item])
@@ -64,6 +65,7 @@ def test_plain_loop_gets_the_inserts_and_then_waits_for_more(db):
     assert pickle.loads(pickle.dumps(seen)) == seen
 
 
+@pytest.mark.slow
 def test_iterator_ends_at_the_current_end_or_when_idle_or_closed(db):
     db.execute(INSERT, ["a"])
     for _ in db.changes(follow=False):
@@ -103,6 +105,7 @@ def add_two(tx, item):
     assert item != "undone"
 
 
+@pytest.mark.slow
 def test_dbapi_load_import_and_call_are_recorded(db, tmp_path):
     with closing(dbapi.connect(db.name)) as connection:
         connection.executemany(INSERT, [["dbapi"], ["dbapi"]])
@@ -147,6 +150,7 @@ def test_large_snapshot_streams_one_state(db, monkeypatch):
     assert [*db.snapshot("WIDE", "wide").tables] == ["wide"]
 
 
+@pytest.mark.slow
 def test_snapshot_meets_no_limit_that_its_tables_do_not_meet(system):
     db, large = new_database(), bytes(3 << 20)
     names = [f"t{number}" for number in range(limits.FEED_TABLES - 1)]
@@ -165,6 +169,7 @@ def test_snapshot_meets_no_limit_that_its_tables_do_not_meet(system):
             assert list(snapshot) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("batch_rows", [1, 2, 3])
 def test_snapshot_continues_after_batches_without_rows(system, monkeypatch, batch_rows):
     monkeypatch.setattr(limits, "CURSOR_BATCH_BYTES", 128 * batch_rows)
@@ -189,6 +194,7 @@ def test_restore_rejects_later_cursors_although_their_positions_are_reused(db):
     assert items(db, kept) == ["c"]
 
 
+@pytest.mark.slow
 def test_restore_to_before_a_table_was_enabled_rejects_its_snapshot(system):
     db = new_database()
     session = db.with_session()
@@ -209,6 +215,7 @@ def test_restore_to_before_a_table_was_enabled_rejects_its_snapshot(system):
             read()
 
 
+@pytest.mark.slow
 def test_fork_continues_the_feed_with_cursors_of_its_own(db):
     db.execute(INSERT, ["a"])
     fork = db.fork(f"{db.name}-fork")
@@ -218,6 +225,7 @@ def test_fork_continues_the_feed_with_cursors_of_its_own(db):
         fork.changes(db.change_feed().cursor)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["out.sql", "out.sqlite"])
 def test_export_has_no_trace_of_the_feed(db, tmp_path, name):
     db.execute(INSERT, ["kept"])
@@ -250,6 +258,7 @@ def test_table_lists_hide_the_feed(db):
     assert db.execute(table_sql._LIST_TABLES_SQL).rows == [("orders", "table")]
 
 
+@pytest.mark.slow
 def test_bad_arguments(db):
     for cursor in ("", "nonsense", 7, db.change_feed().cursor + "0"):
         with pytest.raises(raylite.ChangeCursorError, match="malformed") as caught:

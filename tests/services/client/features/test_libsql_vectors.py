@@ -122,6 +122,7 @@ def test_index_belongs_to_its_transaction(db):
     assert (top(db), db.vector_indexes()[0].metric) == (BY_ANGLE, "cosine")
 
 
+@pytest.mark.slow
 def test_search_uses_a_trained_index_and_sees_later_writes(system, monkeypatch):
     monkeypatch.setattr(limits, "VECTOR_EXACT_ROWS", 1000)
     db, stored, query = new_database(), dict(enumerate(vectors(1200), 1)), vectors(1, seed=1)[0]
@@ -138,6 +139,7 @@ def test_search_uses_a_trained_index_and_sees_later_writes(system, monkeypatch):
     assert db.vector_indexes() == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["notes.db", "notes.sql"])
 def test_export_works_in_plain_sqlite_and_in_an_import(db, tmp_path, name):
     db.export(path := tmp_path / name)
@@ -149,6 +151,7 @@ def test_export_works_in_plain_sqlite_and_in_an_import(db, tmp_path, name):
         assert plain.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
 
 
+@pytest.mark.slow
 def test_fork_time_travel_and_restore(db):
     session = db.with_session("first-primary")
     assert top(session) == top(session) == top(db.fork("vector-fork")) == BY_ANGLE
@@ -158,6 +161,7 @@ def test_fork_time_travel_and_restore(db):
     assert top(db) == BY_ANGLE
 
 
+@pytest.mark.slow
 def test_index_and_altered_column_survive_an_undelete(db):
     db.exec(
         "ALTER TABLE note ADD COLUMN tag TEXT; ALTER TABLE note ALTER COLUMN tag TO tag TEXT DEFAULT 'new'"

@@ -39,6 +39,7 @@ def until_waiting(live):
     background.run(waiting(), 60)
 
 
+@pytest.mark.slow
 def test_slow_loop_gets_the_latest_result_and_its_bookmark(db):
     session = db.with_session("first-primary")
     live = session.prepare(ALL).watch()
@@ -172,6 +173,7 @@ def test_shutdown_ends_a_waiting_loop(db):
             waiting.result(60)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("only_reads", [False, True])
 def test_endless_runs_block_no_other_live_query_and_end_with_their_clients(db, only_reads):
     db.exec("INSERT INTO t VALUES (1)")

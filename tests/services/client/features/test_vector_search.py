@@ -63,6 +63,7 @@ def check(queries, stored=STORED):
     assert len({*ids(queries.vector_search("docs", "e", QUERY))} & {*nearest(stored, QUERY)}) >= 9
 
 
+@pytest.mark.slow
 def test_search_returns_rows_with_exact_distances(indexed):
     [index] = indexed.vector_indexes()
     assert (index.metric, index.dimensions, index.trained_rows, index.building) == ("cosine", 16, ROWS, False)
@@ -101,6 +102,7 @@ def test_replicas_transactions_and_subprocess_readers_search(indexed):
     assert [one.rows[0][0] for one in answer.results] == [9, 1]
 
 
+@pytest.mark.slow
 def test_fork_in_a_host_with_time_travel_restore_vacuum_and_the_change_feed(indexed):
     fork = indexed.fork("fork", placement="shared")
     session = fork.with_session("first-primary")
@@ -121,6 +123,7 @@ def test_fork_in_a_host_with_time_travel_restore_vacuum_and_the_change_feed(inde
     assert fork.verify().problems == ()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["docs.db", "docs.sql"])
 def test_export_works_in_plain_sqlite_and_its_import_builds_the_index(indexed, tmp_path, name):
     indexed.execute("ANALYZE")
@@ -136,6 +139,7 @@ def test_export_works_in_plain_sqlite_and_its_import_builds_the_index(indexed, t
     assert names == [("_raylite_vector_requests",)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["checked.sql", "checked.db"])
 def test_constraints_that_call_extensions_survive_export_and_import(indexed, tmp_path, name):
     source, target = (raylite.connect(name.replace(".", one), create=True) for one in ("-from-", "-to-"))
@@ -160,6 +164,7 @@ def test_malformed_json_vector_is_a_statement_error_that_keeps_the_transaction(s
         assert tx.execute("SELECT vec1_from_json('[1, -2.5e0]')").rows == [(np.float32([1, -2.5]).tobytes(),)]
 
 
+@pytest.mark.slow
 def test_index_of_an_empty_table_is_trained_once_the_table_has_grown(indexed):
     async def main():
         db = await raylite.connect_async("growing", create=True)

@@ -106,10 +106,12 @@ def wait_until_revoked(url, token):
         time.sleep(0.02)
 
 
+@pytest.mark.slow
 def test_every_route_has_a_rule():
     assert {key for key, _ in route_items(asyncio.run(http_application()))} == RULES.keys()
 
 
+@pytest.mark.slow
 def test_every_route_with_every_token_and_name(gateway):
     base, own, other, deleted = gateway[0], create("own"), create("another"), create("reused")
     tokens = [Token(""), Token("wrong"), *(Token(gateway[1][one], one) for one in Scope)]
@@ -141,6 +143,7 @@ def test_every_route_with_every_token_and_name(gateway):
     assert request(f"DELETE {REST}/*", tokens[-2], "own") == 200
 
 
+@pytest.mark.slow
 def test_a_new_name_needs_access_to_all_databases(gateway):
     base, acme = gateway[0], create("acme")
     token, undelete = new_token("acme", "admin", "acme"), f"{base}{LIST}/{acme}/undelete"
@@ -210,6 +213,7 @@ def test_every_forwarded_request_with_every_scope(url, direct):
                 assert is_denied != scope.includes(needed), (scope, request, result)
 
 
+@pytest.mark.slow
 def test_a_revoked_token_runs_no_further_step_of_a_cursor(url, direct):
     direct.execute("INSERT INTO t (id) VALUES (1)")
     token = new_token("leaver", "write", direct.name)
@@ -243,6 +247,7 @@ INSERT = "INSERT INTO t (v) VALUES (1)"
 BATCH = {"steps": [{"stmt": {"sql": INSERT}}] * 3}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("path", "body"),
     [
@@ -258,6 +263,7 @@ def test_access_is_checked_before_each_step(gateway, direct, path, body):
     assert len(direct.execute("SELECT 1 FROM t").rows) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", ["/db/{}/v3/pipeline", "/d1/{}/query", LIST + "/{}/query"])
 def test_access_is_checked_again_after_a_slow_body(gateway, url, direct, path):
     name, body = (
@@ -274,6 +280,7 @@ def test_access_is_checked_again_after_a_slow_body(gateway, url, direct, path):
     assert direct.execute("SELECT 1 FROM t").rows == []
 
 
+@pytest.mark.slow
 def test_signed_urls_end_with_their_token(gateway, url, direct):
     direct.execute("INSERT INTO t (v) VALUES (zeroblob(15000000))")
     rest, token, state = f"{gateway[0]}{LIST}/{direct.name}", new_token("signer", "admin", direct.name), {}

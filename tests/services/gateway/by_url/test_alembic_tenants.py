@@ -24,6 +24,7 @@ def upgrade():
 """
 
 
+@pytest.mark.slow
 def test_failed_tenant_is_rolled_back_and_a_second_run_resumes(gateway, tmp_path, monkeypatch):
     [env] = [one.code for one in examples("docs/guides/migrations.md") if one.code.startswith("# env.py")]
     assert "http://127.0.0.1:8787" in env

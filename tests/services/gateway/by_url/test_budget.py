@@ -73,6 +73,7 @@ def unread(stack, url, token, body):
     return stack.enter_context(stack.enter_context(closing(send(url, token, body))).getresponse())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("route", ["hrana", "cursor", "rest", "binding", "watch"])
 def test_unread_responses_count_against_their_client_alone(start, direct, token, route):
     sql = series(160, "hex(zeroblob(50000))")  # 16 MB
@@ -95,6 +96,7 @@ def test_unread_responses_count_against_their_client_alone(start, direct, token,
         assert (status, values(content["results"][0]["response"]["result"])) == (200, [["1"]])
 
 
+@pytest.mark.slow
 def test_a_slow_reader_is_dropped_when_a_smaller_client_needs_its_memory(start, direct, token):
     def request(count):
         return {"requests": [execute(series(count, "hex(zeroblob(50000))")), CLOSE]}
@@ -127,6 +129,7 @@ def test_the_dropped_rows_of_a_write_are_not_reported_as_not_run(start, direct, 
     assert direct.execute("SELECT v, count(*) FROM t GROUP BY v").rows == [(1, 3), (2, 2)]
 
 
+@pytest.mark.slow
 def test_large_results_are_the_same_in_parts(url, gateway, tokens, direct):
     sqls = [
         series(5000, "i, i / 2.0, NULL, 'é' || i"),
@@ -156,6 +159,7 @@ def test_large_results_are_the_same_in_parts(url, gateway, tokens, direct):
     assert [[tuple(row.values()) for row in one["results"]] for one in bound] == expected[2:]
 
 
+@pytest.mark.slow
 def test_a_result_has_a_limit_on_its_values_except_in_a_cursor(url, tokens, monkeypatch):
     monkeypatch.setattr(limits, "HRANA_RESULT_VALUES", 3000)
     monkeypatch.setattr(limits, "CURSOR_BATCH_BYTES", 20_000)
@@ -172,6 +176,7 @@ def test_a_result_has_a_limit_on_its_values_except_in_a_cursor(url, tokens, monk
         assert sum(map(len, db.prepare(large).stream())) == 1001
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", ["/db/{}/v3/pipeline", "/d1/{}/query", REST + "/{}/query"])
 def test_bodies_count_before_they_are_decoded(start, direct, token, path, monkeypatch):
     sender = token("sender")
@@ -199,6 +204,7 @@ def test_bodies_count_before_they_are_decoded(start, direct, token, path, monkey
             assert call(url, token("other"), body(b"0"))[0] == 200
 
 
+@pytest.mark.slow
 def test_stored_sql_is_analysed_once_and_expands_within_a_limit(url, tokens, monkeypatch):
     analysed, sizes, create = [], [], Router.create_request
 
@@ -227,6 +233,7 @@ def test_stored_sql_is_analysed_once_and_expands_within_a_limit(url, tokens, mon
     assert max(sizes) <= 1_000_000
 
 
+@pytest.mark.slow
 def test_abandoned_streams_make_room_for_a_client_that_has_fewer(start, direct, token):
     with start(HRANA_STREAMS=16) as (base, _):
         url = f"{base}/db/{direct.name}"
@@ -239,6 +246,7 @@ def test_abandoned_streams_make_room_for_a_client_that_has_fewer(start, direct, 
         assert Connection(url, token("last")).run("SELECT 1") == first.run("SELECT 1") == [["1"]]
 
 
+@pytest.mark.slow
 def test_a_client_at_its_share_loses_idle_streams_but_no_transaction(start, direct, token):
     with start(HRANA_STREAMS=20) as (base, _):
         url, many = f"{base}/db/{direct.name}", token("many")
@@ -249,6 +257,7 @@ def test_a_client_at_its_share_loses_idle_streams_but_no_transaction(start, dire
         assert (busy[0].run("COMMIT"), Connection(url, token("other")).run("SELECT 1")) == ([], [["1"]])
 
 
+@pytest.mark.slow
 def test_stored_sql_counts_as_memory(start, direct, token):
     store, keeper = {"type": "store_sql", "sql_id": 1, "sql": " " * 200_000}, token("keeper")
     with start(HTTP_MEMORY_BYTES=8 * MB) as (base, budget):
@@ -258,6 +267,7 @@ def test_stored_sql_counts_as_memory(start, direct, token):
         assert (connections[0].send(), connections[-1].send()) == ((400, "STREAM_EXPIRED"), [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("path", "body"),
     [("export", {"output_format": "polling"}), ("import", {"action": "init", "etag": "0" * 32})],
@@ -279,6 +289,7 @@ class Login:
         return request.cookies["user"]
 
 
+@pytest.mark.slow
 def test_limits_follow_the_user_of_a_login(start, direct):
     with start({"authorizer": Login(), "rate": 0.01}) as (base, _):
 
@@ -289,6 +300,7 @@ def test_limits_follow_the_user_of_a_login(start, direct):
         assert [status("user=grace", ""), status("", "c"), status("", "d")] == [200, 401, 429]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "request_with",
     [
@@ -309,6 +321,7 @@ def test_no_field_of_a_request_takes_any_json(url, tokens, request_with):
     )
 
 
+@pytest.mark.slow
 def test_large_bodies_of_one_client_wait_for_each_other(start, direct, token):
     insert = execute("INSERT INTO t (v) VALUES (length(?))", args=[{"type": "text", "value": "x" * 3 * MB}])
     with start(HTTP_MEMORY_BYTES=50 * MB) as (base, _), ThreadPoolExecutor(6) as pool:

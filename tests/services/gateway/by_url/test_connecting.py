@@ -46,11 +46,13 @@ def run_program(source, url, token):
     return done.stdout
 
 
+@pytest.mark.slow
 def test_guide_example(url, tokens):
     (example,) = [one for one in examples("docs/guides/connecting.md") if "raylite.connect()" in one.code]
     assert run_program(example.code, url, tokens["write"]) == example.output
 
 
+@pytest.mark.slow
 def test_clients_leave_ray_unimported(url, tokens, direct):
     source = f"""
         import sys, raylite, sqlalchemy
@@ -68,6 +70,7 @@ def test_clients_leave_ray_unimported(url, tokens, direct):
     assert count(direct) == 4
 
 
+@pytest.mark.slow
 def test_handle_works_after_a_fork_and_rolls_back_at_exit(url, tokens, direct):
     source = f"""
         import os, warnings, raylite
@@ -111,6 +114,7 @@ def test_django_runs_on_a_test_database_behind_the_same_gateway(url, tokens, dir
     assert raylite.list_databases(f"*{direct.name}") == [direct.name]
 
 
+@pytest.mark.slow
 def test_extreme_values_round_trip(db):
     row = (
         -(2**63),
@@ -129,6 +133,7 @@ def test_extreme_values_round_trip(db):
     assert repr(found) == repr([(*row, None)])
 
 
+@pytest.mark.slow
 def test_time_travel_fork_export_import_and_deletion(db, gateway, tokens, tmp_path):
     db.execute(INSERT)
     moment, admin = time.time(), tokens["admin"]
@@ -159,6 +164,7 @@ def test_session_continues_while_its_database_moves(db):
         assert count(session) == written
 
 
+@pytest.mark.slow
 def test_scopes_apply(url, tokens, direct, tmp_path):
     reader, writer = (raylite.connect(url, token=tokens[one], create=True) for one in ("read", "write"))
     owner = raylite.connect(url, token=new_token("owner", "admin", direct.name))
@@ -195,6 +201,7 @@ def test_scopes_apply(url, tokens, direct, tmp_path):
     assert (tmp_path / "t.csv").read_text().split() == ["id,v", "1,1"]
 
 
+@pytest.mark.slow
 def test_read_token_follows_live_queries_and_the_feed(url, tokens, direct):
     reader = raylite.connect(url, token=tokens["read"])
     direct.enable_changes("t")
@@ -210,6 +217,7 @@ def test_operations_that_need_the_cluster_refuse(db):
             operation()
 
 
+@pytest.mark.slow
 def test_token_is_in_no_repr_log_pickle_or_error(db, url, tokens, caplog, monkeypatch):
     token, texts = tokens["admin"], []
     caplog.set_level(logging.DEBUG)
@@ -231,6 +239,7 @@ def test_token_is_in_no_repr_log_pickle_or_error(db, url, tokens, caplog, monkey
     assert count(pickle.loads(pickle.dumps(db))) == 0
 
 
+@pytest.mark.slow
 def test_queued_writes_do_not_starve_an_open_transaction(url, tokens, direct):
     async def main():
         async with await raylite.connect_async(url, token=tokens["write"]) as db:
@@ -245,6 +254,7 @@ def test_queued_writes_do_not_starve_an_open_transaction(url, tokens, direct):
     assert count(direct) == limits.HTTP_REQUESTS + 2
 
 
+@pytest.mark.slow
 def test_cancellation_frees_the_writer(url, tokens, direct):
     async def main():
         db = await raylite.connect_async(url, token=tokens["write"])
@@ -278,6 +288,7 @@ def balanced(direct, tokens):
         yield balancer, raylite.connect(f"{url}/db/{direct.name}", token=tokens["write"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("faults", [[502], [503, 504], [502, 404], [200]])
 def test_write_applies_once_through_another_gateway(balanced, faults):
     balancer, db = balanced
@@ -292,6 +303,7 @@ def test_write_applies_once_through_another_gateway(balanced, faults):
     assert count(db) == 3
 
 
+@pytest.mark.slow
 def test_gateway_leaves_the_key_of_an_unexpected_write_to_the_client(balanced, direct):
     balancer, db = balanced
     versions = []
@@ -303,6 +315,7 @@ def test_gateway_leaves_the_key_of_an_unexpected_write_to_the_client(balanced, d
     assert (versions, direct.execute("PRAGMA user_version").rows) == ([(0,)], [(1,)])
 
 
+@pytest.mark.slow
 def test_gateway_does_not_repeat_a_write_whose_key_was_evicted(balanced, monkeypatch):
     balancer, db = balanced
     session, evicted = db.with_session(), [True]
@@ -320,6 +333,7 @@ def test_gateway_does_not_repeat_a_write_whose_key_was_evicted(balanced, monkeyp
     assert count(session) == 1
 
 
+@pytest.mark.slow
 def test_wrong_server_is_a_clear_error(monkeypatch):
     monkeypatch.setattr(limits, "CONNECT_TIMEOUT_SECONDS", 0.1)
     with (
@@ -331,5 +345,6 @@ def test_wrong_server_is_a_clear_error(monkeypatch):
         raylite.connect(f"{url}/db/shop")
 
 
+@pytest.mark.slow
 def test_gateway_names_its_system_without_a_token(gateway):
     assert asyncio.run(GatewayClient(gateway[0], "").system_id(30)) == api.settings().system_id

@@ -44,6 +44,7 @@ def bookmark(db):
     return session.bookmark
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CALLS)
 def test_documented_scope_is_the_narrowest(name, url, direct, tokens, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)

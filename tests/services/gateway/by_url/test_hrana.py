@@ -94,6 +94,7 @@ def sent(monkeypatch):
     return queries
 
 
+@pytest.mark.slow
 def test_values_keep_their_types(writer):
     args = [
         integer(-(2**63)),
@@ -110,6 +111,7 @@ def test_values_keep_their_types(writer):
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "value",
     [
@@ -124,6 +126,7 @@ def test_malformed_value_is_an_error(writer, value):
     assert writer.run("SELECT ?", args=[value]) == "PARAMETER_ERROR"
 
 
+@pytest.mark.slow
 def test_named_arguments_override_positional_ones(writer):
     def named(**given):
         return [{"name": name, "value": integer(value)} for name, value in given.items()]
@@ -134,6 +137,7 @@ def test_named_arguments_override_positional_ones(writer):
     assert writer.run("SELECT :a", named_args=named(a=1, b=1)) == "PARAMETER_ERROR"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("end", "kept"), [("COMMIT", [7]), ("end transaction;", [7]), ("ROLLBACK", [])])
 def test_transaction_spans_requests(writer, direct, end, kept):
     assert writer.run("BEGIN") == []
@@ -163,6 +167,7 @@ def test_failed_transaction_names_its_step(writer, direct):
     assert (writer.batch(steps), ids(direct)) == ([[], [], "SQLITE_CONSTRAINT", None, None, []], [])
 
 
+@pytest.mark.slow
 def test_random_batches_match_sqlite(writer):
     choices = ["BEGIN", "BEGIN", "COMMIT", "COMMIT", "ROLLBACK", "DELETE FROM t", "SELECT count(*) FROM t"]
     choices += [f"INSERT INTO t (id) VALUES ({number})" for number in range(4)]
@@ -244,6 +249,7 @@ def test_stored_script_stops_at_its_first_error(writer, direct):
     )
 
 
+@pytest.mark.slow
 def test_cursor_sends_rows_before_its_statement_ends(writer, monkeypatch):
     monkeypatch.setattr(limits, "CURSOR_BATCH_BYTES", 1000)
     endless = "WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT i, char(8232) FROM n"
@@ -269,6 +275,7 @@ def test_baton_works_once_and_only_for_its_token_and_database(writer, gateway):
     assert Connection(writer.url, writer.token, baton).send() == (400, "STREAM_EXPIRED")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("closes", [True, False])
 def test_closed_or_abandoned_stream_rolls_back(writer, direct, monkeypatch, closes):
     monkeypatch.setattr(limits, "HRANA_IDLE_SECONDS", 60 if closes else 0.1)
@@ -288,6 +295,7 @@ def test_stored_sql_and_responses_are_limited(writer, direct, monkeypatch):
     )
 
 
+@pytest.mark.slow
 def test_scopes_apply(url, reader, writer, direct):
     insert = "INSERT INTO t (id) VALUES (1)"
     assert reader.run(insert) == "SQLITE_READONLY"
@@ -301,6 +309,7 @@ def test_scopes_apply(url, reader, writer, direct):
         assert Connection(url, token).send(execute("SELECT 1")) == (401, "UNAUTHORIZED")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "body", [b"", b"[]", b'{"requests": [{"type": "x"}]}', b"\xff", b'{"x":' + b"[" * 9999]
 )
@@ -309,6 +318,7 @@ def test_malformed_body_is_rejected(writer, body):
         assert (response.status, json.load(response)["code"]) == (400, "REQUEST_REJECTED")
 
 
+@pytest.mark.slow
 def test_odd_forwarded_queries_harm_no_actor_and_respect_the_scope(writer, reader, direct):
     rng, before = random.Random(2), direct.info().actors[0]
     options = {
@@ -339,6 +349,7 @@ def test_odd_forwarded_queries_harm_no_actor_and_respect_the_scope(writer, reade
     assert (direct.info().actors[0].epoch, bool(ids(direct))) == (before.epoch, True)
 
 
+@pytest.mark.slow
 def test_forwarded_requests_reach_no_other_database(url, tokens):
     other, admin = raylite.connect("other", create=True), Connection(url, tokens["admin"])
     other.execute("SELECT 1")

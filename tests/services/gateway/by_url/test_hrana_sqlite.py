@@ -77,6 +77,7 @@ REBUILDS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", REBUILDS)
 def test_rebuild_keeps_child_rows(client, direct, path):
     REBUILDS[path](client)
@@ -84,6 +85,7 @@ def test_rebuild_keeps_child_rows(client, direct, path):
     assert "DEFAULT 1" in direct.execute("SELECT sql FROM sqlite_schema WHERE name = 't'").rows[0][0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("run", [separately, rest])
 def test_rebuild_that_renames_first_keeps_references(client, direct, run):
     run(client, OFF, "PRAGMA legacy_alter_table=ON", "ALTER TABLE t RENAME TO old")
@@ -99,6 +101,7 @@ def test_leftover_setting_weakens_no_row_change(client, direct):
     assert client.run("PRAGMA foreign_keys") == [["1"]]  # drizzle-kit sends OFF only after this answer
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "case", ["other token", "other database", "still open", "opened earlier", "on", "own on", "expired"]
 )
@@ -132,6 +135,7 @@ def test_only_a_writer_of_the_same_database_can_displace_a_setting():
     assert leftovers.switched_by(Owner("blog", 0, may_write=True)) == set()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("end", "kept"), [("COMMIT", [1, 2, 7]), ("ROLLBACK", [1, 2])])
 def test_failed_commit_keeps_the_transaction(client, direct, end, kept):
     client.send(execute("BEGIN"), execute("PRAGMA defer_foreign_keys=ON"), execute(ORPHAN))
@@ -168,6 +172,7 @@ def test_rust_driver_learns_that_the_transaction_of_its_script_is_over(client):
     assert (state["is_autocommit"], closed) == (True, CLOSE)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("conflict", [CONFLICT, "DELETE FROM t"])
 @pytest.mark.parametrize("learns_by", ["request", "condition", "begin"])
 def test_rollback_by_sqlite_ends_the_transaction_once_the_client_knows(client, direct, conflict, learns_by):
@@ -183,6 +188,7 @@ def test_rollback_by_sqlite_ends_the_transaction_once_the_client_knows(client, d
     assert (ids(direct), direct.execute("SELECT * FROM late").rows) == ([1, 2, 7], [])
 
 
+@pytest.mark.slow
 def test_plain_conflict_keeps_the_transaction(client, direct):
     client.send(execute("BEGIN"), execute(PARENT))
     assert client.run(PARENT) == "SQLITE_CONSTRAINT"
@@ -190,6 +196,7 @@ def test_plain_conflict_keeps_the_transaction(client, direct):
     assert (client.run("COMMIT"), ids(direct)) == ([], [1, 2, 7])
 
 
+@pytest.mark.slow
 def test_transaction_that_raylite_ends_does_not_return_to_autocommit(client, monkeypatch):
     monkeypatch.setattr(limits, "READ_TRANSACTION_GRACE_SECONDS", 0)
     client.run("BEGIN READONLY")

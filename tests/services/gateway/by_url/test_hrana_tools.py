@@ -30,6 +30,7 @@ def post(client, path, **body):
         return response.status, json.load(response)
 
 
+@pytest.mark.slow
 def test_temporary_schema_is_empty_and_cannot_be_written(client, direct):
     for sql in ("BEGIN", INSERT, "COMMIT"):
         for pragma in ('table_info("t")', "table_xinfo(t)", "index_list(t)", "foreign_key_list(t)"):
@@ -39,6 +40,7 @@ def test_temporary_schema_is_empty_and_cannot_be_written(client, direct):
     assert (client.run("PRAGMA temp.user_version"), ids(direct)) == ([["0"]], [1])
 
 
+@pytest.mark.slow
 def test_start_up_pragmas_are_accepted_unless_a_program_would_rely_on_them(client):
     before = client.run("PRAGMA page_size")
     for pragma in (
@@ -60,6 +62,7 @@ def run_on(connection, sql):
     return True, connection.in_transaction
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("interface", ["hrana", "dbapi"])
 def test_savepoints_begin_and_end_transactions_as_in_sqlite(client, direct, interface):
     choose = random.Random(1).choice
@@ -83,6 +86,7 @@ def test_savepoints_begin_and_end_transactions_as_in_sqlite(client, direct, inte
         assert ids(direct) == ids(file) != []
 
 
+@pytest.mark.slow
 def test_malformed_savepoint_begins_no_transaction(client, direct):
     assert (client.run("SAVEPOINT 1"), client.run(INSERT), ids(direct)) == ("SQLITE_ERROR", [], [1])
 
@@ -92,6 +96,7 @@ def test_begin_concurrent_is_a_transaction(client, direct):
     assert ids(direct) == []
 
 
+@pytest.mark.slow
 def test_version_1_runs_each_request_on_its_own_stream(client, tokens, direct):
     assert post(client, "/v1/execute", stmt={"sql": "BEGIN"})[0] == 200
     _, body = post(client, "/v1/batch", batch={"steps": transaction(INSERT)})

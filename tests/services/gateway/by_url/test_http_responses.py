@@ -60,6 +60,7 @@ def test_valid_response_is_read_whole(parts, connections):
     asyncio.run(case())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "parts", [[None], [b"SSH-2.0\r\n\r\n"], [sized(BODY)[:-1], None], [0.6, sized(b'{"result": "late"}')]]
 )

@@ -4,6 +4,8 @@ import pytest
 from tests.services.gateway.by_url.test_hrana import Connection, transaction
 from tests.services.http_server import call
 
+pytestmark = pytest.mark.slow
+
 STATEMENTS = [
     "ALTER TABLE note ALTER COLUMN title TO title TEXT NOT NULL",
     "CREATE INDEX other ON note (libsql_vector_idx(f))",

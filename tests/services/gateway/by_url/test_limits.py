@@ -46,6 +46,7 @@ WRITES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("write", WRITES)
 @pytest.mark.parametrize(
     ("limit", "message"), [({"max_bytes": LIMIT}, "size limit"), ({"read_only": True}, "is read-only")]
@@ -76,6 +77,7 @@ RUNNING_WRITES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("write", "limit", "message"),
     [(one, {"read_only": True}, "is read-only") for one in RUNNING_WRITES]
@@ -124,6 +126,7 @@ def leave_free_pages(db, pages):
     db.set_limits(max_bytes=size(db) + pages * 4096)
 
 
+@pytest.mark.slow
 def test_index_build_reports_the_size_limit(direct, url, tokens):
     add_vectors(direct)
     leave_free_pages(direct, 2)
@@ -154,6 +157,7 @@ def test_stalled_build_does_not_block_a_drop(direct):
     assert direct.drop_vector_index("docs", "a", timeout=30)
 
 
+@pytest.mark.slow
 def test_full_database_disables_its_change_feed(direct):
     direct.enable_changes("t")
     direct.set_limits(max_bytes=size(direct))
@@ -166,6 +170,7 @@ def test_full_database_disables_its_change_feed(direct):
     assert direct.change_feed().tables == ()
 
 
+@pytest.mark.slow
 def test_full_database_reads_deletes_and_reuses_the_space(direct):
     direct.set_limits(max_bytes=LIMIT)
     fill(direct)
@@ -174,6 +179,7 @@ def test_full_database_reads_deletes_and_reuses_the_space(direct):
     assert direct.execute("INSERT INTO t (v) VALUES (zeroblob(9000))").meta.changes == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("in_transaction", [False, True])
 def test_deletion_may_grow_a_full_database_within_bounds(direct, in_transaction):
     direct.enable_changes("t")
@@ -190,6 +196,7 @@ def test_deletion_may_grow_a_full_database_within_bounds(direct, in_transaction)
     assert size(direct) <= 2 * LIMIT + (1 << 20)
 
 
+@pytest.mark.slow
 def test_oversized_database_shrinks_and_cannot_grow_back(direct):
     direct.execute(LARGE)
     large = direct.span().newest
@@ -219,6 +226,7 @@ def test_full_disk_is_not_reported_as_the_limit(direct, monkeypatch):
         direct.execute(LARGE, timeout=1)
 
 
+@pytest.mark.slow
 def test_protected_database_writes_but_is_not_deleted_or_restored(direct, url, tokens):
     direct.set_limits(protected=True)
     direct.execute(LARGE)
@@ -234,6 +242,7 @@ def test_protected_database_writes_but_is_not_deleted_or_restored(direct, url, t
     raylite.delete_database(direct.name)
 
 
+@pytest.mark.slow
 def test_only_a_token_for_all_databases_changes_limits(direct, url, tokens):
     operator = raylite.connect(url, token=tokens["admin"])
     operator.set_limits(max_bytes=LIMIT)
@@ -249,6 +258,7 @@ def test_only_a_token_for_all_databases_changes_limits(direct, url, tokens):
     assert operator.set_limits(max_bytes=None) == raylite.DatabaseLimits(None, True, False)
 
 
+@pytest.mark.slow
 def test_dbapi_raises_what_sqlite3_raises(direct):
     direct.set_limits(max_bytes=LIMIT)
     with (
@@ -259,6 +269,7 @@ def test_dbapi_raises_what_sqlite3_raises(direct):
     assert caught.value.sqlite_errorname == "SQLITE_FULL"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "changes",
     [
@@ -285,6 +296,7 @@ CREATIONS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("by_url", [False, True])
 @pytest.mark.parametrize("creation", CREATIONS)
 def test_database_is_created_with_its_limits_or_not_at_all(
@@ -301,6 +313,7 @@ def test_database_is_created_with_its_limits_or_not_at_all(
         raylite.connect(name).execute("CREATE TABLE large AS SELECT zeroblob(300000)")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bad", [{"max_size": LIMIT}, {"max_bytes": "1MB"}, {"read_only": 1}, [LIMIT]])
 def test_routes_refuse_to_create_with_a_bad_limit(gateway, direct, tokens, bad):
     base = f"{gateway[0]}/client/v4/accounts/a/d1/database"

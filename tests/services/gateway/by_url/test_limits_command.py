@@ -15,6 +15,7 @@ def target(request, url, direct, tokens, monkeypatch):
     direct.set_limits(protected=False)
 
 
+@pytest.mark.slow
 def test_limits_are_set_kept_shown_and_removed(target, direct):
     assert "Limits" not in cli("info", direct.name).stdout
     cli("limits", *target, "--max-size", "100MB", "--protected")
@@ -41,6 +42,7 @@ def test_sizes_take_decimal_and_binary_units(direct):
         assert direct.info().limits.max_bytes == size
 
 
+@pytest.mark.slow
 def test_invalid_size_changes_nothing(target, direct):
     for text in ("", "-1", "1.5", "10M", "1,5GB", "inf"):
         assert "is not a size" in cli("limits", *target, "--read-only", "--max-size", text, status=2).stderr

@@ -45,6 +45,7 @@ def send(url, token, request, bookmark=""):
     return content["results"][0], response.headers["x-d1-bookmark"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("scope", "option"), [("write", ""), ("write", "/extended-codes"), ("read", "")])
 def test_responses_equal_those_of_a_stream(url, tokens, direct, monkeypatch, scope, option):
     def run_all():
@@ -70,6 +71,7 @@ def test_bookmark_continues_a_session_in_its_own_database_only(url, tokens, dire
     assert (result["error"]["code"], after) == ("BOOKMARK_ERROR", bookmark)
 
 
+@pytest.mark.slow
 def test_unknown_outcome_sends_the_next_request_to_the_primary(url, tokens, monkeypatch):
     async def lose(*_):
         raise OutcomeUnknown("db", "lost")

@@ -29,6 +29,7 @@ def apply_all(request, gateway, tokens, folder):
     return lambda pattern, **options: migrations.apply_all(prefix + pattern, folder, token=token, **options)
 
 
+@pytest.mark.slow
 def test_report_has_each_database_and_a_second_call_resumes(direct, apply_all, folder):
     good, bad = (direct.fork(f"{direct.name}-{one}") for one in ("good", "bad"))
     bad.execute("CREATE TABLE tags (name)")
@@ -45,6 +46,7 @@ def test_report_has_each_database_and_a_second_call_resumes(direct, apply_all, f
     assert migrations.pending(direct, folder) == [*GROWING]
 
 
+@pytest.mark.slow
 def test_databases_are_migrated_in_parallel(direct, apply_all, monkeypatch):
     barrier = asyncio.Barrier(3)
 
@@ -57,6 +59,7 @@ def test_databases_are_migrated_in_parallel(direct, apply_all, monkeypatch):
     assert apply_all(f"{direct.name}-*", parallel=3).applied == {one: [*GROWING] for one in names}
 
 
+@pytest.mark.slow
 def test_bad_arguments_change_nothing(gateway, direct, apply_all, folder, tokens):
     assert apply_all("nobody-*") == migrations.MigrationReport({}, {}, [])
     for bad in (
@@ -71,6 +74,7 @@ def test_bad_arguments_change_nothing(gateway, direct, apply_all, folder, tokens
     assert migrations.pending(direct, folder) == [*GROWING]
 
 
+@pytest.mark.slow
 def test_full_tenant_gets_its_migrations_and_stays_limited(direct, apply_all):
     direct.set_limits(max_bytes=LIMIT)
     fill(direct)
@@ -90,6 +94,7 @@ def test_failed_migration_leaves_the_limit_in_force(direct, apply_all, folder):
         direct.execute(LARGE)
 
 
+@pytest.mark.slow
 def test_tenants_own_migration_does_not_lift_its_limit(direct, url, folder):
     direct.set_limits(max_bytes=LIMIT)
     fill(direct)

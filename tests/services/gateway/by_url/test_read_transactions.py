@@ -20,6 +20,7 @@ def database(request, direct, url, tokens):
     return direct if request.param == "by name" else raylite.connect(url, token=tokens[request.param])
 
 
+@pytest.mark.slow
 def test_transaction_reads_one_snapshot_and_cannot_write(database, direct, tmp_path):
     direct.execute(INSERT)
     with direct.transaction() as writer, database.transaction(read_only=True) as tx:
@@ -55,6 +56,7 @@ def test_asyncio_transaction_survives_a_timeout(url, tokens, direct):
     assert (asyncio.run(use()), ids(direct)) == ([], [1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("scope", "begin"), [("write", "BEGIN READONLY"), ("read", "BEGIN"), ("read", "SAVEPOINT a")]
 )
@@ -78,6 +80,7 @@ def test_dbapi_transaction_blocks_no_write(direct):
         connection.commit()
 
 
+@pytest.mark.slow
 def test_read_token_runs_in_a_child_whose_end_loses_only_its_own_transaction(
     url, tokens, direct, monkeypatch
 ):
@@ -101,6 +104,7 @@ def test_read_token_runs_in_a_child_whose_end_loses_only_its_own_transaction(
         assert ids(other) == []
 
 
+@pytest.mark.slow
 def test_child_serves_another_tenant_after_its_transaction(gateway, tokens):
     for number in range(3):
         raylite.connect(f"tenant-{number}", create=True).execute(f"CREATE TABLE t AS SELECT {number} AS id")
@@ -108,6 +112,7 @@ def test_child_serves_another_tenant_after_its_transaction(gateway, tokens):
         assert database.run_transaction(ids, read_only=True) == [number]
 
 
+@pytest.mark.slow
 def test_vector_search_reads_the_snapshot(database, direct):
     direct.exec("CREATE TABLE note (e F32_BLOB(2)); CREATE INDEX near ON note (libsql_vector_idx(e))")
     direct.execute("INSERT INTO note VALUES (vector32('[1, 0]'))")

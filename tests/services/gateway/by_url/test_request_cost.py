@@ -20,6 +20,7 @@ from raylite.gateway.hrana import routes
 REQUESTS = 50
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("path", "body"),
     [

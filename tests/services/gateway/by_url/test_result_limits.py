@@ -8,6 +8,7 @@ from raylite import http
 from raylite.protocol.query import RayliteGeneratedSql
 
 
+@pytest.mark.slow
 def test_a_read_token_cannot_lift_lowered_limits_but_follows_the_feed():
     with raylite.local(settings={"result_rows": 5}), serving(http.application()) as base:
         direct = raylite.connect("shop", create=True)

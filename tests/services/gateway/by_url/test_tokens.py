@@ -46,6 +46,7 @@ def tenant(url, direct, root):
     return raylite.create_token(direct.name, "admin", url, token=root)
 
 
+@pytest.mark.slow
 def test_revocation_is_immediate_at_its_gateway_and_reaches_the_others(url, direct, root, tenant):
     with serving(http.application()) as other:
         assert works(f"{other}/db/{direct.name}", tenant.token)
@@ -54,6 +55,7 @@ def test_revocation_is_immediate_at_its_gateway_and_reaches_the_others(url, dire
         wait_until_refused(f"{other}/db/{direct.name}", tenant.token)
 
 
+@pytest.mark.slow
 def test_replace_ends_the_old_token_and_spares_other_databases(url, root, tenant):
     derived = raylite.create_token("ci", "read", url, token=tenant.token)
     with pytest.raises(raylite.NotAllowed, match="second token"):
@@ -90,6 +92,7 @@ def test_tenant_manages_only_its_own_tokens(gateway, url, root, tenant):
     assert names(url, tenant.token) == [tenant.name]
 
 
+@pytest.mark.slow
 def test_derived_tokens_are_few_and_end_with_their_creator(url, root, tenant, monkeypatch):
     monkeypatch.setattr(limits, "DERIVED_TOKENS", 2)
     child = raylite.create_token("a", "admin", url, token=tenant.token)
@@ -101,6 +104,7 @@ def test_derived_tokens_are_few_and_end_with_their_creator(url, root, tenant, mo
     assert (names(url, root), works(url, grandchild.token)) == (similar, False)
 
 
+@pytest.mark.slow
 def test_derived_token_shares_its_creators_rate(url, direct, tenant):
     derived = raylite.create_token("second", "read", url, token=tenant.token)
     with serving(http.application(rate=0.001)) as base:
@@ -118,6 +122,7 @@ def test_token_does_not_outlive_its_creator(gateway, url, direct, root, for_all)
     assert raylite.create_token(f"{direct.name}-1", "read", url, days=1, token=creator.token).expires
 
 
+@pytest.mark.slow
 def test_deleted_databases_token_neither_blocks_its_name_nor_opens_the_successor(url, direct, root, tenant):
     derived = raylite.create_token("ci", "write", url, token=tenant.token)
     assert works(url, tenant.token)
@@ -130,6 +135,7 @@ def test_deleted_databases_token_neither_blocks_its_name_nor_opens_the_successor
     assert derived.name not in [one.name for one in raylite.list_tokens()]
 
 
+@pytest.mark.slow
 def test_tokens_return_with_an_undeleted_database_and_do_not_open_its_fork(url, direct, root, tenant):
     for _ in range(2):
         raylite.delete_database(url, token=root)
@@ -144,6 +150,7 @@ def test_tokens_return_with_an_undeleted_database_and_do_not_open_its_fork(url, 
     assert names(url, root) == []
 
 
+@pytest.mark.slow
 def test_bad_input_creates_nothing(gateway, url, root):
     before = raylite.list_tokens()
     good = {"name": "x", "scope": "read"}
@@ -166,6 +173,7 @@ def test_bad_input_creates_nothing(gateway, url, root):
     assert raylite.list_tokens() == before
 
 
+@pytest.mark.slow
 def test_custom_authorizer_creates_no_token(direct):
     class OneDatabase:
         async def check(self, token, scope, database):

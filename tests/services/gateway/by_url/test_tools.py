@@ -28,6 +28,7 @@ def admin(monkeypatch, tokens):
     monkeypatch.setenv("RAYLITE_TOKEN", tokens["admin"])
 
 
+@pytest.mark.slow
 def test_commands_take_the_url_in_each_form(url, gateway, direct, monkeypatch, tmp_path):
     insert = "INSERT INTO t (v) VALUES ('http://x')"
     for command in ("execute", "shell"):
@@ -53,11 +54,13 @@ def test_commands_take_the_url_in_each_form(url, gateway, direct, monkeypatch, t
     cli("execute", "copy", insert, "--data", tmp_path)  # it overrides RAYLITE_URL
 
 
+@pytest.mark.slow
 def test_misspelled_name_gets_a_suggestion(gateway):
     raylite.connect(f"{gateway[0]}/db/invoices", create=True)
     assert "Did you mean 'invoices'?" in cli("shell", "invocies", "--url", gateway[0], status=3).stderr
 
 
+@pytest.mark.slow
 def test_file_is_the_only_argument_if_the_url_has_the_name(url, direct, tmp_path):
     direct.execute("INSERT INTO t (v) VALUES ('a')")
     cli("export", "--url", url, tmp_path / "u.csv", "--table", "t")
@@ -65,6 +68,7 @@ def test_file_is_the_only_argument_if_the_url_has_the_name(url, direct, tmp_path
     assert direct.prepare("SELECT v FROM u").first("v") == "a"
 
 
+@pytest.mark.slow
 def test_migrations(gateway, tmp_path):
     first, second = (raylite.connect(f"{gateway[0]}/db/tenant-{one}", create=True) for one in "ab")
     (tmp_path / "1_a.sql").write_text("CREATE TABLE a (x);")
@@ -115,6 +119,7 @@ async def call(client, tool, **arguments):
     return result.content[0].text if result.is_error else result.structured_content
 
 
+@pytest.mark.slow
 def test_mcp_command_is_read_only_even_with_an_admin_token(url, direct):
     direct.executemany("INSERT INTO t (v) VALUES (?)", [(b"\xff",)] * (MAX_ROWS + 1))
 
@@ -160,6 +165,7 @@ def test_mcp_writes_only_where_it_is_told(direct, url, may_write):
     assert len(direct.execute("SELECT * FROM t").rows) == 2 * may_write
 
 
+@pytest.mark.slow
 def test_local_gateway_keeps_its_data_and_needs_its_token(tmp_path):
     port = unassigned_port()
     command = [

@@ -50,6 +50,7 @@ REQUESTS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("by_url", [False, True])
 @pytest.mark.parametrize("kind", REQUESTS)
 def test_request_is_counted_once(direct, url, tokens, tmp_path, kind, by_url):
@@ -61,6 +62,7 @@ def test_request_is_counted_once(direct, url, tokens, tmp_path, kind, by_url):
     assert "secret" not in repr(db.usage())
 
 
+@pytest.mark.slow
 def test_streamed_rows_count_with_all_their_bytes(direct):
     size = direct.prepare("INSERT INTO t (v) VALUES (?)").run_many([[bytes(1000)]] * 5000).meta.size_after
     before = direct.usage().total
@@ -81,6 +83,7 @@ def test_size_follows_a_restore_and_a_fork_starts_without_history(direct):
     assert (fork.size_bytes, fork.total) == (large, raylite.UsageCounts())
 
 
+@pytest.mark.slow
 def test_pattern_and_period(gateway, tokens):
     for number in range(3):
         raylite.connect(f"billed-{number}", create=True).batch(["SELECT 1"] * (number + 1))

@@ -24,6 +24,7 @@ def usage(request, gateway, tenants, tokens, monkeypatch):
     return ["usage"] if request.param == "name" else ["usage", "--url", gateway[0]]
 
 
+@pytest.mark.slow
 def test_table_has_a_row_for_each_database_and_the_total(usage):
     a, b = (raylite.connect(name).usage().total for name in ("tenant-a", "tenant-b"))
     assert [" ".join(line.split()[:5]) for line in cli(*usage, "tenant-*").stdout.splitlines()[1:]] == [
@@ -34,6 +35,7 @@ def test_table_has_a_row_for_each_database_and_the_total(usage):
     assert "(total)" not in cli(*usage, "other").stdout
 
 
+@pytest.mark.slow
 def test_json_has_the_hours_and_statements_of_all_databases(usage):
     shown = json.loads(cli(*usage, "--json").stdout)
     assert [one["database"] for one in shown] == ["other", "tenant-a", "tenant-b"]
@@ -49,6 +51,7 @@ def test_period_selects_the_hours(usage, pattern):
     assert "not a valid time" in refusal(*usage, pattern, "--since", "soon")
 
 
+@pytest.mark.slow
 def test_only_a_pattern_may_match_nothing(usage):
     assert cli(*usage, "none-*").stdout == "No databases match.\n"
     assert json.loads(cli(*usage, "none-*", "--json").stdout) == []

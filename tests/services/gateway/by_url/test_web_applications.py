@@ -38,6 +38,7 @@ def mounted(**options):
     return serving(application)
 
 
+@pytest.mark.slow
 def test_mounted_application_serves_handles_and_downloads(direct, tokens):
     with mounted() as url:
         db = raylite.connect(f"{url}/api/db/db/{direct.name}", token=tokens["read"])
@@ -49,6 +50,7 @@ def test_mounted_application_serves_handles_and_downloads(direct, tokens):
         assert b"CREATE TABLE t" in send(found["result"]["signed_url"])[2]
 
 
+@pytest.mark.slow
 def test_cookie_selects_the_tenant(direct):
     class Login:
         async def check(self, token, scope, database, request):
@@ -69,6 +71,7 @@ def test_cookie_selects_the_tenant(direct):
         assert found["result"][0]["results"] == [{"v": 1}]
 
 
+@pytest.mark.slow
 def test_allowed_origin_gets_cors_headers_on_errors_too(direct, tokens):
     with serving(http.application(allow_origins=[PAGE + ":443/"])) as url:
         pipeline = f"{url}/db/{direct.name}/v2/pipeline"

@@ -91,6 +91,7 @@ def values(response):
     ]
 
 
+@pytest.mark.slow
 def test_daily_sums_and_quantiles_of_one_database(api):
     query = "query Daily($unused: string!, $from: Date, $to: Date, $id: string) " + wrap(
         ANALYTICS
@@ -103,6 +104,7 @@ def test_daily_sums_and_quantiles_of_one_database(api):
     ]
 
 
+@pytest.mark.slow
 def test_quantiles_of_each_statement(api):
     query = QUERIES + (
         '(filter: {databaseId: "shop"}, orderBy: [quantiles_queryDurationMsP99_DESC], limit: 2) {'
@@ -114,6 +116,7 @@ def test_quantiles_of_each_statement(api):
     ]
 
 
+@pytest.mark.slow
 def test_totals_of_the_account(api):
     selection = "{ count sum { readQueries rowsRead rowsWritten queryBatchResponseBytes } avg { rowsRead } }"
     assert values(post(api, wrap(ANALYTICS + "(filter: {databaseId: $id})" + selection))) == [
@@ -121,6 +124,7 @@ def test_totals_of_the_account(api):
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("where", "count"),
     [
@@ -169,6 +173,7 @@ def test_storage_covers_idle_hours(api):
         assert values(post(api, query, where=where | {"datetime_geq": at(first)})) == expected[first - 1 :]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dataset", [ANALYTICS, QUERIES, STORAGE])
 def test_token_sees_only_its_database(api, dataset):
     token, query = (

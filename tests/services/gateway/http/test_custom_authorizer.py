@@ -10,6 +10,8 @@ from tests.services.d1_client import served
 from raylite import http
 from raylite.gateway import hosted
 
+pytestmark = pytest.mark.slow
+
 SHOP = "/client/v4/accounts/a/d1/database/shop"
 NOT_GRANTS = [False, None, 0, 1, "", "denied", (False, "expired"), http.Leave]
 

@@ -109,6 +109,7 @@ def test_errors_are_single_objects_in_d1s_words(tmp_path: Path) -> None:
     served(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_a_batch_and_the_lines_of_exec_are_all_or_nothing(tmp_path: Path) -> None:
     async def case(client: Client) -> None:
         await query(client, "CREATE TABLE t (a UNIQUE)")
@@ -131,6 +132,7 @@ def test_a_batch_and_the_lines_of_exec_are_all_or_nothing(tmp_path: Path) -> Non
     served(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_bookmarks_go_out_only_to_those_who_sent_one(tmp_path: Path) -> None:
     async def case(client: Client) -> None:
         plain = await client.post("/d1/shop/query", {"sql": "CREATE TABLE t (a)"})
@@ -147,6 +149,7 @@ def test_bookmarks_go_out_only_to_those_who_sent_one(tmp_path: Path) -> None:
     served(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_miniflare_names_the_call_in_headers(tmp_path: Path) -> None:
     async def case(client: Client) -> None:
         framed = {"mf-url": f"http://d1/query{ROWS}", f"mf-header-{TOKEN}": "first-unconstrained"}
@@ -157,6 +160,7 @@ def test_miniflare_names_the_call_in_headers(tmp_path: Path) -> None:
     served(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_without_leave_or_database_there_is_no_answer(tmp_path: Path) -> None:
     async def case(client: Client) -> None:
         asked = {"sql": "SELECT 1"}
@@ -173,6 +177,7 @@ def test_without_leave_or_database_there_is_no_answer(tmp_path: Path) -> None:
     served(tmp_path, case, OneToken(Scope.WRITE))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["shop", "0123456789abcdef" * 2])
 def test_a_database_is_found_by_name_and_by_id(tmp_path: Path, name: str) -> None:
     async def case(client: Client) -> None:

@@ -64,6 +64,7 @@ async def answers(client: Client, **headers: str) -> dict[tuple[str, str], Respo
     return found
 
 
+@pytest.mark.slow
 def test_every_endpoint_needs_a_token(tmp_path: Path) -> None:
     async def case(client: Client) -> None:
         found = await answers(client)
@@ -80,6 +81,7 @@ def test_every_endpoint_needs_a_token(tmp_path: Path) -> None:
     served(tmp_path, case, OneToken(*Scope))
 
 
+@pytest.mark.slow
 def test_a_token_that_reads_has_no_endpoint_that_changes_anything(tmp_path: Path) -> None:
     async def case(client: Client) -> None:
         found = await answers(client, authorization="Bearer secret")
@@ -89,6 +91,7 @@ def test_a_token_that_reads_has_no_endpoint_that_changes_anything(tmp_path: Path
     served(tmp_path, case, OneToken(Scope.READ))
 
 
+@pytest.mark.slow
 def test_a_token_of_another_database_may_do_nothing_with_this_one(tmp_path: Path) -> None:
     async def case(client: Client) -> None:
         found = await answers(client, authorization="Bearer secret")
@@ -97,6 +100,7 @@ def test_a_token_of_another_database_may_do_nothing_with_this_one(tmp_path: Path
     served(tmp_path, case, OneToken(*Scope, databases=("other",)))
 
 
+@pytest.mark.slow
 def test_of_strangers_no_body_is_read(tmp_path: Path) -> None:
     """Each would take memory, and one of the gateway's places for as long as it drips."""
     read: list[str] = []
@@ -147,6 +151,7 @@ BODIES = (
 )  # fmt: skip
 
 
+@pytest.mark.slow
 def test_no_body_breaks_anything(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     async def case(client: Client) -> None:
         await query(client, "CREATE TABLE t (a)")
@@ -164,6 +169,7 @@ def test_no_body_breaks_anything(tmp_path: Path, caplog: pytest.LogCaptureFixtur
     assert caplog.text == ""
 
 
+@pytest.mark.slow
 def test_no_header_path_or_question_breaks_anything(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     names = ("%", "..", "a" * 9000, "\x00", "'; DROP TABLE t; --", "é", "\ufffd")
     hosts = ("[", "[::1", "a b", "a/../b?c#d", "", "x" * 9000, "é:x", "h:99999999")
@@ -201,6 +207,7 @@ def test_no_header_path_or_question_breaks_anything(tmp_path: Path, caplog: pyte
     assert caplog.text == ""
 
 
+@pytest.mark.slow
 def test_of_many_things_that_are_wrong_the_first_is_told(tmp_path: Path) -> None:
     """Each of millions was put into words, which took minutes and gigabytes."""
 
@@ -216,6 +223,7 @@ def test_of_many_things_that_are_wrong_the_first_is_told(tmp_path: Path) -> None
     served(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_a_body_of_another_type_is_no_json(tmp_path: Path) -> None:
     async def case(client: Client) -> None:
         sent = msgspec.json.encode({"sql": "SELECT 1"})
@@ -228,6 +236,7 @@ def test_a_body_of_another_type_is_no_json(tmp_path: Path) -> None:
     served(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_a_body_has_bounds_of_time_and_size(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def dripping() -> AsyncIterator[bytes]:
         for byte in b'{"sql": "SELECT 1"}' * 9:
@@ -253,6 +262,7 @@ def test_a_body_has_bounds_of_time_and_size(tmp_path: Path, monkeypatch: pytest.
     served(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_a_defect_is_logged_and_its_request_is_none_that_clients_repeat(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -49,6 +49,7 @@ def code(response: Any) -> tuple[int, int]:
     return response.status, response.content["errors"][0]["code"]
 
 
+@pytest.mark.slow
 def test_a_database_that_gets_the_name_while_the_body_comes_is_not_the_one_that_was_meant(
     tmp_path: Path,
 ) -> None:
@@ -68,6 +69,7 @@ def test_a_database_that_gets_the_name_while_the_body_comes_is_not_the_one_that_
     served(tmp_path, case, Bound())
 
 
+@pytest.mark.slow
 def test_statements_have_a_result_each_and_run_in_one_transaction(tmp_path: Path) -> None:
     async def case(client: Client) -> None:
         made = await query(
@@ -97,6 +99,7 @@ def test_statements_have_a_result_each_and_run_in_one_transaction(tmp_path: Path
     served(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_a_session_has_its_bookmark_in_a_header_and_others_have_none(tmp_path: Path) -> None:
     async def case(client: Client) -> None:
         url, made = f"{SHOP}/query", {"sql": "CREATE TABLE t (a)"}
@@ -116,6 +119,7 @@ def test_a_session_has_its_bookmark_in_a_header_and_others_have_none(tmp_path: P
     served(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_a_sessions_bookmark_is_seen_in_another_region(tmp_path: Path) -> None:
     async def case(client: Client) -> None:
         await query(client, "CREATE TABLE t (a INTEGER PRIMARY KEY)")
@@ -140,6 +144,7 @@ def test_a_sessions_bookmark_is_seen_in_another_region(tmp_path: Path) -> None:
     served(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_a_database_is_made_what_it_was_and_that_is_undone(tmp_path: Path) -> None:
     async def case(client: Client) -> None:
         await query(client, "CREATE TABLE t (a); INSERT INTO t VALUES (1)")
@@ -157,6 +162,7 @@ def test_a_database_is_made_what_it_was_and_that_is_undone(tmp_path: Path) -> No
     served(tmp_path, case, kind=ColdSystem)
 
 
+@pytest.mark.slow
 def test_what_cannot_be_understood_is_refused_in_the_envelope(tmp_path: Path) -> None:
     async def case(client: Client) -> None:
         bodies = (
@@ -182,6 +188,7 @@ def test_what_cannot_be_understood_is_refused_in_the_envelope(tmp_path: Path) ->
     served(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_databases_are_made_listed_shown_changed_and_deleted(tmp_path: Path) -> None:
     async def case(client: Client) -> None:
         asked = {"name": "blog", "primary_location_hint": "WEUR"}
@@ -238,6 +245,7 @@ def _kinds(root: type[Error]) -> list[type[Error]]:
     return [kind for child in root.__subclasses__() for kind in (child, *_kinds(child))]
 
 
+@pytest.mark.slow
 def test_nobody_does_what_the_token_is_not_for(tmp_path: Path) -> None:
     async def case(client: Client) -> None:
         bearer = {"authorization": "Bearer secret", "content_type": JSON}
@@ -254,6 +262,7 @@ def test_nobody_does_what_the_token_is_not_for(tmp_path: Path) -> None:
     served(tmp_path, case, OneToken(Scope.READ))
 
 
+@pytest.mark.slow
 def test_who_may_only_read_queries_and_writes_nothing(tmp_path: Path) -> None:
     async def case(client: Client) -> None:
         bearer = {"authorization": "Bearer secret", "content_type": JSON}
@@ -278,6 +287,7 @@ def test_who_may_only_read_queries_and_writes_nothing(tmp_path: Path) -> None:
     served(tmp_path, case, OneToken(Scope.READ))
 
 
+@pytest.mark.slow
 def test_an_id_with_dashes_is_the_database_that_a_token_is_for(tmp_path: Path) -> None:
     async def case(client: Client) -> None:
         bearer = {"authorization": "Bearer secret", "content_type": JSON}
@@ -289,6 +299,7 @@ def test_an_id_with_dashes_is_the_database_that_a_token_is_for(tmp_path: Path) -
     assert format_database_uuid(normalize_database_name_or_id(UUID)) == UUID
 
 
+@pytest.mark.slow
 def test_every_administrative_act_leaves_a_line(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     async def case(client: Client) -> None:
         bearer = {"authorization": "Bearer secret", "content_type": JSON}
@@ -308,6 +319,7 @@ def test_every_administrative_act_leaves_a_line(tmp_path: Path, caplog: pytest.L
     assert "already exists" in lines[1]["outcome"]
 
 
+@pytest.mark.slow
 def test_the_document_names_every_endpoint_its_statuses_and_the_token(tmp_path: Path) -> None:
     async def case(client: Client) -> None:
         document = (await client.send("GET", "/openapi.json")).content

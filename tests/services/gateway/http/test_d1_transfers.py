@@ -103,6 +103,7 @@ def test_the_client_tells_an_application_that_waits_for_it_of_the_connections_en
     asyncio.run(case())
 
 
+@pytest.mark.slow
 def test_an_exports_link_gives_its_file_again_and_again_for_an_hour(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -130,6 +131,7 @@ def test_an_exports_link_gives_its_file_again_and_again_for_an_hour(
     served(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_links_begin_as_the_caller_came_and_files_are_nobody_elses(tmp_path: Path) -> None:
     """Others of that machine could read them; behind a proxy with TLS a dump travelled without it."""
 
@@ -143,6 +145,7 @@ def test_links_begin_as_the_caller_came_and_files_are_nobody_elses(tmp_path: Pat
     served(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_how_an_import_ended_is_still_known_when_its_caller_comes_late(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -162,6 +165,7 @@ def test_how_an_import_ended_is_still_known_when_its_caller_comes_late(
     served(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_what_nobody_asks_about_goes_with_its_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "HTTP_FILE_SECONDS", 0.2)
 
@@ -178,6 +182,7 @@ def test_what_nobody_asks_about_goes_with_its_file(tmp_path: Path, monkeypatch: 
     served(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_a_new_export_takes_the_place_of_one_that_was_fetched(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -212,6 +217,7 @@ def test_a_fetched_export_makes_room_on_the_disk(tmp_path: Path, monkeypatch: py
     served(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_refused_export_says_why(tmp_path):
     async def case(client):
         await query(client, "CREATE VIRTUAL TABLE notes USING fts5(body)")
@@ -227,6 +233,7 @@ def test_refused_export_says_why(tmp_path):
     served(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_an_import_says_what_it_did(tmp_path: Path) -> None:
     async def case(client: Client) -> None:
         done = (await imported(client, FILE))["result"]
@@ -248,6 +255,7 @@ def test_an_import_says_what_it_did(tmp_path: Path) -> None:
     served(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_an_import_that_fails_changes_nothing_and_says_why(tmp_path: Path) -> None:
     async def case(client: Client) -> None:
         failed = await imported(client, FILE + b"INSERT INTO u VALUES ('p');")
@@ -263,6 +271,7 @@ def test_an_import_that_fails_changes_nothing_and_says_why(tmp_path: Path) -> No
     served(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_import_refuses_a_cut_download_of_an_export(tmp_path):
     async def case(client):
         await query(client, ROWS)
@@ -288,6 +297,7 @@ def test_an_import_whose_answer_is_lost_says_that_nobody_knows(tmp_path: Path) -
     served(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_a_file_that_is_here_already_is_not_put_again(tmp_path: Path) -> None:
     async def case(client: Client) -> None:
         place, ingest = await placed(client, FILE)
@@ -302,6 +312,7 @@ def test_a_file_that_is_here_already_is_not_put_again(tmp_path: Path) -> None:
     served(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_an_upload_comes_in_any_parts_and_has_the_md5_that_was_said(tmp_path: Path) -> None:
     rows = "".join(f"INSERT INTO u VALUES ('{at}{'x' * 1000}');\n" for at in range(3000))
     content = FILE + rows.encode()
@@ -327,6 +338,7 @@ def test_an_upload_comes_in_any_parts_and_has_the_md5_that_was_said(tmp_path: Pa
     served(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_an_upload_has_bounds(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "HTTP_UPLOAD_BYTES", len(FILE))
 
@@ -353,6 +365,7 @@ def test_an_upload_has_bounds(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
     served(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_a_file_is_not_applied_while_it_is_put_again(tmp_path: Path) -> None:
     async def case(client: Client) -> None:
         place, ingest = await placed(client, FILE)
@@ -379,6 +392,7 @@ def test_a_file_is_not_applied_while_it_is_put_again(tmp_path: Path) -> None:
     served(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_transfers_belong_to_one_database(tmp_path: Path) -> None:
     async def case(client: Client) -> None:
         await client.post(D1, {"name": "other"}, content_type=JSON)
@@ -398,6 +412,7 @@ def test_transfers_belong_to_one_database(tmp_path: Path) -> None:
     served(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_two_imports_at_once_are_two_transactions(tmp_path: Path) -> None:
     async def case(client: Client) -> None:
         await query(client, "CREATE TABLE n (a)")
@@ -411,6 +426,7 @@ def test_two_imports_at_once_are_two_transactions(tmp_path: Path) -> None:
     served(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_a_file_is_applied_once_however_often_that_is_asked_for_at_once(tmp_path: Path) -> None:
     async def case(client: Client) -> None:
         place, ingest = await placed(client, FILE)
@@ -423,6 +439,7 @@ def test_a_file_is_applied_once_however_often_that_is_asked_for_at_once(tmp_path
     served(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_a_transfer_leaves_one_line_at_its_end_and_one_for_each_refusal(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -457,6 +474,7 @@ def test_a_transfer_leaves_one_line_at_its_end_and_one_for_each_refusal(
     assert "secret" not in caplog.text
 
 
+@pytest.mark.slow
 def test_the_applications_end_ends_transfers_and_removes_their_files(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:

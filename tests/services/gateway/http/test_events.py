@@ -93,6 +93,7 @@ async def shop(client):
     return database
 
 
+@pytest.mark.slow
 def test_live_query_sends_changed_results_and_resumes(tmp_path, monkeypatch):
     async def case(client):
         db, text = await shop(client), "a\n\nevent: error\r\n"
@@ -164,6 +165,7 @@ def test_change_feed_filters_tables_and_resumes(tmp_path):
     served(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_streams_of_a_read_token_run_in_a_subprocess_and_end_with_the_token(tmp_path, monkeypatch):
     token, execute, isolated = OneToken(Scope.WRITE), SubprocessReader.execute, []
 
@@ -196,6 +198,7 @@ def test_streams_of_a_read_token_run_in_a_subprocess_and_end_with_the_token(tmp_
     served(tmp_path, case, token)
 
 
+@pytest.mark.slow
 def test_streams_have_their_own_limit_and_slow_clients_queue_nothing(tmp_path, monkeypatch):
     monkeypatch.setattr(limits, "HTTP_STREAMS", 3)
     monkeypatch.setattr(limits, "HTTP_REQUESTS", 2)
@@ -235,6 +238,7 @@ def test_streams_have_their_own_limit_and_slow_clients_queue_nothing(tmp_path, m
 EVENT_SOURCE = {"accept": "text/event-stream", "pragma": "no-cache"}
 
 
+@pytest.mark.slow
 def test_event_source_gets_every_position_as_an_event_with_data(tmp_path):
     async def case(client):
         db, query = await shop(client), {"table": "t", "after": "now"}
@@ -258,6 +262,7 @@ def test_event_source_gets_every_position_as_an_event_with_data(tmp_path):
     served(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_only_an_event_source_gets_temporary_refusals_as_events(tmp_path):
     async def case(client):
         await shop(client)

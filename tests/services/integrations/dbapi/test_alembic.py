@@ -87,6 +87,7 @@ def config(tmp_path: Path, engine: sa.Engine) -> Config:
     return made
 
 
+@pytest.mark.slow
 def test_migrations_go_up_and_down(config: Config, engine: sa.Engine) -> None:
     command.upgrade(config, "head")
     with engine.connect() as connection:

@@ -46,6 +46,7 @@ def test_the_module_says_what_it_is() -> None:
     assert not hasattr(dbapi.Cursor, "nextset")
 
 
+@pytest.mark.slow
 def test_dates_and_times_are_texts_that_sqlite_understands(connection: dbapi.Connection) -> None:
     given = (dbapi.Date(2026, 1, 31), dbapi.Time(23, 59, 9), dbapi.Timestamp(2026, 1, 31, 23, 59, 9))
     found = connection.execute("SELECT ?1, ?2, ?3, date(?1), time(?2), datetime(?3)", given).fetchone()
@@ -84,6 +85,7 @@ def test_foreign_keys_are_not_checked_where_a_program_says_so(connection: dbapi.
 TEXTS = ["Ada", "ada", "a%b", "A*b", "x[y", "100%", "a_b", "a?b", None]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("sql", "parameters"),
     [
@@ -221,6 +223,7 @@ def test_the_last_row_id_is_that_of_this_statement_alone(connection: dbapi.Conne
     assert (cursor.lastrowid, cursor.rowcount) == (50, 1)
 
 
+@pytest.mark.slow
 def test_many_rows_are_all_written_or_none(connection: dbapi.Connection) -> None:
     with pytest.raises(dbapi.IntegrityError, match="UNIQUE") as caught:
         connection.executemany("INSERT INTO t VALUES (?, ?)", [(1, "a"), (2, "b"), (1, "c")])
@@ -271,6 +274,7 @@ def test_a_batch_is_one_transaction_with_a_result_for_each(connection: dbapi.Con
     assert connection.execute("SELECT a FROM t").fetchall() == [(7,)]
 
 
+@pytest.mark.slow
 def test_a_transaction_lasts_from_the_first_change_to_its_commit_or_rollback(
     connection: dbapi.Connection, served: PythonSystem
 ) -> None:
@@ -341,6 +345,7 @@ def test_a_program_may_begin_and_end_transactions_in_sql(connection: dbapi.Conne
     assert connection.execute("SELECT a FROM t").fetchall() == [(3,), (4,)]
 
 
+@pytest.mark.slow
 def test_who_finds_the_database_locked_may_try_again(
     connection: dbapi.Connection, served: PythonSystem
 ) -> None:
@@ -384,6 +389,7 @@ def test_a_transaction_that_is_lost_stays_so_until_the_program_ends_it(connectio
     assert connection.execute("SELECT count(*) FROM t").fetchone() == (0,)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "script",
     [
@@ -459,6 +465,7 @@ def test_a_row_may_become_none_and_those_behind_it_are_there(connection: dbapi.C
     assert cursor.execute("SELECT 1 AS a").fetchone()["a"] == 1
 
 
+@pytest.mark.slow
 def test_threads_see_what_they_wrote_while_another_commits(connection: dbapi.Connection) -> None:
     """Between a transaction's end and its commit's answer a read went to a replica, which had nothing of it."""
     ended = threading.Event()
@@ -481,6 +488,7 @@ def test_threads_see_what_they_wrote_while_another_commits(connection: dbapi.Con
         committing.join()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("sql", "parameters", "kind"),
     [
@@ -558,6 +566,7 @@ def test_a_closed_connection_or_cursor_says_so(connection: dbapi.Connection) -> 
             call()
 
 
+@pytest.mark.slow
 def test_connections_that_share_what_they_have_seen_are_one_session(
     connection: dbapi.Connection, served: PythonSystem
 ) -> None:
@@ -657,6 +666,7 @@ def test_threads_that_share_a_connection_share_its_transaction(connection: dbapi
         assert connection.execute("SELECT count(*) FROM t").fetchone() == (4 * turn + 4,)
 
 
+@pytest.mark.slow
 def test_a_rollback_ends_the_statement_that_another_thread_waits_for(connection: dbapi.Connection) -> None:
     endless = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT max(i) FROM n"
     connection.execute("INSERT INTO t VALUES (1, 0)")
@@ -808,6 +818,7 @@ def test_a_finalizer_may_take_a_transaction_back_on_any_thread(
     assert other.execute("SELECT a FROM u").fetchall() == [(2,)]
 
 
+@pytest.mark.slow
 def test_of_two_threads_in_one_transaction_the_one_that_fails_takes_nothing_back(
     connection: dbapi.Connection,
 ) -> None:

@@ -47,6 +47,7 @@ def chunks(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     return sizes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("container", [list, iter])
 def test_executemany_splits_by_bytes(connection: dbapi.Connection, chunks: list[int], container: Any) -> None:
     rows = [(one, bytes([one]) * 1000) for one in range(14)]

@@ -41,6 +41,7 @@ def test_discarded_writes_warn_once(shop, recwarn, write, closes):
     assert shop.prepare("SELECT * FROM t").raw() == []
 
 
+@pytest.mark.slow
 def test_warning_at_exit_is_visible_by_default(tmp_path):
     program = f"""
 import raylite, raylite.dbapi
@@ -55,6 +56,7 @@ connection.execute({INSERT!r})
     assert done.stderr.count("autocommit=True") == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("autocommit", "script"),
     [
@@ -77,6 +79,7 @@ def test_no_warning_when_no_write_is_lost(shop, recwarn, autocommit, script):
     assert not recwarn
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ["commit", "close", "invalidate"])
 def test_sqlalchemy_does_not_warn(shop, engine, recwarn, end):
     with engine.connect() as connection:

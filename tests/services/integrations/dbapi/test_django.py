@@ -6,6 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 PROGRAM = """
 import builtins
 import datetime
@@ -116,6 +118,7 @@ print("done")
 """
 
 
+@pytest.mark.slow
 def test_migrations_admin_transactions_and_functions(tmp_path: Path) -> None:
     program = tmp_path / "program.py"
     program.write_text(PROGRAM)

@@ -99,6 +99,7 @@ def test_an_address_names_the_database_and_how_to_reach_it() -> None:
             dialect.create_connect_args(sa.make_url(wrong))
 
 
+@pytest.mark.slow
 def test_what_one_process_has_committed_another_one_s_next_transaction_sees(
     engine: sa.Engine, served: PythonSystem
 ) -> None:
@@ -194,6 +195,7 @@ def test_a_savepoint_takes_back_what_came_after_it(engine: sa.Engine, things: sa
         assert connection.scalars(sa.select(things.c.name)).all() == []
 
 
+@pytest.mark.slow
 def test_the_asynchronous_dialect_lets_others_go_on(orm: sa.Engine, database: Database) -> None:
     registry.register("raylite.aio", "raylite.integrations.dbapi.sqlalchemy_dialect", "AsyncRayliteDialect")
 
@@ -226,6 +228,7 @@ def test_the_asynchronous_dialect_lets_others_go_on(orm: sa.Engine, database: Da
     asyncio.run(use())
 
 
+@pytest.mark.slow
 def test_who_gives_up_a_write_that_waits_is_back_at_once_and_holds_nothing(
     orm: sa.Engine, database: Database
 ) -> None:
@@ -320,6 +323,7 @@ def test_triggers_do_not_disturb_the_orms_counts(orm: sa.Engine) -> None:
         assert session.scalar(sa.text("SELECT count(*) FROM log")) == 2
 
 
+@pytest.mark.slow
 def test_all_connections_of_an_engine_see_what_one_has_written(engine: sa.Engine, things: sa.Table) -> None:
     def write(n: int) -> bool:
         with engine.begin() as connection:

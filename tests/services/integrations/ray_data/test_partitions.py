@@ -45,6 +45,7 @@ def rows_of(made: PartitionedReadPlan, system: PythonSystem) -> list[list[Value]
     ]  # fmt: skip
 
 
+@pytest.mark.slow
 def test_parts_are_read_by_different_replicas_and_together_are_all_rows(
     shop: Database, kept: PythonSystem
 ) -> None:
@@ -64,6 +65,7 @@ def test_parts_are_read_by_different_replicas_and_together_are_all_rows(
     assert served == {"replica:shop:weur", "replica:shop:apac"}
 
 
+@pytest.mark.slow
 def test_a_write_in_between_is_seen_by_all_parts_or_none(shop: Database, kept: PythonSystem) -> None:
     shop.batch([shop.prepare("INSERT INTO t VALUES (?, 0, '')").bind(n) for n in range(200)])
     over = threading.Event()
@@ -127,6 +129,7 @@ def test_what_cannot_be_cut_or_typed_is_refused_before_a_row_is_read(shop: Datab
         )
 
 
+@pytest.mark.slow
 def test_a_result_may_have_as_many_columns_as_sqlite_allows(shop: Database, kept: PythonSystem) -> None:
     columns = ", ".join(f"a AS c{number}" for number in range(2000))
     shop.exec("INSERT INTO t VALUES (1, 0, ''), (2, 0, '')")

@@ -72,6 +72,7 @@ def query(*arguments, **options):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("parallelism", [1, 2, 64])
 def test_each_database_is_read_once(parallelism):
     assert len(background.run(fan_out.split_into_name_ranges("tenant-*", parallelism))) == min(parallelism, 5)
@@ -79,6 +80,7 @@ def test_each_database_is_read_once(parallelism):
     assert found.to_pydict() == {"database": [*VALUES, "tenant-e"], "n": [7] * 5}
 
 
+@pytest.mark.slow
 def test_columns_get_one_type():
     found = query("tenant-[a-c]", "SELECT * FROM t")
     assert found.schema.types == [pa.string(), pa.float64(), pa.binary()]
@@ -135,6 +137,7 @@ def test_query_cannot_write(sql):
     assert raylite.connect("tenant-b").prepare("SELECT v FROM t").raw() == [[2]]
 
 
+@pytest.mark.slow
 def test_failure_names_the_database_or_is_skipped():
     with pytest.raises(raylite.StatementError, match=r"no such table: t.*database 'tenant-e'"):
         query("tenant-*", "SELECT 1 FROM t")

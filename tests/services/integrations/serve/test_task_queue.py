@@ -6,6 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 PROGRAM = """
 import asyncio, threading, time
 import raylite
@@ -151,8 +153,30 @@ assert names == ["fail", "give_up", "make_much", "be_mute", "vanish"], told
 assert told[0][1] == "ValueError: no"
 print("done")
 """
+ONE_TASK = """
+import time
+import raylite
+from ray.serve.schema import TaskProcessorConfig
+from raylite.serve import TaskQueue
+
+raylite.local()
+queue = TaskQueue(TaskProcessorConfig(queue_name="sums", adapter=TaskQueue, adapter_config={"database": "jobs"}))
+queue.initialize(1)
+queue.register_task_handle(lambda a, b: a + b, "add")
+task = queue.enqueue_task_sync("add", [1], {"b": 2})
+queue.start_consumer()
+while (task := queue.get_task_status_sync(task.id)).status not in ("SUCCESS", "FAILURE"):
+    time.sleep(0.02)
+queue.stop_consumer()
+print(task.status, task.result)
+"""
 
 
+def test_task_runs_and_stores_its_result():
+    assert subprocess.check_output([sys.executable, "-P", "-c", ONE_TASK], timeout=100) == b"SUCCESS 3\n"
+
+
+@pytest.mark.slow
 def test_tasks_run_again_until_they_have_ended_well_and_none_is_lost(tmp_path: Path) -> None:
     program = tmp_path / "program.py"
     program.write_text(PROGRAM)

@@ -117,6 +117,7 @@ def test_ray_connection_error_is_a_complete_message(
     assert refused.value.summary == f"the Ray cluster at auto: could not connect: {quoted}"
 
 
+@pytest.mark.slow
 def test_node_check_and_guard_load_in_a_release_with_other_modules(tmp_path):
     (tmp_path / "raylite.py").touch()
     program = "import pickle, sys; task, _ = pickle.load(sys.stdin.buffer); print(task('any', b''))"

@@ -3,6 +3,8 @@
 import subprocess
 import sys
 
+import pytest
+
 PROGRAM = """
 import os, sys, threading
 import msgspec
@@ -37,6 +39,7 @@ print(statuses)
 """
 
 
+@pytest.mark.slow
 def test_first_decode_of_the_plan_is_thread_safe():
     done = subprocess.run(
         [sys.executable, "-c", PROGRAM], capture_output=True, text=True, timeout=100, check=True

@@ -26,6 +26,7 @@ assert len(os.listdir("/proc/self/task")) == 1
 """
 
 
+@pytest.mark.slow
 def test_preloaded_modules_draw_no_secret_and_start_no_thread():
     subprocess.run([sys.executable, "-P", "-c", PRELOAD], check=True, timeout=100)
 

@@ -24,6 +24,7 @@ def head(monkeypatch):
         yield bound, address
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["status", "list", "serve"])
 @pytest.mark.parametrize("source", ["variable", "auto", "file"])
 @pytest.mark.parametrize("is_silent", [False, True])
@@ -70,6 +71,7 @@ def test_rejected_greeting_passes_only_with_tls(head, monkeypatch, reply, tls, p
     assert check.exception() is None if passes else "does not respond as Ray does" in str(check.exception())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["up", "down"])
 def test_up_and_down_fail_without_a_head(head, tmp_path, monkeypatch, command):
     address = head[1].replace("127.0.0.1", "127.0.0.01")

@@ -70,6 +70,7 @@ def test_a_system_that_a_program_runs_in_itself_is_not_ended_from_outside(tmp_pa
     owner.unlock()
 
 
+@pytest.mark.slow
 def test_who_starts_a_system_whose_followers_run_elsewhere_takes_nothing_from_them(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -86,6 +87,7 @@ def test_who_starts_a_system_whose_followers_run_elsewhere_takes_nothing_from_th
     directory.wait_until_journals_unlocked()
 
 
+@pytest.mark.slow
 def test_what_was_opened_in_a_system_that_was_left_says_so_at_once(tmp_path: Path) -> None:
     with raylite.local(tmp_path):
         shop = raylite.connect("shop", create=True)
@@ -196,6 +198,7 @@ def unreachable_head(tmp_path, monkeypatch):
         yield head, child
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "start",
     [
@@ -213,6 +216,7 @@ def test_record_of_live_processes_is_kept(tmp_path, unreachable_head, start):
     assert len(recorded.live_processes()) == 2
 
 
+@pytest.mark.slow
 def test_orphans_of_a_killed_head_are_stopped(tmp_path, unreachable_head):
     head, child = unreachable_head
     head.kill()
@@ -220,6 +224,7 @@ def test_orphans_of_a_killed_head_are_stopped(tmp_path, unreachable_head):
     assert cluster.stop_ray_head_node(system.read_cluster_file(tmp_path)) == [child]
 
 
+@pytest.mark.slow
 def test_down_stops_an_unreachable_cluster_and_reports_the_missing_upload(
     tmp_path, unreachable_head, monkeypatch
 ):

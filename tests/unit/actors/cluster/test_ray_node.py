@@ -44,6 +44,7 @@ def machine(monkeypatch):
     monkeypatch.setattr(services, "node_ip_address_from_perspective", lambda _: OUTWARD)
 
 
+@pytest.mark.slow
 def test_dashboard_of_an_embedded_node_sends_no_request(tmp_path, monkeypatch):
     script = tmp_path / "dashboard.py"
     script.write_text(DASHBOARD)

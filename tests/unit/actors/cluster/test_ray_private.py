@@ -26,11 +26,13 @@ with raylite.local():
 """
 
 
+@pytest.mark.slow
 def test_only_one_module_uses_private_apis():
     sources = source_files()
     assert [path.name for path in sources if PRIVATE.search(path.read_text())] == ["ray_private.py"]
 
 
+@pytest.mark.slow
 def test_local_system_uses_no_private_api():
     done = subprocess.run(
         [sys.executable, "-c", WITHOUT_PRIVATE_APIS], capture_output=True, text=True, timeout=100, check=False

@@ -152,6 +152,7 @@ class CutDirectory(DataDirectory):
             raise Cut
 
 
+@pytest.mark.slow
 def test_moving_aside_that_is_cut_anywhere_is_done_by_the_next_attempt(tmp_path: Path, cold: str) -> None:
     for at in range(1, 6):
         path = tmp_path / str(at)

@@ -166,6 +166,7 @@ def test_virtual_regions_share_the_node_in_turn() -> None:
 _DISKS: st.SearchStrategy[Mapping[int, int]] = st.dictionaries(st.integers(0, 9), st.integers(0, 5))
 
 
+@pytest.mark.slow
 @given(_DISKS, st.sets(st.integers(0, 5), min_size=1), st.booleans())
 def test_any_nodes_that_come_back_bring_exactly_their_followers(
     disks: Mapping[int, int], alive: set[int], spare: bool

@@ -133,6 +133,7 @@ def test_a_position_inside_an_entry_is_no_bookmark_to_restore(
         upload(archive, log, [COUNT], large)
 
 
+@pytest.mark.slow
 @settings(max_examples=10)
 @given(st.data())
 def test_segments_that_overlap_are_one_log(
@@ -187,6 +188,7 @@ def test_what_is_not_in_the_archive_is_refused(archive: Archive, log: Log) -> No
 # Snapshots
 
 
+@pytest.mark.slow
 def test_a_snapshot_writes_only_what_changed_since_the_last(tmp_path: Path) -> None:
     archive = begun()
     big = Log(tmp_path / "big")
@@ -219,6 +221,7 @@ def test_the_name_of_a_chunk_does_not_depend_on_its_pages() -> None:
     assert first.digest.hex() not in str(first.name)
 
 
+@pytest.mark.slow
 def test_a_chunk_that_is_named_by_its_digest_is_read_and_forked_but_not_reused(
     archive: Archive, log: Log, tmp_path: Path
 ) -> None:
@@ -270,6 +273,7 @@ def test_a_snapshot_that_takes_too_long_is_given_up(archive: Archive, log: Log) 
     assert [name.bookmark for name, _ in archive.list_snapshots()] == [log.start]
 
 
+@pytest.mark.slow
 def test_a_snapshot_is_wanted_once_the_log_is_longer_than_the_database(tmp_path: Path) -> None:
     big = Log(tmp_path / "big")
     archive = begun()
@@ -329,6 +333,7 @@ def stored(log: Log) -> MemoryStore:
     return store
 
 
+@pytest.mark.slow
 @given(st.data())
 @settings(max_examples=60)
 def test_a_restore_is_right_or_says_what_is_corrupt(
@@ -358,6 +363,7 @@ def test_a_restore_is_right_or_says_what_is_corrupt(
         assert restored(archive, log.position(count), path) == log.entries[count - 1].image
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("what", ["manifest", "chunk", "segment"])
 def test_a_restore_goes_round_what_is_corrupt(archive: Archive, log: Log, tmp_path: Path, what: str) -> None:
     """A snapshot's damage costs the way from the one before; a segment's, nothing while another holds the stretch."""
@@ -456,6 +462,7 @@ def life(store: MemoryStore, log: Log, done: list[str]) -> None:
         done.append(f"snapshot {end - 2}")
 
 
+@pytest.mark.slow
 def test_interrupted_after_any_write_all_that_counted_as_archived_can_be_restored(
     log: Log, tmp_path: Path
 ) -> None:

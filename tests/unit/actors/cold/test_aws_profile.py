@@ -89,6 +89,7 @@ def test_variables_take_precedence(put):
     assert put("[default]\nregion = eu-west-3", keys("default", "A"), **variables) == ("D", "us-west-2", None)
 
 
+@pytest.mark.slow
 def test_profile_of_a_location_takes_precedence_over_variables(put):
     variables = {
         "AWS_ACCESS_KEY_ID": "D",
@@ -106,6 +107,7 @@ def test_profile_of_a_location_takes_precedence_over_variables(put):
         put(*files, "?profile=missing")
 
 
+@pytest.mark.slow
 def test_changed_credentials_are_picked_up(put, tmp_path):
     assert put("[default]\nregion = eu-west-3", keys("default", "OLD"))[0] == "OLD"
     (tmp_path / ".aws/credentials").write_text(keys("default", "NEWER"))
@@ -155,6 +157,7 @@ def endpoint(tmp_path, monkeypatch):
     return run
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("lines", "expected"),
     [

@@ -38,6 +38,7 @@ def original(log: Log) -> MemoryStore:
     return store
 
 
+@pytest.mark.slow
 def test_interrupted_after_any_write_a_backup_gives_back_what_it_gave_and_the_next_call_goes_on(
     log: Log, tmp_path: Path
 ) -> None:

@@ -12,6 +12,7 @@ from raylite.actors.startup.cold_location import absolute_cold_storage_address
 from raylite.protocol.errors import ParameterError, Unreachable
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("variable", ["AWS_ENDPOINT", "AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3"])
 def test_two_locations_have_their_own_regions_and_endpoints(variable, monkeypatch):
     with Server("us-east-1") as home, Server("eu-west-1") as abroad:
@@ -24,6 +25,7 @@ def test_two_locations_have_their_own_regions_and_endpoints(variable, monkeypatc
             open_store(f"s3://{bucket}/a?endpoint={abroad.endpoint}").put("three", b"3")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", ["", "/", "/a/b/", "/a b", "/a%20b", "/é+~", "/100%25"])
 def test_options_do_not_change_the_names_of_objects(path, server, monkeypatch):
     server.open(monkeypatch)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import msgspec
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from tests.unit.cold_world import DATABASE
@@ -102,6 +103,7 @@ def check(chain: SegmentChain, pool: Pool) -> None:
     assert chain.end_position == position
 
 
+@pytest.mark.slow
 @given(worlds())
 def test_a_chain_reaches_as_far_as_any_way_does(world: tuple[Pool, list[Line]]) -> None:
     pool, lines = world
@@ -116,6 +118,7 @@ def test_a_chain_reaches_as_far_as_any_way_does(world: tuple[Pool, list[Line]]) 
         assert (chain.end_position.epoch, chain.end_position.sequence) == chain.end_position_sort_key[:2]
 
 
+@pytest.mark.slow
 @given(worlds())
 def test_a_chain_leads_to_an_entry_exactly_if_there_is_a_way(world: tuple[Pool, list[Line]]) -> None:
     pool, lines = world
@@ -130,6 +133,7 @@ def test_a_chain_leads_to_an_entry_exactly_if_there_is_a_way(world: tuple[Pool, 
                 assert chain.end_position == goal
 
 
+@pytest.mark.slow
 def test_segments_split_without_overlap_are_not_looked_into() -> None:
     log = line(ORIGIN, [(0, True)] * 3000, 1)
     pool = dict(segment(log, at, at + 3) for at in range(0, 3000, 3))

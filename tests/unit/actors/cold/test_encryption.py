@@ -48,6 +48,7 @@ def test_every_range_and_the_listed_size_match_a_plain_store(raw, size):
     assert store.read(NAME + "y") is None
 
 
+@pytest.mark.slow
 def test_every_flipped_bit_of_an_object_or_its_key_is_detected(raw):
     opened(raw).put(NAME, b"secret")
     for one in (*raw.list("databases"), *raw.list("keys")):

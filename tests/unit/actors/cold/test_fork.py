@@ -44,6 +44,7 @@ def clock() -> float:
     return 0.0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", range(1, COUNT + 1))
 def test_a_fork_begins_as_its_parent_was(parent: Archive, log: Log, tmp_path: Path, count: int) -> None:
     before = objects(parent)

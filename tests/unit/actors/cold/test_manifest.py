@@ -114,6 +114,7 @@ def test_no_flipped_bit_and_no_other_length_passes() -> None:
         read_manifest(store, name)
 
 
+@pytest.mark.slow
 @given(st.data())
 def test_a_forged_manifest_is_corruption_or_one_that_can_be(data: st.DataObject) -> None:
     store = MemoryStore()
@@ -127,6 +128,7 @@ def test_a_forged_manifest_is_corruption_or_one_that_can_be(data: st.DataObject)
     assert found.encode()
 
 
+@pytest.mark.slow
 @given(st.data())
 def test_forged_contents_of_a_segment_are_corruption_or_ones_that_can_be(data: st.DataObject) -> None:
     real = encode_segment(
@@ -159,6 +161,7 @@ def test_an_id_that_is_none_is_corruption_wherever_it_stands(database_id: str) -
         encode_segment(database_id, position, [CHUNK])
 
 
+@pytest.mark.slow
 @given(st.binary(max_size=300))
 def test_any_body_is_corruption_and_nothing_worse(body: bytes) -> None:
     for magic, kind in ((MAGIC, Manifest), (SEGMENT_MAGIC, SegmentIndex)):
@@ -179,6 +182,7 @@ def test_a_manifest_under_another_s_name_is_corruption() -> None:
         read_manifest(store, FORKED.snapshot_state.name)
 
 
+@pytest.mark.slow
 def test_a_body_that_is_nested_deeper_than_anybody_may_follow_is_refused() -> None:
     """Behind the last field, where fields of a later version would be passed over."""
     body = msgspec.msgpack.encode(FORKED)

@@ -104,6 +104,7 @@ def test_whatever_a_primary_of_old_times_uploads_later_counts_for_nothing(log: L
         assert restored(archive, own.end, tmp_path / "r") == own.image
 
 
+@pytest.mark.slow
 def test_the_lost_part_of_an_entry_that_was_not_uploaded_whole_is_left_out(tmp_path: Path) -> None:
     with Log(tmp_path / "log") as log:
         log.begin()

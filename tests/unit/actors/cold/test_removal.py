@@ -203,6 +203,7 @@ def test_a_database_that_cannot_be_read_itself_goes(store: MemoryStore) -> None:
 # Cuts
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("gone", [(OTHER,), (GRANDCHILD,), (CHILD,), (DATABASE,), (DATABASE, GRANDCHILD)])
 def test_interrupted_after_any_write_nothing_that_others_need_is_gone_and_the_next_attempt_does_the_rest(
     family: Family, tmp_path: Path, gone: tuple[str, ...]
@@ -233,6 +234,7 @@ def test_interrupted_after_any_write_nothing_that_others_need_is_gone_and_the_ne
         assert all(of(store, one) == of(whole, one) for one in gone)
 
 
+@pytest.mark.slow
 def test_a_removal_and_a_fork_at_once_leave_a_whole_fork_or_none(
     family: Family, log: Log, tmp_path: Path
 ) -> None:

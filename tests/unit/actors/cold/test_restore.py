@@ -343,6 +343,7 @@ def test_another_database_s_bookmark_gives_no_file(archive: Archive, log: Log, t
 # On real stores
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["folder", "s3"])
 def test_a_whole_life_on_a_real_store(
     kind: str, log: Log, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
@@ -378,6 +379,7 @@ def test_a_whole_life_on_a_real_store(
     ) == (0, 0, 0, "")
 
 
+@pytest.mark.slow
 def test_a_bucket_that_is_not_there_and_a_server_that_is_gone_are_no_empty_archives(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -401,6 +403,7 @@ def test_a_forged_bookmark_is_refused(archive: Archive, log: Log, tmp_path: Path
     assert not (tmp_path / "r").exists()
 
 
+@pytest.mark.slow
 def test_power_lost_at_any_write_of_a_restore_leaves_the_archive_and_the_next_attempt_whole(
     archive: Archive, log: Log
 ) -> None:

@@ -307,6 +307,7 @@ def test_while_a_fork_is_made_nothing_that_it_may_need_goes(store: MemoryStore) 
     assert fork_retention_pin_name(DATABASE, FORK) not in store.objects
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("outer", ["sweep", "fork"])
 @pytest.mark.parametrize("goal", [24, 29])
 def test_a_retention_pass_and_a_fork_at_once_leave_a_whole_fork_or_none(
@@ -370,6 +371,7 @@ def test_a_fork_of_a_fork_that_is_made_during_a_retention_pass_keeps_what_its_pa
 # Crash points
 
 
+@pytest.mark.slow
 def test_interrupted_after_any_delete_all_that_is_kept_can_be_restored(
     lived: MemoryStore, log: Log, tmp_path: Path
 ) -> None:

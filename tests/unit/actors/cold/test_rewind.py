@@ -11,6 +11,8 @@ from raylite.actors.cold.fork import fork
 from raylite.actors.cold.rewind import rewind
 from raylite.actors.storage.files import RealFileSystem
 
+pytestmark = pytest.mark.slow
+
 
 def churn(log, chance, entries):
     while len(log.entries) < entries:

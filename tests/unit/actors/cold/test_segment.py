@@ -77,6 +77,7 @@ def small(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[EncodedSeg
     log.close()
 
 
+@pytest.mark.slow
 @given(stretches())
 def test_what_is_encoded_is_read_back_and_verified(stretch: tuple[Bookmark, list[bytes]]) -> None:
     after, chunks = stretch
@@ -90,6 +91,7 @@ def test_what_is_encoded_is_read_back_and_verified(stretch: tuple[Bookmark, list
     assert SegmentName.parse(str(segment.name)) == segment.name
 
 
+@pytest.mark.slow
 @given(stretches(), st.data())
 def test_a_reader_begins_and_ends_anywhere_and_reads_no_more_than_that(
     stretch: tuple[Bookmark, list[bytes]], data: st.DataObject
@@ -110,6 +112,7 @@ def test_a_reader_begins_and_ends_anywhere_and_reads_no_more_than_that(
             list(reader.read_log_chunks(segment.name, positions[end], positions[first]))
 
 
+@pytest.mark.slow
 def test_a_reader_of_the_end_leaves_the_beginning_where_it_is(tmp_path: Path) -> None:
     log = Log(tmp_path)
     log.run("CREATE TABLE t (k INTEGER PRIMARY KEY, x)")
@@ -124,6 +127,7 @@ def test_a_reader_of_the_end_leaves_the_beginning_where_it_is(tmp_path: Path) ->
     assert store.read_bytes < 1_000_000 < len(segment.data) / 5
 
 
+@pytest.mark.slow
 @given(stretches(), st.integers(0, 11))
 def test_chunks_that_do_not_follow_each_other_are_no_segment(
     stretch: tuple[Bookmark, list[bytes]], gap: int
@@ -216,6 +220,7 @@ def test_contents_that_lie_are_found_out_although_their_checksums_fit(
     assert (entry, found) == (contents.log_chunks[index], chunks)
 
 
+@pytest.mark.slow
 @given(st.binary(max_size=200))
 def test_any_bytes_are_corruption_and_nothing_worse(data: bytes) -> None:
     for attempt in (data, data + codec.checksum(data)):
@@ -253,6 +258,7 @@ def test_chunk_of_a_later_version_is_not_taken_for_corruption():
 # Names
 
 
+@pytest.mark.slow
 @given(bookmarks, bookmarks, st.integers(0, 2**63), st.booleans())
 def test_names_of_segments_are_read_as_they_were_written(
     one: Bookmark, other: Bookmark, time_us: int, whole: bool
@@ -268,6 +274,7 @@ def test_names_of_segments_are_read_as_they_were_written(
     assert SnapshotName.parse(str(snapshot)) == snapshot
 
 
+@pytest.mark.slow
 @given(bookmarks, bookmarks)
 def test_names_sort_as_history_does(one: Bookmark, other: Bookmark) -> None:
     first, second = (str(SnapshotName(DATABASE, position, 7)) for position in (one, other))

@@ -46,6 +46,7 @@ def store(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.Mo
     return running.open(monkeypatch)
 
 
+@pytest.mark.slow
 def test_an_object_is_written_once_and_read_whole_or_in_part(store: Store) -> None:
     store.put("databases/a/log/one", b"0123456789")
     store.put("databases/a/log/one", b"other")
@@ -60,6 +61,7 @@ def test_an_object_is_written_once_and_read_whole_or_in_part(store: Store) -> No
         assert store.read(f"databases/a/log/{name}", first) == b""
 
 
+@pytest.mark.slow
 def test_what_is_not_there_is_none_and_is_gone_after_a_delete(store: Store) -> None:
     assert store.read("databases/a/none") is None
     assert store.read("databases/a/none", 5, 5) is None
@@ -72,6 +74,7 @@ def test_what_is_not_there_is_none_and_is_gone_after_a_delete(store: Store) -> N
     assert store.read("databases/a/some") == b"again"
 
 
+@pytest.mark.slow
 def test_a_listing_is_of_a_folder_in_order_and_begins_where_one_says(store: Store) -> None:
     for name in ("ab/x", "a/b/2", "a/b/1", "a/c", "a/b/10"):
         store.put(name, name.encode())
@@ -82,6 +85,7 @@ def test_a_listing_is_of_a_folder_in_order_and_begins_where_one_says(store: Stor
     assert store.list("nothing") == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("store", ["s3"], indirect=True)
 def test_a_listing_of_more_than_one_answer_is_whole(store: Store, server: Server) -> None:
     expected = [f"long/{number:05}" for number in range(1001)]
@@ -90,6 +94,7 @@ def test_a_listing_of_more_than_one_answer_is_whole(store: Store, server: Server
     assert [one.name for one in store.list("long")] == expected
 
 
+@pytest.mark.slow
 def test_the_store_has_a_clock_which_is_that_of_its_objects(store: Store) -> None:
     before = store.now()
     store.put("a/one", b"")
@@ -125,6 +130,7 @@ def test_of_many_that_write_one_name_each_finds_the_same_object(store: Store) ->
     assert set(found) == {store.read("a/race")}
 
 
+@pytest.mark.slow
 def test_a_store_belongs_to_one_system_and_each_node_looks_whether_it_sees_it(store: Store) -> None:
     with pytest.raises(Unreachable, match="is not shared with this node"):
         check_store_owner(store, "mine")
@@ -138,6 +144,7 @@ def test_a_store_belongs_to_one_system_and_each_node_looks_whether_it_sees_it(st
         claim_store(store, OwnerMarker("other"))
 
 
+@pytest.mark.slow
 def test_one_system_comes_after_another_and_the_last_one_s_it_is(store: Store) -> None:
     claim_store(store, OwnerMarker("first", "registry"))
     for _ in range(2):

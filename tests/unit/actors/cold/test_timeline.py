@@ -77,6 +77,7 @@ def busy_or_nothing(log: Log, chance: random.Random) -> None:
         busy(log, chance)
 
 
+@pytest.mark.slow
 def test_an_hour_has_all_that_makes_it_hard(hour: Hour) -> None:
     times = [one.time_us for one in hour.log.entries]
     assert times[-1] - times[0] > 1200 * 1_000_000
@@ -86,6 +87,7 @@ def test_an_hour_has_all_that_makes_it_hard(hour: Hour) -> None:
     assert len({one.position.epoch for one in hour.log.entries}) > 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("block", range(4))
 def test_a_hundred_bookmarks_show_what_the_model_has(hour: Hour, tmp_path: Path, block: int) -> None:
     chance = random.Random(SEED + block)
@@ -94,6 +96,7 @@ def test_a_hundred_bookmarks_show_what_the_model_has(hour: Hour, tmp_path: Path,
         assert restored(hour.archive, entry.position, tmp_path / "past") == entry.image
 
 
+@pytest.mark.slow
 def test_a_hundred_times_find_the_newest_entry_that_is_not_later(hour: Hour) -> None:
     chance = random.Random(SEED)
     entries = hour.log.entries

@@ -155,6 +155,7 @@ def test_in_a_hurry_little_is_uploaded_at_once_and_then_no_more() -> None:
     assert core.next_attempt_at() == COLD_SEGMENT_SECONDS, "that is held already"
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.sampled_from(["write", "time", "end", "fail"]), st.integers(1, 40 << 20))))
 def test_nothing_waits_much_longer_than_it_may_while_the_store_works(steps: list[tuple[str, int]]) -> None:
     """Against a log of (time, size) of what is not uploaded; each attempt takes all there is, up to the limit."""
@@ -296,6 +297,7 @@ def run(work: Callable[[], Coroutine[object, object, None]]) -> None:
     virtual_loop.run(work())
 
 
+@pytest.mark.slow
 def test_a_new_database_s_entries_are_uploaded_within_their_time(log: Log, tmp_path: Path) -> None:
     async def work() -> None:
         world = World(log)
@@ -311,6 +313,7 @@ def test_a_new_database_s_entries_are_uploaded_within_their_time(log: Log, tmp_p
     run(work)
 
 
+@pytest.mark.slow
 def test_what_is_said_to_be_archived_only_grows_and_is_archived(log: Log, tmp_path: Path) -> None:
     async def work() -> None:
         world = World(log, most=5000)
@@ -390,6 +393,7 @@ def test_a_corrupt_newest_segment_is_replaced_though_nobody_writes(log: Log, tmp
     run(work)
 
 
+@pytest.mark.slow
 def test_a_part_of_a_large_entry_that_nobody_has_any_more_is_noticed(log: Log) -> None:
     """It was asked for again and again, until too much waited for anybody to write."""
 
@@ -439,6 +443,7 @@ def test_the_newest_segment_is_made_durable_before_it_is_said_to_be_archived(log
     run(work)
 
 
+@pytest.mark.slow
 def test_a_large_entry_is_gone_on_with_where_an_attempt_failed(
     log: Log, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -466,6 +471,7 @@ def test_a_large_entry_is_gone_on_with_where_an_attempt_failed(
     run(work)
 
 
+@pytest.mark.slow
 def test_a_part_of_an_entry_that_came_to_nothing_holds_no_upload_up(log: Log, tmp_path: Path) -> None:
     """A recovery uploads the longest log that is left, and may be cut; then those come back who have another one."""
 
@@ -501,6 +507,7 @@ def test_a_flush_uploads_at_once_what_waits(log: Log) -> None:
     run(work)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("error", "part"),
     [(StorageFull("cold storage", "no space left"), "no space"), (Unreachable("cold storage", "cut"), "cut")],
@@ -578,6 +585,7 @@ def test_a_successor_goes_on_where_the_archive_ends(log: Log, tmp_path: Path) ->
     run(work)
 
 
+@pytest.mark.slow
 def test_two_primaries_at_once_do_not_harm_each_other(log: Log, tmp_path: Path) -> None:
     async def work() -> None:
         store = MemoryStore()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from tests.scenarios.names import DATABASE, Entries, members_of
@@ -113,6 +114,7 @@ def directory(epoch: int) -> str:
 LEADERS = Leaders()
 
 
+@pytest.mark.slow
 @given(st.data())
 @settings(max_examples=50)
 def test_what_a_follower_says_is_on_its_disk(data: st.DataObject) -> None:
@@ -168,6 +170,7 @@ def check_state(log: core.FollowerLog, disk: Disk) -> None:
     assert (log.promised_epoch, log.commit_position) == (disk.promised, disk.commit_position)
 
 
+@pytest.mark.slow
 @given(st.data())
 @settings(max_examples=50)
 def test_no_promise_is_given_to_another_while_a_lease_runs(data: st.DataObject) -> None:

@@ -97,6 +97,7 @@ _STEPS = st.lists(
 )
 
 
+@pytest.mark.slow
 @given(_STEPS)
 def test_a_gate_does_what_a_list_would(steps: list[tuple[str, int]]) -> None:
     gate, model, mark = CommitWaitQueue[tuple[int, int]](8), list[tuple[int, int]](), -1

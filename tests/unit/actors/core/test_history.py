@@ -36,6 +36,7 @@ def belongs(history: LogHistory, bookmark: Bookmark) -> bool:
 EPOCHS = st.lists(st.integers(1, 5), min_size=1, max_size=6).map(sorted)
 
 
+@pytest.mark.slow
 @given(EPOCHS, EPOCHS, st.integers(0, 8))
 def test_places_of_the_log_belong_and_those_of_another_branch_do_not(
     epochs: list[int], others: list[int], shared: int
@@ -52,6 +53,7 @@ def test_places_of_the_log_belong_and_those_of_another_branch_do_not(
     assert history.last_entry_position == log[-1]
 
 
+@pytest.mark.slow
 @given(EPOCHS, st.integers(1, 8), st.integers(1, 5))
 def test_what_is_not_remembered_is_judged_by_the_epoch_of_its_sequence(
     epochs: list[int], sequence: int, epoch: int

@@ -29,6 +29,7 @@ def test_a_write_is_known_by_its_key_with_what_came_of_it() -> None:
     ]
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.lists(st.binary(max_size=30), max_size=3)),
     st.integers(1, 5),

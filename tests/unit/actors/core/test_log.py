@@ -55,6 +55,7 @@ def check(index: LogIndex, chunks: Sequence[Chunk], gone: Sequence[Bookmark]) ->
     ]
 
 
+@pytest.mark.slow
 @given(st.data())
 @settings(max_examples=50)
 def test_an_index_is_a_list_of_chunks(data: st.DataObject) -> None:

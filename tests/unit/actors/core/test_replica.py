@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from tests.scenarios.names import DATABASE, Entries
@@ -58,6 +59,7 @@ def leaders() -> tuple[Entries, dict[int, list[Chunk]]]:
 ENTRIES, PATHS = leaders()
 
 
+@pytest.mark.slow
 @given(st.data())
 def test_what_a_replica_shows_is_committed_and_in_its_file(data: st.DataObject) -> None:
     start = ENTRIES.positions["0/0"]

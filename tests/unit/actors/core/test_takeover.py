@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from tests.scenarios.names import member_of, members_of
@@ -42,6 +43,7 @@ def followers(draw: st.DrawFn) -> dict[Member, Log]:
     return chosen
 
 
+@pytest.mark.slow
 @given(followers(), st.data())
 @settings(max_examples=50)
 def test_what_is_adopted_is_the_newest_of_a_quorum_s_logs(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -23,6 +24,7 @@ def entry(sequence: int, count: int, size: int) -> list[Chunk]:
     ]
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.tuples(st.integers(1, 3), st.integers(0, 50)), min_size=1, max_size=8),
     st.lists(st.tuples(st.integers(0, 200), st.integers(0, 24)), max_size=4),

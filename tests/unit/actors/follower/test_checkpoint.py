@@ -53,6 +53,7 @@ def written(checkpoint: JournalCheckpoint) -> tuple[Disk, bytes]:
     return disk, disk.pread(descriptor, disk.size(descriptor), 0)
 
 
+@pytest.mark.slow
 @given(checkpoints, checkpoints)
 def test_the_newest_is_read_and_survives_a_power_loss(
     before: JournalCheckpoint, now: JournalCheckpoint
@@ -63,6 +64,7 @@ def test_the_newest_is_read_and_survives_a_power_loss(
     assert log_checkpoint.read(disk, DIRECTORY) == now
 
 
+@pytest.mark.slow
 @given(checkpoints, st.data())
 def test_any_changed_or_missing_byte_is_damage(checkpoint: JournalCheckpoint, data: st.DataObject) -> None:
     _, encoded = written(checkpoint)

@@ -412,6 +412,7 @@ def test_a_full_disk_keeps_a_place_for_promises() -> None:
     assert opened(disk, segment_bytes=1 << 20).recovered_logs["a"].promised_epoch == 99
 
 
+@pytest.mark.slow
 def test_a_mark_always_has_room() -> None:
     for size in range(512, 1152, 8):
         disk = Disk()

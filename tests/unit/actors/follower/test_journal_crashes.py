@@ -121,6 +121,7 @@ def live(life: Life, batches: int) -> None:
         life.work(life.start(), batches)
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(st.integers(0, 1 << 32), st.lists(st.tuples(st.sampled_from("LKFE"), st.integers(1, 60)), max_size=6))
 def test_whatever_ends_a_life_all_that_was_synced_is_there_at_the_next(
@@ -157,6 +158,7 @@ def test_power_may_fail_at_every_single_step(seed: int) -> None:
             life.disk.lose_power()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 def test_power_may_fail_at_every_step_at_which_segments_go(
     seed: int, monkeypatch: pytest.MonkeyPatch
@@ -182,6 +184,7 @@ def test_power_may_fail_at_every_step_at_which_segments_go(
         life.start()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_every_single_call_to_the_disk_may_fail_and_what_a_start_then_reports_survives_a_power_loss(
     seed: int,
@@ -198,6 +201,7 @@ def test_every_single_call_to_the_disk_may_fail_and_what_a_start_then_reports_su
         life.start()
 
 
+@pytest.mark.slow
 @settings(max_examples=20, deadline=None)
 @given(st.integers(0, 1 << 32), st.integers(60_000, 200_000))
 def test_a_disk_that_fills_up_loses_nothing_and_the_journal_goes_on_once_there_is_room(

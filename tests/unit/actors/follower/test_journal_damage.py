@@ -64,6 +64,7 @@ def three_segments(disk: Disk) -> tuple[JournalRecordLocation, ...]:
     return tuple(found)
 
 
+@pytest.mark.slow
 def test_every_flipped_byte_of_a_record_gives_up_its_database_at_least_and_changes_no_other_state() -> None:
     whole = Disk()
     locations = three_segments(whole)
@@ -164,6 +165,7 @@ def test_a_lost_record_of_a_database_that_has_another_there_spares_databases_els
     assert given_up(opened(disk)) == {"a", "b"}
 
 
+@pytest.mark.slow
 def test_one_damaged_copy_of_a_segments_header_harms_nothing() -> None:
     disk = Disk()
     three_segments(disk)

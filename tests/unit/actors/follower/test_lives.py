@@ -20,6 +20,8 @@ from raylite.protocol.replication.chunk import parse_chunks_metadata
 from raylite.protocol.replication.log_base import LogBase
 from raylite.runtime.stream.codec import WireMessage
 
+pytestmark = pytest.mark.slow
+
 MEMBERS = Members((Member("follower:1", "mine"),))
 NOWHERE = Bookmark(1 << 20, 1 << 40, bytes(8), bytes(12))
 

@@ -81,6 +81,7 @@ def head_of(data: bytes, index: int, offset: int, salt: bytes = SALT) -> RecordH
     return head
 
 
+@pytest.mark.slow
 @given(st.lists(records, min_size=1, max_size=8), st.integers(0, 1 << 30))
 def test_records_come_back_as_they_were_one_behind_the_other(made: list[JournalRecord], offset: int) -> None:
     encoder = RecordEncoder(3, SALT, offset, 77, set())
@@ -121,6 +122,7 @@ def test_a_chunk_is_its_place_and_its_bytes(position: Bookmark, encoded: bytes) 
     assert data[head.payload_offset + ENCODED_LOG_POSITION_BYTES :] == encoded
 
 
+@pytest.mark.slow
 @given(records, st.data())
 def test_a_record_passes_only_in_its_own_place_with_its_own_salt_and_whole(
     record: JournalRecord, data: st.DataObject

@@ -272,6 +272,7 @@ class Gateway:
         return self.authorizer.find_valid_token(text) is not None
 
 
+@pytest.mark.slow
 def test_gateway_fetches_only_the_changes_of_50000_tokens(catalogue, book):
     async def case():
         await catalogue.run_statement(FILL, 50_000, secret_digest(SECRET))

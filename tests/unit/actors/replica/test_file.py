@@ -45,6 +45,7 @@ def test_an_empty_copy_can_be_read_at_once(copy: Copy) -> None:
     copy.check(whole=True)
 
 
+@pytest.mark.slow
 def test_appended_entries_show_only_once_they_are_published(copy: Copy, primary: Primary) -> None:
     copy.append(*primary.entries)
     assert copy.file.reader_visible_position == empty_log_bookmark(DATABASE)
@@ -56,6 +57,7 @@ def test_appended_entries_show_only_once_they_are_published(copy: Copy, primary:
         copy.check(whole=True)
 
 
+@pytest.mark.slow
 def test_several_entries_are_published_at_once(copy: Copy, primary: Primary) -> None:
     copy.append(*primary.entries)
     copy.file.make_visible_to_readers(primary.entries[3].position)
@@ -64,6 +66,7 @@ def test_several_entries_are_published_at_once(copy: Copy, primary: Primary) -> 
     copy.check(whole=True)
 
 
+@pytest.mark.slow
 def test_an_entry_that_arrives_in_chunks_shows_as_one(copy: Copy, primary: Primary) -> None:
     copy.apply(*primary.entries[:2])
     large = primary.entries[2]
@@ -288,6 +291,7 @@ def test_a_checkpoint_waits_for_a_read_that_began_before_the_newest_entry(
     assert len(waits) == 3
 
 
+@pytest.mark.slow
 def test_a_checkpoint_is_due_by_the_size_of_the_wal_and_not_at_each_try(copy: Copy, primary: Primary) -> None:
     half = limits.WAL_CHECKPOINT_BYTES // 2
     copy.apply(*primary.entries, primary.run(f"INSERT INTO t (x) VALUES (randomblob({half}))"))
@@ -341,6 +345,7 @@ def test_a_closed_copy_takes_nothing(copy: Copy, primary: Primary, tmp_path: Pat
     directory.unlock()
 
 
+@pytest.mark.slow
 def test_readers_hold_a_copy_back_and_its_largest_entry_does_not(copy: Copy, primary: Primary) -> None:
     large = f"INSERT INTO t (x) VALUES (randomblob({limits.WAL_CHECKPOINT_BYTES * 5 // 4}))"
     copy.apply(*primary.entries)

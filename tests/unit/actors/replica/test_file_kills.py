@@ -184,6 +184,7 @@ def _image(primary: Primary) -> bytes:
     return primary.path.read_bytes()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("held", [False, True], ids=["idle readers", "a snapshot held"])
 def test_a_kill_before_any_store_leaves_readers_and_successor_whole(
     tmp_path: Path, primary: Primary, other: Primary, writer: Process, process: Process, held: bool

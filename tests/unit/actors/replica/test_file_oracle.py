@@ -173,6 +173,7 @@ class Run:
         return act
 
 
+@pytest.mark.slow
 @settings(max_examples=40 * EXAMPLES, deadline=None)
 @given(
     statements=st.lists(STATEMENTS, min_size=3, max_size=16),
@@ -231,6 +232,7 @@ def fill(primary: Primary, copy: Copy, frames: int) -> int:
     return used
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("boundaries", [1, 2])
 def test_cuts_and_entries_of_all_sizes_meet_the_boundary_of_a_hash_block(
     primary: Primary, copy: Copy, boundaries: int
@@ -294,6 +296,7 @@ def test_the_wal_index_is_the_one_that_sqlite_would_recover(primary: Primary, co
     assert same_index(copy)
 
 
+@pytest.mark.slow
 def test_a_transaction_of_many_blocks_arrives_chunk_by_chunk_through_a_checkpoint(
     primary: Primary, copy: Copy
 ) -> None:
@@ -316,6 +319,7 @@ def test_a_transaction_of_many_blocks_arrives_chunk_by_chunk_through_a_checkpoin
 # Readers that never pause
 
 
+@pytest.mark.slow
 def test_readers_that_never_pause_see_one_transaction_after_another(tmp_path: Path, process: Process) -> None:
     primary = Primary(tmp_path)
     primary.keeps_states = False

@@ -268,6 +268,7 @@ def test_what_is_taken_back_of_a_copy_that_is_not_whole_comes_again(copy: Copy, 
     copy.check(whole=True)
 
 
+@pytest.mark.slow
 def test_sqlite_s_checks_pass_on_a_copy_of_many_small_transactions(copy: Copy, primary: Primary) -> None:
     copy.apply(*primary.entries)
     for number in range(150):

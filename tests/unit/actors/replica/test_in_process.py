@@ -215,6 +215,7 @@ def test_a_fork_reads_nothing_and_leaves_its_parents_connections_alone(
     assert count(reader)
 
 
+@pytest.mark.slow
 def test_the_next_process_of_a_copy_waits_for_readers_and_dismisses_them(
     tmp_path: Path, copy: Copy, reader: InProcessReplica, primary: Primary
 ) -> None:
@@ -343,6 +344,7 @@ def test_a_reader_that_never_ends_costs_the_next_process_its_copy_and_nothing_el
         directory.unlock()
 
 
+@pytest.mark.slow
 def test_another_process_never_goes_back_while_entries_and_restarts_go_on(
     tmp_path: Path, copy: Copy, primary: Primary, process: Process
 ) -> None:

@@ -144,6 +144,7 @@ def test_fast_reads_pass_while_the_long_read_connections_are_busy(
     run(path, case)
 
 
+@pytest.mark.slow
 def test_slow_read_leaves_the_short_read_connection_and_restarts_once(path: Path) -> None:
     async def case(host: Host) -> None:
         host.wal_is_large = True
@@ -157,6 +158,7 @@ def test_slow_read_leaves_the_short_read_connection_and_restarts_once(path: Path
     run(path, case)
 
 
+@pytest.mark.slow
 def test_slow_read_runs_even_if_the_wal_never_restarts(path: Path) -> None:
     async def case(host: Host) -> None:
         host.wal_is_large = True
@@ -165,6 +167,7 @@ def test_slow_read_runs_even_if_the_wal_never_restarts(path: Path) -> None:
     run(path, case)
 
 
+@pytest.mark.slow
 def test_read_that_gets_no_long_read_connection_is_rejected(path: Path) -> None:
     async def case(host: Host) -> None:
         host.occupy_long_read_connections()

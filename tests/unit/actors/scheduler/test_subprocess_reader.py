@@ -111,6 +111,7 @@ def comparable(done: ExecutionResult) -> object:
     return results, done.wrote, done.needs_writer, type(done.error), str(done.error)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("on_primary", [True, False])
 def test_results_and_errors_equal_the_engines(path: str, on_primary: bool) -> None:
     queries = [
@@ -143,6 +144,7 @@ def test_child_sees_new_commits(reader: Reader, writer: Engine) -> None:
     assert reader.pid == pid
 
 
+@pytest.mark.slow
 def test_close_file_ends_only_a_child_that_has_the_file_open(reader: Reader) -> None:
     pid = serving_pid(reader)
     reader.kill_child_if_file_open(DatabaseFileToOpen(b"another", True))
@@ -157,6 +159,7 @@ def test_child_applies_the_config(path: str) -> None:
         assert isinstance(run(reader, "SELECT a FROM t").error, LimitExceeded)
 
 
+@pytest.mark.slow
 def test_stuck_query_is_killed_and_releases_its_snapshot(reader: Reader, writer: Engine) -> None:
     pid, started = serving_pid(reader), time.monotonic()
     error = run(reader, STUCK, 0.5).error
@@ -172,6 +175,7 @@ def test_stuck_query_is_killed_and_releases_its_snapshot(reader: Reader, writer:
     assert frames == copied
 
 
+@pytest.mark.slow
 def test_cancel_ends_a_stuck_query(reader: Reader) -> None:
     pid, number = serving_pid(reader), time.time_ns()
     assert isinstance(run_stuck(reader, lambda: cancel_query_by_number(number), number), Cancelled)
@@ -181,6 +185,7 @@ def test_cancel_ends_a_stuck_query(reader: Reader) -> None:
     assert serving_pid(reader) == pid
 
 
+@pytest.mark.slow
 def test_interrupt_ends_only_the_running_query(reader: Reader) -> None:
     reader.interrupt()
     serving_pid(reader)
@@ -188,6 +193,7 @@ def test_interrupt_ends_only_the_running_query(reader: Reader) -> None:
     serving_pid(reader)
 
 
+@pytest.mark.slow
 def test_close_ends_the_running_query_and_is_final(reader: Reader) -> None:
     pid = serving_pid(reader)
     assert isinstance(run_stuck(reader, reader.close), Interrupted)
@@ -197,6 +203,7 @@ def test_close_ends_the_running_query_and_is_final(reader: Reader) -> None:
     assert reader.pid is None
 
 
+@pytest.mark.slow
 def test_death_of_the_child_fails_only_the_running_query(reader: Reader) -> None:
     pid = serving_pid(reader)
     error = run_stuck(reader, lambda: os.kill(pid, signal.SIGKILL))
@@ -208,6 +215,7 @@ def test_death_of_the_child_fails_only_the_running_query(reader: Reader) -> None
     assert serving_pid(reader) != pid
 
 
+@pytest.mark.slow
 def test_paused_child_times_out_while_a_large_request_is_sent(reader: Reader) -> None:
     pid = serving_pid(reader)
     os.kill(pid, signal.SIGSTOP)
@@ -215,6 +223,7 @@ def test_paused_child_times_out_while_a_large_request_is_sent(reader: Reader) ->
     assert is_reaped(pid)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("program", "message"),
     [("/missing/python", "could not be started"), ("false", "status 1"), ("true", "status 0")],
@@ -236,6 +245,7 @@ def test_missing_file_is_reported(tmp_path: Path) -> None:
         assert "SQLite cannot access" in str(run(reader, "SELECT 1").error)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("noticed", [True, False])
 def test_idle_child_exits_and_the_next_query_restarts_it(
     reader: Reader, monkeypatch: pytest.MonkeyPatch, noticed: bool
@@ -279,6 +289,7 @@ for sql, seconds in ("SELECT 1", 30.0), (sys.argv[2], float(sys.argv[3])):
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("stop", "seconds"), [(signal.SIGKILL, 600), (signal.SIGSTOP, 1)])
 def test_stuck_child_exits_without_its_parent(path: str, stop: signal.Signals, seconds: int) -> None:
     command = [sys.executable, "-c", PARENT, path, STUCK, str(seconds)]

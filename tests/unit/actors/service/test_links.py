@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Coroutine
 from typing import Any, cast
 
+import pytest
 from tests.unit import virtual_loop
 
 from raylite.actors.service.links import RECONNECT_BACKOFF, ReconnectingActorLink
@@ -38,6 +39,7 @@ class Dialling:
         return Refused()
 
 
+@pytest.mark.slow
 def test_an_actor_that_refuses_is_not_dialled_again_without_a_pause() -> None:
     async def body() -> None:
         service, waits = Dialling(), 8

@@ -168,6 +168,7 @@ def test_a_batch_is_one_commit_and_says_which_statements_changed_something(datab
     assert done.results[1].rows == [(1, "a")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "bad",
     [
@@ -245,6 +246,7 @@ def test_an_empty_script_does_nothing(database: Database) -> None:
     assert script(database.writer, " ;; -- nothing\n") == ExecutionResult([], False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "bad",
     ["INSERT INTO t VALUES (1, 'x')", "SELEC 1", "INSERT INTO u VALUES (1)", "COMMIT", "VACUUM", "SELECT ?",
@@ -357,6 +359,7 @@ def test_vacuum_is_one_commit_that_shrinks_the_database(database: Database) -> N
     assert done.results[0].meta.size_after == database.writer.page_count * 4096
 
 
+@pytest.mark.slow
 def test_nothing_is_checkpointed_unless_asked_not_even_at_the_close(tmp_path: Path) -> None:
     made = Database(tmp_path)
     made.run("CREATE TABLE t (a)")
@@ -483,6 +486,7 @@ def test_what_has_only_read_for_long_is_put_aside(database: Database, tmp_path: 
     assert len(database.commits) == 2
 
 
+@pytest.mark.slow
 def test_what_writes_is_never_put_aside(database: Database) -> None:
     database.run("CREATE TABLE u (a)")
     for found in (

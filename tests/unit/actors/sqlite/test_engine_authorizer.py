@@ -44,6 +44,7 @@ BY_HAND = [
 ]  # fmt: skip
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sql", BY_HAND)
 @pytest.mark.parametrize("mode", list(Mode))
 def test_a_transaction_by_hand_is_refused_and_batch_is_named(engine: Engine, mode: Mode, sql: str) -> None:
@@ -84,6 +85,7 @@ def test_what_reaches_outside_the_database_is_refused(engine: Engine, sql: str, 
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "sql",
     [
@@ -106,6 +108,7 @@ def test_a_pragma_that_is_not_listed_is_refused_by_name(engine: Engine, sql: str
     assert "PRAGMA" in refused.what
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", list(ALLOWED_PRAGMAS))
 def test_every_listed_pragma_passes(engine: Engine, name: str) -> None:
     argument = (

@@ -91,6 +91,7 @@ def test_indexes_and_checks_may_call_them(engine: Engine, path: Path) -> None:
     another.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "message"),
     [

@@ -105,12 +105,14 @@ def test_after_an_error_which_names_its_row_nothing_stays(
     assert did(engine, INSERT, [(10, "after")]).changes == 1
 
 
+@pytest.mark.slow
 def test_all_rows_together_have_the_time_of_one_statement(engine: Engine) -> None:
     failed = execute(engine, INSERT, [(n, None) for n in range(limits.MANY_ROWS)], seconds=0.001)
     assert isinstance(failed.error, LimitExceeded)
     assert names(engine) == []
 
 
+@pytest.mark.slow
 def test_a_row_that_is_slow_in_one_step_ends_it_in_time(engine: Engine) -> None:
     """SQLite forgets an interrupt between two rows, and its process was ended for a statement that nothing ends."""
     slow = "INSERT INTO t (name) VALUES (length(randomblob(?)) + (SELECT count(*) FROM t))"

@@ -59,6 +59,7 @@ def test_a_pragma_answers_from_the_newest_schema(pair: Pair) -> None:
     assert len(many(reader, Mode.BATCH, "PRAGMA foreign_key_list(w)").results[0].rows) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "sql",
     [

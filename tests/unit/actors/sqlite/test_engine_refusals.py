@@ -177,6 +177,7 @@ def test_comments_and_semicolons_around_the_statement_are_fine(engine: Engine, s
     assert run(engine, sql).results[0].rows == [(1,)]
 
 
+@pytest.mark.slow
 def test_oversized_statements_and_values(engine: Engine) -> None:
     long = f"SELECT '{'x' * limits.SQL_BYTES}'"
     refused = error(engine, long)
@@ -222,6 +223,7 @@ def test_a_batch_is_bounded(engine: Engine) -> None:
     assert isinstance(engine.execute(Query("test", Mode.BATCH, many, "", 10.0), 10.0).error, LimitExceeded)
 
 
+@pytest.mark.slow
 def test_a_result_is_bounded_in_bytes(engine: Engine) -> None:
     sql = "WITH RECURSIVE c(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM c LIMIT 300) SELECT zeroblob(1000000) FROM c"
     refused = error(engine, sql)
@@ -348,6 +350,7 @@ def test_one_value_in_many_columns_takes_no_more_memory_than_many_values(
     assert run(engine, "SELECT ?", bytes(8_000_000)).error is None
 
 
+@pytest.mark.slow
 def test_a_wide_row_may_have_a_large_value(tmp_path: Path) -> None:
     (tmp_path / "db").write_bytes(EMPTY_DATABASE_FILE_CONTENT)
     engine = Engine.open_writer(str(tmp_path / "db"), lambda _frames, _execution: None)

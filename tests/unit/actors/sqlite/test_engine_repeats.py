@@ -130,6 +130,7 @@ def told(execution: ExecutionResult) -> object:
     )
 
 
+@pytest.mark.slow
 @settings(max_examples=120, deadline=None)
 @given(st.lists(QUERIES, max_size=25))
 def test_it_has_what_it_has_when_it_is_new(asked: list[Query]) -> None:
@@ -242,6 +243,7 @@ def test_a_row_that_is_no_text_undoes_what_wrote_it(tmp_path: Path) -> None:
     database.close()
 
 
+@pytest.mark.slow
 def test_what_is_large_is_not_kept_with_its_text(tmp_path: Path) -> None:
     """SQLite's memory is that of the whole process, and has a bound."""
     database, large = Database(tmp_path), "x" * (60 << 20)

@@ -96,6 +96,7 @@ def test_reads_alone_make_no_commit(database: Database) -> None:
 NUMBERS = "WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 30000000) SELECT count(*) FROM n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("sql", "seconds"),
     [

@@ -34,6 +34,7 @@ def run(engine, sql, *params, times=2):
     return query
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("sql", "is_point"),
     [

@@ -168,6 +168,7 @@ def test_a_replay_that_was_cut_short_leaves_a_goal_that_the_next_must_pass(
     assert generation.database_path.read_bytes() == primary.path.read_bytes()
 
 
+@pytest.mark.slow
 def test_a_replay_that_ends_before_an_older_goal_leaves_that_to_the_next(
     directory: DatabaseDirectory, primary: Primary
 ) -> None:
@@ -299,6 +300,7 @@ def change(directory: DatabaseDirectory, record: DatabaseFileMetadata | None, wh
             (directory.path / "record").write_bytes(record.encode().replace(b"-", b"?"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "what",
     [

@@ -49,6 +49,7 @@ def forgotten(directory, sequence):
     return keys.evicted_through_sequence
 
 
+@pytest.mark.slow
 def test_added_keys_are_merged_and_stay_readable_at_both_ends_of_a_checkpoint(lock):
     directory = lock("replica")
     for sequence in range(60):
@@ -66,6 +67,7 @@ def test_keys_before_a_gap_count_as_forgotten(lock):
     assert forgotten(directory, 12) == 10
 
 
+@pytest.mark.slow
 def test_damaged_record_is_never_used_and_hides_no_later_one(lock):
     directory = lock("replica")
     add(directory, 0, 2)

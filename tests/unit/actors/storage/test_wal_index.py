@@ -75,6 +75,7 @@ class Indexed:
             assert find(shm, page, last) == newest, (page, last)
 
 
+@pytest.mark.slow
 @settings(max_examples=20 * EXAMPLES, deadline=None)
 @given(
     before=st.sampled_from(
@@ -164,6 +165,7 @@ def test_the_second_copy_is_stored_before_the_first_with_a_barrier_between(tmp_p
     index.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("starts", [(0,), (8191,), (8000, 8188, 3), (383, 766, 1149)])
 def test_long_probe_finds_the_slot_that_a_linear_search_finds(starts):
     slots = memoryview(bytearray(2 * 8192)).cast("H")

@@ -210,6 +210,7 @@ def test_after_a_snapshot_nobody_else_copies_what_is_not_committed_into_the_file
     assert not copied
 
 
+@pytest.mark.slow
 def test_what_other_connections_read_is_covered_by_an_entry(copy: Copy) -> None:
     """Row k is written by entry k: whoever reads it must learn of that entry, or a later one."""
     copy.write("DELETE FROM t")

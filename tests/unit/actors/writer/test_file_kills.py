@@ -289,6 +289,7 @@ def key_of(encoded: bytes) -> bytes:
     return decode_pages(encoded)[0].members_or_write_outcomes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("what", ["checkpoints", "restore"])
 def test_a_kill_at_any_write_leaves_what_the_committed_log_makes_whole(tmp_path: Path, what: str) -> None:
     with numbered(tmp_path) as life:

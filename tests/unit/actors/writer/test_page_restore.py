@@ -36,6 +36,7 @@ def page(image, number):
     return image[(number - 1) * 4096 : number * 4096]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_writes_vacuums_and_checkpoints_after_the_snapshot_are_undone_too(life, tmp_path, seed):
     chance, states = Random(seed), [(life.entries[-1].image, content(life))]

@@ -176,6 +176,7 @@ def test_closing_the_reader_drops_no_lock_of_sqlite(primary: Primary, tmp_path: 
     primary.connection.execute("COMMIT")
 
 
+@pytest.mark.slow
 @settings(max_examples=40 * EXAMPLES, deadline=None)
 @given(
     st.lists(

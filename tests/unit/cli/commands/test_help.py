@@ -83,11 +83,13 @@ def test_each_summary_is_shown_in_full_on_one_line(path: str) -> None:
         assert sum(line.split()[:1] == [name] and summary in line for line in lines) == 1, name
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", COMMANDS)
 def test_help_fits_the_terminal(path: str) -> None:
     assert [line for line in help_lines(path) if len(line) > WIDTH] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", COMMANDS)
 def test_every_option_and_argument_is_described(path: str) -> None:
     shown = "".join("".join(help_lines(path)).split())
@@ -98,6 +100,7 @@ def test_every_option_and_argument_is_described(path: str) -> None:
         assert "".join(description.split()) in shown
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", COMMANDS)
 def test_every_default_value_is_shown(path: str) -> None:
     for option in COMMANDS[path].params:
@@ -106,12 +109,14 @@ def test_every_default_value_is_shown(path: str) -> None:
             assert is_unset or option.show_default or "[default: " in (option.help or ""), option.name
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", COMMANDS)
 def test_examples_keep_their_line_breaks(path: str) -> None:
     lines, examples = help_lines(path), COMMANDS[path].examples
     assert lines[lines.index("Examples:") + 1 :] == [f"  {line}" for line in examples]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", COMMANDS)
 def test_examples_parse_and_use_their_own_command(
     path: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -139,6 +144,7 @@ sys.exit(" ".join({"apsw", "fastapi", "numpy", "prompt_toolkit", "pyarrow", "ray
 """
 
 
+@pytest.mark.slow
 def test_help_imports_neither_ray_nor_fastapi() -> None:
     command = [sys.executable, "-c", HELP_OF_ALL_COMMANDS]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)

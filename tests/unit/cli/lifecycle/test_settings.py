@@ -99,6 +99,7 @@ def test_running_system_refuses_a_different_value(up, monkeypatch):
     assert "result_rows from 10 to 20" in result.output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("option", "same", "different"),
     [

@@ -24,6 +24,7 @@ def registry(monkeypatch):
     return registry
 
 
+@pytest.mark.slow
 def test_request_is_repeated_until_it_ends_even_if_the_registry_restarts(registry):
     away, steps = Unreachable("registry", "it restarts"), []
     registry.repair_followers.side_effect = [FollowerRepairProgress(1, 2), away, FINISHED]

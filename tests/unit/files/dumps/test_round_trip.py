@@ -147,6 +147,7 @@ def export_and_import(source, loading, selection):
     return file.read_bytes().decode()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(40))
 def test_export_imports_into_raylite_and_sqlite(tmp_path, loading, seed):
     source = tmp_path / "source.db"
@@ -158,6 +159,7 @@ def test_export_imports_into_raylite_and_sqlite(tmp_path, loading, seed):
     assert content(loading.rows) == in_sqlite == content_of_file(source)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(10))
 def test_partial_export_imports(tmp_path, loading, seed):
     source, rng = tmp_path / "source.db", random.Random(seed)

@@ -31,6 +31,7 @@ def load(request, tmp_path):
     return load
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("declared", "given", "stored", "note"),
     [
@@ -68,6 +69,7 @@ def test_value_is_read_as_the_type_of_its_column(load, declared, given, stored, 
     assert re.search(f"Column 'v' .*{note}", table.notes) if note else not table.notes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("declared", "given", "reason"),
     [

@@ -69,6 +69,7 @@ def parse(tmp_path):
     return parse
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["t.csv", "t.json", "t.parquet", "t.xlsx", "t"])
 @pytest.mark.parametrize("case", FOREIGN)
 def test_format_that_holds_no_table_is_named(parse, case, name):

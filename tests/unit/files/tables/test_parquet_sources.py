@@ -122,6 +122,7 @@ def repeated(rows, empty_rows=0):
     return pa.DictionaryArray.from_arrays(indices, ["", "x" * 100_000])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("column", "options"),
     [

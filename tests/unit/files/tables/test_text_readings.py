@@ -177,6 +177,7 @@ READINGS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", READINGS)
 def test_file_is_read_as_it_was_meant(parse, name):
     data, options, rows, note = READINGS[name]
@@ -185,6 +186,7 @@ def test_file_is_read_as_it_was_meant(parse, name):
     assert re.search(note, table.notes)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "template", ["id,n\n{},1\n12.0,2\n", "id;n\n{};1\n12.0;2\n", '[{{"id":{}}},{{"id":12.0}}]']
 )
@@ -259,6 +261,7 @@ def test_blocks_of_empty_lines_are_not_parsed(parse, monkeypatch):
     assert "were skipped: 50" in parse("a,b\n" + "\r\n" * 50).notes
 
 
+@pytest.mark.slow
 def test_row_past_the_size_limit_is_not_called_unclosed(tmp_path, monkeypatch):
     (tmp_path / "t").write_text('a,b\n1,"' + ("x" * 999 + "\n") * (limits.VALUE_BYTES // 1000 + 1) + '"\n')
     for row_bytes in (limits.ROW_BYTES, 1 << 20):
@@ -267,6 +270,7 @@ def test_row_past_the_size_limit_is_not_called_unclosed(tmp_path, monkeypatch):
             read(tmp_path / "t", tmp_path / "scratch")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("start", "piece", "line"),
     [("a,b\n1,2", ",", 2), ("a,b", ",", 1), ('a,b\n1,"x\ny"', ",", 2), ("a,b\n1,2", "," * 999 + '"\n"', 2)],

@@ -65,11 +65,13 @@ SAME = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SAME)
 def test_variant_gives_the_table_of_the_clean_file(parse, blocks, name):
     assert parse(SAME[name], name)[:2] == (COLUMNS, ROWS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("cells", "kind", "values"),
     [
@@ -129,6 +131,7 @@ def test_bad_file_is_refused_with_the_cause(parse, blocks, name, data, message):
         parse(data, name)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("data", "note"),
     [

@@ -63,6 +63,7 @@ def with_strings(path, xml):
     rewrite(path, changes)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("value", "number_format", "stored", "note"),
     [
@@ -132,6 +133,7 @@ def test_dates_of_the_1904_system(path, iso_dates):
     assert load(path, book).rows == [("a", "2024-01-31"), ("b", "1904-01-01")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("format_ids", "value", "stored", "note"),
     [
@@ -216,6 +218,7 @@ LAYOUTS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_parts_are_found_under_any_name(path, layout):
     repack(path, *LAYOUTS[layout])
@@ -321,6 +324,7 @@ def test_sheet_is_chosen_only_if_it_is_the_one_with_data(path):
     assert "hidden 'Lookup'" in table.notes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("part", "change", "error", "message"),
     [
@@ -348,6 +352,7 @@ def test_workbook_that_has_lost_its_styles_is_refused(path):
         load(path)
 
 
+@pytest.mark.slow
 def test_damaged_file_is_refused_or_loads_unchanged(path):
     expected, chance = load(path, workbook(["a", "b"], [1, NOON])).rows, random.Random(1)
     data, refused = path.read_bytes(), 0
@@ -361,6 +366,7 @@ def test_damaged_file_is_refused_or_loads_unchanged(path):
     assert refused
 
 
+@pytest.mark.slow
 def test_memory_does_not_grow_with_the_rows(path):
     with_rows(path, "".join(f'<row r="{n}" ht="15"><c><v>{n}</v></c></row>' for n in range(2, 15_001)))
     with open_workbook(path, "a", lambda part: None) as book:

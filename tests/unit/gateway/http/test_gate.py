@@ -250,6 +250,7 @@ class Burning:
         await send({"type": "http.response.body", "body": b"{}"})
 
 
+@pytest.mark.slow
 def test_a_client_that_has_used_its_time_waits_and_another_does_not(monkeypatch):
     async def case():
         gate = make_gate(application := Burning(monkeypatch))

@@ -20,6 +20,7 @@ def shape(value):
     return 1 + sum(one[0] for one in inner), max(1, len(value)) + sum(one[1] for one in inner)
 
 
+@pytest.mark.slow
 @given(JSON, st.integers(1, 9))
 def test_only_structure_outside_strings_counts(value, block_bytes):
     found, body = json_bodies.JsonShape(), json.dumps(value).encode()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sqlite3
 from contextlib import closing
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -15,6 +16,7 @@ REALS = st.floats(allow_nan=False, allow_infinity=False, min_value=-1e300, max_v
 VALUES = st.lists(st.none() | INTEGERS | REALS | st.integers(-5, 5), max_size=30)
 
 
+@pytest.mark.slow
 @given(VALUES, st.integers(1, 12))
 def test_every_row_is_in_exactly_one_part(values: list[int | float | None], count: int) -> None:
     numbers = [one for one in values if one is not None]

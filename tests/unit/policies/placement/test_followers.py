@@ -133,6 +133,7 @@ def test_databases_spread_over_followers() -> None:
     assert min(used.values()) > 50
 
 
+@pytest.mark.slow
 @given(_SITES, st.data())
 def test_the_choice_depends_on_no_order_and_names_nobody_twice(
     sites: list[FollowerLocation], data: st.DataObject
@@ -143,6 +144,7 @@ def test_the_choice_depends_on_no_order_and_names_nobody_twice(
     assert len(set(names)) == len(names) == min(5, len(sites))
 
 
+@pytest.mark.slow
 @settings(max_examples=50)
 @given(_SITES)
 def test_no_other_choice_uses_more_nodes_or_as_many_with_more_zones_and_regions(
@@ -172,6 +174,7 @@ def test_followers_leave_a_node_that_has_more_of_them_than_others_need() -> None
     )
 
 
+@pytest.mark.slow
 @given(_SITES, st.data())
 def test_once_they_have_moved_no_choice_of_the_same_followers_is_better_and_none_moves_again(
     sites: list[FollowerLocation], data: st.DataObject
@@ -222,6 +225,7 @@ def test_zones_of_the_same_name_in_two_regions_are_two() -> None:
     )
 
 
+@pytest.mark.slow
 @given(_SITES, st.sampled_from([node_failure_domain, zone_failure_domain, region_failure_domain]))
 def test_as_many_domains_may_be_lost_as_leave_a_quorum_whichever_they_are(
     sites: list[FollowerLocation], domain: Callable[[FollowerLocation], tuple[str, ...]]

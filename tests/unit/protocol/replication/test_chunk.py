@@ -54,6 +54,7 @@ def small(epoch: int = 1, sequence: int = 1, content: bytes = b"0123456789abcdef
     )
 
 
+@pytest.mark.slow
 @given(chunks())
 def test_a_chunk_is_decoded_to_what_was_encoded(chunk: tuple[ChunkHeader, ChunkPages]) -> None:
     header, pages = chunk
@@ -65,6 +66,7 @@ def test_a_chunk_is_decoded_to_what_was_encoded(chunk: tuple[ChunkHeader, ChunkP
     assert decode_header(memoryview(encoded)) == (header, len(pages.page_numbers))
 
 
+@pytest.mark.slow
 @given(chunks(), st.binary(min_size=1, max_size=8))
 def test_a_chunk_that_is_cut_short_or_continued_is_refused(
     chunk: tuple[ChunkHeader, ChunkPages], more: bytes
@@ -110,6 +112,7 @@ def test_runs_are_the_longest_stretches_of_pages_that_follow_each_other(numbers:
     assert not {first for first, _ in found} & set(ends)
 
 
+@pytest.mark.slow
 @given(chunks(), st.data())
 def test_a_chunk_of_which_a_byte_differs_is_refused_or_encodes_to_what_was_read(
     chunk: tuple[ChunkHeader, ChunkPages], data: st.DataObject

@@ -79,6 +79,7 @@ def test_fingerprint_ignores_only_literals() -> None:
     assert fingerprint("PRAGMA optimize(2)") == "PRAGMA optimize(2)"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "unit", ["/*", "/**/", "--\n", "'", "[", "(", "()", "$a(", ";", "; END ", "1.", "- ", " "]
 )

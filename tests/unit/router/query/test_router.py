@@ -525,6 +525,7 @@ _SCRIPTS = st.dictionaries(
 )
 
 
+@pytest.mark.slow
 @given(_SCRIPTS, st.booleans())
 def test_a_write_that_may_have_run_is_only_repeated_as_such_and_never_called_not_run(
     scripts: dict[str, list[Step]], primary: bool

@@ -98,6 +98,7 @@ def query(mode: Mode = Mode.RUN, transaction: bytes = b"") -> Query:
     return Query("db", mode, (Statement("SELECT 1"),), "", 5.0, transaction=transaction)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("loop", "secure"), [("asyncio", False), ("uvloop", False), ("uvloop", True)])
 def test_guests_share_one_socket_and_one_lookup_for_a_follower(
     loop: str, secure: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -158,6 +158,7 @@ def test_query_for_a_hibernated_or_moved_database_is_sent_again_at_once(sql: str
     in_world(case)
 
 
+@pytest.mark.slow
 def test_failed_host_causes_few_registry_calls_and_queries_resume_promptly() -> None:
     async def case(world: World) -> None:
         names = [f"t{number}" for number in range(100)]

@@ -5,6 +5,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from raylite.protocol.status import ActorStatus
 from raylite.runtime.platform.log import LogEvent, status_change_events
 
@@ -53,6 +55,7 @@ def test_each_line_says_when_of_whom_and_what(tmp_path: Path) -> None:
     )
 
 
+@pytest.mark.slow
 def test_the_actors_of_a_node_share_a_file_which_has_a_bound(tmp_path: Path) -> None:
     for number in range(6):
         run(tmp_path, f"follower:{number}", size=1500)

@@ -33,6 +33,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("state", "expected"),
     [("idle", True), ("spinning", True), ("stopped", False), ("deadlocked", sys.platform != "linux")],

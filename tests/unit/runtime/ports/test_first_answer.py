@@ -65,6 +65,7 @@ def test_an_early_call_that_errs_while_another_is_under_way_is_no_answer() -> No
     asyncio.run(case())
 
 
+@pytest.mark.slow
 def test_nobody_who_answers_is_said_in_time() -> None:
     async def case() -> None:
         calls = Calls((60.0, "never"))

@@ -54,6 +54,7 @@ def dial(
     return BlockingConnection(identity, endpoint, tls, None, 5.0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("encrypted", [False, True])
 def test_each_question_gets_its_answer_of_any_size(tmp_path: Path, encrypted: bool) -> None:
     tls = certified(tmp_path, "cluster", "127.0.0.1") if encrypted else None
@@ -107,6 +108,7 @@ def test_pool_is_bounded_and_never_reuses_a_connection_that_owes_a_response(monk
     run_on("uvloop", body)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("moment", ["unread", "unsent", "running"])
 def test_query_to_a_stopping_actor_is_in_doubt_only_if_it_was_received(moment):
     async def body():

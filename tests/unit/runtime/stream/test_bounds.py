@@ -295,6 +295,7 @@ def test_a_flood_of_requests_is_read_only_as_far_as_the_bound(
     run(body)
 
 
+@pytest.mark.slow
 def test_replies_are_held_back_from_a_peer_that_does_not_read(run: Run) -> None:
     async def body() -> None:
         server = await Server.start(LISTENER, lambda _, message: LARGE, "127.0.0.1")

@@ -134,6 +134,7 @@ def slow_parse(data: bytes, limit: int) -> tuple[Taken, bool]:
     return found, False
 
 
+@pytest.mark.slow
 @given(FRAMES, st.lists(st.integers(1, 40), min_size=1))
 def test_frames_come_out_as_they_went_in_however_they_are_split(sent: Taken, cuts: list[int]) -> None:
     frames, data, found, step = FrameParser(1000), encoded(sent), Taken(), 0
@@ -196,6 +197,7 @@ def test_a_taken_frame_leaves_nothing_behind() -> None:
     assert sys.getrefcount(data) == before
 
 
+@pytest.mark.slow
 @given(PAYLOADS)
 def test_payloads_come_back_as_they_were(payload: WireMessage) -> None:
     assert decode_wire_message(encode_wire_message(payload)) == payload
@@ -218,6 +220,7 @@ def test_random_bytes_are_no_payload_or_one_that_encodes_again(data: bytes) -> N
     assert same(decode_wire_message(encode_wire_message(payload)), payload)
 
 
+@pytest.mark.slow
 @given(PAYLOADS, st.data())
 def test_corrupt_payloads_are_refused_or_read_as_some_payload(
     payload: WireMessage, data: st.DataObject
@@ -322,6 +325,7 @@ def test_errors_come_back_with_class_fields_and_bookmark() -> None:
     assert type(error_from_failure(error_to_failure(NoReply("follower:1", "gone")))) is NoReply
 
 
+@pytest.mark.slow
 @given(st.text(), st.lists(st.one_of(st.text(), st.integers(), st.floats()), max_size=6).map(tuple))
 def test_any_failure_becomes_some_error(name: str, fields: tuple[str | int | float, ...]) -> None:
     for kind in (name, "ConstraintError", "Overloaded", "Error"):

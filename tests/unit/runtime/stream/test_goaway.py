@@ -66,6 +66,7 @@ def test_stop_ends_although_the_peer_never_closes(run, monkeypatch):
     run(body)
 
 
+@pytest.mark.slow
 def test_reply_that_was_held_back_for_a_slow_reader_is_delivered(run):
     large = Query(
         "db", Mode.RUN, (Statement("", (bytes(32 * limits.SOCKET_WRITE_BUFFER_BYTES),)),), "", 1.0, True

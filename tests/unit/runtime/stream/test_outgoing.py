@@ -133,6 +133,7 @@ def test_a_message_that_is_too_large_leaves_no_byte_behind(monkeypatch: pytest.M
     run_on("asyncio", body)
 
 
+@pytest.mark.slow
 def test_a_delay_keeps_order_and_holds_each_write_as_long(run: Run) -> None:
     async def body() -> None:
         transport = Written()
@@ -178,6 +179,7 @@ def far(one: str, other: str) -> float:
     return 0.0 if one == other else 0.04
 
 
+@pytest.mark.slow
 def test_distant_regions_are_a_round_trip_apart_and_near_ones_are_not(run: Run) -> None:
     async def body() -> None:
         here = Identity("primary:shop", "weur", KEY)

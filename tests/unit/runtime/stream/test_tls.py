@@ -59,6 +59,7 @@ def test_messages_of_any_size_travel_over_tls(run: Run, tmp_path: Path) -> None:
     run(body)
 
 
+@pytest.mark.slow
 def test_no_or_another_clusters_certificate_or_address_is_refused(run: Run, tmp_path: Path) -> None:
     tls = certified(tmp_path, "cluster", "127.0.0.1")
     foreign = certified(tmp_path, "foreign", "127.0.0.1")

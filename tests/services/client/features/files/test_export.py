@@ -52,6 +52,7 @@ def spooled(system: LocalSystem) -> list[Path]:
     return [one for one in system.directory.glob("*/transfers/*") if one.is_file()]
 
 
+@pytest.mark.slow
 def test_a_sqlite_file_is_the_state_at_its_bookmark_and_comes_from_the_nearest_copy(tmp_path: Path) -> None:
     async def case(system: LocalSystem, driver: Driver) -> None:
         system.start_replica("weur")
@@ -91,6 +92,7 @@ def test_an_export_as_sql_makes_the_same_rows_and_replaces_the_file_at_once(tmp_
     driven(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_writes_go_on_while_a_snapshot_is_copied_and_are_not_in_it(tmp_path: Path) -> None:
     async def case(system: LocalSystem, driver: Driver) -> None:
         system.start_replica("weur")
@@ -112,6 +114,7 @@ def test_writes_go_on_while_a_snapshot_is_copied_and_are_not_in_it(tmp_path: Pat
     driven(tmp_path, case)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ["-wal", "-journal"])
 def test_no_export_takes_the_place_of_a_database_that_sqlite_would_go_on_with(
     tmp_path: Path, end: str
@@ -152,6 +155,7 @@ def test_a_failed_export_leaves_the_old_file_and_nothing_else(tmp_path: Path) ->
     driven(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_an_export_that_is_cancelled_leaves_nothing_anywhere(tmp_path: Path) -> None:
     async def case(system: LocalSystem, driver: Driver) -> None:
         await system.query(PRIMARY, ROWS, seconds=30)
@@ -174,6 +178,7 @@ def test_an_export_that_is_cancelled_leaves_nothing_anywhere(tmp_path: Path) -> 
     driven(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_an_actor_takes_so_many_exports_at_a_time_and_stops_with_some_under_way(tmp_path: Path) -> None:
     async def case(system: LocalSystem, driver: Driver) -> None:
         last = await system.query(PRIMARY, ROWS, mode=Mode.RUN, seconds=30)

@@ -46,12 +46,14 @@ def without_last_row(export):
     return export[: export.rindex(b'INSERT INTO "t"')]
 
 
+@pytest.mark.slow
 def test_cut_at_any_byte_is_reported_as_truncation(export):
     for size in range(1, len(export.rstrip())):
         with pytest.raises(raylite.StatementError, match=r"a\.sql is truncated"):
             list(read_sql_file_statements(io.BytesIO(export[:size]), "a.sql"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "saved",
     [bytes, gzip.compress, lambda data: data.decode().replace("\n", "\r\n").encode("utf-16")],

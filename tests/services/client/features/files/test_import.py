@@ -52,6 +52,7 @@ async def count(system: LocalSystem, sql: str, bookmark: str = "", actor: str = 
     return (await system.query(actor, sql, bookmark=bookmark)).results[0].rows[0][0]
 
 
+@pytest.mark.slow
 def test_an_import_says_what_its_statements_read_and_changed(tmp_path: Path) -> None:
     path = tmp_path / "few.sql"
     path.write_text(
@@ -68,6 +69,7 @@ def test_an_import_says_what_its_statements_read_and_changed(tmp_path: Path) -> 
     driven(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_a_file_of_many_megabytes_is_one_entry_everywhere(tmp_path: Path) -> None:
     path = large(tmp_path / "big.sql", 30)
 
@@ -135,6 +137,7 @@ def test_after_an_error_nothing_of_the_file_is_there(tmp_path: Path) -> None:
     driven(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_an_answer_that_is_lost_is_an_unknown_outcome_and_before_that_nothing_was_applied(
     tmp_path: Path,
 ) -> None:
@@ -157,6 +160,7 @@ def test_an_answer_that_is_lost_is_an_unknown_outcome_and_before_that_nothing_wa
     driven(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_a_cancelled_import_leaves_nothing(tmp_path: Path) -> None:
     path = tmp_path / "endless.sql"
     path.write_text("INSERT INTO t VALUES (NULL, 1);\n" * 3_000_000)
@@ -182,6 +186,7 @@ def test_a_cancelled_import_leaves_nothing(tmp_path: Path) -> None:
     driven(tmp_path, case)
 
 
+@pytest.mark.slow
 def test_an_import_whose_program_is_gone_holds_up_nobody(tmp_path: Path) -> None:
     """It went on for up to an hour, and one long statement to its end."""
     path = tmp_path / "long.sql"

@@ -16,6 +16,8 @@ from raylite.actors.replica.replica import Replica
 from raylite.actors.sqlite.apsw_types import cast_to_typed_connection
 from raylite.protocol.errors import NotAllowed, ParameterError
 
+pytestmark = pytest.mark.slow
+
 TRIGGER = "CREATE TRIGGER r AFTER INSERT ON s BEGIN DELETE FROM s; END"
 REPLICA = "replica:shop:weur"
 CONTENT = """CREATE TABLE big (id INTEGER PRIMARY KEY AUTOINCREMENT, b BLOB, s TEXT);

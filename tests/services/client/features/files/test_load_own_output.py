@@ -33,6 +33,7 @@ def loaded(shop, path, columns=COLUMNS, *options):
     return shop.with_session("first-primary").execute("SELECT * FROM copy").rows
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "command",
     [
@@ -47,6 +48,7 @@ def test_printed_rows_load_unchanged(shop, tmp_path, command):
     assert loaded(shop, tmp_path / "out", COLUMNS, *{"--no-header"} & {*options}) == ROWS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["t.csv", "t.tsv", "t.json", "t.jsonl"])
 def test_exported_rows_load_unchanged(shop, tmp_path, name):
     cli("export", "shop", "--table", "t", "--output", tmp_path / name)

@@ -29,6 +29,7 @@ def tables(database):
     return [name for (name,) in rows(database, "SELECT name FROM sqlite_schema WHERE type = 'table'")]
 
 
+@pytest.mark.slow
 def test_load_creates_the_table_and_then_appends_by_name(database, tmp_path):
     (tmp_path / "a.csv").write_text('id;"a ""b""; DROP";price\n1;01234;1,5\n')
     steps = []
@@ -74,6 +75,7 @@ def test_load_cannot_write_to_the_schema(database):
         database.load("sqlite_schema", pa.table({"name": ["x"]}))
 
 
+@pytest.mark.slow
 def test_rows_that_reference_later_rows_load_without_a_scan_for_each(database):
     database.exec("CREATE TABLE t (id INTEGER PRIMARY KEY, boss REFERENCES t)")
     with pytest.raises(raylite.ConstraintError, match="rowid 2 of 't' has no parent"):
@@ -143,6 +145,7 @@ def batches(numbers, *, dies=False):
         raise ConnectionError
 
 
+@pytest.mark.slow
 def test_repeated_and_reordered_attempts_write_each_row_once(database):
     chance, staging, receipts = random.Random(1), StagingTable(database, "t"), []
     worker = pickle.loads(pickle.dumps(staging))

@@ -62,6 +62,7 @@ def rows(database):
     return database.prepare("SELECT * FROM t").raw()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["sql", "sqlite"])
 def test_export_and_import_through_a_named_pipe(shop, fifo, kind):
     shop.exec("CREATE TABLE t(a); INSERT INTO t VALUES (randomblob(200000))")
@@ -100,6 +101,7 @@ def test_endless_input_is_refused(shop, monkeypatch):
         shop.import_file("/dev/zero")
 
 
+@pytest.mark.slow
 def test_pipe_without_a_peer_times_out(shop, fifo):
     with pytest.raises(Interrupted):
         shop.import_file(fifo, timeout=0.1)
@@ -196,6 +198,7 @@ def test_execute_in_a_session_refuses_an_oversized_file_whole(shop, monkeypatch)
         assert "raylite import" in refusal("execute", "shop", "--file", "-", "--session", "first-primary")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "start"), [("x.sql.gz", b"/* raylite"), ("x.DB.GZ", b"SQLite")])
 def test_compressed_export_imports(shop, tmp_path, name, start):
     shop.exec(SQL.decode())

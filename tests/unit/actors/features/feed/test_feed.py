@@ -385,6 +385,7 @@ def test_schema_changes_let_a_consumer_rebuild_the_table(db):
     assert (db.info().tables, db.info().absent) == (("T",), ("u",))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("declared", ["REAL", "INTEGER", "NUMERIC", "TEXT", "BLOB"])
 def test_default_of_a_copied_row_has_the_type_that_sql_reads(db, declared):
     defaults = ["7", "-7", "7.0", "7.5", "'7'", "'7.0'", "'x'", "x'07'", "TRUE", "9007199254740993"]
@@ -473,6 +474,7 @@ def test_full_text_index_stays_out_of_the_feed(db):
     assert (db.summary(), db.run("SELECT a FROM words('hello')")[0].rows) == ("insert:1;", [("hello",)])
 
 
+@pytest.mark.slow
 def test_huge_update_needs_bounded_memory_and_can_be_resumed_anywhere(db):
     db.script(f"CREATE TABLE big (n, pad); {count_to(600)} INSERT INTO big SELECT n, zeroblob(10000) FROM c")
     db.alter(tables_to_enable=("big",))

@@ -133,6 +133,7 @@ def test_storage_settings_and_vacuum_are_skipped(loading):
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rows_per_insert", [1, 200])
 @pytest.mark.parametrize("deferral", ["", "DEFERRABLE INITIALLY DEFERRED"])
 def test_any_table_order_imports_in_linear_time(loading, rows_per_insert, deferral):

@@ -68,6 +68,7 @@ def loading(tmp_path: Path) -> Loading:
     return Loading(tmp_path)
 
 
+@pytest.mark.slow
 def test_all_of_a_file_is_one_commit(loading: Loading) -> None:
     load = loading.file(
         "CREATE TABLE t (a); INSERT INTO t VALUES (1);\n" * 1 + "INSERT INTO t VALUES (2);" * 50_000
@@ -78,6 +79,7 @@ def test_all_of_a_file_is_one_commit(loading: Loading) -> None:
     assert loading.rows("SELECT count(*) FROM t") == [(50_001,)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("last", "problem", "line"),
     [
@@ -175,6 +177,7 @@ def test_a_file_that_switches_foreign_keys_off_first_may_have_rows_before_their_
     assert isinstance(loading.load("INSERT INTO c VALUES (8)"), ConstraintError)
 
 
+@pytest.mark.slow
 def test_rows_that_a_file_asks_for_are_not_kept(loading: Loading) -> None:
     numbers = "WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i <= %d) SELECT i FROM n;"
     assert loading.load(numbers % DEFAULT_CONFIG.result_rows) is None
@@ -226,6 +229,7 @@ def test_a_sqlite_file_is_adopted_whole_or_not_at_all(loading: Loading, tmp_path
     assert loading.engine.integrity_check() == []
 
 
+@pytest.mark.slow
 def test_a_sqlite_file_that_was_adopted_is_not_said_to_be_given_up(loading: Loading, tmp_path: Path) -> None:
     """Its time was over with the last pages, which had been committed."""
     source = tmp_path / "source"

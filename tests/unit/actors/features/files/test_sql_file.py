@@ -62,11 +62,13 @@ def test_unclosed_comment_after_a_statement_is_not_a_cut_export():
     assert cut("SELECT 1; /*", 1) == ["SELECT 1;", " /*"]
 
 
+@pytest.mark.slow
 @given(TEXTS)
 def test_statements_end_where_sqlite_says(text: str) -> None:
     assert cut(text, 1) == [one for one in by_sqlite(text) if one]
 
 
+@pytest.mark.slow
 @given(TEXTS, st.integers(1, 40))
 def test_however_the_file_is_read_nothing_of_it_is_lost_and_no_statement_is_cut(
     text: str, block: int
@@ -115,6 +117,7 @@ def test_line_is_that_of_the_first_keyword(line_end: str) -> None:
     assert [one.line for one in texts(Dripping(data, 3))] == [1, 5, 5]
 
 
+@pytest.mark.slow
 @given(st.lists(PARTS | st.just("\r"), max_size=30).map("".join), st.integers(1, 9))
 def test_long_insert_is_split_like_a_short_one(text: str, block: int) -> None:
     sql = f"INSERT {' ' * 300}{text}"

@@ -164,6 +164,7 @@ def recall(db, stored, **options):
     return np.mean([len({*db.search(one, **options)} & {*nearest(stored, one)}) for one in queries]) / 10
 
 
+@pytest.mark.slow
 def test_search_reranks_a_small_part_of_the_table_on_every_kind_of_connection(db, stored):
     query = vectors(1, seed=1)[0]
     assert len(db.candidates(query)) < ROWS / 4
