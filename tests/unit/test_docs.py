@@ -17,7 +17,7 @@ from raylite.cli.main import main
 
 ROOT = Path(__file__).parents[2]
 MANUAL = sorted(ROOT.glob("docs/**/*.md"))
-PAGES = [ROOT / "README.md", ROOT / "CHANGELOG.md", *MANUAL]
+PAGES = [ROOT / "README.md", ROOT / "CHANGELOG.md", ROOT / "CONTRIBUTING.md", *MANUAL]
 CODE_FOLDERS = (*FOLDERS, "src", "benchmarks", "tools", "examples", "tests", ".ci")
 
 PAGE_NAME = re.compile(r"(?<![\w/])docs/[\w/.-]*\w")
@@ -33,6 +33,7 @@ def anchors(page):
     return {re.sub(r"[^\w -]", "", one).lower().replace(" ", "-") for one in headings}
 
 
+@pytest.mark.slow
 def test_pages_named_in_code_exist():
     paths = [
         ROOT / "cluster.yaml",
@@ -56,6 +57,7 @@ def test_pages_named_in_code_exist():
     assert missing == []
 
 
+@pytest.mark.slow
 @each_page
 def test_links_resolve(page):
     broken = []
@@ -66,6 +68,7 @@ def test_links_resolve(page):
     assert broken == []
 
 
+@pytest.mark.slow
 @each_page
 def test_named_tests_and_files_exist(page):
     text = page.read_text()
@@ -90,6 +93,7 @@ def is_known(words):
     }
 
 
+@pytest.mark.slow
 @each_page
 def test_named_commands_and_flags_exist(page):
     text = page.read_text()
@@ -112,6 +116,7 @@ def test_every_page_is_in_the_site_navigation_and_the_index():
     }
 
 
+@pytest.mark.slow
 @each_page
 def test_python_fragments_compile(page):
     for example in examples(page):
