@@ -35,7 +35,7 @@ NEED_RAY += ("raylite.drain_node", "raylite.undrain_node")
 EXAMPLE = re.compile(r"^Example:\n +```python\n(.+?)\n +```$", re.MULTILINE | re.DOTALL)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_every_example_of_the_public_api_runs(tmp_path: Path) -> None:
     done = subprocess.run(
         [sys.executable, "-P", __file__],

@@ -289,6 +289,7 @@ def test_followers_of_a_dead_node_are_replaced_on_request():
     used(use)
 
 
+@pytest.mark.release
 def test_blocked_primary_stays_on_its_node():
     async def case(shop):
         late = await shop.restore_one_disk(evidence="copy")

@@ -228,6 +228,7 @@ def test_the_system_returns_to_its_intended_state(victim):
     used(use, **FIVE)
 
 
+@pytest.mark.release(except_first=True)
 @pytest.mark.parametrize("victim", ["registry", "primary:db0"])
 def test_primaries_leave_a_full_disk(victim):
     async def use(system, driver):

@@ -213,6 +213,7 @@ def test_hung_follower_does_not_delay_uploads() -> None:
     used(use)
 
 
+@pytest.mark.release
 def test_follower_memory_is_bounded_without_trimming() -> None:
     """The index keeps only recent chunks in memory, and other followers can still catch up from the whole log."""
 
@@ -287,6 +288,7 @@ def test_database_opens_when_its_unreplicated_tail_is_lost() -> None:
     used(use)
 
 
+@pytest.mark.release
 def test_hung_cold_storage_blocks_one_thread_per_follower(monkeypatch: pytest.MonkeyPatch) -> None:
     """A follower has few threads, and needs them to read its log during a failover."""
 

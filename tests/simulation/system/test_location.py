@@ -110,6 +110,7 @@ def test_a_regional_database_commits_without_the_other_regions():
 
 
 @pytest.mark.slow
+@pytest.mark.release(except_first=True)
 @pytest.mark.parametrize("moment", ["followers", "switch"])
 def test_a_new_registry_finishes_a_move(run, moment):
     async def use(system, driver):
@@ -159,6 +160,7 @@ def test_the_destination_has_the_file_before_the_switch_and_an_open_transaction_
 
 
 @pytest.mark.slow
+@pytest.mark.release(except_first=True)
 def test_a_hibernating_database_moves_and_its_fork_and_undeleted_copy_stay_regional(run):
     async def use(system, driver):
         database, registry = await created(driver, "shop", REGIONAL), driver.peers.registry_proxy()
@@ -177,7 +179,7 @@ def test_a_hibernating_database_moves_and_its_fork_and_undeleted_copy_stay_regio
     run(use, rest_seconds=3.0)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_blocked_move_reports_why_and_finishes_later():
     async def use(system, driver):
         database = await created(driver, "shop", LocationRequest())
@@ -264,6 +266,7 @@ def test_a_database_waits_for_its_lost_region(run):
 
 
 @pytest.mark.slow
+@pytest.mark.release(except_first=True)
 def test_a_drain_moves_within_the_regions_and_stops_at_their_last_node(run):
     async def use(system, driver):
         database, registry = await created(driver, "shop", IN_EU), driver.peers.registry_proxy()

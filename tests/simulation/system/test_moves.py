@@ -118,6 +118,7 @@ def test_requests_survive_promotion_and_demotion(request_, tmp_path):
     used(use)
 
 
+@pytest.mark.release(except_first=True)
 @pytest.mark.parametrize("placement", ["shared", "dedicated"])
 @pytest.mark.parametrize("cause", ["placement", "node drain", "hibernation"])
 def test_script_in_flight_to_a_stopping_primary_is_retried(placement, cause):
@@ -222,6 +223,7 @@ def test_move_waits_for_the_checksum_of_an_import(tmp_path):
     used(use)
 
 
+@pytest.mark.release(except_first=True)
 @pytest.mark.parametrize("request_", [import_file, export])
 def test_long_transfer_starts_again_after_a_move(request_, tmp_path):
     async def use(system, driver):

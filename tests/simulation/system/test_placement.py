@@ -281,6 +281,7 @@ def test_promotion_is_undone_and_retried_if_the_guest_does_not_drain():
 
 
 @pytest.mark.slow
+@pytest.mark.release(except_first=True)
 @pytest.mark.parametrize("target", ["dedicated", "shared"])
 @pytest.mark.parametrize(
     ("owner", "step"), [(DatabaseMover, "_drain_primary_queries"), (DatabaseActorReconciler, "_stop_actor")]

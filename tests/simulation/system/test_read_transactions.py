@@ -134,6 +134,7 @@ def test_late_first_query_does_not_give_the_transaction_a_second_snapshot():
     used(use)
 
 
+@pytest.mark.release(except_first=True)
 @pytest.mark.parametrize(("pause", "reason"), [(11, "idle for 10 s"), (7, "time limit of 60 s")])
 def test_time_limits_end_the_transaction(pause, reason):
     async def use(system, driver):

@@ -24,6 +24,7 @@ async def assert_refuses_writes(database):
         await insert(database, -1)
 
 
+@pytest.mark.release(except_first=True)
 @pytest.mark.parametrize("placement", ["shared", "dedicated"])
 def test_cut_off_system_refuses_writes_once_it_reaches_the_bucket(placement):
     async def use(system, driver):

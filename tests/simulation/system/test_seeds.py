@@ -24,6 +24,7 @@ def test_no_seed_breaks_a_promise(first: int) -> None:
         assert not found.error, "\n".join([f"seed {seed}", *found.noted, found.error])
 
 
+@pytest.mark.release
 def test_a_seed_always_does_the_same_also_in_another_process() -> None:
     here = play(7, everything)
     there = subprocess.run(

@@ -37,6 +37,7 @@ from raylite.protocol.system import primary_actor_name
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.release(except_first=True)
 @pytest.mark.parametrize("first", [0, 4096])
 def test_corrupt_file_is_rebuilt(first: int) -> None:
     async def use(system: System, driver: Driver) -> None:
@@ -60,6 +61,7 @@ def test_corrupt_file_is_rebuilt(first: int) -> None:
     used(use)
 
 
+@pytest.mark.release(except_first=True)
 @pytest.mark.parametrize("placement", ["dedicated", "shared"])
 def test_new_file_is_rebuilt_at_once_and_only_a_repeated_rebuild_waits(placement):
     async def use(system, driver):

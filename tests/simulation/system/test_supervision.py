@@ -72,7 +72,7 @@ def test_stopped_actor_is_replaced(name, seconds, reported):
     with_actor(name, case)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_actor_that_never_responds_is_replaced_late_and_its_successor_later():
     async def case(system, _):
         for factor in (1, 2):
@@ -108,7 +108,7 @@ def test_silent_node_is_lost_only_if_another_node_responds(is_everywhere, report
     with_actor("host:enam:0", case)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_forks_succeed_while_every_process_starts_slowly(reported):
     async def use(system, driver):
         template = await created(driver, "template", "auto")

@@ -328,6 +328,7 @@ def test_waiting_keeps_a_database_awake_but_an_unread_live_query_does_not():
 
 
 @pytest.mark.slow
+@pytest.mark.release(except_first=True)
 @pytest.mark.parametrize("actor", [PRIMARY, REPLICA])
 @pytest.mark.parametrize("waits_for", ["result", "commit"])
 def test_copy_is_never_idle_while_a_client_waits(actor, waits_for):

@@ -239,6 +239,7 @@ def test_commit_in_progress_is_not_reported_as_lost() -> None:
     used(use)
 
 
+@pytest.mark.release(except_first=True)
 @pytest.mark.parametrize("way", ["session", "transaction"])
 def test_read_reveals_whether_an_interrupted_write_applied(way: str) -> None:
     """A write that is still in the network must not take effect after a read that did not see it."""

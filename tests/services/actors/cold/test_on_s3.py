@@ -39,6 +39,7 @@ def bucket(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.release(except_first=True)
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.__name__.removeprefix("test_"))
 def test_on_s3(case: Case, tmp_path: Path) -> None:
     case(tmp_path)

@@ -111,6 +111,7 @@ def test_a_transaction_that_waits_for_its_caller_is_shown_and_can_be_ended(tmp_p
 
 
 @pytest.mark.slow
+@pytest.mark.release(except_first=True)
 @pytest.mark.parametrize("sql", [ENDLESS, FILLED])
 @pytest.mark.parametrize("share", [0.1, 1.2])
 def test_a_long_query_ends_when_its_caller_has_gone(tmp_path: Path, sql: str, share: float) -> None:

@@ -360,7 +360,7 @@ def test_who_reads_need_not_wait_for_a_write_that_takes_long(tmp_path: Path) -> 
     run(tmp_path, case)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_writes_whose_time_is_over_before_they_begin_are_told_so_and_never_run(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

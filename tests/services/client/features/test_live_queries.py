@@ -174,6 +174,7 @@ def test_shutdown_ends_a_waiting_loop(db):
 
 
 @pytest.mark.slow
+@pytest.mark.release(except_first=True)
 @pytest.mark.parametrize("only_reads", [False, True])
 def test_endless_runs_block_no_other_live_query_and_end_with_their_clients(db, only_reads):
     db.exec("INSERT INTO t VALUES (1)")

@@ -18,8 +18,9 @@ from raylite.gateway.http.ports import AllowAllAuthorizer, TargetDatabase
 
 
 def pytest_itemcollected(item):
+    """Repeat the main tests in their own tier, and the others one tier later."""
     if item.path.name not in ("test_sessions.py", "test_transactions.py", "test_cursors.py"):
-        item.add_marker(pytest.mark.slow)
+        item.add_marker(pytest.mark.release if item.get_closest_marker("slow") else pytest.mark.slow)
 
 
 @pytest.fixture(scope="module")
