@@ -76,7 +76,8 @@ def cursors(served: PythonSystem, actor: str = PRIMARY) -> CursorManager:
 
 def is_released(served: PythonSystem, actor: str = PRIMARY) -> bool:
     held = cursors(served, actor)
-    return not (held.has_open_cursors() or held.running_queries or [*held.batch_file_folder.glob("cursor-*")])
+    # A closed cursor still counts against the limits for a moment after its files are gone.
+    return not (held._cursors_by_id or held.running_queries or [*held.batch_file_folder.glob("cursor-*")])
 
 
 def eventually(condition: Callable[[], object]) -> None:
