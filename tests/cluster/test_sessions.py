@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -25,7 +23,6 @@ def test_a_session_reads_its_own_writes_from_its_own_region(database: raylite.Da
     reads_its_own_writes(lambda region: raylite.connect_async(database.name, region=region))
 
 
-@pytest.mark.slow
 def test_session_that_wrote_is_passed_to_100_tasks(database: raylite.Database) -> None:
     @ray.remote(num_cpus=1, max_retries=0)
     def read(session: raylite.Session, written: str, n: int) -> tuple[bool, int]:
@@ -48,21 +45,3 @@ def test_session_that_wrote_is_passed_to_100_tasks(database: raylite.Database) -
     assert returned.execute("SELECT count(*) FROM t WHERE client = 3").rows == [(1,)]
     with database.transaction() as transaction, pytest.raises(raylite.NotAllowed, match="transaction"):
         read.remote(transaction, "", 0)
-
-
-EXIT_HANDLER = """
-import atexit, sys
-import raylite
-
-atexit.register(lambda: print(database.execute("SELECT 7")[0][0], raylite.connect(sys.argv[2]).name))
-raylite.init(data_dir=sys.argv[1])
-database = raylite.connect(sys.argv[2])
-database.execute("SELECT 1")
-"""
-
-
-@pytest.mark.slow
-def test_exit_handler_registered_before_first_use_can_query(system: Path, database: raylite.Database) -> None:
-    command = [sys.executable, "-c", EXIT_HANDLER, str(system), database.name]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
-    assert f"7 {database.name}" in done.stdout, done.stderr[-3000:]

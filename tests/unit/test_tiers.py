@@ -63,7 +63,7 @@ def test_every_file_belongs_to_a_tier(testpaths, monkeypatch):
 
 
 def test_every_mark_has_its_effect(testpaths):
-    steps = re.findall(r"^step pytest -m '?ci .*", (ROOT / ".ci/run").read_text(), re.MULTILINE)
+    steps = re.findall(r"^step pytest -m ci .*", (ROOT / ".ci/run").read_text(), re.MULTILINE)
     assert not outside(paths_given_to_pytest("\n".join(steps)), marked("ci"))
     assert not outside(testpaths, marked("slow|release"))
 
