@@ -25,7 +25,6 @@ from raylite.protocol.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME, pri
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.release
 def test_hibernating_database_survives_three_successive_disk_losses() -> None:
     async def use(system: System, driver: Driver) -> None:
         database = await prepared(driver, "shop")

@@ -162,7 +162,6 @@ def test_database_stays_closed_while_a_committed_entry_is_missing(evidence):
     simulate(case)
 
 
-@pytest.mark.release
 def test_closed_database_is_not_moved_away_from_the_only_evidence():
     async def case(shop):
         late = await shop.restore_one_disk(evidence="copy")

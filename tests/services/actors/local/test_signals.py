@@ -122,7 +122,6 @@ CAUGHT_BY_THE_CLIENT = {
 
 
 @pytest.mark.slow
-@pytest.mark.release(except_first=True)
 @pytest.mark.parametrize("operation", OPERATIONS)
 @pytest.mark.parametrize(
     ("db", "kind"),
