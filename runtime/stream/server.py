@@ -273,8 +273,7 @@ class Server:
             self._port_task.cancel()
             await asyncio.wait([self._port_task])
         listeners = [one for one in (self._tcp_listener, self._unix_listener) if one is not None]
-        for one in listeners:
-            one.close()
+        await _close_listeners(listeners)
         for accepted in list(self._handshaking):
             accepted.close()
         self._local_actor.connections.reject_incoming_requests(self._local_actor.identity.actor_name)
@@ -345,6 +344,22 @@ class Server:
         """Return the named actor's handshake identity, or None if it is not here or has stopped serving."""
         local_actor = self.find_actor(actor)
         return None if local_actor is None else local_actor.identity
+
+
+async def _close_listeners(listeners: list[asyncio.Server]) -> None:
+    """Stop accepting, and let each socket that is already accepted reach its protocol, which can then close it."""
+    loop = asyncio.get_running_loop()
+    try:
+        # asyncio's own loop builds the transport one turn after `accept`, and leaks it if the listener has closed.
+        if isinstance(loop, asyncio.SelectorEventLoop):
+            for listener in listeners:
+                for one in listener.sockets:
+                    loop.remove_reader(one)
+            await asyncio.sleep(0)
+            await asyncio.sleep(0)  # the turn of `connection_made`
+    finally:
+        for listener in listeners:
+            listener.close()
 
 
 class _ServerHandshakeProtocol(asyncio.Protocol):

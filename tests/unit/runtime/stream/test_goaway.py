@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import socket
+from contextlib import suppress
 from functools import partial
 
 import pytest
@@ -86,5 +88,24 @@ def test_reply_that_was_held_back_for_a_slow_reader_is_delivered(run):
             connection._transport.resume_reading()
             assert await first == large
             assert isinstance(await second, AppendReply)
+
+    run(body)
+
+
+@pytest.mark.parametrize("turns", range(5))
+@pytest.mark.parametrize("run", ["asyncio"], indirect=True)
+def test_stop_closes_a_socket_that_is_being_accepted(run, turns):
+    """On uvloop, such a socket stays open until its handshake fails or times out."""
+
+    async def body():
+        async with pair(lambda *_: None) as (_, server):
+            with socket.create_connection((server.endpoint.host, server.endpoint.port)) as client:
+                for _ in range(turns):
+                    await asyncio.sleep(0)
+                await server.stop()
+                assert server.pending_handshake_count == 0
+                client.settimeout(3)
+                with suppress(ConnectionResetError):
+                    assert client.recv(1) == b""
 
     run(body)
