@@ -323,7 +323,10 @@ class Engine:
             refusal = StatementError(f"attempt to write, but {cause}", apsw.SQLITE_READONLY, -1)
         trace.is_on_event_loop = self.is_on_event_loop
         self._batcher.sink = sink
-        trace.start_query(query.mode, seconds, query.number, refusal, budget_seconds, query.recalls)
+        # D1 keeps no row of a failed statement, whatever its conflict resolution.
+        is_d1_write = query.dialect is Dialect.D1 and query.mode is Mode.RUN and not self._is_read_only
+        mode = Mode.BATCH if is_d1_write else query.mode
+        trace.start_query(mode, seconds, query.number, refusal, budget_seconds, query.recalls)
         self._commits.defers_commit_callback = query.mode is not Mode.SCRIPT
         try:
             if self.limits is not self._settled_limits:  # saves a call if the database has no limit
@@ -914,11 +917,11 @@ class Engine:
             self._run_in_interactive_transaction(query)
         elif query.mode is Mode.SCRIPT:
             self._run_script(query.statements[0].sql)
-        elif query.mode is not Mode.RUN or query.statements[0].tables:
+        elif self.query_tracer.query_mode is not Mode.RUN or query.statements[0].tables:
             self._run_atomic_statement_batch(query)
         elif self._is_read_only:
             self._run_statements(query)
-        elif query.statements[0].sql in self.extension_handlers_by_sql and query.dialect is Dialect.RAYLITE:
+        elif query.statements[0].sql in self.extension_handlers_by_sql:
             self._run_statement_via_extension(query.statements[0])
         else:
             self._run_with_extension_write_hooks(query)

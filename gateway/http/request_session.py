@@ -22,7 +22,7 @@ from raylite.policies.session import (
     initial_session_state,
 )
 from raylite.protocol import limits
-from raylite.protocol.query import Answer, Dialect, Mode, Rows, Statement, Value
+from raylite.protocol.query import Answer, Dialect, Mode, Rows, Value
 
 
 class HttpRequestDatabaseSession:
@@ -43,15 +43,9 @@ class HttpRequestDatabaseSession:
         self._session_executor = open_session(target, constraint, Dialect.D1, may_write=may_write)
 
     async def run(self, groups: Sequence[StatementGroup]) -> TimedQueryResponse:
-        """Run the request's statements atomically, and return the response. If one fails, raise its error.
-
-        A single statement runs without an explicit transaction, unless it may have SQLite's OR FAIL clause,
-        which would keep its partial changes after an error.
-        """
+        """Run the request's statements atomically, and return the response. If one fails, raise its error."""
         statements = tuple([statement for group in groups for statement in group.statements])
-        mode = (
-            Mode.RUN if len(statements) == 1 and not _may_have_or_fail_clause(statements[0]) else Mode.BATCH
-        )
+        mode = Mode.RUN if len(statements) == 1 else Mode.BATCH
         return await self._session_executor.run_query(mode, statements, None)
 
     @property
@@ -78,14 +72,6 @@ def open_session(
     return SessionExecutor(
         target.router, target.database_id, seconds, state, dialect, only_reads=not may_write
     )
-
-
-def _may_have_or_fail_clause(statement: Statement) -> bool:
-    """Return whether the statement may use SQLite's OR FAIL conflict clause.
-
-    After a failure, SQLite keeps the rows that such a statement has already changed, but Cloudflare D1 keeps none.
-    """
-    return "FAIL" in statement.sql.upper()
 
 
 def _initial_session_state(constraint: str | None) -> SessionState:
