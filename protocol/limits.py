@@ -22,6 +22,8 @@ FILE_INSERT_BYTES = 2 * ROW_BYTES + SQL_BYTES
 """Maximum length of one INSERT statement in an imported file. It fits the largest row in hexadecimal."""
 SCRIPT_BYTES = 64 << 20
 """Maximum length of the script passed to `exec`."""
+ERROR_MESSAGE_CHARACTERS = 10_000
+"""Maximum length of SQLite's message in an error. The middle of a longer one is left out."""
 FILE_RESULT_STATEMENTS = 1000
 """Number of statements that `raylite execute --file` reports. Later ones are reported only if they return columns."""
 BATCH_STATEMENTS = 10_000

@@ -14,13 +14,14 @@ from nicegui import ui
 
 from raylite.client.execution.results import Result
 from raylite.client.sync import Database
+from raylite.integrations.scripts import Script
 from raylite.protocol.errors import Error
 from raylite.protocol.wording import count_with_noun
 from raylite.ui.downloads import PendingDownloads
 from raylite.ui.location import Location, Navigator
 from raylite.ui.parts import add_toolbar, add_toolbar_button, show_error_messages
 from raylite.ui.result_view import ResultView
-from raylite.ui.scripts import has_rollback, run_sql
+from raylite.ui.scripts import run_sql
 from raylite.ui.sql_editor import add_sql_editor, offer_completions, pass_sql_on_click, read_completions
 
 _INITIAL_EDITOR_SQL: Final = "SELECT name, sql FROM sqlite_schema"
@@ -66,7 +67,7 @@ class SqlTab:
         show_error_messages(self._error_panel, [])
         try:
             self._set_results(*await asyncio.to_thread(run_sql, self._database, sql, explain=explain))
-            if has_rollback(sql):
+            if Script(sql).has_rollback:
                 self._summary_label.text = (
                     f"Includes changes that were rolled back. {self._summary_label.text}"
                 )

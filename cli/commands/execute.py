@@ -112,7 +112,7 @@ def execute(
     database is created if it does not exist, unless you give --no-create or --at, or the first statement needs a table.
 
     A file runs in one transaction. Otherwise each statement is committed separately, and stays committed if a later
-    one fails. To commit the statements together, start with BEGIN and end with COMMIT.
+    one fails. To commit statements together, put them between BEGIN and COMMIT.
 
     Rows are printed as they arrive, in any number, if the SQL is one statement or has only queries. --json instead
     prints one document in D1's format, within the size limit of a result. If columns share a name, each object in

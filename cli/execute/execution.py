@@ -13,6 +13,7 @@ import msgspec
 
 from raylite.cli.connecting import connect_to_target
 from raylite.cli.execute.result_printer import ResultPrinter
+from raylite.cli.printing import output
 from raylite.cli.printing.progress import show_progress_spinner, transfer_progress_bar
 from raylite.client import api
 from raylite.client.database import run_sql_file
@@ -20,15 +21,15 @@ from raylite.client.execution.results import results_from_response
 from raylite.client.sync import Database, Statement
 from raylite.files.dumps.input_files import read_sql
 from raylite.files.pipes import is_pipe_socket_or_device
+from raylite.integrations.scripts import Script
+from raylite.policies.session import ALWAYS_PRIMARY
 from raylite.protocol import limits
-from raylite.protocol.errors import DatabaseNotFound, Invalid, NotAllowed
+from raylite.protocol.errors import DatabaseNotFound, Invalid
 from raylite.protocol.sql.splitting import split_sql_statements as split
 from raylite.protocol.sql.tokens import first_word, statement_type_keyword
 from raylite.router.background import background
 
 _READ_ONLY_KEYWORDS: Final = frozenset({"SELECT", "VALUES", "EXPLAIN"})
-_COMMIT_KEYWORDS: Final = frozenset({"COMMIT", "END"})
-_TRANSACTION_CONTROL_KEYWORDS: Final = _COMMIT_KEYWORDS | {"BEGIN", "ROLLBACK", "SAVEPOINT", "RELEASE"}
 _SQL_ERRORS_PREVENTING_AUTO_CREATE: Final = (
     "no such table",
     "syntax error",
@@ -47,30 +48,19 @@ class ExecuteCommand(msgspec.Struct, frozen=True):
     timeout: float | None
 
     def run_sql(self, sql: str) -> None:
-        """Run statements on the primary. Each commits separately, unless BEGIN and COMMIT enclose them all."""
-        statements = list(split(sql))
-        words = [first_word(one) for one in statements]
-        is_transaction = len(words) >= 2 and words[0] == "BEGIN" and words[-1] in _COMMIT_KEYWORDS
-        if is_transaction:
-            statements = statements[1:-1]
-            words = words[1:-1]
-        if control := next((word for word in words if word in _TRANSACTION_CONTROL_KEYWORDS), ""):
-            raise NotAllowed(
-                f"this use of {control}",
-                "BEGIN must be the first statement and COMMIT the last. For other transactions, use `raylite shell`.",
-            )
-        database = self._connect(statements)
-        if not is_transaction and (len(statements) == 1 or _are_all_reads(statements)):
-            for one in statements:
+        """Run a script on the primary. A statement outside BEGIN and COMMIT commits by itself."""
+        script = Script(sql)
+        database = self._connect(script.statements)
+        if len(script.statements) == 1 or _are_all_reads(script.statements):
+            for one in script.statements:
                 self._run_statement(database.prepare(one))
-        elif statements:
+        else:
             with show_progress_spinner(f"Running SQL on {self.target}"):
-                if is_transaction:
-                    results = database.batch(map(database.prepare, statements), timeout=self.timeout)
-                else:
-                    results = database.exec(sql, timeout=self.timeout)
+                results = script.run(database, database.with_session(ALWAYS_PRIMARY), self.timeout)
             for result in results:
                 self.printer.add_result(result)
+        if script.has_rollback:
+            output.print_note("The results include changes that were rolled back.")
         self.printer.finish()
 
     def run_file(self, path: Path) -> None:

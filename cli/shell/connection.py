@@ -7,6 +7,7 @@ from collections.abc import Generator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from typing import Final, cast
 
+from raylite.actors.sqlite.control import COMMIT, parse_control
 from raylite.client.execution.session_order import SessionExecutor
 from raylite.client.sync import Database
 from raylite.integrations.dbapi import errors as dbapi_errors
@@ -104,7 +105,7 @@ class ShellConnection:
         """
         keyword = statement_type_keyword(sql)
         if (lost := self.transaction_lost_error) is not None and keyword != "ROLLBACK":
-            if keyword in ("COMMIT", "END"):
+            if parse_control(sql) == COMMIT:
                 self.roll_back()
             raise lost.with_traceback(None)
         commits = (

@@ -8,10 +8,11 @@ from functools import cache
 from itertools import count
 from typing import Final
 
+from raylite.actors.sqlite.control import COMMIT, Action, Control, parse_control
 from raylite.client.execution.cursors import with_server_cursor_enabled
 from raylite.client.execution.parameters import build_validated_statement
 from raylite.gateway.hrana.arguments import bind
-from raylite.gateway.hrana.stream import NO_ROWS, READ_KEYWORDS, Control, Executed, Stream, parse_control
+from raylite.gateway.hrana.stream import NO_ROWS, READ_KEYWORDS, Executed, Stream
 from raylite.gateway.http.access import Access
 from raylite.protocol import limits
 from raylite.protocol.errors import (
@@ -32,7 +33,6 @@ _MAX_CONDITION_DEPTH: Final = 32
 _MAX_CONDITIONS: Final = 10 * limits.HRANA_STEPS
 _MAX_STORED_SQL_CHARACTERS_PER_QUERY: Final = limits.HTTP_BODY_BYTES
 """The size to which stored SQL may expand in one query. A larger transaction runs step by step."""
-_BEGINS: Final = (Control.BEGIN, Control.BEGIN_READ_ONLY)
 
 
 async def run_steps(
@@ -130,7 +130,7 @@ async def _plan_transaction(
 ) -> tuple[dict[int, Statement], int] | None:
     """Return the statements that run if all of them succeed, by step, and the step of their COMMIT."""
     kind = parse_control(build_validated_statement(Mode.RUN, stream.resolve_sql(steps[begin].stmt)).sql)
-    if kind not in _BEGINS:
+    if kind is None or kind.action is not Action.BEGIN:
         return None
     assumed = ChainMap({begin: True}, succeeded)
     statements = dict[int, Statement]()
@@ -141,16 +141,16 @@ async def _plan_transaction(
         stmt = steps[index].stmt
         sql = stream.resolve_sql(stmt)
         control, keyword = classify(sql)
-        if control in _BEGINS:
+        if control and control.action is Action.BEGIN:
             break
         if not _holds(steps[index].condition, assumed, is_autocommit=lambda: False):
             continue
-        if control is Control.COMMIT and 0 < len(statements) <= limits.BATCH_STATEMENTS:
+        if control == COMMIT and 0 < len(statements) <= limits.BATCH_STATEMENTS:
             return statements, index
         stored_characters += len(sql) if stmt.sql is None else 0
         if control or keyword == "PRAGMA" or stored_characters > _MAX_STORED_SQL_CHARACTERS_PER_QUERY:
             break
-        if kind is Control.BEGIN_READ_ONLY and keyword not in READ_KEYWORDS:
+        if kind.is_read_only and keyword not in READ_KEYWORDS:
             break
         statements[index] = await bind(sql, stmt, access.ticket.client)
         assumed[index] = True

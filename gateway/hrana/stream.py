@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import copy
-import enum
 from collections.abc import Sequence
-from itertools import islice
 from typing import Final, NamedTuple
 
 import msgspec
 
+from raylite.actors.sqlite.control import COMMIT, Action, Control, parse_control
 from raylite.client.execution.parameters import build_validated_statement
 from raylite.client.execution.read_transactions import ReadTransactionExecutor
 from raylite.client.execution.results import response_or_raise
@@ -18,7 +17,7 @@ from raylite.client.execution.transactions import TransactionExecutor
 from raylite.gateway.http.leftover_pragmas import SchemaPragmas
 from raylite.gateway.http.ports import TargetDatabase
 from raylite.integrations.dbapi.pragmas import PragmaSettings, build_client_side_result, parse_if_pragma
-from raylite.integrations.dbapi.savepoints import SAVEPOINT_KEYWORDS, Savepoints
+from raylite.integrations.dbapi.savepoints import Savepoints
 from raylite.policies.session import FIRST_PRIMARY, initial_session_state
 from raylite.protocol import limits
 from raylite.protocol.errors import (
@@ -39,39 +38,9 @@ from raylite.protocol.hrana.messages import (
 from raylite.protocol.query import Answer, Mode, Query, Rows, Statement
 from raylite.protocol.sql.description import DESCRIBE_SQL, Description
 from raylite.protocol.sql.hints import statement_keywords
-from raylite.protocol.sql.tokens import first_word, tokens
+from raylite.protocol.sql.tokens import first_word
 
-
-class Control(enum.Enum):
-    """A statement that begins or ends a transaction. The stream carries it out, not SQLite."""
-
-    BEGIN = enum.auto()
-    BEGIN_READ_ONLY = enum.auto()
-    COMMIT = enum.auto()
-    ROLLBACK = enum.auto()
-
-
-_CONTROLS: Final = {
-    "BEGIN": Control.BEGIN,
-    "BEGIN DEFERRED": Control.BEGIN,
-    "BEGIN IMMEDIATE": Control.BEGIN,
-    "BEGIN EXCLUSIVE": Control.BEGIN,
-    "BEGIN CONCURRENT": Control.BEGIN,  # it queues for the writer, and so never conflicts
-    "BEGIN READONLY": Control.BEGIN_READ_ONLY,  # libSQL's addition
-    "COMMIT": Control.COMMIT,
-    "END": Control.COMMIT,
-    "ROLLBACK": Control.ROLLBACK,
-}
 READ_KEYWORDS: Final = frozenset({"SELECT", "VALUES", "EXPLAIN"})
-
-
-def parse_control(sql: str) -> Control | None:
-    """Return what a statement does to the transaction, or None for any other statement, such as ROLLBACK TO."""
-    if first_word(sql) not in _CONTROLS:
-        return None
-    words = [token.text.upper() for token in islice(tokens(sql), 8)]
-    meaningful = [word for word in words if word not in (";", "TRANSACTION")]
-    return _CONTROLS.get(" ".join(meaningful)) if len(words) < 8 else None
 
 
 class Executed(NamedTuple):
@@ -223,31 +192,24 @@ class Stream:
     async def execute(self, statement: Statement) -> Executed:
         """Run one statement, which may begin or end a transaction."""
         self._commit_error = None
-        if (
-            control := Control.COMMIT
-            if self._savepoints.commits(statement.sql)
-            else parse_control(statement.sql)
-        ):
-            await self._control_transaction(control)
+        if control := parse_control(statement.sql):
+            if self._savepoints.commits(control):
+                control = COMMIT
+            if control.savepoint is None:
+                await self._control_transaction(control)
+            else:
+                await self._run_savepoint_statement(statement, control)
             return NO_ROWS
         self._schema_pragmas.record(statement.sql)
         if rows := self._run_pragma(statement.sql, self._pragmas):
             return Executed(rows)
-        if begins := self.is_autocommit and first_word(statement.sql) == "SAVEPOINT":
-            await self._control_transaction(Control.BEGIN)
-        try:
-            answer = await self.run(Mode.RUN, (statement,))
-        except BaseException:
-            if begins:
-                self._roll_back()
-            raise
-        self._savepoints.record(statement.sql, began_transaction=begins)
+        answer = await self.run(Mode.RUN, (statement,))
         return Executed(answer.results[0], answer if answer.cursor else None)
 
     async def describe(self, sql: str) -> Description:
         """Compile a statement without running it."""
         build_validated_statement(Mode.RUN, sql)
-        if parse_control(sql) or first_word(sql) in SAVEPOINT_KEYWORDS:
+        if parse_control(sql):
             return Description()
         if rows := self._run_pragma(sql, copy.copy(self._pragmas)):
             return Description(rows.columns)
@@ -283,17 +245,28 @@ class Stream:
             return build_client_side_result("timeout", round(self.session.seconds * 1000))
         return settings.try_run_on_client(pragma, in_transaction=not self.is_autocommit)
 
+    async def _run_savepoint_statement(self, statement: Statement, control: Control) -> None:
+        if begins := self.is_autocommit and control.action is Action.SAVEPOINT:
+            await self._control_transaction(Control(Action.BEGIN))
+        try:
+            await self.run(Mode.RUN, (statement,))
+        except BaseException:
+            if begins:
+                self._roll_back()
+            raise
+        self._savepoints.record(control, began_transaction=begins)
+
     async def _control_transaction(self, control: Control) -> None:
-        if control in (Control.BEGIN, Control.BEGIN_READ_ONLY):
+        if control.action is Action.BEGIN:
             if not self.report_autocommit():
                 raise StatementError("cannot start a transaction within a transaction")
-            read_only = control is Control.BEGIN_READ_ONLY or not self._may_write
+            read_only = control.is_read_only or not self._may_write
             self._transaction = _PrimaryTransaction(self.session, self._pragmas, read_only=read_only)
             return
         transaction = self._transaction
         if transaction is None:
-            raise StatementError(f"cannot {control.name.lower()} - no transaction is active")
-        if control is Control.ROLLBACK:
+            raise StatementError(f"cannot {control.action.lower()} - no transaction is active")
+        if control.action is Action.ROLLBACK:
             self._roll_back()
             return
         try:

@@ -14,6 +14,7 @@ from typing import Any, Final, NoReturn, Self, cast
 
 import msgspec
 
+from raylite.actors.sqlite.control import Action, Control, parse_control
 from raylite.actors.sqlite.pragmas import parse_busy_timeout_ms
 from raylite.client.execution.cursors import RowBatch, ServerCursorReader, with_server_cursor_enabled
 from raylite.client.execution.json_encoding import NotJsonEncodable
@@ -28,21 +29,16 @@ from raylite.integrations.dbapi.chunks import (
     prefetch_executemany_chunks,
     split_executemany_rows,
 )
-from raylite.integrations.dbapi.control import (
-    check_single_transaction_command,
-    leading_sql_words,
-    normalize_isolation_level,
-)
 from raylite.integrations.dbapi.like import rewrite_like_to_glob
 from raylite.integrations.dbapi.parameters import Parameters, to_positional_values
 from raylite.integrations.dbapi.pragmas import PragmaSettings, build_client_side_result, parse_if_pragma
 from raylite.integrations.dbapi.row import RowFactory, row_factory
-from raylite.integrations.dbapi.savepoints import SAVEPOINT_KEYWORDS, Savepoints
+from raylite.integrations.dbapi.savepoints import Savepoints
 from raylite.integrations.dbapi.seen import Seen
 from raylite.integrations.dbapi.uncommitted import UncommittedWriteTracker
 from raylite.policies.session import FIRST_PRIMARY, initial_session_state
 from raylite.protocol.config import DEFAULT_CONFIG
-from raylite.protocol.errors import BookmarkError
+from raylite.protocol.errors import BookmarkError, NotAllowed
 from raylite.protocol.query import Answer, Mode, Rows, Statement
 from raylite.protocol.sql.splitting import split_sql_statements
 from raylite.protocol.sql.tokens import first_word, is_empty_sql, statement_type_keyword
@@ -407,7 +403,7 @@ class Connection:
         self._uncommitted = UncommittedWriteTracker()
         self._savepoints = Savepoints()
         self._row_factory: RowFactory | None = None
-        self._isolation_level = normalize_isolation_level(isolation_level)
+        self._isolation_level = _normalize_isolation_level(isolation_level)
         self._autocommit = autocommit
 
     def __repr__(self) -> str:
@@ -452,7 +448,7 @@ class Connection:
 
     @isolation_level.setter
     def isolation_level(self, wanted: str | None) -> None:
-        self._isolation_level = normalize_isolation_level(wanted)
+        self._isolation_level = _normalize_isolation_level(wanted)
         if wanted is None:
             self._commit()
 
@@ -671,16 +667,16 @@ class Connection:
         self.check_open()
         with errors.translate_to_dbapi_errors():
             text = build_validated_statement(Mode.RUN, sql, to_positional_values(sql, parameters))
-        if is_empty_sql(sql):
+            control = _parse_control(sql)
+        if control:
+            self._run_control(text, control)
+        if control or is_empty_sql(sql):
             return build_client_side_result(), False, None
-        words = leading_sql_words(sql)
-        rows = self._run_transaction_control(text, words) or self._run_client_side_pragma(sql)
-        if rows is not None:
+        if (rows := self._run_client_side_pragma(sql)) is not None:
             return rows, False, None
+        word = first_word(sql)
         answer = self._run_statements(
-            [text if words[0] in _IMPLICIT_BEGIN_KEYWORDS else with_server_cursor_enabled(text)],
-            Mode.RUN,
-            words[0],
+            [text if word in _IMPLICIT_BEGIN_KEYWORDS else with_server_cursor_enabled(text)], Mode.RUN, word
         )
         later = None
         if answer.cursor:
@@ -892,36 +888,27 @@ class Connection:
         finally:
             self._shared_bookmark.note(self.bookmark)
 
-    def _run_transaction_control(self, text: Statement, words: list[str]) -> Rows | None:
-        """Run BEGIN, COMMIT, ROLLBACK or a savepoint statement. Return None for any other statement."""
-        first = words[0]
-        begins = self._transaction is None and self._autocommit is not False
-        ends = first in ("COMMIT", "END") or (first == "ROLLBACK" and "TO" not in words)
-        if first == "BEGIN" or ends:
-            check_single_transaction_command(text.sql, first)
-        if first == "BEGIN":
-            if self._transaction is not None:
-                raise errors.OperationalError("cannot start a transaction within a transaction")
-            self._run_statements(
-                [Statement("SELECT 1")], Mode.RUN, "BEGIN READONLY" if "READONLY" in words else first
-            )
-        elif ends:
-            if not self.in_transaction:
-                what = "rollback" if first == "ROLLBACK" else "commit"
-                raise errors.OperationalError(f"cannot {what} - no transaction is active")
-            self._end_transaction(
-                Transaction.rollback
-            ) if first == "ROLLBACK" else self._commit_or_raise_earlier_failure()
-        elif first in SAVEPOINT_KEYWORDS:
-            if commits := self._savepoints.commits(text.sql):
+    def _run_control(self, text: Statement, control: Control) -> None:
+        action = control.action
+        if control.savepoint is not None:
+            begins = self._transaction is None and self._autocommit is not False
+            if commits := self._savepoints.commits(control):
                 self._check_deferred_constraints()  # a failure must keep the savepoint
-            self._run_statements([text], Mode.RUN, first)
-            self._savepoints.record(text.sql, began_transaction=begins)
+            self._run_statements([text], Mode.RUN, action)
+            self._savepoints.record(control, began_transaction=begins)
             if commits:
                 self._commit()
+        elif action is Action.BEGIN:
+            if self._transaction is not None:
+                raise errors.OperationalError("cannot start a transaction within a transaction")
+            word = "BEGIN READONLY" if control.is_read_only else "BEGIN"
+            self._run_statements([Statement("SELECT 1")], Mode.RUN, word)
+        elif not self.in_transaction:
+            raise errors.OperationalError(f"cannot {action.lower()} - no transaction is active")
+        elif action is Action.ROLLBACK:
+            self._end_transaction(Transaction.rollback)
         else:
-            return None
-        return build_client_side_result()
+            self._commit_or_raise_earlier_failure()
 
     def _run_client_side_pragma(self, sql: str) -> Rows | None:
         """Run a PRAGMA that the client handles without asking the server. Return None for any other statement."""
@@ -1019,6 +1006,25 @@ class Connection:
 def resolve_timeout(session: Session, timeout: float) -> float:
     """Return the timeout, or the session's default in place of `DEFAULT_TIMEOUT_SECONDS`."""
     return session._seconds if timeout is DEFAULT_TIMEOUT_SECONDS else timeout  # pyright: ignore[reportPrivateUsage]
+
+
+def _normalize_isolation_level(wanted: object) -> str | None:
+    """Validate and normalize a value of `isolation_level`, with the errors of `sqlite3`."""
+    if wanted is None:
+        return None
+    if not isinstance(wanted, str):
+        raise TypeError("isolation_level must be str or None")
+    level = str.upper(wanted)
+    if level not in ("", "DEFERRED", "IMMEDIATE", "EXCLUSIVE"):
+        raise ValueError("isolation_level string must be '', 'DEFERRED', 'IMMEDIATE', or 'EXCLUSIVE'")
+    return level
+
+
+def _parse_control(sql: str) -> Control | None:
+    try:
+        return parse_control(sql)
+    except NotAllowed as error:  # sqlite3 raises this class for a second statement
+        raise errors.ProgrammingError(str(error)) from error
 
 
 def _apply_text_factory(rows: RowBatch, factory: Callable[[bytes], Any], encoding: str) -> RowBatch:

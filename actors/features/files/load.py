@@ -15,7 +15,6 @@ from raylite.actors.features.files.sqlite_file import import_sqlite_file
 from raylite.actors.features.files.table_load import TableLoader
 from raylite.actors.features.files.transaction import SqlFileTransaction
 from raylite.actors.features.limits.size_limit import without_size_limit
-from raylite.actors.sqlite.authorizer import USE_SAVEPOINT_ADVICE, USE_TRANSACTION_ADVICE
 from raylite.actors.sqlite.connection import immutable_uri_and_flags
 from raylite.actors.sqlite.engine import Engine, WriteTransactionBody
 from raylite.actors.sqlite.errors import QUERY_ERRORS, translate_error
@@ -25,6 +24,7 @@ from raylite.protocol.errors import Error, NotAllowed, ParameterError, Statement
 from raylite.protocol.features.transfer import TransferFormat
 from raylite.protocol.features.vectors import EXCLUDE_VECTOR_OBJECTS_SQL
 from raylite.protocol.sql.splitting import SqlFileStatement, read_sql_file_statements
+from raylite.protocol.wording import shorten
 from raylite.runtime.platform.transfer_files import translate_temp_file_os_errors
 
 _MAX_ERROR_MESSAGE_CHARACTERS: Final = 400
@@ -146,19 +146,12 @@ def _read_statements(load: FileLoadState) -> Iterator[SqlFileStatement]:
 def _add_error_location(error: Error, where: str) -> Error:
     """Prefix a statement's error with its line in the file."""
     if isinstance(error, StatementError):
-        message = error.message
-        # SQLite quotes a whole token, such as an unclosed string.
-        if len(message) > _MAX_ERROR_MESSAGE_CHARACTERS:
-            half = _MAX_ERROR_MESSAGE_CHARACTERS // 2
-            message = f"{message[:half]} ... {message[-half:]}"
+        message = shorten(error.message, _MAX_ERROR_MESSAGE_CHARACTERS)
         if "\N{NO-BREAK SPACE}" in message:
             message += ". The text has a no-break space (U+00A0), which SQLite reads as part of a name"
         return type(error)(f"{where}: {message}", error.code, error.offset)
     if isinstance(error, ParameterError):
         return ParameterError(f"{where}: {error.message}", error.advice)
     if isinstance(error, NotAllowed):
-        instead = error.instead
-        if instead in (USE_TRANSACTION_ADVICE, USE_SAVEPOINT_ADVICE):
-            instead = "A file runs as one transaction, so it cannot use ROLLBACK or savepoints."
-        return NotAllowed(f"{where}: {error.what}", instead)
+        return NotAllowed(f"{where}: {error.what}", error.instead)
     return error

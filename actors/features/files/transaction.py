@@ -14,6 +14,7 @@ import apsw
 from raylite.actors.features.files.dump_schema import DumpSchemaRestorer
 from raylite.actors.features.files.foreign_keys import ImportForeignKeyChecker
 from raylite.actors.sqlite.authorizer import ALLOWED_PRAGMAS
+from raylite.actors.sqlite.control import Action, parse_control
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.pragmas import (
     DEFER_FOREIGN_KEYS_PRAGMA,
@@ -21,12 +22,9 @@ from raylite.actors.sqlite.pragmas import (
     is_pragma_value_on,
     parse_pragma,
 )
-from raylite.protocol.errors import StatementError
+from raylite.protocol.errors import NotAllowed, StatementError
 from raylite.protocol.sql.tokens import first_word, tokens
 
-_BEGIN_OR_COMMIT_PATTERN: Final = re.compile(
-    r"(?:BEGIN(?: DEFERRED| IMMEDIATE| EXCLUSIVE)?|COMMIT|END)(?: TRANSACTION(?: [^ ;]+)?)?(?: ;)?"
-)
 _VACUUM_PATTERN: Final = re.compile(r"VACUUM(?: MAIN)?(?: ;)?")
 _IGNORED_STORAGE_PRAGMAS: Final = frozenset({
     "analysis_limit", "auto_vacuum", "automatic_index", "busy_timeout", "cache_size", "cache_spill",
@@ -100,15 +98,19 @@ class SqlFileTransaction:
             return pragma is not None and self._apply_pragma(*pragma)
         if word == "VACUUM":
             return _VACUUM_PATTERN.fullmatch(_normalize_case_and_spacing(sql)) is not None
-        if word not in ("BEGIN", "COMMIT", "END") or not _BEGIN_OR_COMMIT_PATTERN.fullmatch(
-            _normalize_case_and_spacing(sql)
-        ):
+        if (control := parse_control(sql)) is None:
             return False
-        if word == "BEGIN" and self._has_unmatched_begin:
+        if control.action not in (Action.BEGIN, Action.COMMIT) or control.is_read_only:
+            raise NotAllowed(
+                "BEGIN READONLY" if control.is_read_only else control.action.value,
+                "A file runs as one transaction, so it cannot use ROLLBACK, savepoints or READONLY.",
+            )
+        begins = control.action is Action.BEGIN
+        if begins and self._has_unmatched_begin:
             raise StatementError(
                 "cannot start a transaction within a transaction: the previous BEGIN has no COMMIT"
             )
-        self._has_unmatched_begin = word == "BEGIN"
+        self._has_unmatched_begin = begins
         self._foreign_keys.resume_enforcement()
         return True
 
