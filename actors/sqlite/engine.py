@@ -1127,7 +1127,7 @@ class Engine:
         done = self.query_tracer.finished_statements
         for number, row in enumerate(statement.rows):
             self.query_tracer.parameter_row_number = number + 1
-            one = Statement(statement.sql, row)
+            one = Statement(statement.sql, row, switched_pragmas=statement.switched_pragmas)
             if not self.query_tracer.run_cached_statement(self.cursor_without_exec_trace, one):
                 self._run_uncached_statement(one)
             done[0].rows.clear()

@@ -941,6 +941,7 @@ class Connection:
     def _run_statements(self, texts: list[Statement], mode: Mode, word: str) -> Answer:
         if self._pragma_settings.is_like_case_sensitive:
             texts = [rewrite_like_to_glob(one) for one in texts]
+        texts = [*map(self._pragma_settings.with_sqlite_default, texts)]
         if self.text_factory is not str:
             texts = [msgspec.structs.replace(one, raw_text=True) for one in texts]
         with self._commit_lock:  # wait for another thread's commit, so that this query sees its writes

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from msgspec.structs import replace
+
 from raylite.actors.sqlite.pragmas import (
     DEFER_FOREIGN_KEYS_PRAGMA,
     FOREIGN_KEYS_PRAGMA,
@@ -12,7 +14,7 @@ from raylite.actors.sqlite.pragmas import (
     parse_pragma,
 )
 from raylite.integrations.dbapi import errors
-from raylite.protocol.query import Rows, StatementMeta, Value
+from raylite.protocol.query import Rows, Statement, StatementMeta, Value
 from raylite.protocol.sql.tokens import first_word
 
 _FIXED_PRAGMA_VALUES: Final[dict[str, Value]] = {
@@ -69,6 +71,17 @@ class PragmaSettings:
     def __init__(self) -> None:
         self.changed_pragma_sql_by_name: dict[str, str] = {}
         self.is_like_case_sensitive = False
+        self._has_set_foreign_keys = False
+
+    def with_sqlite_default(self, statement: Statement) -> Statement:
+        """Switch foreign keys off for a DROP or ALTER, unless the connection has set `foreign_keys` itself.
+
+        A tool for `sqlite3` takes them to be off, and so rebuilds a table without any PRAGMA. With foreign keys on,
+        its DROP TABLE would delete the child rows.
+        """
+        if self._has_set_foreign_keys or first_word(statement.sql) not in ("DROP", "ALTER"):
+            return statement
+        return replace(statement, switched_pragmas=(FOREIGN_KEYS_PRAGMA,))
 
     def try_run_on_client(self, pragma: Pragma, *, in_transaction: bool) -> Rows | None:
         """Apply a PRAGMA and return its result. Return None if the server must run it."""
@@ -82,6 +95,7 @@ class PragmaSettings:
             if value is None:
                 return build_client_side_result(name, int(name not in self.changed_pragma_sql_by_name))
             if not in_transaction:  # SQLite ignores it in a transaction
+                self._has_set_foreign_keys = True
                 self._record_changed_pragma(name, "" if is_pragma_value_on(value) else f"PRAGMA {name}=OFF")
             return build_client_side_result()
         if name in _BOOLEAN_PRAGMAS:

@@ -73,6 +73,7 @@ class QueryStmt(msgspec.Struct, omit_defaults=True):
     raw_text: bool = False
     internal: bool = False
     tables: Annotated[tuple[str, ...], msgspec.Meta(max_length=limits.FEED_TABLES)] = ()
+    switched_pragmas: Annotated[tuple[_ShortText, ...], msgspec.Meta(max_length=8)] = ()
 
 
 class Watch(msgspec.Struct):
@@ -112,7 +113,7 @@ class RunQuery(msgspec.Struct, tag="raylite_query", omit_defaults=True):
         stmts = [
             QueryStmt(
                 one.sql, _encode_arguments(one.params), [*map(_encode_arguments, one.rows)], one.batch_bytes,
-                one.raw_text, one.is_own, one.tables,
+                one.raw_text, one.is_own, one.tables, one.switched_pragmas,
             )
             for one in query.statements
         ]  # fmt: skip
@@ -129,7 +130,7 @@ class RunQuery(msgspec.Struct, tag="raylite_query", omit_defaults=True):
             Statement(
                 one.sql, decode_values(one.args), tuple(map(decode_values, one.arg_rows)),
                 min(one.batch_bytes, limits.CURSOR_BATCH_BYTES), one.raw_text, one.internal, one.tables,
-                max_values=limits.HRANA_RESULT_VALUES,
+                one.switched_pragmas, max_values=limits.HRANA_RESULT_VALUES,
             )
             for one in self.stmts
         ]  # fmt: skip

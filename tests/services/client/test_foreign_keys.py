@@ -1,5 +1,6 @@
 """Foreign key PRAGMAs on every path, compared with plain SQLite."""
 
+import sqlite3
 from contextlib import closing
 
 import apsw
@@ -245,3 +246,39 @@ def test_failed_query_leaves_keys_on(database, run):
         connection.batch((sql, ()) for sql in split_sql_statements(OFF + REBUILD))
     connection.execute(DELETE)
     assert orders(database) == [3]
+
+
+@pytest.mark.slow(except_first=True)
+@pytest.mark.parametrize("method", ["execute", "executescript"])
+@pytest.mark.parametrize(
+    "script",
+    [
+        REBUILD,
+        ON + REBUILD,
+        OFF + ON + REBUILD,
+        f"BEGIN; {ON} {REBUILD} COMMIT;",
+        f"INSERT INTO users VALUES (4); {REBUILD}",
+        """PRAGMA legacy_alter_table = ON; ALTER TABLE users RENAME TO old;
+        CREATE TABLE users (id INTEGER PRIMARY KEY); INSERT INTO users SELECT * FROM old; DROP TABLE old;""",
+    ],
+)
+def test_dbapi_rebuild_keeps_the_rows_that_sqlite3_keeps(database, method, script):
+    found = []
+    for connection in (dbapi.connect(database), sqlite3.connect(":memory:")):
+        with closing(connection):
+            connection.executescript(SHOP)
+            for sql in split_sql_statements(script) if method == "execute" else [script]:
+                getattr(connection, method)(sql)
+            connection.commit()
+            found.append([connection.execute(one).fetchall() for one in (ORDERS, "PRAGMA foreign_key_check")])
+    assert found[0] == found[1]
+
+
+def test_dbapi_enforces_foreign_keys_in_the_transaction_of_a_rebuild(database):
+    database.exec(SHOP)
+    with closing(dbapi.connect(database)) as connection, connection:
+        connection.execute("BEGIN")
+        connection.batch((sql, ()) for sql in split_sql_statements(REBUILD + DELETE))
+        with pytest.raises(dbapi.IntegrityError):
+            connection.execute(ORPHAN)
+    assert orders(database) == [2, 3]

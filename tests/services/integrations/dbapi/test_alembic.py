@@ -101,13 +101,11 @@ def test_migrations_go_up_and_down(config: Config, engine: sa.Engine) -> None:
     assert sa.inspect(engine).get_table_names() == ["alembic_version"]
 
 
-def test_a_table_that_others_refer_to_is_made_anew_without_loss(
-    config: Config, engine: sa.Engine, tmp_path: Path
-) -> None:
-    """As docs/guides/migrations.md says it: without the commit nothing of the migration was noted."""
+@pytest.mark.parametrize("environment", [ENVIRONMENT, UNCHECKED], ids=["stock", "pragma"])
+def test_batch_mode_keeps_child_rows(config, engine, tmp_path, environment):
     (tmp_path / "versions" / "second.py").unlink()
     (tmp_path / "versions" / "referred.py").write_text(REFERRED)
-    (tmp_path / "env.py").write_text(UNCHECKED)
+    (tmp_path / "env.py").write_text(environment)
     command.upgrade(config, "head")
     with engine.connect() as connection:
         assert connection.exec_driver_sql("SELECT version_num FROM alembic_version").scalar() == "referred"
