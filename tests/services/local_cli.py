@@ -19,7 +19,7 @@ def cli(*arguments, status=0, stdin=None):
         result = CliRunner().invoke(
             main, [str(word) for word in arguments], input=stdin, catch_exceptions=False
         )
-    assert result.exit_code == status, result.output
+    assert status in (None, result.exit_code), result.output
     return result
 
 
