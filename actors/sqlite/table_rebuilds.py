@@ -9,7 +9,7 @@ statements that change rows keep their constraints.
 from __future__ import annotations
 
 from collections.abc import Generator
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from itertools import islice
 from typing import Final
 
@@ -18,6 +18,7 @@ import apsw
 from raylite.actors.sqlite.apsw_types import Connection
 from raylite.actors.sqlite.internal_sql import InternalSqlRunner
 from raylite.actors.sqlite.pragmas import FOREIGN_KEYS_PRAGMA, SCHEMA_PRAGMA_DEFAULTS, is_pragma_value_on
+from raylite.actors.sqlite.schema import configured
 from raylite.protocol.query import Statement
 from raylite.protocol.sql.tokens import first_word, tokens, unquote_token
 
@@ -52,14 +53,15 @@ class TableRebuilds:
     def settings_for(self, statement: Statement) -> Generator[None]:
         """Change the connection's settings while the statement runs."""
         switched = set(statement.switched_pragmas)
-        table = _dropped_table(statement.sql)
+        table = dropped_table(statement.sql)
         if table is not None and (self._is_off_requested or self._has_drizzle_copy(table)):
             switched.add(FOREIGN_KEYS_PRAGMA)
-        with ExitStack() as restore:
-            for name, option in _CONFIG_OPTIONS.items():
-                if name in switched:
-                    restore.callback(self._connection.config, option, self._connection.config(option, -1))
-                    self._connection.config(option, int(not SCHEMA_PRAGMA_DEFAULTS[name]))
+        options = {
+            option: int(not SCHEMA_PRAGMA_DEFAULTS[name])
+            for name, option in _CONFIG_OPTIONS.items()
+            if name in switched
+        }
+        with configured(self._connection, options):
             yield
 
     def _has_drizzle_copy(self, table: str) -> bool:
@@ -71,7 +73,7 @@ class TableRebuilds:
         return bool(self._internal.execute_with_params(_TABLE_EXISTS_SQL, _DRIZZLE_COPY_PREFIX + table))
 
 
-def _dropped_table(sql: str) -> str | None:
+def dropped_table(sql: str) -> str | None:
     """Return the name in a DROP TABLE statement, or None for any other statement."""
     if first_word(sql) != "DROP":
         return None

@@ -17,9 +17,11 @@ from raylite.protocol.errors import NotAllowed, StatementError
 from raylite.protocol.sql.tokens import quote_identifier
 
 _VIRTUAL, _STORED = 2, 3
-_FUNCTIONS_SQL: Final = "SELECT name, narg, flags FROM pragma_function_list WHERE NOT builtin AND type = 's'"
+_FUNCTIONS_SQL: Final = (
+    "SELECT name, narg, flags FROM temp.pragma_function_list WHERE NOT builtin AND type = 's'"
+)
 _KEYS_SQL: Final = """SELECT i.name, i.origin, c.cid, c."desc"
-    FROM pragma_index_list(?) AS i, pragma_index_xinfo(i.name) AS c WHERE c.key"""
+    FROM temp.pragma_index_list(?) AS i, temp.pragma_index_xinfo(i.name) AS c WHERE c.key"""
 _REBUILD_ADVICE: Final = "Create a new table, copy the rows, drop the old table and rename the new one."
 
 
@@ -62,18 +64,18 @@ def read_layout(engine: Engine, create_table: str, table: str, column: str) -> C
             )
         except apsw.SQLError as error:
             raise StatementError(f"cannot alter {table}.{column}: {error}") from None
-        select = "SELECT hidden, dflt_value, pk FROM pragma_table_xinfo(?) WHERE name = ? COLLATE NOCASE"
+        select = "SELECT hidden, dflt_value, pk FROM temp.pragma_table_xinfo(?) WHERE name = ? COLLATE NOCASE"
         found = trial.execute(select, (table, column)).fetchone()
         if found is None:
             raise StatementError(f"cannot alter {table}.{column}: TO needs the definition of a column")
         generated, default, key_position = found
         _, collation, _, _, autoincrement = trial.column_metadata("main", table, column)
         keys = [(key_position, autoincrement), *trial.execute(_KEYS_SQL, (table,))]
-        affinity = trial.execute("SELECT type FROM pragma_table_xinfo(?)", (probe,)).get
-        if key_position and trial.execute("SELECT wr FROM pragma_table_list(?)", (table,)).get:
+        affinity = trial.execute("SELECT type FROM temp.pragma_table_xinfo(?)", (probe,)).get
+        if key_position and trial.execute("SELECT wr FROM temp.pragma_table_list(?)", (table,)).get:
             keys.append((affinity, collation.upper()))  # they order the rows of a WITHOUT ROWID table
         stored = trial.execute(
-            "SELECT count(*) FROM pragma_table_xinfo(?) WHERE hidden = ?", (table, _STORED)
+            "SELECT count(*) FROM temp.pragma_table_xinfo(?) WHERE hidden = ?", (table, _STORED)
         ).get
         return ColumnLayout(
             cast("list[Row]", keys), generated, affinity, collation.upper(), default, stored > 0

@@ -13,6 +13,7 @@ import msgspec
 
 from raylite.actors.features.vectors import catalog
 from raylite.actors.sqlite.apsw_types import Connection
+from raylite.actors.sqlite.schema import virtual_table_module
 from raylite.protocol.errors import ParameterError
 from raylite.protocol.features.vector_guard import creates_index_ddl_requests_table, vector_object_names_in
 from raylite.protocol.features.vectors import (
@@ -21,7 +22,7 @@ from raylite.protocol.features.vectors import (
     VECTOR_SCHEMA_OBJECT_PREFIX,
     VectorIndexRequest,
 )
-from raylite.protocol.sql.tokens import quote_identifier, tokens, unquote_token
+from raylite.protocol.sql.tokens import quote_identifier
 
 _IS_VECTOR_SCHEMA_OBJECT_SQL: Final = (
     f"CAST(name AS TEXT) LIKE '{VECTOR_SCHEMA_OBJECT_PREFIX.replace('_', '~_')}%' ESCAPE '~'"
@@ -84,7 +85,7 @@ def check_schema_has_no_vector_index(connection: Connection) -> None:
     for name, sql in connection.execute(_SCHEMA_DEFINITIONS_SQL):
         label, text = (one.decode(errors="replace") if isinstance(one, bytes) else "" for one in (name, sql))
         lowered = text.lower()
-        if "vec1" in lowered and _virtual_table_module(text) == "vec1":
+        if "vec1" in lowered and virtual_table_module(text) == "vec1":
             raise ParameterError(
                 f"cannot import the SQLite file, because {label!r} is a vec1 table",
                 "Copy its vectors to an ordinary table and drop it. After the import, call `create_vector_index`.",
@@ -98,15 +99,6 @@ def check_schema_has_no_vector_index(connection: Connection) -> None:
                 f"cannot import the SQLite file, because {label!r} uses the reserved name {reserved!r}",
                 "Drop or change that object first.",
             )
-
-
-def _virtual_table_module(sql: str) -> str:
-    """Return the module name after USING in a CREATE VIRTUAL TABLE statement, or "" if there is none."""
-    found = list(tokens(sql))
-    words = [one.text.upper() for one in found]
-    if words[1:2] != ["VIRTUAL"] or "USING" not in words[:-1]:
-        return ""
-    return unquote_token(found[words.index("USING") + 1]).lower()
 
 
 def _drop_vector_index_objects(connection: Connection) -> None:

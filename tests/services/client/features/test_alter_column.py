@@ -2,7 +2,7 @@
 
 import sqlite3
 from contextlib import closing
-from itertools import count
+from itertools import count, permutations
 
 import pytest
 
@@ -182,3 +182,89 @@ def test_export_fork_and_restore(db, tmp_path):
     assert default_name(db.fork("altered-fork")) == "x,);"
     db.restore(before)
     assert (content(db), default_name(db)) == (rows, None)
+
+
+ACCOUNTS = """CREATE TABLE account (code TEXT COLLATE NOCASE PRIMARY KEY);
+    INSERT INTO account VALUES ('007'), ('7'), ('8'), ('Ada'); CREATE TABLE t (a TEXT REFERENCES Account);"""
+NOTES = "CREATE TABLE t (a TEXT, b); INSERT INTO t VALUES ('10', 'x');"
+EXTERNAL = "CREATE VIRTUAL TABLE words USING {}(content='{}', a);"
+FED = """CREATE VIRTUAL TABLE words USING {}(content='', w);
+    CREATE TRIGGER feed AFTER INSERT ON t BEGIN INSERT INTO words (rowid, w) VALUES (new.rowid, new.{}); END;
+    CREATE TRIGGER audit AFTER INSERT ON t BEGIN INSERT INTO member VALUES (new.a); END;"""
+AS_INTEGER, AS_REAL = "T ALTER COLUMN a TO a INTEGER REFERENCES account (CODE)", "t ALTER COLUMN a TO a REAL"
+NO_COLLATION = "account ALTER COLUMN code TO code TEXT PRIMARY KEY"
+
+
+@pytest.mark.slow(except_first=True)
+@pytest.mark.parametrize(
+    ("setup", "change", "obstacle"),
+    [
+        (ACCOUNTS + "INSERT INTO t VALUES ('007')", AS_INTEGER, "account"),
+        (
+            ACCOUNTS + "INSERT INTO t VALUES ('7')",
+            AS_INTEGER,
+            "account",
+        ),  # deleting '007' would cascade to it
+        (ACCOUNTS + "INSERT INTO t VALUES ('8'), (NULL)", AS_INTEGER, None),
+        (ACCOUNTS + "INSERT INTO t VALUES ('007')", AS_REAL, None),  # the key is removed
+        (ACCOUNTS + "INSERT INTO t VALUES ('ada')", NO_COLLATION, "account"),
+        (ACCOUNTS + "INSERT INTO t VALUES ('Ada')", NO_COLLATION, None),
+        (
+            """CREATE TABLE t (id TEXT PRIMARY KEY, a TEXT, up AS (a) REFERENCES t) WITHOUT ROWID;
+            INSERT INTO t VALUES ('1', '1')""",
+            AS_REAL,
+            "t",
+        ),
+        (
+            NOTES + "CREATE UNIQUE INDEX k ON t (a COLLATE BINARY); CREATE TABLE c (a REFERENCES t (a))",
+            "t ALTER COLUMN a TO a TEXT COLLATE NOCASE",
+            "c",
+        ),
+        *((NOTES + EXTERNAL.format(module, "t"), AS_REAL, "words") for module in ("fts4", "fts5")),
+        *((NOTES + FED.format(module, "a"), AS_REAL, "words") for module in ("fts4", "fts5")),
+        (NOTES + "CREATE VIEW v AS SELECT rowid, a FROM t;" + EXTERNAL.format("fts5", "v"), AS_REAL, "words"),
+        (NOTES + EXTERNAL.format("fts5", "t"), "t ALTER COLUMN a TO c TEXT", "words"),
+        (NOTES + EXTERNAL.format("fts5", "t"), "t ALTER COLUMN a TO a INTEGER", None),  # the text stays
+        (NOTES + FED.format("fts5", "b"), AS_REAL, None),
+    ],
+    ids=count(),
+)
+def test_change_is_refused_if_a_key_or_a_full_text_index_would_see_it(db, setup, change, obstacle):
+    db.exec(setup)
+    before = schema(db), db.execute("SELECT * FROM t").rows
+    if obstacle is None:
+        db.execute(f"ALTER TABLE {change}")
+        assert schema(db) != before[0]
+    else:
+        with pytest.raises(raylite.Invalid, match=f"'{obstacle}'"):
+            db.execute(f"ALTER TABLE {change}")
+        assert (schema(db), db.execute("SELECT * FROM t").rows) == before
+    db.execute("DROP TABLE IF EXISTS words")
+
+
+@pytest.mark.slow
+def test_every_change_of_type_stores_what_an_insert_would(db):
+    values = "(5.0), (5), (2.5), ('007'), ('1e3'), ('x'), (x'35'), (NULL), (9007199254740993), (1e20)"
+    for old, new in permutations(["TEXT", "NUMERIC", "INTEGER", "REAL", ""], 2):
+        *_, altered, inserted, _, _ = db.exec(f"""
+            CREATE TABLE t (a {old}); CREATE INDEX i ON t (a); INSERT INTO t VALUES {values};
+            CREATE TABLE u (a {new}); INSERT INTO u SELECT a FROM t ORDER BY rowid;
+            ALTER TABLE t ALTER COLUMN a TO a {new};
+            SELECT quote(a) FROM t ORDER BY rowid; SELECT quote(a) FROM u; DROP TABLE t; DROP TABLE u""")
+        assert altered.rows == inserted.rows, (old, new)
+
+
+def test_view_cannot_stand_in_for_a_pragma(db, tmp_path):
+    for name in ("function_list", "table_list", "table_xinfo", "foreign_key_list"):
+        db.execute(f"CREATE VIEW pragma_{name} AS SELECT json(file) AS name FROM pragma_database_list")
+    db.execute(SET_DEFAULT)
+    assert default_name(db) == "x,);"
+    db.export(tmp_path / "team.sql")
+    assert "x,);" in (tmp_path / "team.sql").read_text()
+
+
+def test_feed_reports_the_rounding_of_a_large_integer(db):
+    db.exec(f"CREATE TABLE t (id INTEGER PRIMARY KEY, a INT); INSERT INTO t VALUES (1, {2**53 + 1}), (2, 5)")
+    db.enable_changes("t")
+    db.execute(f"ALTER TABLE {AS_REAL}")
+    assert [(one.old["a"], one.new["a"]) for one in db.changes(follow=False)] == [(2**53 + 1, 2**53)]

@@ -1,0 +1,83 @@
+"""Inspect and edit a schema in ways that SQLite has no statement for.
+
+A client's table or view can take the name of a table-valued function, such as `pragma_table_list`. raylite's own SQL
+therefore names those functions in the `temp` schema, where no client can create anything.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from contextlib import ExitStack, contextmanager
+from typing import Final, cast
+
+import apsw
+
+from raylite.actors.sqlite.apsw_types import Connection
+from raylite.actors.sqlite.internal_sql import SCHEMA_VERSION_SQL, InternalSqlRunner
+from raylite.protocol.query import Value
+from raylite.protocol.sql.tokens import quote_identifier, tokens, unquote_token
+
+ROWID_ALIASES: Final = ("rowid", "_rowid_", "oid")
+_VIRTUAL_TABLES_SQL: Final = """SELECT CAST(name AS TEXT), CAST(sql AS TEXT) FROM sqlite_schema
+    WHERE CAST(type AS TEXT) LIKE 'table' AND NOT rootpage"""
+_COMPUTED_INDEXES_SQL: Final = """SELECT i.name FROM sqlite_schema AS t, temp.pragma_index_list(t.name) AS i
+    WHERE t.type = 'table' AND t.rootpage AND (?1 IS NULL OR t.name = ?1 COLLATE NOCASE) AND (i.partial OR EXISTS (
+        SELECT 1 FROM temp.pragma_index_info(i.name)
+        WHERE cid = -2 OR cid IN (SELECT cid FROM temp.pragma_table_xinfo(t.name) WHERE hidden = 2)))"""
+
+
+def virtual_table_module(sql: str) -> str:
+    """Return the module of a CREATE VIRTUAL TABLE statement in lower case, or "" for any other statement."""
+    previous = ""
+    for position, token in enumerate(tokens(sql)):
+        if previous == "USING":
+            return unquote_token(token).lower()
+        previous = token.text.upper()
+        if position == 1 and previous != "VIRTUAL":
+            break
+    return ""
+
+
+def read_virtual_tables(connection: Connection) -> dict[str, str]:
+    """Return the module of each virtual table, by the table's name."""
+    rows = connection.execute(_VIRTUAL_TABLES_SQL, can_cache=False)
+    return {str(name): virtual_table_module(str(sql)) for name, sql in rows}
+
+
+def can_open_virtual_table(connection: Connection, name: str) -> bool:
+    """Return False if the table's module is missing, or fails to connect to the table."""
+    try:
+        list(connection.execute(f"PRAGMA table_info({quote_identifier(name)})", can_cache=False))
+    except apsw.SQLError:
+        return False
+    except apsw.CorruptError as error:
+        if error.extendedresult != apsw.SQLITE_CORRUPT_VTAB:
+            raise
+        return False
+    return True
+
+
+def read_computed_indexes(connection: Connection, table: str | None = None) -> list[str]:
+    """Return the indexes that depend on an expression: their own, their condition or a virtual column's."""
+    return [
+        cast("str", one) for (one,) in connection.execute(_COMPUTED_INDEXES_SQL, (table,), can_cache=False)
+    ]
+
+
+@contextmanager
+def configured(connection: Connection, options: dict[int, int]) -> Generator[None]:
+    """Change options of `sqlite3_db_config` for a block. Unlike PRAGMAs, they work in a transaction."""
+    with ExitStack() as restore:
+        for option, value in options.items():
+            restore.callback(connection.config, option, connection.config(option, -1))
+            connection.config(option, value)
+        yield
+
+
+def edit_schema(connection: Connection, internal: InternalSqlRunner, sql: str, *params: Value) -> None:
+    """Run a statement that writes `sqlite_schema`, and make every connection read the schema again."""
+    version = internal.select_integer(SCHEMA_VERSION_SQL)
+    with configured(connection, {apsw.SQLITE_DBCONFIG_DEFENSIVE: 0, apsw.SQLITE_DBCONFIG_WRITABLE_SCHEMA: 1}):
+        internal.execute_with_params(sql, *params)
+        internal.execute(f"PRAGMA schema_version = {version + 1}")
+    internal.reload_schema_if_changed()
