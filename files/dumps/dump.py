@@ -35,7 +35,7 @@ from raylite.protocol.sql.tokens import TokenKind, quote_identifier, tokens_of_k
 _TABLE_DEFINITIONS_SQL: Final = (
     "SELECT name, sql FROM sqlite_schema WHERE type = 'table' AND sql NOT NULL ORDER BY rowid"
 )
-_PRAGMA_TABLE_LIST_SQL: Final = "SELECT name, type, wr FROM pragma_table_list WHERE schema = 'main'"
+_PRAGMA_TABLE_LIST_SQL: Final = "SELECT name, type, wr FROM temp.pragma_table_list WHERE schema = 'main'"
 _INDEXES_TRIGGERS_VIEWS_SQL: Final = (
     "SELECT tbl_name, sql FROM sqlite_schema WHERE sql NOT NULL "
     "AND type IN ('index', 'trigger', 'view') ORDER BY type COLLATE NOCASE DESC, rowid"
@@ -172,7 +172,7 @@ def _violates_foreign_keys(connection: Connection, tables: Sequence[_DumpedTable
     """
     names = {one.name.lower() for one in tables}
     for table in tables:
-        keys = connection.execute('SELECT "table" FROM pragma_foreign_key_list(?)', (table.name,))
+        keys = connection.execute('SELECT "table" FROM temp.pragma_foreign_key_list(?)', (table.name,))
         parents = {str(parent).lower() for (parent,) in keys}
         if not parents or not list(
             connection.execute(f"SELECT 1 FROM {quote_identifier(table.name)} LIMIT 1")
@@ -181,7 +181,9 @@ def _violates_foreign_keys(connection: Connection, tables: Sequence[_DumpedTable
         if is_whole and not parents <= names:
             return True
         try:
-            if list(connection.execute("SELECT 1 FROM pragma_foreign_key_check(?) LIMIT 1", (table.name,))):
+            if list(
+                connection.execute("SELECT 1 FROM temp.pragma_foreign_key_check(?) LIMIT 1", (table.name,))
+            ):
                 return True
         except apsw.SQLError:  # the parent key has no unique index
             return True
@@ -266,10 +268,12 @@ def _dump_autoincrement_counters(connection: Connection, tables: Sequence[_Dumpe
 def _dump_rows_as_inserts(
     connection: Connection, table: _DumpedTable, *, keeps_rowids: bool
 ) -> Iterator[str]:
-    columns = list(connection.execute("SELECT name, hidden, pk FROM pragma_table_xinfo(?)", (table.name,)))
+    columns = list(
+        connection.execute("SELECT name, hidden, pk FROM temp.pragma_table_xinfo(?)", (table.name,))
+    )
     names = [str(name) for name, is_generated, _ in columns if not is_generated]
     if keeps_rowids and table.has_rowid and table.name != _SQLITE_STAT1_TABLE:
-        index = "SELECT 1 FROM pragma_index_list(?) WHERE origin = 'pk'"
+        index = "SELECT 1 FROM temp.pragma_index_list(?) WHERE origin = 'pk'"
         has_alias = any(is_key for *_, is_key in columns) and not list(
             connection.execute(index, (table.name,))
         )

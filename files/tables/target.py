@@ -17,9 +17,9 @@ from raylite.protocol.query import Value
 
 DESCRIBE_COLUMNS_SQL: Final = f"""
     SELECT name, type, dflt_value IS NOT NULL, hidden, name IN (
-        SELECT c.name FROM pragma_index_list(?1) AS i, pragma_index_info(i.name) AS c
+        SELECT c.name FROM temp.pragma_index_list(?1) AS i, temp.pragma_index_info(i.name) AS c
         WHERE i.name GLOB '{vectors.VECTOR_SCHEMA_OBJECT_PREFIX}*_anchor'
-    ) FROM pragma_table_xinfo(?1) WHERE hidden != 1"""
+    ) FROM temp.pragma_table_xinfo(?1) WHERE hidden != 1"""
 _MAX_COLUMNS_IN_MESSAGE: Final = 12
 _SQLITE_AFFINITY_RULES: Final = (
     (("INT",), ColumnType.INTEGER),

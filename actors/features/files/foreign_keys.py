@@ -25,7 +25,7 @@ _AUTHORIZER_WRITE_ACTIONS: Final = frozenset(
 )
 _TABLE_NAMES_SQL: Final = "SELECT name FROM sqlite_schema WHERE type = 'table'"
 _FOREIGN_KEY_REFERENCES_SQL: Final = """
-    SELECT child.name, key."table" FROM sqlite_schema AS child, pragma_foreign_key_list(child.name) AS key
+    SELECT child.name, key."table" FROM sqlite_schema AS child, temp.pragma_foreign_key_list(child.name) AS key
     WHERE child.type = 'table'
 """
 
@@ -146,7 +146,7 @@ class ImportForeignKeyChecker:
         for child in sorted(children):
             if not self._internal_sql.execute(f"SELECT 1 FROM {quote_identifier(child)} LIMIT 1"):
                 continue  # the check would reject a key without a unique index even though no row uses it
-            check = f"SELECT * FROM pragma_foreign_key_check({apsw.format_sql_value(child)}) LIMIT 1"
+            check = f"SELECT * FROM temp.pragma_foreign_key_check({apsw.format_sql_value(child)}) LIMIT 1"
             for _, rowid, parent, _ in self._internal_sql.execute(check):
                 row = "a row" if rowid is None else f"rowid {rowid!r}"
                 message = f"FOREIGN KEY constraint failed: {row} of {child!r} has no parent in {parent!r}"

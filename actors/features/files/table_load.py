@@ -44,9 +44,9 @@ _HAS_TRIGGERS_SQL: Final = (
     "SELECT 1 FROM sqlite_schema WHERE type = 'trigger' AND tbl_name = ? COLLATE NOCASE"
 )
 _HAS_FOREIGN_KEY_TO_ITSELF_SQL: Final = (
-    'SELECT 1 FROM pragma_foreign_key_list(?1) WHERE "table" = ?1 COLLATE NOCASE'
+    'SELECT 1 FROM temp.pragma_foreign_key_list(?1) WHERE "table" = ?1 COLLATE NOCASE'
 )
-_FIRST_FOREIGN_KEY_VIOLATION_SQL: Final = "SELECT rowid, parent FROM pragma_foreign_key_check(?) LIMIT 1"
+_FIRST_FOREIGN_KEY_VIOLATION_SQL: Final = "SELECT rowid, parent FROM temp.pragma_foreign_key_check(?) LIMIT 1"
 _REPLACE_KEYWORD_PATTERN: Final = re.compile(r"\bREPLACE\b", re.IGNORECASE)
 
 

@@ -28,12 +28,13 @@ _INDEX_BUILD_SELECT_LIST_SQL: Final = (
 _RENAME_TRACKING_INDEX_NAME_SQL: Final = f"'{VECTOR_SCHEMA_OBJECT_PREFIX}' || b.id || '_anchor'"
 _ALL_INDEX_BUILDS_SQL: Final = f"""
     SELECT {_INDEX_BUILD_SELECT_LIST_SQL}, ifnull(s.tbl_name, ''),
-    ifnull((SELECT name FROM pragma_index_info({_RENAME_TRACKING_INDEX_NAME_SQL})), '')
+    ifnull((SELECT name FROM temp.pragma_index_info({_RENAME_TRACKING_INDEX_NAME_SQL})), '')
     FROM {INDEX_BUILDS_TABLE} AS b LEFT JOIN sqlite_schema AS s ON s.type = 'index'
     AND s.name = {_RENAME_TRACKING_INDEX_NAME_SQL} ORDER BY b.id"""
 _INDEX_BUILDS_FOR_COLUMN_SQL: Final = f"""
     SELECT {_INDEX_BUILD_SELECT_LIST_SQL}, ?1, c.name
-    FROM pragma_index_list(?1) AS i CROSS JOIN {INDEX_BUILDS_TABLE} AS b CROSS JOIN pragma_index_info(i.name) AS c
+    FROM temp.pragma_index_list(?1) AS i CROSS JOIN {INDEX_BUILDS_TABLE} AS b
+    CROSS JOIN temp.pragma_index_info(i.name) AS c
     WHERE i.name = {_RENAME_TRACKING_INDEX_NAME_SQL} AND c.name = ?2 COLLATE NOCASE ORDER BY b.id"""
 _INDEX_REQUEST_COLUMNS_SQL: Final = """CAST(table_name AS BLOB), CAST(column_name AS BLOB), CAST(metric AS BLOB),
     dimensions + 0, trained_rows + 0, probes + 0, oversampling + 0, recall + 0.0"""

@@ -32,18 +32,19 @@ from raylite.protocol.sql.tokens import quote_identifier
 
 _MIN_ROWID: Final = -(1 << 63)
 _MAX_ROWID: Final = (1 << 63) - 1
-_INDEXABLE_COLUMN_SQL: Final = """SELECT t.name, c.name FROM pragma_table_list(?1) AS t, pragma_table_xinfo(?1) AS c
+_INDEXABLE_COLUMN_SQL: Final = """SELECT t.name, c.name
+    FROM temp.pragma_table_list(?1) AS t, temp.pragma_table_xinfo(?1) AS c
     WHERE t.type = 'table' AND NOT t.wr AND c.name = ?2 COLLATE NOCASE
-    AND NOT EXISTS (SELECT 1 FROM pragma_table_xinfo(?1) WHERE name = '_rowid_' COLLATE NOCASE)"""
-_IN_JSON_ARRAY_SQL: Final = "IN (SELECT value FROM json_each(?))"
+    AND NOT EXISTS (SELECT 1 FROM temp.pragma_table_xinfo(?1) WHERE name = '_rowid_' COLLATE NOCASE)"""
+_IN_JSON_ARRAY_SQL: Final = "IN (SELECT value FROM temp.json_each(?))"
 _COLUMNS_AWAITING_INDEX_SQL: Final = f"""SELECT r.rowid, t.rowid, c.cid,
-    (SELECT count(*) FROM pragma_table_xinfo(t.name))
-    FROM {INDEX_DDL_REQUESTS_TABLE} AS r CROSS JOIN sqlite_schema AS t CROSS JOIN pragma_table_xinfo(t.name) AS c
+    (SELECT count(*) FROM temp.pragma_table_xinfo(t.name))
+    FROM {INDEX_DDL_REQUESTS_TABLE} AS r CROSS JOIN sqlite_schema AS t CROSS JOIN temp.pragma_table_xinfo(t.name) AS c
     WHERE t.type = 'table' AND r.table_name = t.name AND r.column_name = c.name"""
 _UPDATE_INDEX_REQUEST_NAMES_SQL: Final = f"""UPDATE OR REPLACE {INDEX_DDL_REQUESTS_TABLE} AS r
     SET table_name = t.name, column_name = c.name
-    FROM sqlite_schema AS t CROSS JOIN pragma_table_xinfo(t.name) AS c
-    WHERE r.rowid = ?1 AND t.rowid = ?2 AND c.cid = ?3 AND (SELECT count(*) FROM pragma_table_xinfo(t.name)) = ?4
+    FROM sqlite_schema AS t CROSS JOIN temp.pragma_table_xinfo(t.name) AS c
+    WHERE r.rowid = ?1 AND t.rowid = ?2 AND c.cid = ?3 AND (SELECT count(*) FROM temp.pragma_table_xinfo(t.name)) = ?4
     AND NOT (r.table_name = t.name AND r.column_name = c.name)"""
 
 RenameProofColumnId = Row

@@ -12,8 +12,8 @@ from raylite.protocol.features.vectors import EXCLUDE_VECTOR_OBJECTS_SQL, square
 from raylite.protocol.sql.tokens import quote_identifier
 
 _TRIGGER_NAME_SUFFIXES: Final = ("insert", "update", "delete", "before_insert", "before_update")
-_UNIQUE_CONSTRAINTS_SQL: Final = """SELECT i.name, c.name, c.coll FROM pragma_index_list(?) AS i,
-    pragma_index_xinfo(i.name) AS c
+_UNIQUE_CONSTRAINTS_SQL: Final = """SELECT i.name, c.name, c.coll FROM temp.pragma_index_list(?) AS i,
+    temp.pragma_index_xinfo(i.name) AS c
     WHERE i.origin != 'c' AND c.key"""
 _VECTOR_INDEX_TRIGGERS_SQL: Final = (
     "SELECT sql FROM sqlite_schema WHERE type = 'trigger' AND name GLOB ? ORDER BY rowid"

@@ -35,7 +35,8 @@ _FLOAT32_TYPE_PATTERN: Final = re.compile(
     r"(?:F32_BLOB|FLOAT32)\s*\(\s*([1-9][0-9]{0,8})\s*\)", re.IGNORECASE
 )
 _MAY_DROP_INDEX_PATTERN: Final = re.compile(r"drop\s*+(?:index|--|/\*)")
-_COLUMN_SQL: Final = """SELECT t.name, c.name, c.type FROM pragma_table_list(?1) AS t, pragma_table_xinfo(?1) AS c
+_COLUMN_SQL: Final = """SELECT t.name, c.name, c.type
+    FROM temp.pragma_table_list(?1) AS t, temp.pragma_table_xinfo(?1) AS c
     WHERE c.name = ?2 COLLATE NOCASE"""
 
 

@@ -55,7 +55,7 @@ def _find_nearest(internal: InternalSqlRunner, name: Value, vector: Value, k: Va
     [(candidates,)] = internal.execute_with_params(
         _CANDIDATES_SQL, index.table, index.column, query, count, index.metric, not index.condition
     )
-    nearest = rank("_rowid_ IN (SELECT value FROM json_each(?3))", candidates) if candidates else []
+    nearest = rank("_rowid_ IN (SELECT value FROM temp.json_each(?3))", candidates) if candidates else []
     if len(nearest) < count:
         nearest = rank(index.condition or "1")
     if len(nearest) > limits.VECTOR_CANDIDATES:
