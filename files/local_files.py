@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import gzip
 import os
+import shutil
 import sys
 import tempfile
 import zlib
@@ -96,7 +97,7 @@ class ExportDestination:
 
 @contextlib.contextmanager
 def temporary_path_beside(path: Path) -> Generator[Path]:
-    """Yield an unused temporary path in the folder of `path`, for a file that will replace `path`.
+    """Yield an unused temporary path on the file system of `path`, for a file that will replace `path`.
 
     Any file at the temporary path is deleted when the block ends.
 
@@ -111,17 +112,21 @@ def temporary_path_beside(path: Path) -> Generator[Path]:
                 f"because {left.name} exists",
                 "Close that database, or export to another path.",
             )
-    temporary = path.with_name(f".{path.name}.{token_hex(4)}")
+    folder = path.with_name(f".{path.name}.{token_hex(4)}")
+    with translate_temp_file_os_errors(path):
+        folder.mkdir(0o700)  # `path` may be private
     try:
-        yield temporary
+        yield folder / path.name
     finally:
-        temporary.unlink(missing_ok=True)
+        shutil.rmtree(folder, ignore_errors=True)
 
 
 def fsync_and_rename(temporary: Path, path: Path) -> int:
     """Flush a temporary file with fsync, rename it atomically to `path`, and return its size. Blocks."""
     with translate_temp_file_os_errors(path):
         with temporary.open("r+b") as file:  # Windows flushes only a file that is open for writing
+            with contextlib.suppress(OSError):  # the file is new, or its file system has no permissions
+                shutil.copymode(path, temporary)
             machine.current_machine.fsync(file.fileno())
             size = os.fstat(file.fileno()).st_size
         os.replace(temporary, path)
