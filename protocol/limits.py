@@ -528,6 +528,8 @@ COLD_CATCH_UP_FINAL_ROUND_SECONDS = 5.0
 """If a round of catching up from cold storage takes less time than this, the rest of the log comes from replication."""
 ARCHIVED_LOG_VALIDATION_WAIT_SECONDS = 5.0
 """Time that a starting replica waits for the primary to validate the log entries it loaded from cold storage."""
+VIRTUAL_TABLE_CHECK_SECONDS = 10.0
+"""Time that a verification may spend on virtual tables, for each 10 MB of the database and at least once."""
 DRILL_SECONDS = 86_400.0
 """Approximate interval between automatic test restores of an awake database."""
 MIN_BYTES_TO_REWIND_LIVE_COPY = 32 << 20

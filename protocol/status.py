@@ -292,12 +292,15 @@ class Verified(msgspec.Struct, frozen=True):
         digest: A hexadecimal hash of the pages of the rebuilt copy.
         problems: A description of each problem found. The tuple is empty if the live database and the rebuilt copy
             are intact and identical.
+        warnings: Inconsistencies that SQL has caused, such as a stale full-text index, each with its cure. They are no
+            damage, and do not prevent a restore.
     """
 
     bookmark: str
     pages: int
     digest: str
     problems: tuple[str, ...]
+    warnings: tuple[str, ...] = ()
 
 
 @make_json_encodable

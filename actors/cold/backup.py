@@ -121,6 +121,7 @@ class BackupVerification(msgspec.Struct, frozen=True):
     newest_entry_time_us: int = 0
     database_bytes: int = 0
     problems: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = ()
 
 
 def verify_backup(
@@ -138,7 +139,7 @@ def verify_backup(
             return BackupVerification(database_id, problems=("no snapshot of this database was found",))
         archive_state.check_no_gap()
         restore(archive, archive_state.newest_restore_point.bookmark, RealFileSystem(), path)
-        problems = check_integrity(path, extensions)
+        problems, warnings = check_integrity(path, extensions)
         size = path.stat().st_size
     except Corrupt as error:
         return BackupVerification(database_id, problems=(error.summary,))
@@ -150,4 +151,5 @@ def verify_backup(
         archive_state.newest_restore_point.time_us,
         size,
         tuple(problems),
+        warnings,
     )

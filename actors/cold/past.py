@@ -11,13 +11,18 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import Final
 
+import apsw
+
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.restore import restore
 from raylite.actors.sqlite.connection import heap_limit_bytes
 from raylite.actors.sqlite.engine import Engine, EngineExtensionFactories
+from raylite.actors.sqlite.errors import translate_error
+from raylite.actors.sqlite.integrity import check_btrees, check_virtual_tables
 from raylite.actors.sqlite.snapshot import Snapshot
 from raylite.actors.storage.files import FileSystem, RealFileSystem, translate_disk_full
 from raylite.actors.storage.wal_format import PAGE_SIZE
+from raylite.protocol import limits
 from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
 from raylite.protocol.config import DEFAULT_CONFIG, Config
 from raylite.protocol.errors import BookmarkError, Corrupt, StorageFull
@@ -141,17 +146,26 @@ class TimeTravelFileCache:
         return has_evicted
 
 
-def check_integrity(path: Path, extensions: EngineExtensionFactories) -> list[str]:
-    """Run SQLite's integrity check on a database file, and return the problems that it finds.
+def check_integrity(path: Path, extensions: EngineExtensionFactories) -> tuple[list[str], tuple[str, ...]]:
+    """Return the damage to a database file, and warnings about its content.
 
     The check needs `extensions` for the virtual tables and SQL functions that the schema uses. It does not
     change the SQLite heap limit that is configured for this process.
     """
     config = Config(sqlite_heap_bytes=heap_limit_bytes() or DEFAULT_CONFIG.sqlite_heap_bytes)
     with closing(Engine.open_immutable_reader(path, config, extensions)) as engine:
-        return engine.integrity_check()
+        seconds = limits.VIRTUAL_TABLE_CHECK_SECONDS * max(1.0, path.stat().st_size / 10e6)
+        try:
+            warnings = [*check_virtual_tables(engine.connection, seconds)]
+            found = check_btrees(engine.connection)
+        except (apsw.CorruptError, apsw.NotADBError) as error:
+            return [str(error)], ()
+        except apsw.Error as error:
+            raise translate_error(error, str(path)) from error
+    return found.damage, (*warnings, *found.warnings)[:_MAX_WARNINGS]
 
 
+_MAX_WARNINGS: Final = 10
 _COMPARE_BUFFER_BYTES: Final = 256 * PAGE_SIZE
 _IGNORED_SQLITE_HEADER_RANGES: Final = ((18, 20), (24, 28), (40, 44), (92, 100))
 """The byte ranges of page 1 that SQLite changes when it copies a database, and that a comparison ignores.
@@ -193,9 +207,9 @@ def compare_restore_with_live_file(
     """
     live_pages = live.stat().st_size // PAGE_SIZE
     with operations.track(archive.database_id, "verifying", 3, "steps") as advance:
-        if corruption := check_integrity(live, extensions):
-            reason = f"SQLite's integrity check failed: {corruption[0]}"
-            return Corrupt("the primary's database file", f"at bookmark {goal}", reason)
+        damage, warnings = check_integrity(live, extensions)
+        if damage:
+            return _corrupt_live_file(goal, damage[0])
         advance(1)
         live_hashes = array("q", map(hash, _read_pages_with_masked_header(live)))  # 64 bits of SipHash
         try:
@@ -217,10 +231,16 @@ def compare_restore_with_live_file(
             f"the database has {live_pages * PAGE_SIZE} bytes, but the restored copy has {restored_pages * PAGE_SIZE}"
         )
     if problems:
-        problems += [
-            f"the restored copy fails the integrity check: {one}" for one in check_integrity(live, extensions)
-        ]
-    return Verified(str(goal), restored_pages, digest.hexdigest(), tuple(problems))
+        damage, restored_warnings = check_integrity(live, extensions)
+        if not damage and (own := set(warnings) - set(restored_warnings)):  # so SQL did not cause it
+            return _corrupt_live_file(goal, min(own))
+        problems += [f"the restored copy fails the integrity check: {one}" for one in damage]
+    return Verified(str(goal), restored_pages, digest.hexdigest(), tuple(problems), warnings)
+
+
+def _corrupt_live_file(goal: Bookmark, finding: str) -> Corrupt:
+    reason = f"SQLite's integrity check failed: {finding}"
+    return Corrupt("the primary's database file", f"at bookmark {goal}", reason)
 
 
 def _read_pages_with_masked_header(path: Path) -> Iterator[bytes]:

@@ -194,7 +194,7 @@ def verify(name: str, data_dir: Path | None, as_json: bool) -> None:
     database page by page. The primary's node needs free disk space for one copy of the database.
 
     The exit status is 1 if the live database differs from the copy rebuilt from cold storage, or if either of the two
-    is corrupt.
+    is corrupt. An inconsistency that SQL has caused, such as a stale full-text index, gets only a warning.
     """
     from raylite.cli.waiting import run_with_progress
 
@@ -234,7 +234,7 @@ def backup(place: str, jurisdiction: str, retention: float, data_dir: Path | Non
 
     To verify the backup, the command restores each database to a temporary file in the data directory. That directory
     needs enough free space to hold the largest database. The exit status is 1 if a database is incomplete or corrupt in
-    the backup.
+    the backup. An inconsistency that SQL has caused, such as a stale full-text index, gets only a warning.
     """
     from raylite.cli.lifecycle.backup import back_up
     from raylite.client import api

@@ -127,6 +127,8 @@ def back_up(
                     if is_new
                     else verify_backup(target, one, Path(folder), READ_CONNECTION_EXTENSIONS)
                 )
+                for warning in proven.warnings:
+                    output.print_note(f"Warning: in {name}, {warning}")
                 found.append(_build_backup_result(name, proven, upload_problems.get(one, "")))
         if not any(one.problem for one in found):
             background.run(

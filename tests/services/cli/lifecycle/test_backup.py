@@ -68,3 +68,22 @@ def test_restore_refuses_a_backup_that_does_not_fit_the_key(
     monkeypatch.setattr(data_format, "check_stored_format_versions", lambda *_: None)
     assert message in refusal("restore", tmp_path / "data/cold", "--data", tmp_path / "restored")
     assert not (tmp_path / "restored/cold").exists()
+
+
+def test_stale_full_text_index_gets_a_warning_and_the_backup_is_recorded(tmp_path, monkeypatch):
+    with raylite.local(tmp_path / "data"):
+        methods = []
+
+        def call(actor, method, *arguments, **options):
+            methods.append(method)
+            return process.peers.call(actor, method, *arguments, **options)
+
+        monkeypatch.setattr(ray_calls, "call", call)
+        database = raylite.connect("wiki", create=True)
+        database.exec("""CREATE TABLE page (body); CREATE VIRTUAL TABLE words USING fts4(content='page', body);
+            INSERT INTO page VALUES ('not indexed yet')""")
+        warning = cli("backup", tmp_path / "copy", "--data", tmp_path / "data").stderr
+        assert "record_backup" in methods
+        assert "Warning: in wiki" in warning
+        database.execute(warning.partition("Run: ")[2])
+        assert database.verify().warnings == ()
