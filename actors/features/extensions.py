@@ -7,6 +7,8 @@ from typing import Final
 from raylite.actors.features.alter_column.extension import AlterColumn
 from raylite.actors.features.feed.recorder import ChangeFeedRecorder
 from raylite.actors.features.limits.size_limit import SizeLimit
+from raylite.actors.features.schema_repairs.stale_indexes import StaleIndexes
+from raylite.actors.features.schema_repairs.unusable_tables import UnusableTables
 from raylite.actors.features.vectors.extension import VectorExtension
 from raylite.actors.features.vectors.functions import VectorSqlFunctions
 from raylite.actors.features.vectors.libsql.extension import LibsqlVectors
@@ -17,6 +19,8 @@ WRITE_CONNECTION_EXTENSIONS: Final[EngineExtensionFactories] = (
     VectorExtension,
     LibsqlVectors,
     AlterColumn,
+    StaleIndexes,
+    UnusableTables,
     SizeLimit,
 )
 """The engine extensions of the write connection.
