@@ -11,6 +11,7 @@ A vector index is written last, as a row that asks the primary to build it.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from itertools import pairwise
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -21,6 +22,7 @@ from raylite.actors.features.files.functions import register_functions_used_in_s
 from raylite.actors.features.vectors.files import remove_vector_indexes
 from raylite.actors.sqlite.apsw_types import Connection, cast_to_typed_connection
 from raylite.actors.sqlite.errors import translate_error
+from raylite.actors.sqlite.schema import ROWID_ALIASES, can_open_virtual_table, virtual_table_module
 from raylite.files.dumps.formats import DumpSelection
 from raylite.files.dumps.literals import format_sql_literal, format_sql_text_literal
 from raylite.protocol.errors import Interrupted, NotAllowed, ParameterError
@@ -30,7 +32,7 @@ from raylite.protocol.features.vectors import (
     VectorIndexRequest,
 )
 from raylite.protocol.query import Value
-from raylite.protocol.sql.tokens import TokenKind, quote_identifier, tokens_of_kinds
+from raylite.protocol.sql.tokens import TokenKind, quote_identifier, tokens, tokens_of_kinds, unquote_token
 
 _TABLE_DEFINITIONS_SQL: Final = (
     "SELECT name, sql FROM sqlite_schema WHERE type = 'table' AND sql NOT NULL ORDER BY rowid"
@@ -44,7 +46,9 @@ _SQLITE_SEQUENCE_TABLE: Final = "sqlite_sequence"
 _SQLITE_STAT1_TABLE: Final = "sqlite_stat1"
 """The only statistics table that is dumped. The others exist only in some builds of SQLite."""
 _CREATE_UNIQUE_INDEX_PREFIX: Final = "CREATE UNIQUE INDEX"
-_ROWID_COLUMN_ALIASES: Final = ("rowid", "_rowid_", "oid")
+_MIGRATION_TABLES: Final = ("d1_migrations", "d1_migrations_checksums")
+"""A database that takes a dump without a schema has usually run the migrations itself, and so has these rows."""
+_BUILT_IN_COLLATIONS: Final = ("BINARY", "NOCASE", "RTRIM")
 _VM_STEPS_PER_PROGRESS_CALLBACK: Final = 100_000
 
 
@@ -115,18 +119,33 @@ def _dump_schema_and_rows(connection: Connection, selection: DumpSelection) -> I
     )
     if violates_checks:
         yield "PRAGMA ignore_check_constraints=ON;"
+    if selection.includes_schema and not selection.tables:
+        for field in ("user_version", "application_id"):
+            yield from (f"PRAGMA {field}={one!s};" for (one,) in connection.execute(f"PRAGMA {field}") if one)
+    # Without rows, a virtual table creates its own shadow tables. That comes last, because it can need a view.
+    created = [
+        one for one in virtual if not selection.includes_rows and can_open_virtual_table(connection, one.name)
+    ]
     if selection.includes_schema:
-        yield from map(_create_table_sql, stored if selection.includes_rows else tables)
+        yield from map(_create_table_sql, stored)
     yield from (one for one in others if one.startswith(_CREATE_UNIQUE_INDEX_PREFIX))
     if selection.includes_rows:
         for table in stored:
             # A full-text index can refer to the rowids of an ordinary table.
-            yield from _dump_rows_as_inserts(connection, table, keeps_rowids=bool(virtual))
+            yield from _dump_rows_as_inserts(
+                connection,
+                table,
+                keeps_rowids=bool(virtual),
+                skips_existing=table.name in _MIGRATION_TABLES and not selection.includes_schema,
+            )
         yield from _dump_autoincrement_counters(connection, stored)
-        yield from _virtual_table_statements(virtual)
+    if selection.includes_schema:
+        yield from _virtual_table_statements([one for one in virtual if one not in created])
     if violates_checks:
         yield "PRAGMA ignore_check_constraints=OFF;"
     yield from (one for one in others if not one.startswith(_CREATE_UNIQUE_INDEX_PREFIX))
+    if selection.includes_schema:
+        yield from map(_create_table_sql, created)
 
 
 def _find_tables_to_dump(connection: Connection, selection: DumpSelection) -> list[_DumpedTable]:
@@ -135,7 +154,7 @@ def _find_tables_to_dump(connection: Connection, selection: DumpSelection) -> li
         for name, kind, without_rowid in connection.execute(_PRAGMA_TABLE_LIST_SQL)
     }
     tables = [
-        _DumpedTable(str(name), str(sql), *kinds[name])
+        _DumpedTable(str(name), _disable_unknown_collations(str(sql)), *kinds[name])
         for name, sql in connection.execute(_TABLE_DEFINITIONS_SQL)
     ]
     known = {one.name.lower() for one in tables}
@@ -193,8 +212,11 @@ def _violates_foreign_keys(connection: Connection, tables: Sequence[_DumpedTable
 def _violates_check_constraint(connection: Connection, table: _DumpedTable) -> bool:
     if "CHECK" not in table.sql.upper():
         return False
-    problems = connection.execute(f"PRAGMA quick_check({apsw.format_sql_value(table.name)})")
-    return any("CHECK constraint failed" in str(problem) for (problem,) in problems)
+    try:
+        problems = connection.execute(f"PRAGMA quick_check({apsw.format_sql_value(table.name)})")
+        return any("CHECK constraint failed" in str(problem) for (problem,) in problems)
+    except apsw.SQLError:  # the constraint's expression fails for a row
+        return True
 
 
 def _create_table_sql(table: _DumpedTable) -> str:
@@ -206,6 +228,18 @@ def _create_table_sql(table: _DumpedTable) -> str:
             f"CREATE TABLE IF NOT EXISTS {table.sql.removeprefix('CREATE TABLE ')}"
         )
     return _terminate_with_semicolon(table.sql)
+
+
+def _disable_unknown_collations(sql: str) -> str:
+    """Turn each collation of the application that wrote an imported file into a comment.
+
+    SQLite can read a table with such a column, but cannot create it. No index uses the collation.
+    """
+    if "COLLATE" in sql.upper() and not virtual_table_module(sql):
+        for word, name in reversed([*pairwise(tokens(sql))]):
+            if word.text.upper() == "COLLATE" and unquote_token(name).upper() not in _BUILT_IN_COLLATIONS:
+                sql = f"{sql[: word.start]}/* COLLATE {name.text.replace('*', '')} */{sql[name.end :]}"
+    return sql
 
 
 def _terminate_with_semicolon(sql: str) -> str:
@@ -266,7 +300,7 @@ def _dump_autoincrement_counters(connection: Connection, tables: Sequence[_Dumpe
 
 
 def _dump_rows_as_inserts(
-    connection: Connection, table: _DumpedTable, *, keeps_rowids: bool
+    connection: Connection, table: _DumpedTable, *, keeps_rowids: bool, skips_existing: bool
 ) -> Iterator[str]:
     columns = list(
         connection.execute("SELECT name, hidden, pk FROM temp.pragma_table_xinfo(?)", (table.name,))
@@ -278,8 +312,9 @@ def _dump_rows_as_inserts(
             connection.execute(index, (table.name,))
         )
         taken = {str(name).lower() for name, *_ in columns}
-        names[:0] = [] if has_alias else [one for one in _ROWID_COLUMN_ALIASES if one not in taken][:1]
-    insert = f"INSERT INTO {quote_identifier(table.name)} ({','.join(map(quote_identifier, names))}) VALUES("
+        names[:0] = [] if has_alias else [one for one in ROWID_ALIASES if one not in taken][:1]
+    verb = "INSERT OR IGNORE" if skips_existing else "INSERT"
+    insert = f"{verb} INTO {quote_identifier(table.name)} ({','.join(map(quote_identifier, names))}) VALUES("
     # Text is read as bytes, because it need not be valid UTF-8. A blob is read as hexadecimal text.
     values = ",".join(
         f"CASE typeof({name}) WHEN 'text' THEN CAST({name} AS BLOB) WHEN 'blob' THEN lower(hex({name})) ELSE {name} END"

@@ -2,7 +2,8 @@
 
 A dump restores a virtual table as ordinary shadow tables plus a row that it inserts into `sqlite_schema`. The schema
 table is never writable for a file's SQL. Instead, that one form of INSERT is parsed here, and the row is added only if
-it is a single CREATE VIRTUAL TABLE that the authorizer permits, and if the resulting table passes an integrity check.
+it is a single CREATE VIRTUAL TABLE that the authorizer permits. The table need not work: its index may be stale,
+and its module or content may be missing, as in the database that was dumped.
 """
 
 from __future__ import annotations
@@ -14,11 +15,12 @@ from typing import Final
 import apsw
 
 from raylite.actors.sqlite.apsw_types import Connection, Row
-from raylite.actors.sqlite.internal_sql import SCHEMA_VERSION_SQL, InternalSqlRunner
+from raylite.actors.sqlite.internal_sql import InternalSqlRunner
+from raylite.actors.sqlite.schema import edit_schema
 from raylite.protocol import limits
 from raylite.protocol.errors import LimitExceeded, NotAllowed, StatementError
 from raylite.protocol.features.vector_guard import check_vector_object_access
-from raylite.protocol.sql.tokens import TokenKind, quote_identifier, tokens, unquote_token
+from raylite.protocol.sql.tokens import TokenKind, tokens, unquote_token
 
 _INSERT_INTO_SCHEMA_PATTERN: Final = re.compile(
     r"""INSERT\s+INTO\s+["']?sqlite_(?:schema|master)["']?\s*\(""", re.IGNORECASE
@@ -95,15 +97,10 @@ class DumpSchemaRestorer:
             check_vector_object_access(sql, readonly=False)
             try:
                 self._execute_with_authorizer(f"EXPLAIN {sql}")
-                self._insert_schema_row(name, sql)
-                self._execute_with_authorizer(f"EXPLAIN SELECT * FROM {quote_identifier(name)}")
-                [(verdict,), *_] = self._execute_with_authorizer(
-                    f"PRAGMA integrity_check({apsw.format_sql_value(name)})"
-                )
+                insert = "INSERT INTO sqlite_schema VALUES ('table', ?1, ?1, 0, ?2)"
+                edit_schema(self._connection, self._internal_sql, insert, name, sql)
             except _BAD_DUMP_ERRORS as error:  # the file is at fault, not the database
-                verdict = str(error)
-            if verdict != "ok":
-                raise StatementError(f"cannot restore the virtual table {name!r}: {verdict!s}")
+                raise StatementError(f"cannot restore the virtual table {name!r}: {error}") from error
 
     def _queue_virtual_table(self, row: str) -> None:
         """Parse a dump's INSERT into `sqlite_schema`, and queue the virtual table that it defines for creation.
@@ -127,22 +124,6 @@ class DumpSchemaRestorer:
             "changing the table sqlite_schema",
             "A file may only add a virtual table to it, as the sqlite3 shell's .dump does. Use CREATE or ALTER.",
         )
-
-    def _insert_schema_row(self, name: str, sql: str) -> None:
-        version = self._internal_sql.select_integer(SCHEMA_VERSION_SQL)
-        text = apsw.format_sql_value
-        self._connection.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, 0)
-        self._connection.config(apsw.SQLITE_DBCONFIG_WRITABLE_SCHEMA, 1)
-        try:
-            self._internal_sql.execute(
-                f"INSERT INTO sqlite_schema VALUES ('table', {text(name)}, {text(name)}, 0, {text(sql)})"
-            )
-            # This makes other connections reload their schema.
-            self._internal_sql.execute(f"PRAGMA schema_version={version + 1}")
-        finally:
-            self._connection.config(apsw.SQLITE_DBCONFIG_WRITABLE_SCHEMA, 0)
-            self._connection.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, 1)
-        self._internal_sql.execute("PRAGMA writable_schema=RESET")
 
     def _execute_with_authorizer(self, sql: str) -> list[Row]:
         """Run SQL under the authorizer. A virtual table compiles SQL of its own, which its arguments can influence."""

@@ -13,10 +13,17 @@ from raylite.actors.features.vectors.files import (
     check_schema_has_no_vector_index,
     replace_indexes_with_rebuild_requests,
 )
+from raylite.actors.features.vectors.libsql.files import (
+    statements_that_drop_libsql_graphs,
+    translate_libsql_indexes,
+)
 from raylite.actors.sqlite.apsw_types import Connection, cast_to_typed_connection
 from raylite.actors.sqlite.engine import Engine
+from raylite.actors.sqlite.integrity import check_btrees
 from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.protocol.errors import Error, ParameterError
+from raylite.protocol.sql.tokens import quote_identifier
+from raylite.protocol.wording import shorten
 from raylite.runtime.platform.transfer_files import translate_temp_file_os_errors
 
 _REQUIRED_PRAGMA_VALUES: Final = (("page_size", PAGE_SIZE), ("encoding", "UTF-8"))
@@ -28,7 +35,6 @@ _IMPORT_AS_DUMP_ADVICE: Final = "Dump the file as SQL with `sqlite3 FILE .dump`,
 CORRUPT_FILE_ADVICE: Final = "Import an intact copy, or salvage the data with `sqlite3 FILE .recover`."
 _HEADER_RESERVED_BYTES_OFFSET: Final = 20
 _VM_STEPS_PER_PROGRESS_CALLBACK: Final = 100_000
-_CONSTRAINT_VIOLATION_PREFIXES: Final = ("CHECK constraint failed", "NULL value in")
 
 
 def import_sqlite_file(load: FileLoadState, engine: Engine) -> None:
@@ -76,11 +82,18 @@ def _check_and_sanitize_file(load: FileLoadState, source: apsw.Connection) -> No
     source.set_progress_handler(check, _VM_STEPS_PER_PROGRESS_CALLBACK)
     register_functions_used_in_schemas(source)
     try:
-        _check_format_and_integrity(cast_to_typed_connection(source))
+        connection = cast_to_typed_connection(source)
+        _check_format(connection)
+        source.drop_modules(None)  # no virtual table's code reads the file before its pages are checked
+        translate_libsql_indexes(connection)
+        _check_tables_compile(connection)
+        _check_integrity(connection)
+        for sql in statements_that_drop_libsql_graphs(connection):
+            connection.execute(sql)
         # The writer trusts the feed's tables, so a file must not supply them.
-        drop_change_feed_tables(cast_to_typed_connection(source))
-        replace_indexes_with_rebuild_requests(cast_to_typed_connection(source))
-        check_schema_has_no_vector_index(cast_to_typed_connection(source))
+        drop_change_feed_tables(connection)
+        replace_indexes_with_rebuild_requests(connection)
+        check_schema_has_no_vector_index(connection)
     except (apsw.CorruptError, apsw.NotADBError) as error:
         raise ParameterError(f"the SQLite file is corrupt: {error}", CORRUPT_FILE_ADVICE) from error
     except apsw.InterruptError:
@@ -89,7 +102,7 @@ def _check_and_sanitize_file(load: FileLoadState, source: apsw.Connection) -> No
         source.set_progress_handler(None)
 
 
-def _check_format_and_integrity(source: Connection) -> None:
+def _check_format(source: Connection) -> None:
     for name, wanted in _REQUIRED_PRAGMA_VALUES:
         [(found,)] = source.execute(f"PRAGMA {name}")
         if found != wanted:
@@ -97,16 +110,43 @@ def _check_format_and_integrity(source: Connection) -> None:
                 f"cannot import the SQLite file: its {name} is {found!r}, but raylite requires {wanted!r}",
                 _IMPORT_AS_DUMP_ADVICE,
             )
-    problems = [str(row[0]) for row in source.execute("PRAGMA integrity_check(3)")]
-    if problems != ["ok"]:
-        # SQLite puts several problems into one row, after a heading such as "*** in database main ***".
-        lines = [line for row in problems for line in row.splitlines() if not line.startswith("***")]
-        if all(line.startswith(_CONSTRAINT_VIOLATION_PREFIXES) for line in lines):
-            raise ParameterError(
-                f"the SQLite file has a row that violates a constraint of its table ({lines[0]})",
-                "Correct or delete the row. `sqlite3 FILE 'PRAGMA integrity_check'` lists all such violations.",
-            )
+
+
+def _check_tables_compile(source: Connection) -> None:
+    """Name the tables whose constraints, indexes or columns need a function or collation that raylite lacks."""
+    problems = []
+    for (name,) in list(source.execute("SELECT name FROM sqlite_schema WHERE type = 'table' AND rootpage")):
+        table = quote_identifier(str(name))
+        try:
+            list(source.execute(f"EXPLAIN PRAGMA integrity_check({table}); SELECT * FROM {table} LIMIT 0"))
+        except apsw.SQLError as error:
+            problems.append(f"the table {name!r} ({error})")
+    if problems:
         raise ParameterError(
-            f"the SQLite file is corrupt: it fails `PRAGMA integrity_check` (first problem: {lines[0]})",
+            shorten(f"cannot import the SQLite file, because raylite cannot use {', '.join(problems)}"),
+            "With the program that wrote the file, drop the indexes, constraints and columns that need its own "
+            "functions or collations.",
+        )
+
+
+def _check_integrity(source: Connection) -> None:
+    """Refuse a damaged file, and rebuild its stale indexes. A PRAGMA lets any client violate a CHECK constraint."""
+    source.execute("PRAGMA ignore_check_constraints=ON")
+    found = check_btrees(source)
+    rebuilt: set[str] = set()
+    while not found.damage and (stale := found.stale_indexes - rebuilt):  # a check reports only so many rows
+        for index in stale:
+            source.execute(f"REINDEX main.{quote_identifier(index)}")
+        rebuilt |= stale
+        found = check_btrees(source)
+    if found.damage or found.stale_indexes:
+        first = (found.damage or found.warnings)[0]
+        raise ParameterError(
+            f"the SQLite file is corrupt: it fails `PRAGMA integrity_check` (first problem: {first})",
             CORRUPT_FILE_ADVICE,
+        )
+    if found.violations:
+        raise ParameterError(
+            f"the SQLite file has a row that violates a constraint of its table ({found.violations[0]})",
+            "Correct or delete the row. `sqlite3 FILE 'PRAGMA integrity_check'` lists all such violations.",
         )

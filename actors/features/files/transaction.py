@@ -13,6 +13,7 @@ import apsw
 
 from raylite.actors.features.files.dump_schema import DumpSchemaRestorer
 from raylite.actors.features.files.foreign_keys import ImportForeignKeyChecker
+from raylite.actors.features.vectors.libsql.files import has_libsql_graphs, statements_that_drop_libsql_graphs
 from raylite.actors.sqlite.authorizer import ALLOWED_PRAGMAS
 from raylite.actors.sqlite.control import Action, parse_control
 from raylite.actors.sqlite.engine import Engine
@@ -46,6 +47,8 @@ class SqlFileTransaction:
         )
         self._schema_restorer = DumpSchemaRestorer(engine.connection, engine.internal_sql_runner)
         self._has_unmatched_begin = False
+        self._connection = engine.connection
+        self._had_libsql_graphs = has_libsql_graphs(engine.connection)
         self.on_statement_compiled = self._foreign_keys.on_statement_compiled
         self._foreign_keys.start_deferring_violations()
 
@@ -86,6 +89,9 @@ class SqlFileTransaction:
                 "Use a complete copy, or add the missing COMMIT"
             )
         self._schema_restorer.add_pending_virtual_tables()
+        if not self._had_libsql_graphs:
+            for sql in statements_that_drop_libsql_graphs(self._connection):
+                self.execute(sql)
         self._foreign_keys.check_changed_tables()
 
     def _intercept_control_statement(self, word: str, sql: str) -> bool:

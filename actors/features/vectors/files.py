@@ -18,7 +18,7 @@ from raylite.protocol.errors import ParameterError
 from raylite.protocol.features.vector_guard import creates_index_ddl_requests_table, vector_object_names_in
 from raylite.protocol.features.vectors import (
     INDEX_DDL_REQUESTS_SCHEMA_SQL,
-    INDEX_DDL_REQUESTS_TABLE,
+    INSERT_INDEX_REQUEST_SQL,
     VECTOR_SCHEMA_OBJECT_PREFIX,
     VectorIndexRequest,
 )
@@ -69,12 +69,14 @@ def replace_indexes_with_rebuild_requests(connection: Connection) -> bool:
     """
     requests = remove_vector_indexes(connection)
     for request in requests or ():
-        connection.execute(INDEX_DDL_REQUESTS_SCHEMA_SQL)
-        values = msgspec.structs.astuple(request)
-        connection.execute(
-            f"INSERT INTO {INDEX_DDL_REQUESTS_TABLE} VALUES ({', '.join('?' * len(values))})", values
-        )
+        store_index_request(connection, request)
     return requests is not None
+
+
+def store_index_request(connection: Connection, request: VectorIndexRequest) -> None:
+    """Ask the primary that imports a file to build an index."""
+    connection.execute(INDEX_DDL_REQUESTS_SCHEMA_SQL)
+    connection.execute(INSERT_INDEX_REQUEST_SQL, msgspec.structs.astuple(request))
 
 
 def check_schema_has_no_vector_index(connection: Connection) -> None:

@@ -20,6 +20,7 @@ from raylite.actors.features.vectors.libsql.names import (
     translate_create_index,
 )
 from raylite.actors.features.vectors.libsql.top_k import register_top_k
+from raylite.actors.sqlite.apsw_types import Connection
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.extension import EngineExtension
 from raylite.protocol import limits
@@ -76,7 +77,7 @@ class LibsqlVectors(EngineExtension):
 
     def _ensure_index(self, index: NamedIndex) -> None:
         """Give the column an untrained index. One that it has already is kept, because it may be trained."""
-        request = self._build_request(index)
+        request = build_index_request(self._engine.connection, index)
         with self._engine.get_extension(VectorExtension).use_indexer() as indexer:
             if not indexer.is_indexable(request.table, request.column):
                 raise NotAllowed(
@@ -91,20 +92,6 @@ class LibsqlVectors(EngineExtension):
             ):
                 indexer.apply_untrained_request(request)
 
-    def _build_request(self, index: NamedIndex) -> VectorIndexRequest:
-        found = self._internal_sql.execute_with_params(_COLUMN_SQL, index.table, index.column)
-        if not found:  # SQLite takes an unknown name in double quotes for a string
-            raise StatementError(f"no such column: {index.column}")
-        table, column, declared = map(str, found[0])
-        if (match := _FLOAT32_TYPE_PATTERN.fullmatch(declared)) is None:
-            raise NotAllowed(f"a vector index on a column of the type {declared!r}", USE_FLOAT32_ADVICE)
-        if (dimensions := int(match[1])) > limits.VECTOR_DIMENSIONS:
-            advice = "Use a model with fewer dimensions, or search without an index."
-            raise LimitExceeded(
-                "the size of a vector", dimensions, limits.VECTOR_DIMENSIONS, "dimensions", advice
-            )
-        return VectorIndexRequest(table, column, index.metric, dimensions)
-
     def _check_stored_vectors(self, request: VectorIndexRequest) -> None:
         column = quote_identifier(request.column)
         select = (
@@ -116,6 +103,22 @@ class LibsqlVectors(EngineExtension):
             problem = describe_invalid_vector(kind, size, request.dimensions)
             message = f"the vector at rowid {rowid} of {request.table}.{request.column} {problem}"
             raise ConstraintError(message, apsw.SQLITE_CONSTRAINT, -1)
+
+
+def build_index_request(connection: Connection, index: NamedIndex) -> VectorIndexRequest:
+    """Return the request for an untrained index. Raise `Invalid` if the column cannot have one."""
+    found = list(connection.execute(_COLUMN_SQL, (index.table, index.column), can_cache=False))
+    if not found:  # SQLite takes an unknown name in double quotes for a string
+        raise StatementError(f"no such column: {index.column}")
+    table, column, declared = map(str, found[0])
+    if (match := _FLOAT32_TYPE_PATTERN.fullmatch(declared)) is None:
+        raise NotAllowed(f"a vector index on a column of the type {declared!r}", USE_FLOAT32_ADVICE)
+    if (dimensions := int(match[1])) > limits.VECTOR_DIMENSIONS:
+        advice = "Use a model with fewer dimensions, or search without an index."
+        raise LimitExceeded(
+            "the size of a vector", dimensions, limits.VECTOR_DIMENSIONS, "dimensions", advice
+        )
+    return VectorIndexRequest(table, column, index.metric, dimensions)
 
 
 def _column_key(index: NamedIndex) -> tuple[bytes, bytes]:

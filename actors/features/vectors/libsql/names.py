@@ -78,10 +78,11 @@ def parse_dropped_index(sql: str) -> str | None:
 def read_named_indexes(internal: InternalSqlRunner, name: str | None = None) -> list[NamedIndex]:
     """Return the libSQL vector indexes of a database, or only the one with this name."""
     rows = internal.execute_with_params(_NAMED_INDEXES_SQL, name)
-    return [index for (sql,) in rows if (index := _parse_stored_form(str(sql)))]
+    return [index for (sql,) in rows if (index := parse_stored_form(str(sql)))]
 
 
-def _parse_stored_form(sql: str) -> NamedIndex | None:
+def parse_stored_form(sql: str) -> NamedIndex | None:
+    """Parse a result of `translate_create_index`, or return None for any other statement."""
     reader = TokenReader(sql)
     try:
         reader.expect("CREATE")

@@ -84,12 +84,9 @@ def test_file_cannot_edit_the_schema_table(loading):
         virtual_table_row("u", "CREATE VIRTUAL TABLE other USING dbstat"),
         virtual_table_row("u", "CREATE VIRTUAL TABLE u USING dbstat; DROP TABLE t"),
         virtual_table_row("u", "CREATE VIRTUAL TABLE u USING dbstat")[:-1] + ", ('table','v','v',2,'')",
-        virtual_table_row("u", "CREATE VIRTUAL TABLE u USING unknown"),
         virtual_table_row("t", "CREATE VIRTUAL TABLE t USING dbstat"),
         virtual_table_row("sqlite_x", "CREATE VIRTUAL TABLE sqlite_x USING dbstat"),
         virtual_table_row("temp", "CREATE VIRTUAL TABLE temp.u USING dbstat"),
-        FULL_TEXT_ROW,
-        FULL_TEXT_ROW + shadow_tables(FULL_TEXT) + "UPDATE f_content SET c0 = 'owl';",
         f"{restored} {WRITABLE} DELETE FROM f_data",
         f"{restored} {WRITABLE} DELETE FROM sqlite_schema",
         f"{restored} PRAGMA schema_version=1",
@@ -100,6 +97,15 @@ def test_file_cannot_edit_the_schema_table(loading):
     assert isinstance(loading.load(restored, refusal=NoQuorum("test", 1, 3)), NoQuorum)
     assert len(loading.commits) == 1
     assert loading.load(FULL_TEXT) is None
+
+
+@pytest.mark.parametrize(
+    "change", ["UPDATE f_content SET c0 = 'owl'", "DROP TABLE f_config", "DELETE FROM f_data"]
+)
+def test_broken_virtual_table_of_a_dump_is_no_corruption_and_can_be_dropped(loading, change):
+    assert loading.load(f"{WRITABLE}{FULL_TEXT_ROW}{shadow_tables(FULL_TEXT)}{change};") is None
+    assert isinstance(loading.load("INSERT INTO f (f) VALUES ('integrity-check')"), StatementError)
+    assert loading.load("DROP TABLE f") is None
 
 
 def test_schema_row_of_anything_else_is_refused_before_it_is_written(loading):
@@ -203,18 +209,19 @@ def test_results_are_kept_for_the_first_statements_and_for_queries(loading, monk
     assert [(one.rows, one.meta.changes) for one in load.results] == [([], 0), ([], 0), ([], 1), ([(5,)], 0)]
 
 
-def test_sqlite_file_with_a_violated_check_is_not_called_corrupt(loading, tmp_path):
+def test_sqlite_file_with_a_violated_constraint_is_not_called_corrupt(loading, tmp_path):
     assert loading.load("CREATE TABLE t (id INTEGER PRIMARY KEY AUTOINCREMENT); DROP TABLE t") is None
     load = loading.file("")
     load.file_format = TransferFormat.SQLITE
     with closing(apsw.Connection(str(load.uploaded_file_path))) as source:
         source.execute(
-            "PRAGMA ignore_check_constraints=ON; CREATE TABLE t (a CHECK (a > 0)); INSERT INTO t VALUES (0)"
+            "CREATE TABLE t (a); INSERT INTO t VALUES (NULL); PRAGMA writable_schema=ON;"
+            "UPDATE sqlite_schema SET sql = 'CREATE TABLE t (a NOT NULL)'"
         )
         error = loading.apply(load)
         source.execute("UPDATE t SET a = 1")
     assert isinstance(error, ParameterError)
-    assert "violates a constraint of its table (CHECK constraint failed in t)" in str(error)
+    assert "violates a constraint of its table (NULL value in t.a)" in str(error)
     assert loading.apply(load) is None, "sqlite_sequence alone does not count as a table"
 
 
