@@ -7,7 +7,7 @@ from typing import Final
 from tests.compat.d1_corpus.request import batch, rows, run
 
 _BUILD: Final = "raylite's SQLite build has different functions and modules"
-_FTS5: Final = "raylite's newer SQLite reports a different number of changes"
+
 WRITES: Final = [
     rows(
         "CREATE TABLE t (id INTEGER PRIMARY KEY, name TEXT UNIQUE, n CHECK (n < 100), m TEXT NOT NULL DEFAULT 'm')"
@@ -142,10 +142,10 @@ KINDS: Final = [
     run("INSERT INTO g (a, b) VALUES (2, 3)"),
     rows("SELECT * FROM g"),
     run("CREATE VIRTUAL TABLE f USING fts5(title, body)"),
-    run("INSERT INTO f VALUES ('one', 'the quick fox'), ('two', 'lazy dog')").but(_FTS5),
+    run("INSERT INTO f VALUES ('one', 'the quick fox'), ('two', 'lazy dog')"),
     rows("SELECT title, highlight(f, 1, '[', ']') AS h FROM f WHERE f MATCH 'quick' ORDER BY bm25(f)"),
     rows("SELECT snippet(f, 1, '<', '>', '...', 3) AS s FROM f WHERE body MATCH 'lazy'"),
-    run("DELETE FROM f WHERE title = 'one'").but(_FTS5),
+    run("DELETE FROM f WHERE title = 'one'"),
     run("CREATE VIRTUAL TABLE r USING rtree(id, x0, x1)"),
     run("INSERT INTO r VALUES (1, 0, 10), (2, 20, 30)"),
     rows("SELECT id FROM r WHERE x0 > 5"),

@@ -74,7 +74,7 @@ def test_begin_and_commit_make_one_transaction(shop):
     assert "UNIQUE" in refusal(
         "execute", "shop", "BEGIN; INSERT INTO t VALUES (1); INSERT INTO t VALUES (1); END"
     )
-    assert "raylite shell" in refusal("execute", "shop", "INSERT INTO t VALUES (1); BEGIN; SELECT 1; COMMIT")
+    assert "without COMMIT" in refusal("execute", "shop", "INSERT INTO t VALUES (1); BEGIN; SELECT 1")
     assert values(shop) == []
     printed = cli("execute", "shop", "BEGIN; INSERT INTO t VALUES (2); SELECT a + 5 FROM t; COMMIT;").stdout
     assert printed.splitlines()[2].split() == ["7"]

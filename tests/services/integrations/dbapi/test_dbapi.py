@@ -632,7 +632,7 @@ def test_what_begins_as_the_control_of_a_transaction_and_is_more_is_refused(
     if sql.startswith("COMMIT"):
         connection.execute("BEGIN")
     before = connection.in_transaction
-    with pytest.raises(dbapi.ProgrammingError, match="as a separate statement"):
+    with pytest.raises(dbapi.ProgrammingError if ";" in sql else dbapi.OperationalError):  # as in sqlite3
         connection.execute(sql)
     assert connection.in_transaction is before
     connection.execute("/* */ ROLLBACK TRANSACTION; -- x" if before else " begin immediate transaction ;")

@@ -659,7 +659,7 @@ def test_sql_over_http_is_recorded_but_cannot_read_or_configure_the_feed(db):
             db.run(sql, dialect=Dialect.D1)
     with pytest.raises(StatementError, match="syntax"):
         db.run(ALTER_FEED_SQL, params=('{"tables_to_disable": ["t"]}',), dialect=Dialect.D1)
-    db.run("VACUUM", dialect=Dialect.D1)
+    db.run("VACUUM")
     assert db.summary() == "insert:1;"
 
 
