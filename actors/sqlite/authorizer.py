@@ -9,7 +9,6 @@ that are never cached. See `may_use_statement_cache`.
 from __future__ import annotations
 
 import enum
-import re
 from typing import Final
 
 import apsw
@@ -19,6 +18,8 @@ from raylite.actors.sqlite.pragmas import FOREIGN_KEYS_PRAGMA
 from raylite.protocol.errors import NotAllowed
 from raylite.protocol.features import feed
 from raylite.protocol.features.vector_guard import USE_VECTOR_API_ADVICE
+from raylite.protocol.sql.reader import TokenReader
+from raylite.protocol.sql.tokens import first_word
 
 
 class AllowedPragmaKind(enum.Enum):
@@ -137,18 +138,7 @@ _CASE_SENSITIVE_LIKE_PRAGMA: Final = "case_sensitive_like"
 _PRAGMA_OFF_VALUES: Final = ("off", "0", "false", "no")
 _FORBIDDEN_FUNCTIONS: Final = frozenset({"load_extension", "fts3_tokenizer", "readfile", "writefile", "edit"})
 _CACHEABLE_SQL_PREFIXES: Final = ("SE", "I", "U", "DE", "W", "REP")
-_SPACE_OR_COMMENT_REGEX: Final = r"(?:[\s;\ufeff]|--[^\n]*\n|/\*(?>(?:[^*]|\*(?!/))*)\*/)"
-"""A regular expression for one space, semicolon or SQL comment.
-
-Patterns repeat it in an atomic group, so that matching takes linear time.
-"""
-_VACUUM_PATTERN: Final = re.compile(rf"(?>{_SPACE_OR_COMMENT_REGEX}*)VACUUM\b", re.IGNORECASE)
-_ROW_CHANGE_PATTERN: Final = re.compile(
-    rf"(?>{_SPACE_OR_COMMENT_REGEX}*)(?:INSERT|UPDATE|DELETE|REPLACE|WITH)\b", re.IGNORECASE
-)
-_TRIGGER_DDL_PATTERN: Final = re.compile(
-    rf"(?>{_SPACE_OR_COMMENT_REGEX}*)(?:CREATE|DROP)(?>{_SPACE_OR_COMMENT_REGEX}+)TRIGGER\b", re.IGNORECASE
-)
+_ROW_CHANGE_KEYWORDS: Final = frozenset({"INSERT", "UPDATE", "DELETE", "REPLACE", "WITH"})
 
 
 def may_use_statement_cache(sql: str) -> bool:
@@ -161,12 +151,12 @@ def may_use_statement_cache(sql: str) -> bool:
 
 def is_vacuum(sql: str) -> bool:
     """Return whether a single statement is a VACUUM. SQLite's authorizer has no action code for one."""
-    return _VACUUM_PATTERN.match(sql) is not None
+    return first_word(sql) == "VACUUM"
 
 
 def statement_may_change_rows(sql: str) -> bool:
     """Return whether a single statement may insert, update or delete rows."""
-    return _ROW_CHANGE_PATTERN.match(sql) is not None
+    return first_word(sql) in _ROW_CHANGE_KEYWORDS
 
 
 def creates_or_drops_trigger(sql: str) -> bool:
@@ -174,7 +164,8 @@ def creates_or_drops_trigger(sql: str) -> bool:
 
     SQLite reports such a statement as read-only if its IF EXISTS or IF NOT EXISTS leaves nothing to do.
     """
-    return _TRIGGER_DDL_PATTERN.match(sql) is not None
+    reader = TokenReader(sql)
+    return (reader.accept("CREATE") or reader.accept("DROP")) and reader.accept("TRIGGER")
 
 
 class Authorizer:

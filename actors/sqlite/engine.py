@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import contextlib
 import math
-import re
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
@@ -96,7 +95,8 @@ from raylite.protocol.errors import (
     Unreachable,
 )
 from raylite.protocol.query import Dialect, Mode, Query, Statement
-from raylite.protocol.sql.tokens import find_statement_end_offset, first_word, quote_identifier
+from raylite.protocol.sql.splitting import statement_spans
+from raylite.protocol.sql.tokens import first_word, quote_identifier
 from raylite.protocol.sql.validation import params_fit_statement_cache, validate_query
 from raylite.runtime.platform.signals import reraise_if_from_signal_handler
 
@@ -106,7 +106,6 @@ _ERRORS_FORWARDED_TO_PRIMARY: Final = (StatementError, NotAllowed, Unreachable)
 They may be due to the replica's stale or read-only file.
 """
 _WRITE_KEYWORDS: Final = frozenset(("INSERT", "UPDATE", "DELETE", "REPLACE", "WITH", *DDL_KEYWORDS))
-_STATEMENT_SEPARATOR_PATTERN: Final = re.compile(r"[ \t\r\n;]*")
 _MAX_CHECKPOINT_ATTEMPTS: Final = 3
 _NO_OP_CONTEXT_MANAGER: Final = contextlib.nullcontext()
 
@@ -1203,14 +1202,15 @@ class Engine:
         self._point_statements.is_schema_version_current = False
         self.query_tracer.set_next_sql_text(script)
         # SQLite would compile the next statement before the previous one is committed, and a PRAGMA acts at that time.
-        for sql in _split_script(script):
+        for start, end in statement_spans(script):
+            sql = script[start:end].lstrip(" \t\r\n")  # as APSW does, so that an error has the same offset
             self._notify_transaction_start()
             with (
                 self._ensure_transaction(sql) if is_recorded else _NO_OP_CONTEXT_MANAGER,
                 self.extension_hooks_for_statement(sql),
             ):
                 translated = self._translate_statement(sql)
-                self.query_tracer.consumed_sql_characters += len(sql) - len(translated)
+                self.query_tracer.consumed_sql_characters = end - len(translated)
                 self._run_on_traced_cursor(translated)
 
     def _run_sql_without_parameters(self, sql: str) -> None:
@@ -1334,15 +1334,3 @@ class Engine:
 
 def _exec_trace_aborting_statement(_cursor: apsw.Cursor, _sql: str, _bindings: object) -> bool:
     return False
-
-
-def _split_script(script: str) -> Iterator[str]:
-    """Yield the statements of a script. Concatenating them gives back the exact script."""
-    start = 0
-    while start < len(script):
-        separators = _STATEMENT_SEPARATOR_PATTERN.match(
-            script, find_statement_end_offset(script, start) or len(script)
-        )
-        assert separators is not None, "the pattern matches the empty string"
-        yield script[start : separators.end()]
-        start = separators.end()

@@ -13,6 +13,7 @@ from typing import Final, cast
 import apsw
 
 from raylite.actors.sqlite.apsw_types import Connection
+from raylite.actors.sqlite.errors import sqlite_extended_result_code
 from raylite.actors.sqlite.internal_sql import SCHEMA_VERSION_SQL, InternalSqlRunner
 from raylite.protocol.query import Value
 from raylite.protocol.sql.tokens import quote_identifier, tokens, unquote_token
@@ -51,7 +52,7 @@ def can_open_virtual_table(connection: Connection, name: str) -> bool:
     except apsw.SQLError:
         return False
     except apsw.CorruptError as error:
-        if error.extendedresult != apsw.SQLITE_CORRUPT_VTAB:
+        if sqlite_extended_result_code(error) != apsw.SQLITE_CORRUPT_VTAB:
             raise
         return False
     return True

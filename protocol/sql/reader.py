@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from raylite.protocol.sql.tokens import Token, TokenKind, tokens
+from raylite.protocol.sql.tokens import Token, TokenKind, skip_empty_statements, tokens
 
 _NAME_KINDS: Final = (TokenKind.WORD, TokenKind.QUOTED_NAME, TokenKind.STRING)
 
@@ -22,9 +22,9 @@ class TokenReader:
 
     def __init__(self, sql: str) -> None:
         self._sql = sql
-        self._tokens = tokens(sql)
+        self._tokens = tokens(sql, skip_empty_statements(sql, 0, len(sql)))
         self._end = Token(TokenKind.SYMBOL, ";", len(sql))
-        self.current = next((one for one in self._tokens if one.text != ";"), self._end)
+        self.current = next(self._tokens, self._end)
 
     def accept(self, word: str) -> bool:
         """Skip the next token if it is this upper-case keyword or symbol, and return whether it was."""

@@ -15,9 +15,11 @@ from raylite.protocol.errors import LimitExceeded, StatementError
 from raylite.protocol.sql.tokens import (
     BLANK_OR_SEMICOLONS_PATTERN,
     TokenKind,
+    any_number_of,
     find_statement_end_offset,
     first_word,
     is_empty_sql,
+    skip_empty_statements,
     tokens_of_kinds,
 )
 
@@ -26,6 +28,7 @@ EXPORT_END_MARK: Final = "/* end of raylite export */"
 """The last line of a SQL export. Like the first, `EXPORT_START_MARK`, it is a comment that other programs ignore."""
 
 _EXPORT_MARK_PATTERN: Final = re.compile(f"{re.escape(EXPORT_START_MARK)}|{re.escape(EXPORT_END_MARK)}")
+_TOO_LONG_ADVICE: Final = "Split the statement, or check it for an unclosed quote or comment."
 _READ_BLOCK_BYTES: Final = 256 << 10
 _MAX_DUMP_HEADER_CHARACTERS: Final = 1024
 _BLANK_OR_SEMICOLONS_REGEX: Final = re.compile(BLANK_OR_SEMICOLONS_PATTERN)
@@ -39,7 +42,9 @@ _QUOTE_OR_COMMENT_REGEX: Final = re.compile(
     re.DOTALL,
 )
 _UP_TO_SEMICOLON_OR_UNCLOSED_TOKEN: Final = re.compile(
-    r"""(?>(?:[^;'"`\[/-]++|'[^']*+'|"[^"]*+"|`[^`]*+`|\[[^\]]*+\]|--[^\n]*+\n|/\*.*?\*/|-(?=[^-])|/(?=[^*]))*)""",
+    any_number_of(
+        r"""[^;'"`\[/-]++|'[^']*+'|"[^"]*+"|`[^`]*+`|\[[^\]]*+\]|--[^\n]*+\n|/\*.*?\*/|-(?=[^-])|/(?=[^*])"""
+    ),
     re.DOTALL,
 )
 """Matches up to a semicolon, or up to a quote or comment that the text does not close."""
@@ -69,13 +74,30 @@ class SqlFileStatement(msgspec.Struct, frozen=True):
 
 
 def split_sql_statements(sql: str) -> Iterator[str]:
-    """Split SQL text into statements, and yield each one. Empty statements are left out."""
-    start = 0
-    while start < len(sql):
-        end = find_statement_end_offset(sql, start) or len(sql)
-        if not is_empty_sql(statement := sql[start:end]):
-            yield statement
-        start = end
+    """Yield the statements of a text, without the empty ones. Raise the error of `statement_spans`."""
+    return (sql[start:end] for start, end in statement_spans(sql))
+
+
+def statement_spans(sql: str) -> Iterator[tuple[int, int]]:
+    """Yield the start and the end of each statement that is not empty.
+
+    A scan holds the GIL, so it stops at the longest statement that SQLite would accept.
+
+    Raises:
+        LimitExceeded: A statement is too long, together with the empty statements before it.
+    """
+    end = 0
+    while end < len(sql):
+        stop = end + limits.SQL_BYTES
+        start = skip_empty_statements(sql, end, stop)
+        end = find_statement_end_offset(sql, start, stop) or len(sql)
+        if end > stop:
+            size = limits.SQL_BYTES
+            raise LimitExceeded(
+                "the length of a statement", size + 1, size, "bytes or more", _TOO_LONG_ADVICE
+            )
+        if end < len(sql) or not is_empty_sql(sql[start:]):
+            yield start, end
 
 
 def read_sql_file_statements(file: BinaryIO, name: str) -> Iterator[SqlFileStatement]:
@@ -118,8 +140,9 @@ def read_sql_file_statements(file: BinaryIO, name: str) -> Iterator[SqlFileState
             raise _truncated_export_error(name, first_line)
         _reject_nul_and_invalid_utf8(sql, line, name)
         if size > limits.SQL_BYTES and size > (limit := _max_statement_bytes(sql)):
-            advice = "Split the statement, or check it for an unclosed quote or comment."
-            raise LimitExceeded(f"the statement at line {first_line} of {name}", size, limit, "bytes", advice)
+            raise LimitExceeded(
+                f"the statement at line {first_line} of {name}", size, limit, "bytes", _TOO_LONG_ADVICE
+            )
         yield SqlFileStatement(sql, start, first_line, end, size > limits.SQL_BYTES)
         line += _count_line_ends(text)
     if in_export:

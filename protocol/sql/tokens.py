@@ -2,14 +2,13 @@
 
 `tokens` yields every token. The other functions are built from the same patterns, and skip the tokens that a
 caller does not need without a Python step for each. An unclosed quote or comment extends to the end of the text.
-
-The patterns use atomic groups, because a possessive repeat of a group is broken before Python 3.11.5.
 """
 
 from __future__ import annotations
 
 import enum
 import re
+import sys
 from collections.abc import Iterator
 from functools import cache
 from typing import Final, NamedTuple
@@ -41,13 +40,25 @@ class Token(NamedTuple):
         return self.start + len(self.text)
 
 
+def any_number_of(pattern: str) -> str:
+    """Return a regular expression that repeats a group without backtracking, in little memory.
+
+    Python keeps about 100 bytes for each repetition until an atomic group ends, hence the inner one. A possessive
+    repeat of a group is broken before Python 3.11.5.
+    """
+    return f"(?>(?>(?:{pattern}){{1,1000}})*)"
+
+
 # Every character outside ASCII can be part of a name. The classes are negated because that compiles much faster.
 _IDENTIFIER_FIRST_CHAR_PATTERN: Final = r"[^\x00-\x40\x5b-\x5e\x60\x7b-\x7f]"
 _NAME_CHAR_PATTERN: Final = r"[^\x00-\x23\x25-\x2f\x3a-\x40\x5b-\x5e\x60\x7b-\x7f]"
 _WHITESPACE_PATTERN: Final = r"[ \t\n\f\r\ufeff][ \t\n\v\f\r]*+"
 _COMMENT_PATTERN: Final = r"--[^\n]*+|/\*(?s:.*?)(?:\*/|\Z)"
-_STRING_PATTERN: Final = r"'[^']*+(?>(?:''[^']*+)*)'?"
-_QUOTED_NAME_PATTERN: Final = r'"[^"]*+(?>(?:""[^"]*+)*)"?|`[^`]*+(?>(?:``[^`]*+)*)`?|\[[^\]]*+\]?'
+_STRING_PATTERN, _DOUBLE_QUOTED_PATTERN, _BACKQUOTED_PATTERN = (
+    f"{quote}[^{quote}]*+{any_number_of(f'{quote}{quote}[^{quote}]*+')}{quote}?" for quote in "'\"`"
+)
+_QUOTED_NAME_PATTERN: Final = rf"{_DOUBLE_QUOTED_PATTERN}|{_BACKQUOTED_PATTERN}|\[[^\]]*+\]?"
+_PARAMETER_NAME_PATTERN: Final = _NAME_CHAR_PATTERN + any_number_of(f"{_NAME_CHAR_PATTERN}++|::")
 _WORD_PATTERN: Final = rf"{_IDENTIFIER_FIRST_CHAR_PATTERN}{_NAME_CHAR_PATTERN}*+"
 _TOKEN_PATTERNS: Final = {
     TokenKind.COMMENT: _COMMENT_PATTERN,
@@ -56,7 +67,7 @@ _TOKEN_PATTERNS: Final = {
     TokenKind.QUOTED_NAME: _QUOTED_NAME_PATTERN,
     TokenKind.NUMBER: rf"(?:[0-9][0-9_]*+(?:\.[0-9_]*+)?|\.[0-9][0-9_]*+)(?:[eE][+-][0-9])?{_NAME_CHAR_PATTERN}*+",
     # SQLite accepts Tcl's variable syntax, as in $a::b(c).
-    TokenKind.PARAMETER: rf"\?[0-9]*+|[:@$#]{_NAME_CHAR_PATTERN}(?>(?:{_NAME_CHAR_PATTERN}|::)*)(?:\([^ \t-\r)]*+\)?)?",
+    TokenKind.PARAMETER: rf"\?[0-9]*+|[:@$#]{_PARAMETER_NAME_PATTERN}(?:\([^ \t-\r)]*+\)?)?",
     TokenKind.WORD: _WORD_PATTERN,
     TokenKind.SYMBOL: r"(?s:.)",
 }
@@ -64,10 +75,11 @@ _TOKEN_KINDS_BY_REGEX_GROUP: Final = dict(enumerate(_TOKEN_PATTERNS, 1))
 _ANY_TOKEN_PATTERN: Final = re.compile(
     "|".join([_WHITESPACE_PATTERN, *(f"({pattern})" for pattern in _TOKEN_PATTERNS.values())])
 )
-_WHITESPACE_OR_COMMENTS_PATTERN: Final = rf"(?>(?:{_WHITESPACE_PATTERN}|{_COMMENT_PATTERN})*)"
-BLANK_OR_SEMICOLONS_PATTERN: Final = rf"(?>(?:{_WHITESPACE_PATTERN}|;|{_COMMENT_PATTERN})*)"
+_WHITESPACE_OR_COMMENTS_PATTERN: Final = any_number_of(f"{_WHITESPACE_PATTERN}|{_COMMENT_PATTERN}")
+BLANK_OR_SEMICOLONS_PATTERN: Final = any_number_of(f"{_WHITESPACE_PATTERN}|;++|{_COMMENT_PATTERN}")
 """A regular expression for any sequence of white space, comments and semicolons."""
 _BLANK_OR_SEMICOLONS_REGEX: Final = re.compile(BLANK_OR_SEMICOLONS_PATTERN)
+_EMPTY_STATEMENTS_REGEX: Final = re.compile(any_number_of(f"{_WHITESPACE_OR_COMMENTS_PATTERN};++"))
 _FIRST_WORD_REGEX: Final = re.compile(rf"{BLANK_OR_SEMICOLONS_PATTERN}({_WORD_PATTERN})?")
 _CREATE_OR_EXPLAIN_REGEX: Final = re.compile(rf"{_WHITESPACE_OR_COMMENTS_PATTERN}(?ai:CREATE|EXPLAIN)")
 _TRIGGER_END_REGEX: Final = re.compile(
@@ -78,7 +90,7 @@ _CREATE_TRIGGER_DETECTION_TOKENS: Final = _TEMP_KEYWORDS | {";", "EXPLAIN", "CRE
 # To skip quoted text, it is enough to read a doubled quote as the end of one token and the start of the next.
 _QUOTED_TEXT_PATTERN: Final = r"""'[^']*+'?|"[^"]*+"?|`[^`]*+`?|\[[^\]]*+\]?"""
 _SQL_BEFORE_TRAILING_COMMENTS_REGEX: Final = re.compile(
-    rf"""(?>(?:{_WHITESPACE_OR_COMMENTS_PATTERN}(?:[^'"`\[/-]++|{_QUOTED_TEXT_PATTERN}|[/-]))*)"""
+    any_number_of(rf"""{_WHITESPACE_OR_COMMENTS_PATTERN}(?:[^'"`\[/-]++|{_QUOTED_TEXT_PATTERN}|[/-])""")
 )
 
 
@@ -105,7 +117,7 @@ def _compile_regex_for_token_kinds(kinds: tuple[TokenKind, ...]) -> re.Pattern[s
         f"(?!{'|'.join(_TOKEN_PATTERNS[kind] for kind in kinds)})(?:{'|'.join(_TOKEN_PATTERNS.values())})"
     )
     wanted = "|".join(f"({_TOKEN_PATTERNS[kind]})" for kind in kinds)
-    return re.compile(rf"(?>(?:{_WHITESPACE_PATTERN}|{unwanted})*)(?:{wanted}|\Z)")
+    return re.compile(any_number_of(f"{_WHITESPACE_PATTERN}|{unwanted}") + rf"(?:{wanted}|\Z)")
 
 
 def quote_identifier(name: str) -> str:
@@ -142,7 +154,9 @@ def first_word(sql: str) -> str:
 def _compile_unquoted_symbol_regex(symbols: str) -> re.Pattern[str]:
     """Compile a regex that finds the next character from `symbols` outside SQL quotes and comments, as group 1."""
     plain = rf"""[^{symbols}'"`\[/-]++"""
-    return re.compile(rf"(?>(?:{plain}|{_QUOTED_TEXT_PATTERN}|{_COMMENT_PATTERN}|[/-])*)([{symbols}])")
+    return re.compile(
+        any_number_of(f"{plain}|{_QUOTED_TEXT_PATTERN}|{_COMMENT_PATTERN}|[/-]") + f"([{symbols}])"
+    )
 
 
 _NEXT_PARENTHESIS_REGEX: Final = _compile_unquoted_symbol_regex("()")
@@ -166,18 +180,24 @@ def statement_type_keyword(sql: str) -> str:
     return ""
 
 
-def find_statement_end_offset(sql: str, start: int = 0) -> int | None:
+def skip_empty_statements(sql: str, start: int, stop: int) -> int:
+    """Return the offset after the empty statements at `start`, but at most `stop`."""
+    match = _EMPTY_STATEMENTS_REGEX.match(sql, start, stop)
+    return match.end() if match else start
+
+
+def find_statement_end_offset(sql: str, start: int = 0, stop: int = sys.maxsize) -> int | None:
     """Return the offset after the semicolon that ends the statement at `start`, or None if it is incomplete.
 
     The rule is that of `sqlite3_complete` (https://sqlite.org/c3ref/complete.html). A statement ends at a semicolon
-    outside quotes and comments, but CREATE TRIGGER ends only at `; END ;`.
+    outside quotes and comments, but CREATE TRIGGER ends only at `; END ;`. The text from `stop` on is not read.
     """
-    match = _NEXT_SEMICOLON_REGEX.match(sql, start)
+    match = _NEXT_SEMICOLON_REGEX.match(sql, start, stop)
     if match and _CREATE_OR_EXPLAIN_REGEX.match(sql, start) and _creates_trigger(sql, start):
         while match:
-            if end := _TRIGGER_END_REGEX.match(sql, match.end()):
+            if end := _TRIGGER_END_REGEX.match(sql, match.end(), stop):
                 return end.end()
-            match = _NEXT_SEMICOLON_REGEX.match(sql, match.end())
+            match = _NEXT_SEMICOLON_REGEX.match(sql, match.end(), stop)
     return match.end() if match else None
 
 
