@@ -312,6 +312,12 @@ DEFAULT_HTTP_GATEWAY_PORT = 8787
 """Default port of a gateway."""
 HTTP_BODY_BYTES = 32 << 20
 """Maximum size of a request body."""
+HTTP_ADMIN_BODY_BYTES = 64 << 10
+"""Maximum size of a JSON request body that carries no SQL, such as a request to create a token."""
+HTTP_HEAD_BYTES = 128 << 10
+"""Maximum size of a request's URL and headers together. A larger request gets status 431."""
+HTTP_PIPELINED_REQUESTS = 256
+"""Maximum number of requests that wait behind another on one HTTP connection. One more closes the connection."""
 HTTP_BODY_BYTES_PER_CONTAINER = 24
 """A request body may have one JSON array or object for this much of its size limit."""
 HTTP_BODY_SECONDS = 30.0
