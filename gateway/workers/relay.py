@@ -143,7 +143,7 @@ class Relay:
                 message["headers"] = [*map(tuple, message["headers"])]
                 client = _RelayedClient(link)
                 await self._serve(message, client.receive, client.send)
-                client.is_gone = True
+                await client.release_link()
                 link.post({"type": "end"})
 
 
@@ -164,19 +164,26 @@ class _RelayedClient:
     """ASGI's `receive` and `send` for one relayed request. The loss of the link counts as a disconnect."""
 
     def __init__(self, link: Link) -> None:
-        self.is_gone = False
+        self._is_gone = False
         self._link = link
         self._receiving = asyncio.Lock()
+
+    async def release_link(self) -> None:
+        """Wait until no task of the request reads the link. One that was cancelled leaves only in its next turn."""
+        self._is_gone = True
+        if self._receiving.locked():
+            async with asyncio.timeout(limits.CONNECTION_CLOSE_TIMEOUT_SECONDS), self._receiving:
+                pass
 
     async def receive(self) -> Message:
         async with self._receiving:
             with suppress(ConnectionError):
-                if not self.is_gone and (message := await self._link.receive())["type"] == "http.request":
+                if not self._is_gone and (message := await self._link.receive())["type"] == "http.request":
                     return message
-            self.is_gone = True
+            self._is_gone = True
         return {"type": "http.disconnect"}
 
     async def send(self, message: Message) -> None:
-        if not self.is_gone:
+        if not self._is_gone:
             with suppress(ConnectionError):
                 await self._link.send(message)

@@ -229,6 +229,27 @@ def test_owner_sees_a_disconnect_and_ignores_a_caller_without_the_secret():
     background.run(case(), 60)
 
 
+def test_link_serves_the_next_request_after_one_that_watched_for_a_disconnect():
+    async def application(scope, receive, send):
+        watcher = asyncio.create_task(receive())
+        await asyncio.sleep(0)
+        await send({"type": "http.response.start", "status": 200})
+        watcher.cancel()
+
+    async def case():
+        owner = Address()
+        async with Relay(0, [owner], OPTIONS).serving(application):
+            with closing(await owner.connect()) as link:
+                for _ in range(2):
+                    link.post({"type": "http", "path": "/", "headers": []})
+                    assert [(await link.receive())["type"] for _ in range(2)] == [
+                        "http.response.start",
+                        "end",
+                    ]
+
+    background.run(case(), 60)
+
+
 def test_silent_worker_is_reported_until_it_is_replaced(monkeypatch):
     monkeypatch.setattr(supervision, "SILENCE_SECONDS", 0.2)
     monkeypatch.setattr(supervision, "RESTART_INTERVAL_SECONDS", 0)
