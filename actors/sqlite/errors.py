@@ -18,6 +18,7 @@ from raylite.protocol.errors import (
     StorageFull,
     Unreachable,
 )
+from raylite.protocol.wording import shorten
 
 _DATABASE_CORRUPTION_ERRORS: Final = (apsw.CorruptError, apsw.NotADBError)
 _DISK_READ_ERROR_CODES: Final = frozenset(
@@ -54,7 +55,7 @@ def translate_error(error: Exception, path: str) -> Error:
 
 
 def _translate_sqlite_error(error: apsw.Error, path: str) -> Error:
-    message = str(error)
+    message = shorten(str(error))
     code = sqlite_extended_result_code(error)
     if isinstance(error, apsw.ConstraintError):
         return ConstraintError(message, code, -1)

@@ -100,9 +100,10 @@ class Pipeline:
         if stream.is_closed:
             raise ParameterError("the stream is closed")
         response: Json = {"type": request.__struct_config__.tag}
+        if isinstance(request, m.Execute | m.RunBatch | m.RunSequence | m.Describe):
+            self._check_memory()
         match request:
             case m.Execute(stmt):
-                self._check_memory()
                 executed = await run_statement(stream, stmt, self._access)
                 if stmt.want_rows is False:
                     executed.rows.rows.clear()
@@ -112,7 +113,6 @@ class Pipeline:
             case m.RunSequence():
                 await self._run_sequence(stream.resolve_sql(request))
             case m.Describe():
-                self._check_memory()
                 response["result"] = await self._describe(stream.resolve_sql(request))
             case m.StoreSql(sql_id, sql):
                 stream.store_sql(sql_id, sql)

@@ -195,14 +195,20 @@ class Client:
             finally:
                 cpu_seconds = thread_time() - began
 
+        def finish(_: object) -> None:
+            self._thread.release()
+            self.charge(cpu_seconds)
+
         async with _deadline_for_turn():
             await self._thread.acquire()
         try:
             await self.pause()
-            return await asyncio.to_thread(measured)
-        finally:
+            running = asyncio.get_running_loop().run_in_executor(None, measured)
+        except BaseException:
             self._thread.release()
-            self.charge(cpu_seconds)
+            raise
+        running.add_done_callback(finish)  # a cancellation does not stop the thread
+        return await asyncio.shield(running)
 
     def run_slice(self, resume: Callable[..., ResultT], *arguments: object) -> ResultT:
         """Resume a coroutine, and charge its time.

@@ -67,7 +67,7 @@ class EndpointRegistry:
         rule: Rule,
         result: type[BaseModel] | None = None,
         *,
-        max_body_bytes: int = limits.HTTP_BODY_BYTES,
+        max_body_bytes: int = limits.HTTP_ADMIN_BODY_BYTES,
         request_media_type: str = "",
         response_media_type: str = "",
     ) -> None:

@@ -21,6 +21,7 @@ from raylite.protocol.errors import (
     Unreachable,
 )
 from raylite.protocol.hrana.errors import ErrorDetails, error_category
+from raylite.protocol.wording import shorten
 
 NO_STATEMENT_MESSAGE: Final = "No SQL statements detected."
 WRONG_PARAMETER_COUNT_MESSAGE: Final = "Wrong number of parameter bindings for SQL query."
@@ -86,7 +87,7 @@ def error_details(error: Error, bookmark: str = "") -> ErrorDetails:
 
 def strip_directories_from_paths(text: str) -> str:
     """Reduce each absolute path in a message to its file name, to hide server directories from clients."""
-    return _ABSOLUTE_PATH_PATTERN.sub(r"\1", _DATABASE_FILE_PATH_PATTERN.sub("", text))
+    return _ABSOLUTE_PATH_PATTERN.sub(r"\1", _DATABASE_FILE_PATH_PATTERN.sub("", shorten(text)))
 
 
 def _sqlite_error_text(error: StatementError) -> str:

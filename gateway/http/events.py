@@ -91,7 +91,14 @@ class EventStreamRoutes:
             ("GET", "changes", self.changes),
         ):
             path = f"{DATABASE_URL_PATH}/{name}"
-            endpoints.add(method, path, endpoint, Rules.QUERY, response_media_type=EVENT_STREAM_MEDIA_TYPE)
+            endpoints.add(
+                method,
+                path,
+                endpoint,
+                Rules.QUERY,
+                max_body_bytes=limits.HTTP_BODY_BYTES,
+                response_media_type=EVENT_STREAM_MEDIA_TYPE,
+            )
 
     async def watch(
         self,

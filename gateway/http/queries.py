@@ -32,6 +32,7 @@ from raylite.gateway.http.request_session import (
     encode_d1_results,
 )
 from raylite.gateway.http.requests import SqlWithParams, StatementGroup, split_into_statement_groups
+from raylite.protocol import limits
 from raylite.protocol.errors import Error, NotAllowed
 
 BOOKMARK_HEADER: Final = "x-d1-bookmark"
@@ -55,10 +56,9 @@ class QueryRoutes:
         self._leftover_pragmas = LeftoverPragmas()
 
     def register(self, endpoints: EndpointRegistry) -> None:
-        endpoints.add(
-            "POST", f"{DATABASE_URL_PATH}/query", self.query, Rules.QUERY, Answered[list[QueryResult]]
-        )
-        endpoints.add("POST", f"{DATABASE_URL_PATH}/raw", self.raw, Rules.QUERY, Answered[list[RawResult]])
+        add = partial(endpoints.add, "POST", max_body_bytes=limits.HTTP_BODY_BYTES)
+        add(f"{DATABASE_URL_PATH}/query", self.query, Rules.QUERY, Answered[list[QueryResult]])
+        add(f"{DATABASE_URL_PATH}/raw", self.raw, Rules.QUERY, Answered[list[RawResult]])
 
     async def query(
         self,

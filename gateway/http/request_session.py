@@ -14,7 +14,7 @@ from raylite.client.execution.session_order import SessionExecutor
 from raylite.gateway.http.budget import Ticket
 from raylite.gateway.http.ports import TargetDatabase
 from raylite.gateway.http.requests import StatementGroup
-from raylite.gateway.http.results import EncodedJson, encode_results
+from raylite.gateway.http.results import EncodedJson, dropped_rows_error, encode_results
 from raylite.policies.session import (
     ALWAYS_PRIMARY_SESSION_STATE,
     FIRST_PRIMARY,
@@ -22,6 +22,7 @@ from raylite.policies.session import (
     initial_session_state,
 )
 from raylite.protocol import limits
+from raylite.protocol.errors import LimitExceeded
 from raylite.protocol.query import Answer, Dialect, Mode, Rows, Value
 
 
@@ -106,6 +107,10 @@ async def encode_d1_results(
     for index, one in enumerate(results):
         if index not in first_by_last:
             one.rows.clear()
+    names = 0 if has_arrays else sum([len(one.rows) * sum(map(len, one.columns)) for one in results])
+    if names > limits.D1_RESULT_BYTES:  # each row's object repeats them
+        what = "the size of the column names in the result's rows"
+        raise dropped_rows_error(LimitExceeded(what, names, limits.D1_RESULT_BYTES, "bytes"), results)
 
     def convert(result: Rows, rows: RowBatch) -> Sequence[object]:
         cells = [[to_json_value(one) for one in row] for row in rows]

@@ -1,6 +1,8 @@
 """A client that takes too much of a gateway is refused, and no other. `benchmarks/abuse.py` measures the latency."""
 
+import asyncio
 import json
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
@@ -328,3 +330,46 @@ def test_large_bodies_of_one_client_wait_for_each_other(start, direct, token):
         post = partial(call, f"{base}/db/{direct.name}/v3/pipeline", token("loader"))
         assert [status for status, _ in pool.map(post, [{"requests": [insert, CLOSE]}] * 6)] == [200] * 6
     assert direct.execute("SELECT v FROM t").rows == [(3 * MB,)] * 6
+
+
+def test_errors_are_short_and_count_towards_the_response(url, tokens, monkeypatch):
+    monkeypatch.setattr(limits, "HRANA_RESPONSE_BYTES", 2 * limits.ERROR_MESSAGE_CHARACTERS)
+    failing = {"type": "sequence", "sql": "SELECT json_extract('{}', printf('%.*c', 1000000, 'x'))"}
+    first, second, _ = Connection(url, tokens["write"]).send(failing, failing, CLOSE)
+    assert len(first["message"]) <= limits.ERROR_MESSAGE_CHARACTERS
+    assert (first["code"], second["code"]) == ("SQLITE_ERROR", "LIMIT_EXCEEDED")
+
+
+def test_only_a_body_with_sql_may_be_large(gateway, tokens, direct):
+    body = {"sql": "SELECT length(?)", "params": ["x" * limits.HTTP_ADMIN_BODY_BYTES]}
+    for route, status in (("query", 200), ("raw", 200), ("tokens", 413), ("export", 413), ("import", 413)):
+        assert call(f"{gateway[0]}{REST}/{direct.name}/{route}", tokens["admin"], body)[0] == status
+
+
+def test_column_names_count_where_each_row_repeats_them(gateway, tokens, direct, monkeypatch):
+    monkeypatch.setattr(limits, "D1_RESULT_BYTES", 100_000)
+    body = {"sql": series(100, f"i AS {'n' * 4000}")}
+    base = f"{gateway[0]}{REST}/{direct.name}"
+    assert call(f"{base}/raw", tokens["write"], body)[0] == 200
+    assert "over the limit" in str(call(f"{base}/query", tokens["write"], body)[1]["errors"])
+
+
+def test_abandoned_job_keeps_its_clients_thread_until_it_ends():
+    started, may_end, order = threading.Event(), threading.Event(), []
+
+    def abandoned():
+        started.set()
+        may_end.wait(60)
+        order.append("abandoned")
+
+    async def case():
+        client = Budget().client("a")
+        first = asyncio.create_task(client.run_on_thread(abandoned))
+        await asyncio.to_thread(started.wait, 60)
+        first.cancel()
+        asyncio.get_running_loop().call_later(0.05, may_end.set)
+        await client.run_on_thread(lambda: order.append("next"))
+        may_end.set()
+
+    asyncio.run(case())
+    assert order == ["abandoned", "next"]
