@@ -64,7 +64,8 @@ class GatewayClient:
         parts = urlsplit(url)
         self._token = token.strip()
         is_direct = parts.hostname in _LOOPBACK_HOSTS or proxy_bypass(parts.netloc)
-        self._proxy = None if is_direct else getproxies().get(parts.scheme)
+        proxy = None if is_direct else getproxies().get(parts.scheme)
+        self._proxy = f"http://{proxy}" if proxy and "://" not in proxy else proxy  # as curl does
 
     def __deepcopy__(self, _memo: object) -> Self:
         return self
@@ -112,7 +113,10 @@ class GatewayClient:
             if status != 200:
                 raise self._error_from_status(status, content)
             return _DECODER.decode(content)
-        except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError, aiohttp.InvalidURL) as error:
+        except aiohttp.InvalidURL:  # its text has the proxy's password
+            advice = "Check the URL, and the variables HTTP_PROXY and HTTPS_PROXY."
+            failure = Unreachable(self.url, "the URL or its proxy is malformed", advice)
+        except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as error:
             failure = Unreachable(self.url, str(error), "Check the URL, and that its gateway is running.")
         except TimeoutError:
             failure = NoReply(self.url, f"no response within {seconds:g} s")

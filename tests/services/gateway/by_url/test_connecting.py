@@ -5,6 +5,7 @@ import logging
 import math
 import os
 import pickle
+import socket
 import subprocess
 import sys
 import textwrap
@@ -21,6 +22,7 @@ from raylite import http
 from raylite.actors.core.idempotency import IdempotencyKeys
 from raylite.client import api
 from raylite.protocol import limits
+from raylite.router.background import background
 from raylite.router.remote.gateway import GatewayClient
 
 INSERT = "INSERT INTO t (v) VALUES (1)"
@@ -348,3 +350,16 @@ def test_wrong_server_is_a_clear_error(monkeypatch):
 @pytest.mark.slow
 def test_gateway_names_its_system_without_a_token(gateway):
     assert asyncio.run(GatewayClient(gateway[0], "").system_id(30)) == api.settings().system_id
+
+
+@pytest.mark.parametrize("proxy", ["ada:secret@127.0.0.1:{}", "http://ada:secret@127.0.0.1:x{}"])
+def test_error_does_not_show_the_password_of_a_proxy(proxy, monkeypatch):
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        port = closed.getsockname()[1]
+        monkeypatch.setenv("http_proxy", proxy.format(port))
+        monkeypatch.setenv("no_proxy", "")
+        with pytest.raises(raylite.Unreachable) as raised:
+            background.run(GatewayClient(f"http://127.0.0.2:{port}").system_id(30))
+    assert "secret" not in str(raised.value)
+    assert ("malformed" if "x" in proxy else f"127.0.0.1:{port}") in str(raised.value)
