@@ -33,6 +33,13 @@ def none_unless_given(context: click.Context, parameter: click.Parameter, value:
     return None if context.get_parameter_source(str(parameter.name)) is ParameterSource.DEFAULT else value
 
 
+def refuse_empty(context: click.Context, parameter: click.Parameter, value: str | tuple[str, ...]) -> object:
+    """Refuse an option that was given as "". An unset shell variable must not select all databases."""
+    if none_unless_given(context, parameter, value) == "" or (isinstance(value, tuple) and "" in value):
+        raise click.BadParameter("the name is empty.")
+    return value
+
+
 database_argument = argument("name", "The name of the database.")
 database_pattern_argument = argument(
     "pattern",

@@ -9,7 +9,13 @@ from typing import TYPE_CHECKING
 
 import click
 
-from raylite.cli.commands.common import UNKNOWN_REGION_HELP, data_dir_option, json_option, open_cli_session
+from raylite.cli.commands.common import (
+    UNKNOWN_REGION_HELP,
+    data_dir_option,
+    json_option,
+    open_cli_session,
+    refuse_empty,
+)
 from raylite.cli.commands.help import Command
 from raylite.cli.printing import output
 from raylite.cli.printing.progress import show_progress_spinner
@@ -109,6 +115,7 @@ _PEM_FILE_PARAM_TYPE = click.Path(exists=True, dir_okay=False, resolve_path=True
     "databases",
     multiple=True,
     metavar="NAME",
+    callback=refuse_empty,
     help="With --local, create this database if it does not exist. Repeat the option for more databases.",
 )
 @click.option(

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import click
 
-from raylite.cli.commands.common import data_dir_option, json_option
+from raylite.cli.commands.common import data_dir_option, json_option, refuse_empty
 from raylite.cli.commands.help import Group, argument
 from raylite.cli.commands.target import DatabaseCommand, open_target
 from raylite.cli.printing import output
@@ -48,6 +48,7 @@ def token() -> None:
     "--database",
     default="",
     metavar="NAME",
+    callback=refuse_empty,
     help="Restrict the token to this database.  [default: the database in the URL, or else all databases]",
 )
 @click.option(
@@ -84,6 +85,7 @@ def create(
     "--database",
     default="",
     metavar="NAME",
+    callback=refuse_empty,
     help="List only this database's tokens.  [default: the database in the URL, or else all tokens]",
 )
 @data_dir_option
@@ -103,6 +105,7 @@ def list_tokens_command(database: str, data_dir: Path | None, as_json: bool) -> 
     "--database",
     default="",
     metavar="NAME",
+    callback=refuse_empty,
     help="Look only among this database's tokens.  [default: the database in the URL, or else all tokens]",
 )
 @data_dir_option
