@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 from collections.abc import Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Final, cast
 
 from msgspec import Struct
@@ -20,7 +21,14 @@ from raylite.gateway.http.results import encode_results
 from raylite.protocol import limits
 from raylite.protocol.bookmark import Bookmark
 from raylite.protocol.cursor import CursorBatch, CursorRequest
-from raylite.protocol.errors import DatabaseNotFound, NotAllowed, ParameterError, Unreachable
+from raylite.protocol.errors import (
+    DatabaseNotFound,
+    Error,
+    NotAllowed,
+    ParameterError,
+    Unauthorized,
+    Unreachable,
+)
 from raylite.protocol.features import transfer as t
 from raylite.protocol.hrana import extension as x
 from raylite.protocol.operations import SetLimits
@@ -39,6 +47,8 @@ from raylite.protocol.tokens import Rule
 
 _READ_MODES: Final = (Mode.RUN, Mode.BATCH, Mode.MANY, Mode.SCRIPT)
 _READ_TRANSACTION_MODES: Final = (Mode.RUN, Mode.BATCH, Mode.MANY, Mode.ROLLBACK)
+_LONG_MODES: Final = (Mode.BATCH, Mode.MANY, Mode.SCRIPT)
+"""The modes of a query that can go on starting statements for an hour."""
 _BYTES_PER_PART_BYTE: Final = 3
 """The memory that a byte of a cursor's batch or of an export takes, as itself and as base64."""
 _AUDIT_ACTIONS: Final = {
@@ -69,8 +79,7 @@ class Forwarder(Struct, frozen=True):
                 results = reply.statement_results if isinstance(reply, t.ImportCommittedReply) else ()
                 return x.Transfer.from_message(reply, results=await self._encode(results))
             case x.Cancel():
-                transport, _ = self.target.router.transport_and_route_directory()
-                transport.cancel_query((await self._locate())[1], self._query_number(message.query_id))
+                await self._cancel(self._query_number(message.query_id))
                 return message
 
     async def _encode(self, results: Sequence[Rows]) -> list[x.QueryResult]:
@@ -125,10 +134,32 @@ class Forwarder(Struct, frozen=True):
             await access.require(Rules.WRITE)
         query = await access.ticket.client.run(decode, size)
         await access.before_step()
+        guard = (
+            asyncio.create_task(self._cancel_without_access(query.number))
+            if query.mode in _LONG_MODES
+            else None
+        )
         try:
             return (await self.target.router.forward_query(query)).answer
         except NotAllowed as error:  # the client would take it for the primary's verdict on all attempts
             raise Unreachable("the gateway", "it has disconnected from raylite") from error
+        finally:
+            if guard is not None:
+                guard.cancel()
+
+    async def _cancel_without_access(self, number: int) -> None:
+        """Cancel a query once its client has lost its access. The primary's response says what was committed."""
+        while True:  # a cancellation can be lost, or arrive before the query
+            await asyncio.sleep(limits.ACCESS_RECHECK_SECONDS / 4)
+            with suppress(Error):
+                try:
+                    await self.access.check_again()
+                except Unauthorized:
+                    await self._cancel(number)
+
+    async def _cancel(self, number: int) -> None:
+        transport, _ = self.target.router.transport_and_route_directory()
+        transport.cancel_query((await self._locate())[1], number)
 
     async def _transfer(self, message: x.Transfer) -> t.TransferReply | None:
         request = message.to_message()
