@@ -14,9 +14,10 @@ from raylite.client.runtime import Runtime
 from raylite.gateway.http.ports import TargetDatabase
 from raylite.policies.placement.location import check_regions_allowed, describe_entry
 from raylite.protocol import limits
-from raylite.protocol.catalogue import DatabaseEntry, DatabaseInfo
+from raylite.protocol.catalogue import DatabaseEntry, DatabaseInfo, RouteEntry
 from raylite.protocol.errors import NoQuorum, NotPrimary, Unreachable
 from raylite.protocol.features.usage import UsageQuery, UsageRows
+from raylite.protocol.lru import BoundedStringKeyCache
 from raylite.protocol.system import REGION_OF_UNLABELLED_NODES
 from raylite.router.query.router import Router
 from raylite.runtime.platform.retry import retry
@@ -40,6 +41,7 @@ class GatewayDatabaseManager:
         self._transport = runtime.transport_for_region(region)
         self._actors = runtime.actor_client
         self._routers: OrderedDict[str, Router] = OrderedDict()
+        self._ids_by_former_id = BoundedStringKeyCache[str](limits.MAX_GATEWAY_CACHED_ROUTERS)
         self.admin = RegistryAdmin(self._get_runtime, region)
 
     async def _get_runtime(self) -> Runtime:
@@ -67,10 +69,15 @@ class GatewayDatabaseManager:
             or await self._look_up_and_cache_route(name)
         ).database_id
 
-    async def _look_up_and_cache_route(self, name: str) -> DatabaseEntry:
+    async def _look_up_and_cache_route(self, name: str) -> DatabaseEntry | RouteEntry:
         """Look up a database and keep its route, so that the query that follows needs no second lookup."""
+        watcher = self._runtime.routing_table_watcher
+        if (current := self._ids_by_former_id.get(name)) and (route := watcher.cached_route(current)):
+            return route
         entry = await self.lookup(name)
-        self._runtime.routing_table_watcher.cache_route_from_registry(entry)
+        if name not in (entry.name, entry.database_id):  # a token keeps the id from before an undelete
+            self._ids_by_former_id.put(name, entry.database_id)
+        watcher.cache_route_from_registry(entry)
         return entry
 
     def _get_router(self, name: str, database_id: str) -> Router:
