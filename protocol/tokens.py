@@ -93,6 +93,10 @@ class Token(msgspec.Struct, frozen=True, gc=False):
         """The name of the first token from which this one is derived, or else its own name."""
         return self.name.partition("/")[0]
 
+    def may_revoke(self, name: str) -> bool:
+        """Return False if this token is derived, and the named one is neither itself nor derived from it."""
+        return self.name == self.owner or f"{name}/".startswith(f"{self.name}/")
+
     def derive(self, new: Token) -> Token:
         """Return the token to store if this token creates `new`. Raise `Unauthorized` if it would have more rights.
 

@@ -25,7 +25,7 @@ from raylite.gateway.http.reading import normalize_database_name_or_id
 from raylite.gateway.http.tokens import TokenAuthorizer, token_of
 from raylite.protocol import limits
 from raylite.protocol import operations as ops
-from raylite.protocol.errors import NotAllowed
+from raylite.protocol.errors import NotAllowed, Unauthorized
 from raylite.protocol.tokens import Grant, NewToken, Rule, Scope, TokenInfo
 
 ResultT = TypeVar("ResultT")
@@ -138,6 +138,9 @@ class TokenRoutes:
 
         Requires the `admin` scope for all databases.
         """
+        if (caller := token_of(request, self._authorizer)) and not caller.may_revoke(name):
+            reason = "a derived token can revoke only itself and the tokens derived from it"
+            raise Unauthorized("the gateway", reason, f"Use the token {caller.owner!r}.")
         await self._send(request, ops.RevokeToken(name))
         return success_response(None)
 

@@ -68,6 +68,12 @@ class TokenStore:
             token.expires_us, creator_id, int(replaces), token.owner, limits.DERIVED_TOKENS, limits.TOKENS,
         )  # fmt: skip
         ((outcome,),) = await self._catalogue.run_statements(
+            # Expired tokens make room. If they only stopped counting, one tenant could fill the table with them.
+            Statement(
+                f"DELETE FROM tokens WHERE {_created_by('?1')} AND expires_us BETWEEN 1 AND ?2"
+                f" AND (SELECT count(*) FROM tokens WHERE {_created_by('?1')}) >= ?3",
+                (token.owner, token.created_us, limits.DERIVED_TOKENS),
+            ),
             Statement(
                 f"INSERT INTO tokens SELECT ?1, ?2, ?3, ?4, ?5, ?6, ?7 WHERE {_OBSTACLE} IS NULL"
                 " ON CONFLICT (name) DO UPDATE"

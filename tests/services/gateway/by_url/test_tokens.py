@@ -1,19 +1,24 @@
 """Tokens that are created, listed and revoked by URL."""
 
+import asyncio
 import time
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 from tests.services.http_server import call, serving
+from tests.services.local_cli import cli
 
 import raylite
 from raylite import http
+from raylite.cli.main import main
 from raylite.client.catalogue import choose_admin
+from raylite.gateway.databases import GatewayDatabaseManager
 from raylite.gateway.http.tokens import TokenAuthorizer
 from raylite.protocol import limits
 from raylite.protocol import operations as ops
 from raylite.protocol.tokens import Grant, Token, format_token, secret_digest
 from raylite.router.background import background
+from raylite.router.query.router import Router
 
 ACCOUNT = "/client/v4/accounts/a/d1"
 
@@ -199,3 +204,67 @@ def test_verified_token_expires_although_no_refresh_succeeds(monkeypatch):
         )
         assert authorizer.find_valid_token(format_token(token_id, secret)) is expected
         assert authorizer.find_valid_token(format_token(token_id, "c" * 64)) is None
+
+
+def test_derived_token_revokes_only_itself_and_its_descendants(url, root, tenant):
+    child, sibling = (raylite.create_token(name, "admin", url, token=tenant.token) for name in ("a", "ab"))
+    grandchild = raylite.create_token("b", "read", url, token=child.token)
+    for other in (tenant, sibling):
+        with pytest.raises(raylite.Unauthorized, match="only itself"):
+            raylite.revoke_token(other.name, url, token=child.token)
+    for own in (grandchild, child):
+        raylite.revoke_token(own.name, url, token=child.token)
+    assert names(url, root) == [tenant.name, sibling.name]
+
+
+def test_expired_derived_tokens_make_room(url, root, tenant, monkeypatch):
+    monkeypatch.setattr(limits, "DERIVED_TOKENS", 2)
+    for name, days in (("a", 0), ("b", 1e-10), ("c", 1e-10), ("d", 1)):
+        raylite.create_token(name, "read", url, days=days, token=tenant.token)
+    assert names(url, root) == [tenant.name, f"{tenant.name}/a", f"{tenant.name}/d"]
+
+
+def test_token_from_before_an_undelete_uses_the_route_cache(url, root, tenant):
+    raylite.delete_database(url, token=root)
+    raylite.undelete_database(url, token=root)
+    database = raylite.connect(url, token=tenant.token)
+    database.execute("SELECT 1")
+    with patch.object(GatewayDatabaseManager, "lookup", side_effect=AssertionError):
+        assert works(url, tenant.token)
+    raylite.delete_database(url, token=root)
+    raylite.connect(url, token=root, create=True)
+    with pytest.raises((raylite.Unauthorized, raylite.DatabaseNotFound)):
+        raylite.connect(url, token=tenant.token).execute("SELECT 1")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_script", [True, False], ids=["script", "batch"])
+def test_revocation_stops_a_running_query(url, direct, root, tenant, is_script):
+    endless = "WITH n(i) AS (SELECT 1 UNION ALL SELECT i FROM n) INSERT INTO t (v) SELECT max(i) FROM n"
+    statements = ["INSERT INTO t (v) VALUES (1)", endless]
+    database = raylite.connect(url, token=tenant.token)
+    forward = Router.forward_query
+
+    async def revoke_and_forward(router, query):
+        await asyncio.to_thread(raylite.revoke_token, tenant.name, url, token=root)
+        return await forward(router, query)
+
+    with (
+        patch.object(Router, "forward_query", revoke_and_forward),
+        pytest.raises(raylite.Error, match="cancelled") as raised,
+    ):
+        database.exec(";".join(statements)) if is_script else database.batch(statements)
+    assert raised.value.may_have_applied == is_script == len(direct.execute("SELECT v FROM t").rows)
+
+
+def test_empty_database_option_is_an_error_in_every_command():
+    def commands(group, *path):
+        for name, command in getattr(group, "commands", {}).items():
+            if any("--database" in one.opts for one in command.params):
+                yield *path, name
+            yield from commands(command, *path, name)
+
+    found = [*commands(main)]
+    assert ("token", "create") in found
+    for path in found:
+        assert "the name is empty" in cli(*path, "--database", "", status=2).stderr
