@@ -69,6 +69,7 @@ class ImportedFile(msgspec.Struct, frozen=True):
         last_row_id: The rowid of the last inserted row.
         size_after: The size of the database in bytes after the import.
         region: The region of the primary that applied the import.
+        over_size_limit: Whether the database is now larger than its `max_bytes`.
     """
 
     path: str
@@ -81,6 +82,7 @@ class ImportedFile(msgspec.Struct, frozen=True):
     last_row_id: int
     size_after: int
     region: str
+    over_size_limit: bool = False
 
 
 async def run_on_thread(work: Callable[[], ResultT], stop: CancellationToken | None = None) -> ResultT:

@@ -40,6 +40,8 @@ def run_rollout_and_report(pattern: str, folder: Path, parallel: int, *, apply: 
             )
     for warning in changed_file_warnings(outcomes):
         output.print_note(warning)
+    if over := [one.database for one in outcomes if one.is_over_limit]:
+        output.print_note(f"Warning: these databases are now above their size limit: {', '.join(over)}")
     if as_json:
         output.print_key_value_pairs(_build_json_report(outcomes, apply=apply), as_json=True)
     else:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 
 from raylite.cli.printing import output
@@ -20,10 +21,11 @@ def migrate_and_report(target: str, folder: Path, *, apply: bool, as_json: bool)
     if not apply:
         output.print_list_with_heading("pending", [one.name for one in pending], as_json=as_json)
         return
+    warn = partial(output.print_note, "Warning: the database is now above its size limit.")
     try:
         for one in pending:
             with transfer_progress_bar(f"Applying {one.name}") as progress:
-                if background.run(apply_migration(database, one, progress)):
+                if background.run(apply_migration(database, one, progress, warn)):
                     applied.append(one.name)
     except (Error, KeyboardInterrupt):
         if applied:

@@ -475,7 +475,7 @@ class Database(DatabaseOrSession):
             name: What error messages call the file. The default is its path.
             progress: A function that is called periodically with a `Step`, from any thread. It must not block.
             timeout: The time limit for the import, in seconds. The default is 3,600.
-            ignore_size_limit: Whether the database may grow beyond its `max_bytes`, as it may in a migration. By URL,
+            ignore_size_limit: Whether the database may grow beyond its `max_bytes`, as far as in a migration. By URL,
                 this has an effect only with an `admin` token for all databases.
 
         Returns:

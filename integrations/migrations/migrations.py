@@ -216,9 +216,14 @@ def changed_file_warning(name: str, databases: str) -> str:
 
 
 async def apply_migration(
-    database: AsyncDatabase, migration: Migration, progress: ProgressCallback | None = None
+    database: AsyncDatabase,
+    migration: Migration,
+    progress: ProgressCallback | None = None,
+    on_over_limit: Callable[[], object] = lambda: None,
 ) -> bool:
     """Apply a migration in one transaction. Return True, or False if another client applied it first.
+
+    Call `on_over_limit` if the migration leaves the database above its size limit.
 
     Raises:
         ParameterError: The file has no statements.
@@ -229,7 +234,7 @@ async def apply_migration(
         staged = await asyncio.to_thread(
             _write_copy_with_bookkeeping_sql, migration, Path(folder, migration.path.name)
         )
-        return await apply_staged_migration(database, staged, progress)
+        return await apply_staged_migration(database, staged, progress, on_over_limit)
 
 
 def stage_migration_files(found: Sequence[Migration], folder: Path) -> list[Migration]:
@@ -271,7 +276,10 @@ def _read_statements_if_batchable(path: Path, name: str) -> tuple[str, ...]:
 
 
 async def apply_staged_migration(
-    database: AsyncDatabase, migration: Migration, progress: ProgressCallback | None = None
+    database: AsyncDatabase,
+    migration: Migration,
+    progress: ProgressCallback | None = None,
+    on_over_limit: Callable[[], object] = lambda: None,
 ) -> bool:
     """Apply a migration whose file already starts with the SQL that records it as applied.
 
@@ -300,14 +308,17 @@ async def apply_staged_migration(
             is_in_doubt = error.may_have_applied
         else:
             return True
-    return await _apply_through_sql_file_import(database, migration, progress) or is_in_doubt
+    return await _apply_through_sql_file_import(database, migration, progress, on_over_limit) or is_in_doubt
 
 
 async def _apply_through_sql_file_import(
-    database: AsyncDatabase, migration: Migration, progress: ProgressCallback | None
+    database: AsyncDatabase,
+    migration: Migration,
+    progress: ProgressCallback | None,
+    on_over_limit: Callable[[], object],
 ) -> bool:
     try:
-        await database.import_file(
+        imported = await database.import_file(
             migration.path, name=migration.name, progress=progress, ignore_size_limit=True
         )
     except (OutcomeUnknown, StatementError) as error:
@@ -318,6 +329,8 @@ async def _apply_through_sql_file_import(
         if not is_there:
             raise
         return isinstance(error, OutcomeUnknown)
+    if imported.over_size_limit:
+        on_over_limit()
     return True
 
 

@@ -30,18 +30,20 @@ class MigrationFailure(msgspec.Struct, frozen=True):
 
 
 @make_json_encodable
-class MigrationReport(msgspec.Struct, frozen=True):
+class MigrationReport(msgspec.Struct, frozen=True, omit_defaults=True):
     """The result of `migrations.apply_all`. `raylite migrations apply PATTERN --json` prints the same fields.
 
     Attributes:
         applied: The migrations that this call applied, by database. One that was up to date has an empty list.
         failed: A `MigrationFailure` for each database that still lacks a migration, or may lack one.
         deleted: The databases that were deleted during the call.
+        over_limit: The databases that a migration has left above their size limit. JSON omits an empty list.
     """
 
     applied: dict[str, list[str]]
     failed: dict[str, MigrationFailure]
     deleted: list[str]
+    over_limit: list[str] = []
 
 
 def build_report(outcomes: Sequence[MigrationOutcome]) -> MigrationReport:
@@ -60,6 +62,7 @@ def build_report(outcomes: Sequence[MigrationOutcome]) -> MigrationReport:
             if one.error
         },
         [one.database for one in outcomes if one.was_database_deleted],
+        [one.database for one in outcomes if one.is_over_limit],
     )
 
 

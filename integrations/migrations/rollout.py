@@ -42,6 +42,11 @@ class MigrationOutcome:
     files_changed_since_applied: list[str] = field(default_factory=list)
     error: Error | None = None
     was_database_deleted: bool = False
+    is_over_limit: bool = False
+
+    def mark_over_limit(self) -> None:
+        """Record that a migration has left the database above its size limit."""
+        self.is_over_limit = True
 
 
 def roll_out_migrations(
@@ -85,7 +90,9 @@ async def _migrate_database(
         )
         outcome.pending_migrations = [one.name for one in missing]
         for migration in missing if apply else ():
-            if await with_retries(partial(migrations.apply_staged_migration, database, migration)):
+            if await with_retries(
+                partial(migrations.apply_staged_migration, database, migration, None, outcome.mark_over_limit)
+            ):
                 outcome.applied_migrations.append(migration.name)
             outcome.pending_migrations.remove(migration.name)
     except DatabaseNotFound:

@@ -154,6 +154,7 @@ class ImportCommittedReply(_TransferMessageBase, frozen=True):
     last_row_id: int = 0
     database_bytes: int = 0
     statement_results: list[Rows] = []
+    is_over_size_limit: bool = False
 
 
 TransferRequest = (

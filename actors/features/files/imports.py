@@ -85,6 +85,7 @@ class FileImport:
             request.file_display_name,
             request.returns_statement_results,
             request.ignores_size_limit,
+            self.size_bytes,
         )
 
     async def write_uploaded_part(self, request: UploadImportPartRequest) -> None:
@@ -233,6 +234,7 @@ class ImportRequestHandler:
         return ImportCommittedReply(
             bookmark, load.statement_count, self._actor_name, self._region,
             load.changed_row_count, load.rows_read, load.last_row_id, load.final_database_bytes, load.results,
+            load.is_over_size_limit,
         )  # fmt: skip
 
     async def _apply_file_to_database(self, database: str, load: FileLoadState, seconds: float) -> str:

@@ -14,7 +14,7 @@ from raylite.actors.features.files.load_state import FileLoadState
 from raylite.actors.features.files.sqlite_file import import_sqlite_file
 from raylite.actors.features.files.table_load import TableLoader
 from raylite.actors.features.files.transaction import SqlFileTransaction
-from raylite.actors.features.limits.size_limit import without_size_limit
+from raylite.actors.features.limits.size_limit import migration_headroom
 from raylite.actors.sqlite.connection import immutable_uri_and_flags
 from raylite.actors.sqlite.engine import Engine, WriteTransactionBody
 from raylite.actors.sqlite.errors import QUERY_ERRORS, translate_error
@@ -43,7 +43,7 @@ def apply_uploaded_file(
     """
     if engine.has_undelivered_commit:
         return ExecutionResult([], False, engine.undelivered_commit_error())
-    with without_size_limit(engine) if load.ignores_size_limit else nullcontext():
+    with migration_headroom(engine, load.file_bytes) if load.ignores_size_limit else nullcontext():
         if refusal is not None:
             error: Error | None = refusal
         elif load.file_format is TransferFormat.SQLITE:
@@ -55,7 +55,8 @@ def apply_uploaded_file(
         else:
             error = _load_sql_file(engine, load, seconds)
     if error is None:
-        load.final_database_bytes = engine.last_known_database_bytes
+        load.final_database_bytes = size = engine.last_known_database_bytes
+        load.is_over_size_limit = size > (engine.limits.max_bytes or size)
     return ExecutionResult([], True, error)
 
 

@@ -35,10 +35,12 @@ class FileLoadState:
     file_name_in_errors: str = UNNAMED_IMPORT_FILE_DISPLAY_NAME
     collects_statement_results: bool = False
     ignores_size_limit: bool = False
+    file_bytes: int = 0
     applied_bytes: int = 0
     statement_count: int = 0
     changed_row_count: int = 0
     rows_read: int = 0
     last_row_id: int = 0
     final_database_bytes: int = 0
+    is_over_size_limit: bool = False
     results: list[Rows] = field(default_factory=list)

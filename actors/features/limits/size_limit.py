@@ -19,6 +19,8 @@ from raylite.protocol.sql.tokens import first_word
 
 _SHRINKING_KEYWORDS: Final = frozenset({"DELETE", "DROP", "VACUUM", "COMMIT"})
 _HEADROOM_BYTES: Final = 1 << 20
+_GROWTH_PER_FILE_BYTE: Final = 8
+"""Leaves room for the rows of a file, with their indexes and their changes in the feed."""
 
 
 class SizeLimit(EngineExtension):
@@ -30,7 +32,7 @@ class SizeLimit(EngineExtension):
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
-        self.is_suspended = False
+        self.raised_bytes = 0
         self._max_pages: int | None = None  # None until this extension first changes the engine's cap
 
     def apply_limits(self, current: DatabaseLimits, work: Query | str | None) -> bool:
@@ -38,8 +40,8 @@ class SizeLimit(EngineExtension):
         if limit is None and self._max_pages is None:
             return False
         allowed = limit or limits.DATABASE_BYTES
-        if self.is_suspended:
-            allowed = limits.DATABASE_BYTES
+        if limit is not None and self.raised_bytes:
+            allowed = min(self.raised_bytes, limits.DATABASE_BYTES)
         elif limit is not None and self._frees_space(work):
             allowed = min(2 * limit + _HEADROOM_BYTES, limits.DATABASE_BYTES)
         pages = allowed // self._engine.page_size_bytes
@@ -52,7 +54,7 @@ class SizeLimit(EngineExtension):
     def explain_error(self, caught: Exception) -> Error | None:
         """Blame the limit only if the disk has room, because SQLite reports a full disk with the same code."""
         limit = self._engine.limits.max_bytes
-        if isinstance(caught, apsw.FullError) and limit is not None and not self.is_suspended:
+        if isinstance(caught, apsw.FullError) and limit is not None:
             with suppress(OSError):
                 if shutil.disk_usage(self._engine.path).free > _HEADROOM_BYTES:
                     return database_full_error(limit)
@@ -70,11 +72,16 @@ class SizeLimit(EngineExtension):
 
 
 @contextmanager
-def without_size_limit(engine: Engine) -> Generator[None]:
-    """Let the work that starts in the block grow the database beyond its `max_bytes`."""
-    (limit,) = (one for one in engine.query_tracer.extensions if isinstance(one, SizeLimit))
-    limit.is_suspended = True
+def migration_headroom(engine: Engine, file_bytes: int) -> Generator[None]:
+    """Let an operator's file grow the database beyond its `max_bytes`, enough to rebuild every table.
+
+    The headroom is finite because the file fires the tenant's triggers.
+    """
+    extension = engine.get_extension(SizeLimit)
+    if (limit := engine.limits.max_bytes) is not None:
+        base = max(2 * limit, engine.last_known_database_bytes)
+        extension.raised_bytes = base + _HEADROOM_BYTES + _GROWTH_PER_FILE_BYTE * file_bytes
     try:
         yield
     finally:
-        limit.is_suspended = False
+        extension.raised_bytes = 0

@@ -71,6 +71,7 @@ class Importer:
         return ImportedFile(
             str(path), size, found.statement_count, found.bookmark, found.served_by,
             found.changed_row_count, found.rows_read, found.last_row_id, found.database_bytes, found.primary_region,
+            found.is_over_size_limit,
         )  # fmt: skip
 
     async def run_with_statement_results(self, path: Path) -> ImportCommittedReply:

@@ -12,7 +12,7 @@ from raylite.integrations.migrations import migrations as files
 
 GROWING = {
     "1_schema.sql": "CREATE TABLE tags (name); ALTER TABLE t ADD COLUMN w; CREATE INDEX by_v ON t (v);",
-    "2_backfill.sql": "UPDATE t SET w = zeroblob(50000);",
+    "2_backfill.sql": "UPDATE t SET w = zeroblob(10000);",
 }
 
 
@@ -78,8 +78,9 @@ def test_bad_arguments_change_nothing(gateway, direct, apply_all, folder, tokens
 def test_full_tenant_gets_its_migrations_and_stays_limited(direct, apply_all):
     direct.set_limits(max_bytes=LIMIT)
     fill(direct)
-    assert apply_all(direct.name).applied == {direct.name: [*GROWING]}
-    assert size(direct) > 10 * LIMIT
+    report = apply_all(direct.name)
+    assert (report.applied, report.over_limit) == ({direct.name: [*GROWING]}, [direct.name])
+    assert size(direct) > 2 * LIMIT
     with pytest.raises(raylite.StatementError, match="size limit"):
         direct.execute(LARGE)
     direct.exec("DELETE FROM t; VACUUM")
@@ -102,3 +103,17 @@ def test_tenants_own_migration_does_not_lift_its_limit(direct, url, folder):
     with pytest.raises(raylite.StatementError, match="size limit"):
         migrations.apply(own, folder)
     assert size(direct) <= LIMIT
+
+
+def test_tenants_trigger_cannot_use_a_migration_to_lift_its_limit(direct, apply_all):
+    direct.set_limits(max_bytes=LIMIT)
+    direct.exec("""INSERT INTO t (v) VALUES (1);
+        CREATE TRIGGER more AFTER UPDATE ON t BEGIN INSERT INTO t (v) VALUES (zeroblob(2e6)); END""")
+    assert "size limit" in apply_all(direct.name).failed[direct.name].message
+    assert size(direct) <= LIMIT
+
+
+def test_headroom_fits_the_rows_of_the_operators_file(direct, tmp_path):
+    direct.set_limits(max_bytes=LIMIT)
+    (tmp_path / "rows.sql").write_text(f"INSERT INTO t (v) VALUES ('{'x' * 500_000}');" * 4)
+    assert direct.import_file(tmp_path / "rows.sql", ignore_size_limit=True).over_size_limit
