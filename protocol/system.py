@@ -207,6 +207,7 @@ class RegistryStartArguments(msgspec.Struct, frozen=True):
         goal: The number and kind of nodes that should run a follower.
         initial_registry_followers: The catalogue's original followers. Every data directory must record the same ones.
         next_follower_number: The lowest N for which the name `follower:N` was unused at the system's start.
+        options_revision: The revision under which the nodes store the retention and the config of `settings`.
     """
 
     record: SystemRecord
@@ -216,6 +217,7 @@ class RegistryStartArguments(msgspec.Struct, frozen=True):
     goal: FollowerNodeCountTarget = FollowerNodeCountTarget()
     initial_registry_followers: Members | None = None
     next_follower_number: int = 0
+    options_revision: int = 0
 
 
 class PrimaryConfig(msgspec.Struct, frozen=True):

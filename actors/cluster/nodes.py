@@ -26,7 +26,7 @@ from raylite.actors.cluster import (
     ray_private,
     upgrade_record,
 )
-from raylite.actors.startup.data_directory import DataDirectory, DirectoryContents
+from raylite.actors.startup.data_directory import DataDirectory, DirectoryContents, StoredOptions
 from raylite.policies.placement.node_report import NodeReport, build_node_report
 from raylite.protocol import limits
 from raylite.protocol.errors import Corrupt, Error, Unreachable, UnsupportedVersion
@@ -157,16 +157,14 @@ def store_system_metadata(
     members: Members | None,
     next_follower: int,
     failed: dict[str, str],
+    options: StoredOptions,
 ) -> int:
     """Write the system's metadata durably to each node's data directory. Return the number of nodes that succeeded.
 
     The reasons for failures are added to `failed`, by node id.
     """
-    return len(
-        run_on_nodes(
-            nodes, partial(_store_system_metadata_locally, data_dir, record, members, next_follower), failed
-        )
-    )
+    store = partial(_store_system_metadata_locally, data_dir, record, members, next_follower, options)
+    return len(run_on_nodes(nodes, store, failed))
 
 
 def store_system_metadata_via_followers(
@@ -178,7 +176,7 @@ def store_system_metadata_via_followers(
     """
 
     def store(_follower: object) -> bool:
-        return _store_system_metadata_locally(data_dir, record, members, next_follower)
+        return _store_system_metadata_locally(data_dir, record, members, next_follower, StoredOptions())
 
     if calls := [follower.__ray_call__.remote(store) for follower in followers]:
         for call in ray.wait(calls, num_returns=len(calls), timeout=limits.LIVENESS_CHECK_TIMEOUT_SECONDS)[0]:
@@ -215,11 +213,11 @@ def _holding(data_dir: str) -> DirectoryContents:
 
 
 def _store_system_metadata_locally(
-    data_dir: str, record: SystemRecord, members: Members | None, next_follower: int
+    data_dir: str, record: SystemRecord, members: Members | None, next_follower: int, options: StoredOptions
 ) -> bool:
-    DataDirectory(node_data_directory(data_dir)).store_system_identity_and_followers(
-        record, members, next_follower
-    )
+    directory = DataDirectory(node_data_directory(data_dir))
+    directory.store_system_identity_and_followers(record, members, next_follower)
+    directory.store_options(options)
     return True
 
 

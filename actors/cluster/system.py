@@ -325,7 +325,7 @@ def start_system(
         ForeignDirectory: A disk has the files of another system.
         Corrupt: Two disks have the journal of one follower.
     """
-    config = config_with_overrides(overrides, directory.read_config())  # fail before anything is changed
+    config_with_overrides(overrides, directory.read_config())  # fail before anything is changed
     previous_run.check_options_are_known(directory, cold)
     previous_run.wait_until_ended()
     is_restart = bool(nodes.recorded_storage_nodes())
@@ -338,11 +338,15 @@ def start_system(
         cold_location.check_cold_storage_unclaimed(cold_location.choose_cold_storage_address(directory, cold))
     record = directory.ensure_installation_identity(held.values())
     key = derive_auth_key((ray_private.cluster_auth_token() or record.secret).encode(), record.system_id)
+    directory.adopt_options(held.values())
+    config = config_with_overrides(overrides, directory.read_config())
     address = cold_location.claim_cold_storage(directory, record, cold, config.jurisdictions)
     settings = Settings(
         record.system_id, str(directory.path), key, regions, wan, tuple(virtual), address, hibernate_seconds,
         directory.update_cold_retention_seconds(retention_seconds), directory.update_config(overrides),
     )  # fmt: skip
+    if not virtual:
+        directory.revise_options(held.values())
     members = directory.read_initial_registry_followers()
     # Until the registry has members, absent followers hold no data: they are left from an interrupted start.
     sites, goal = survey.assign_followers_at_startup(
@@ -373,8 +377,9 @@ def start_system(
         members = _choose_first_registry_members(others, directory, record, settings, sites, started)
     _bootstrap_registry_log(record, members, started)
     plan = RegistryStartArguments(
-        record, members, sites, settings, goal, members, survey.next_follower_number(held, sites)
-    )
+        record, members, sites, settings, goal, members, survey.next_follower_number(held, sites),
+        directory.read_contents().options.revision,
+    )  # fmt: skip
     nodes.store_registry_start_args(plan)
     launch.start_registry(plan, ray_calls.call_top_level_actor)
     start_others(settings)
@@ -539,7 +544,10 @@ def _store_system_metadata_on_nodes(
     """Store the system's metadata on every node. Raise `Unreachable` if fewer than `required` nodes have stored it."""
     directory.store_system_identity_and_followers(record, members, next_follower)
     failed: dict[str, str] = {}
-    kept = nodes.store_system_metadata(live, str(directory.path), record, members, next_follower, failed)
+    options = directory.read_contents().options
+    kept = nodes.store_system_metadata(
+        live, str(directory.path), record, members, next_follower, failed, options
+    )
     if kept < required:
         found = f"only {kept} of {len(live)} nodes stored the system's metadata (needed: {required})"
         raise Unreachable(

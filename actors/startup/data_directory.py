@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import fcntl
 import os
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, TypeVar
@@ -18,7 +18,7 @@ import msgspec
 from raylite.actors.follower.ownership import LOCK_FILE, OWNER_FILE, JournalOwner
 from raylite.actors.storage.files import RealFileSystem, translate_disk_full
 from raylite.protocol import limits
-from raylite.protocol.config import Config, config_with_overrides, non_default_settings
+from raylite.protocol.config import DEFAULT_CONFIG, Config, config_with_overrides, non_default_settings
 from raylite.protocol.errors import Corrupt, ForeignDirectory, ParameterError, Unreachable
 from raylite.protocol.quorum import Members
 from raylite.protocol.system import SYSTEM_JSON_FORMAT_VERSION, SystemRecord
@@ -45,6 +45,18 @@ class JournalDirectory(msgspec.Struct, frozen=True):
     boot_device_inode_id: str
 
 
+class StoredOptions(msgspec.Struct, frozen=True):
+    """One node's copy of the options that outlast a start.
+
+    Attributes:
+        revision: Orders the copies. It is 0 until they first differ from the defaults, and before release 0.5.0.
+    """
+
+    revision: int = 0
+    retention_seconds: float = limits.COLD_RETENTION_SECONDS
+    config: Config = DEFAULT_CONFIG
+
+
 class DirectoryContents(msgspec.Struct, frozen=True):
     """The metadata and follower journals that one node's data directory contains.
 
@@ -58,6 +70,7 @@ class DirectoryContents(msgspec.Struct, frozen=True):
     first_registry_members: Members | None = None
     next_follower_number: int = 0
     journals: tuple[JournalDirectory, ...] = ()
+    options: StoredOptions = StoredOptions()
 
 
 class _FormatVersion(msgspec.Struct, frozen=True):
@@ -198,6 +211,7 @@ class DataDirectory:
             self.read_initial_registry_followers(),
             self._read_next_follower_number(),
             self._list_follower_journal_directories(),
+            self._read_options(),
         )
 
     def check_format_version(self) -> None:
@@ -281,6 +295,43 @@ class DataDirectory:
         if config != stored:
             self._replace_file_atomically("settings.json", msgspec.json.encode(non_default_settings(config)))
         return config
+
+    def adopt_options(self, disks: Collection[DirectoryContents]) -> None:
+        """Take over the newest options of any node, so that it does not matter which node starts the system."""
+        self.store_options(max((one.options for one in disks), key=lambda one: one.revision))
+        own = self._read_options()
+        # Before 0.5.0, only a node that had started the system had options, and nothing says whose are the newest.
+        earlier = [one.options for one in disks if one.options != StoredOptions()]
+        if earlier and not own.revision:
+            self.update_cold_retention_seconds(max(one.retention_seconds for one in earlier))
+            if not self.read_cold_storage_address():
+                self.update_config(earlier[0].config)
+
+    def revise_options(self, disks: Collection[DirectoryContents]) -> None:
+        """Give this directory's options a new revision, if they have changed since the disks were read."""
+        own = self._read_options()
+        copies = [StoredOptions(), *(one.options for one in disks)]
+        if any(one.revision == own.revision and one != own for one in copies):
+            # The time puts it after the revision of an interrupted start whose nodes are absent.
+            self.store_options(
+                msgspec.structs.replace(own, revision=max(own.revision + 1, machine.wall_us()))
+            )
+
+    def store_options(self, options: StoredOptions) -> None:
+        """Store the options if they are newer than this directory's."""
+        if options.revision > self._read_options().revision:
+            for name, value in (
+                ("retention.json", options.retention_seconds),
+                ("settings.json", non_default_settings(options.config)),
+                ("revision.json", options.revision),  # last, so that an interrupted call is repeated
+            ):
+                self._replace_file_atomically(name, msgspec.json.encode(value))
+
+    def _read_options(self) -> StoredOptions:
+        with suppress(Corrupt):  # a damaged copy counts as none, and must not cost the node its followers
+            revision = self._read_json_file("revision.json", int) or 0
+            return StoredOptions(revision, self.update_cold_retention_seconds(0), self.read_config())
+        return StoredOptions()
 
     @property
     def was_copied_since_last_start(self) -> bool:

@@ -8,6 +8,7 @@ import pytest
 from tests import next_release
 from tests.cluster.ray_processes import until
 from tests.operations.deployment import DEADLINE_SECONDS, say
+from tests.operations.machines import WORKERS
 from tests.operations.units import Service
 
 SECONDS_INTO_STEP = {
@@ -41,6 +42,16 @@ def test_backup_unit(cluster):
 def test_new_settings(cluster):
     with cluster.step("a setting changes"):
         cluster.raylite("upgrade", "--set", "result_rows=500000")
+    cluster.wait_until_healed()
+    assert cluster.status()["settings"] == {"result_rows": 500_000}
+    with cluster.step("another node starts the system", may_fail=True):
+        cluster.stop_direct_client()
+        cluster.raylite("down")
+        environment = cluster.environment(WORKERS[0])
+        cluster.machines[WORKERS[0]].run(
+            "raylite", "up", *environment["UP_OPTIONS"].split(), environment=environment
+        )
+        cluster.start_direct_client()
     cluster.wait_until_healed()
     assert cluster.status()["settings"] == {"result_rows": 500_000}
 

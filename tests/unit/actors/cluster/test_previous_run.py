@@ -206,3 +206,59 @@ def test_nodes_option_needs_an_existing_cluster(monkeypatch, tmp_path):
     monkeypatch.delenv("RAY_ADDRESS", raising=False)
     result = CliRunner().invoke(main, ["up", "--nodes", "5", "--data", str(tmp_path)])
     assert "--nodes requires RAY_ADDRESS" in result.output
+
+
+YEAR = 365 * 86_400.0
+
+
+@pytest.fixture
+def start_on(cluster, monkeypatch, tmp_path):
+    """Start from one of three storage nodes with real directories. Return the retention and the setting `functions`."""
+    cluster.declare_dead()
+    for _ in range(3):
+        cluster.join_with_data()
+    disks = {node: DataDirectory(tmp_path / str(at)) for at, node in enumerate(cluster.disks)}
+
+    def start(number, absent=None, **options):
+        present = {node: one for node, one in disks.items() if one.path.name != str(absent)}
+
+        def scan(*_, **__):
+            return {
+                node: msgspec.structs.replace(cluster.disks[node], options=one.read_contents().options)
+                for node, one in present.items()
+            }
+
+        def store(there, _path, record, members, following, _failed, stored):
+            for node in there:
+                nodes._store_system_metadata_locally(
+                    present[node.id].path, record, members, following, stored
+                )
+            return len(there)
+
+        monkeypatch.setattr(nodes, "node_data_directory", lambda path: path)
+        monkeypatch.setattr(nodes, "scan_data_directories", scan)
+        monkeypatch.setattr(nodes, "store_system_metadata", store)
+        cluster.path = tmp_path / str(number)
+        cluster.start(**options)
+        found = DataDirectory(cluster.path).read_contents().options
+        return found.retention_seconds, found.config.functions
+
+    return start
+
+
+def test_options_do_not_depend_on_the_node_that_starts(start_on):
+    changed = start_on(0, absent=2, retention_seconds=YEAR, overrides={"functions": "off"})
+    assert start_on(2, absent=0) == changed == (YEAR, "off")
+    start_on(1, absent=0, retention_seconds=YEAR / 2, overrides={"functions": "on"})
+    assert start_on(0, absent=1) == (YEAR / 2, "on")
+
+
+def test_options_of_an_earlier_release_spread_and_replace_a_damaged_copy(start_on, tmp_path):
+    for name, text in {
+        "0/retention": str(YEAR),
+        "0/settings": '{"functions": "off"}',
+        "2/settings": "{",
+    }.items():
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / f"{name}.json").write_text(text)
+    assert start_on(1) == start_on(2, absent=0) == (YEAR, "off")

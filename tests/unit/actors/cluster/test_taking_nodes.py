@@ -15,7 +15,7 @@ from raylite.actors.cluster.launch import RayCluster
 from raylite.actors.registry.catalogue.awake import primary_or_replica_config
 from raylite.actors.registry.followers.bootstrap import LogBootstrapper
 from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
-from raylite.actors.startup.data_directory import DirectoryContents, JournalDirectory
+from raylite.actors.startup.data_directory import DirectoryContents, JournalDirectory, StoredOptions
 from raylite.protocol.catalogue import DatabaseEntry
 from raylite.protocol.errors import Unreachable
 from raylite.protocol.limits import EXTRA_FOLLOWER_START_DELAY_SECONDS
@@ -89,7 +89,8 @@ class Cluster:
         journals = tuple(JournalDirectory(number, "system", node, node) for number in numbers)
         return DirectoryContents(None, *self.metadata.get(node, (None, 0)), journals)
 
-    def _keep(self, there, path, record, members, following, _failed):
+    def _keep(self, there, path, record, members, following, _failed, options):
+        self.options = {one.id: options for one in there}
         self.tasks.update(one.id for one in there)
         self._store([one.id for one in there], path, record, members, following)
         return len(there)
@@ -261,6 +262,15 @@ def test_node_that_replaces_all_others_gets_their_metadata(monkeypatch):
     cluster.start_spares()
     assert cluster.metadata["new"] == (FIRST_MEMBERS, 12)
     assert cluster.journals["new"] == {7, 8, 9, 10, 11}
+
+
+def test_new_node_gets_the_options_of_the_running_system(monkeypatch):
+    cluster = Cluster(monkeypatch, [HEAD])
+    cluster.plan = msgspec.structs.replace(cluster.plan, options_revision=7)
+    cluster.drain("head")
+    cluster.add("new")
+    cluster.start_spares()
+    assert cluster.options["new"] == StoredOptions(7, SETTINGS.retention_seconds, SETTINGS.config)
 
 
 def test_draining_nodes_learn_the_numbers_of_their_successors(monkeypatch):
