@@ -11,6 +11,8 @@
 #   ray exec cluster.yaml 'ray status'     # repeat until all six workers are listed
 #   ray exec cluster.yaml 'RAY_ADDRESS=127.0.0.1:6379 raylite up --cold s3://bucket/prefix'
 #
+# Clients by URL also need gateways, and a rule that opens their port. See docs/operations/gateways.md.
+#
 # To stop the cluster, stop the clients that write, and upload to cold storage first:
 #
 #   ray exec cluster.yaml 'RAY_ADDRESS=127.0.0.1:6379 raylite down' && ray down cluster.yaml
@@ -97,19 +99,20 @@ available_node_types:
       ImageId: *image
       SubnetIds: [subnet-of-us-east-1a]
 
+# `ray up` deletes no file on a node, so each release needs its own folder. Old modules would otherwise be installed.
 file_mounts:
-  ~/raylite: .
+  ~/raylite-0.5.0: .
   ~/.ray/auth_token: ~/.ray/auth_token
 rsync_exclude: [".git", ".venv", ".hypothesis", "__pycache__"]
 rsync_filter: [".gitignore"]
 
 setup_commands:
   - sudo apt-get update && sudo apt-get install -y python3-venv
-  - python3 -m venv ~/venv && ~/venv/bin/pip install -c ~/raylite/constraints.txt ~/raylite
+  - python3 -m venv ~/venv && ~/venv/bin/pip install -c ~/raylite-0.5.0/constraints.txt ~/raylite-0.5.0
   - grep -q venv/bin ~/.bashrc || sed -i '1i export PATH=$HOME/venv/bin:$PATH RAY_AUTH_MODE=token' ~/.bashrc
   - grep -q RAY_gcs_rpc ~/.bashrc || sed -i '1i export RAY_gcs_rpc_server_reconnect_timeout_s=86400' ~/.bashrc
 head_setup_commands:
-  - ~/venv/bin/pip install -c ~/raylite/constraints.txt boto3
+  - ~/venv/bin/pip install -c ~/raylite-0.5.0/constraints.txt boto3
 worker_setup_commands: []
 
 head_start_ray_commands:

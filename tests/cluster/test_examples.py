@@ -33,7 +33,7 @@ from raylite.cli.lifecycle.cluster import find_free_ports
 pytestmark = pytest.mark.timeout(600)
 
 IN_CI = "docs/tutorial.md", "docs/operations/recovery.md"
-CLONE = (*FOLDERS, "src", "tests", "pyproject.toml", "README.md", "LICENSE")
+CLONE = (*FOLDERS, "src", "tests", "pyproject.toml", "setup.py", "README.md", "LICENSE")
 START_RAY_NODE = """#!/bin/sh
 export {settings}
 if [ "$1" = --head ]; then

@@ -36,12 +36,14 @@ def _files(folder: Path) -> set[str]:
 
 @pytest.fixture(scope="module")
 def wheel(tmp_path_factory: pytest.TempPathFactory) -> zipfile.ZipFile:
-    """The wheel, built from a copy: setuptools leaves folders behind, and takes what lies in them along."""
+    """The wheel, built from a copy in which an older release has left a module in `build/`."""
     source, target = tmp_path_factory.mktemp("source"), tmp_path_factory.mktemp("wheel")
     for name in (*FOLDERS, "src"):
         ignored = shutil.ignore_patterns("__pycache__", "*.egg-info")
         shutil.copytree(_ROOT / name, source / name, symlinks=True, ignore=ignored)
-    for name in ("pyproject.toml", "README.md", "LICENSE"):
+    (stale := source / "build/lib/raylite/policies").mkdir(parents=True)
+    (stale / "versions.py").touch()
+    for name in ("pyproject.toml", "setup.py", "README.md", "LICENSE"):
         shutil.copy(_ROOT / name, source)
     build = f"from setuptools import build_meta; build_meta.build_wheel({str(target)!r})"
     done = subprocess.run(
