@@ -56,7 +56,7 @@ def test_down_and_up_with_a_new_release_while_ray_runs(machines, tmp_path):
 
 
 def test_restart_with_a_newer_ray(machines, tmp_path):
-    """Follow "A new Ray or Python" in the manual. The test installs the oldest permitted Ray from the package index."""
+    """Follow "A new Ray or Python" in the manual. The test installs an older Ray from the package index."""
     cluster, head = Deployment(machines), machines["head"]
     install = ["uv", "pip", "install", "-q", "--python", sys.executable, "--no-deps", "--target", tmp_path]
     subprocess.run([*install, "ray==2.60.0"], check=True, timeout=300)
