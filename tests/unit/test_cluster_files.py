@@ -23,6 +23,7 @@ from raylite.policies.placement.storage_nodes import nodes_for_new_followers
 from raylite.protocol.limits import DEFAULT_HTTP_GATEWAY_PORT
 from raylite.protocol.regions import Regions
 from raylite.protocol.system import STORAGE_NODE_LABEL, Node
+from raylite.protocol.versions import RELEASE
 
 ROOT = Path(__file__).parents[2]
 REGION_LABEL = "ray.io/availability-region"
@@ -205,3 +206,12 @@ def test_compose_runs_the_commands_of_the_units(tmp_path, names):
     }
     variables = [f"{name}={value}" for name, value in service.get("environment", {}).items()]
     assert variables == " ".join(unit["Environment"]).split()
+
+
+@pytest.mark.parametrize("name", ["cluster.yaml", "examples/own_machines.yaml"])
+def test_each_release_is_copied_into_its_own_folder(name):
+    assert set(re.findall(r"~/raylite[\w.-]*", (ROOT / name).read_text())) == {f"~/raylite-{RELEASE}"}
+
+
+def test_proxy_reuses_no_connection_whatever_the_default_of_nginx():
+    assert re.search(r"(?m)^ +proxy_set_header Connection close;", (PRODUCTION / "nginx.conf").read_text())
