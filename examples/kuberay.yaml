@@ -139,7 +139,7 @@ items:
                       (until raylite up --nodes 5 --cold s3://bucket/prefix
                       && raylite serve --every-node --host 0.0.0.0; do sleep 5; done &)
                   ports: [{name: gateway, containerPort: 8787}]
-                  readinessProbe: {httpGet: {path: /health, port: gateway}, periodSeconds: 2, timeoutSeconds: 2}
+                  readinessProbe: {httpGet: {path: /ready, port: gateway}, periodSeconds: 2, timeoutSeconds: 2}
                   volumeMounts: [*mount]
               volumes: [{name: data, persistentVolumeClaim: {claimName: raylite-a0}}]
         - groupName: a1
