@@ -86,7 +86,8 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     """Number of databases per node that `auto` placement runs in their own actors. In a system with more databases,
     awake or not, each one wakes in a host, and only load gives it its own actors."""
     hosts_per_node: int = 2
-    """Maximum number of hosts per node and region. Hosts start when they are needed."""
+    """Maximum number of hosts per node and region.
+    With several nodes, each storage node always runs one. Others start when they are needed."""
     host_capacity: int = 1000
     """Maximum number of primaries and replicas in one host. A full host hibernates idle databases."""
     functions: str = "on"
