@@ -7,12 +7,13 @@ import importlib
 import os
 import runpy
 import socket
+import sqlite3
 import subprocess
 import sys
 import time
 import urllib.request
 from collections.abc import Generator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -265,6 +266,61 @@ def test_fastapi_with_sqlmodel_and_an_async_engine(database: raylite.Database) -
     command = [sys.executable, "-c", HEROES, f"raylite+aio:///{database.name}"]
     found = subprocess.run(command, env=joining(), check=True, timeout=100, stdout=subprocess.PIPE, text=True)
     assert printed_lines(found.stdout) == ["['ada', 'bob']"]
+
+
+FOLDERS = """
+import os
+from flask import Flask
+from flask_migrate import Migrate
+from flask_sqlalchemy import SQLAlchemy
+
+app = Flask(__name__)
+app.config["SQLALCHEMY_DATABASE_URI"] = os.environ["URL"]
+db = SQLAlchemy(app)
+Migrate(app, db)
+
+class Folder(db.Model):
+    id = db.Column(db.Integer, primary_key=True)
+    name = db.Column(db.String(int(os.environ["LENGTH"])))
+    parent = db.Column(db.ForeignKey("folder.id", ondelete="CASCADE"))
+
+class Note(db.Model):
+    id = db.Column(db.Integer, primary_key=True)
+    folder = db.Column(db.ForeignKey("folder.id", ondelete="CASCADE"))
+    origin = db.Column(db.ForeignKey("folder.id", ondelete="SET NULL"))
+"""
+
+
+@pytest.mark.parametrize("on_file", [True, False], ids=["file", "raylite"])
+def test_flask_migrate_keeps_child_rows_with_its_stock_environment(database, tmp_path, on_file):
+    url = f"sqlite:///{tmp_path}/app.db" if on_file else f"raylite:///{database.name}"
+    (tmp_path / "app.py").write_text(FOLDERS)
+
+    def flask(length, *commands):
+        environment = joining() | {"URL": url, "LENGTH": str(length)}
+        for one in commands:
+            subprocess.run(
+                [sys.executable, "-m", "flask", "db", one],
+                env=environment,
+                cwd=tmp_path,
+                check=True,
+                timeout=100,
+            )
+
+    def run(*statements):
+        connection = (
+            sqlite3.connect(tmp_path / "app.db")
+            if on_file
+            else dbapi.connect(database, consistency="first-primary")
+        )
+        with closing(connection), connection:
+            return [connection.execute(sql).fetchall() for sql in statements]
+
+    flask(20, "init", "migrate", "upgrade")
+    run("INSERT INTO folder VALUES (1, 'a', NULL), (2, 'b', 1)", "INSERT INTO note VALUES (1, 1, 2)")
+    flask(50, "migrate", "upgrade")
+    assert run("SELECT type FROM pragma_table_info('folder') WHERE name = 'name'") == [[("VARCHAR(50)",)]]
+    assert run("SELECT * FROM folder", "SELECT * FROM note") == [[(1, "a", None), (2, "b", 1)], [(1, 1, 2)]]
 
 
 def test_airflow_makes_its_tables(database: raylite.Database, tmp_path: Path) -> None:
