@@ -142,7 +142,7 @@ def test_sql_is_executed_exported_and_taken_back(wrangler: Wrangler) -> None:
         object, "insights", "notes", "--limit", "10", "--sort-type", "sum", "--sort-by", "count"
     )
     assert "SELECT count(*) AS n FROM notes" in str(insights)
-    everywhere = wrangler.told(object, "insights", "--limit", "100")
+    everywhere = wrangler.told(object, "insights", "--limit", "1000")  # with the queries of the other tests
     assert "SELECT count(*) AS n FROM notes" in str(everywhere)
 
 
