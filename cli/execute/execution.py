@@ -134,7 +134,8 @@ def _read_small_sql_file(path: Path) -> str:
     """
     with suppress(Invalid, OSError):
         if not is_pipe_socket_or_device(path) and path.stat().st_size <= limits.SQL_BYTES:
-            return read_sql(path)
+            sql = read_sql(path)  # a compressed file can have an INSERT that only an import accepts
+            return sql if len(sql) <= limits.SQL_BYTES else ""
     return ""
 
 

@@ -150,3 +150,10 @@ def test_table_is_loaded_and_exported(shop, tmp_path):
     cli("export", "shop", "--output", target, "--table", "u", "--format", "csv", "--escape-formulas")
     assert "'=café" in target.read_text(encoding="utf-8-sig")
     assert "--table" in cli("import", "shop", "--file", source, "--no-header", status=2).stderr
+
+
+def test_small_compressed_file_can_have_a_long_insert(shop, tmp_path):
+    sql = f"INSERT INTO t VALUES (length('{'x' * 1_100_000}'));"
+    (tmp_path / "long.sql.gz").write_bytes(gzip.compress(sql.encode()))
+    cli("execute", "shop", "--file", tmp_path / "long.sql.gz")
+    assert values(shop) == [1_100_000]
