@@ -6,8 +6,8 @@ therefore names those functions in the `temp` schema, where no client can create
 
 from __future__ import annotations
 
-from collections.abc import Generator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Generator, Iterable
+from contextlib import ExitStack, contextmanager, suppress
 from typing import Final, cast
 
 import apsw
@@ -19,8 +19,8 @@ from raylite.protocol.query import Value
 from raylite.protocol.sql.tokens import quote_identifier, tokens, unquote_token
 
 ROWID_ALIASES: Final = ("rowid", "_rowid_", "oid")
-_VIRTUAL_TABLES_SQL: Final = """SELECT CAST(name AS TEXT), CAST(sql AS TEXT) FROM sqlite_schema
-    WHERE CAST(type AS TEXT) LIKE 'table' AND NOT rootpage"""
+_DEFINITIONS_SQL: Final = """SELECT CAST(name AS BLOB), CAST(sql AS BLOB) FROM sqlite_schema
+    WHERE CAST(type AS TEXT) LIKE ? AND sql NOT NULL"""
 _COMPUTED_INDEXES_SQL: Final = """SELECT i.name FROM sqlite_schema AS t, temp.pragma_index_list(t.name) AS i
     WHERE t.type = 'table' AND t.rootpage AND (?1 IS NULL OR t.name = ?1 COLLATE NOCASE) AND (i.partial OR EXISTS (
         SELECT 1 FROM temp.pragma_index_info(i.name)
@@ -39,10 +39,24 @@ def virtual_table_module(sql: str) -> str:
     return ""
 
 
+def read_definitions(connection: Connection, kind: str) -> dict[str, str]:
+    """Return the SQL of each table or index by its name.
+
+    An imported schema need not be valid UTF-8. An object with such a name is left out, because no SQL can name it.
+    """
+    found = {}
+    for name, sql in cast(
+        "Iterable[tuple[bytes, bytes]]", connection.execute(_DEFINITIONS_SQL, (kind,), can_cache=False)
+    ):
+        with suppress(UnicodeDecodeError):
+            found[name.decode()] = sql.decode(errors="replace")
+    return found
+
+
 def read_virtual_tables(connection: Connection) -> dict[str, str]:
     """Return the module of each virtual table, by the table's name."""
-    rows = connection.execute(_VIRTUAL_TABLES_SQL, can_cache=False)
-    return {str(name): virtual_table_module(str(sql)) for name, sql in rows}
+    tables = read_definitions(connection, "table")
+    return {name: module for name, sql in tables.items() if (module := virtual_table_module(sql))}
 
 
 def can_open_virtual_table(connection: Connection, name: str) -> bool:

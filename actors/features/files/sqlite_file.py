@@ -20,6 +20,7 @@ from raylite.actors.features.vectors.libsql.files import (
 from raylite.actors.sqlite.apsw_types import Connection, cast_to_typed_connection
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.integrity import check_btrees
+from raylite.actors.sqlite.schema import read_definitions, virtual_table_module
 from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.protocol.errors import Error, ParameterError
 from raylite.protocol.sql.tokens import quote_identifier
@@ -115,10 +116,12 @@ def _check_format(source: Connection) -> None:
 def _check_tables_compile(source: Connection) -> None:
     """Name the tables whose constraints, indexes or columns need a function or collation that raylite lacks."""
     problems = []
-    for (name,) in list(source.execute("SELECT name FROM sqlite_schema WHERE type = 'table' AND rootpage")):
-        table = quote_identifier(str(name))
+    for name, sql in read_definitions(source, "table").items():
+        table = quote_identifier(name)
         try:
-            list(source.execute(f"EXPLAIN PRAGMA integrity_check({table}); SELECT * FROM {table} LIMIT 0"))
+            if not virtual_table_module(sql):
+                source.execute(f"EXPLAIN PRAGMA integrity_check({table})").close()
+                source.execute(f"EXPLAIN SELECT * FROM {table}").close()
         except apsw.SQLError as error:
             problems.append(f"the table {name!r} ({error})")
     if problems:

@@ -9,6 +9,7 @@ from raylite.actors.features.vectors.files import store_index_request
 from raylite.actors.features.vectors.libsql.extension import build_index_request
 from raylite.actors.features.vectors.libsql.names import parse_stored_form, translate_create_index
 from raylite.actors.sqlite.apsw_types import Connection
+from raylite.actors.sqlite.schema import read_definitions
 from raylite.protocol.errors import Invalid, ParameterError
 from raylite.protocol.sql.tokens import find_statement_end_offset, quote_identifier
 
@@ -17,8 +18,7 @@ _GRAPHS_TABLE: Final = "libsql_vector_meta_shadow"
 
 def translate_libsql_indexes(connection: Connection) -> None:
     """Replace each index of a SQLite file with raylite's form of it. Raise `ParameterError` if it has none."""
-    for name, stored in list(connection.execute("SELECT name, sql FROM sqlite_schema WHERE type = 'index'")):
-        sql = str(stored)
+    for name, sql in read_definitions(connection, "index").items():
         try:
             # SQLite ignores any further statement in a schema's row.
             translated = translate_create_index(sql[: find_statement_end_offset(sql)])

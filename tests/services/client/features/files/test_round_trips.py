@@ -8,6 +8,8 @@ import pytest
 
 import raylite
 from raylite import migrations
+from raylite.actors.cold.past import copy_live_database
+from raylite.actors.primary import archiving
 from raylite.protocol import limits
 
 TABLE = "CREATE TABLE t (a); INSERT INTO t VALUES ('x');"
@@ -150,3 +152,26 @@ def test_export_keeps_a_private_file_private(tmp_path):
         (tmp_path / name).touch(0o600)
         db.export(tmp_path / name, table=table)
     assert [one.stat().st_mode & 0o777 for one in tmp_path.iterdir()] == [0o600] * 3
+
+
+def test_schema_in_another_encoding_is_imported_and_verified(tmp_path):
+    script = (
+        f"{TABLE} CREATE TABLE cafe (cafe NOT NULL); CREATE INDEX i ON t (a /* cafe */); {FTS4}(a /* cafe */)"
+    )
+    path = application_file(tmp_path, script)
+    path.write_bytes(path.read_bytes().replace(b"cafe", b"caf\xe9"))
+    assert database(path).verify().problems == ()
+
+
+@pytest.mark.parametrize("table", ["CREATE TABLE w (a UNIQUE)", f"{FTS4}(a)"], ids=["b-tree", "full-text"])
+def test_fault_that_only_the_primarys_file_has_is_damage(table, monkeypatch):
+    def copy_with_changed_bytes(*arguments):
+        path = copy_live_database(*arguments)
+        path.write_bytes(path.read_bytes().replace(b"intact", b"broken", 1))
+        return path
+
+    db = database()
+    db.exec(f"{table}; INSERT INTO w VALUES ('intact')")
+    monkeypatch.setattr(archiving, "copy_live_database", copy_with_changed_bytes)
+    with pytest.raises(raylite.Corrupt, match="integrity check failed"):
+        db.verify()
