@@ -6,7 +6,6 @@ does not notice when that changes. Queries would then miss rows, or report a cor
 
 from __future__ import annotations
 
-import re
 from collections.abc import Generator
 from contextlib import contextmanager
 from typing import Final
@@ -17,7 +16,6 @@ from raylite.actors.sqlite.schema import ROWID_ALIASES, read_computed_indexes
 from raylite.protocol.sql.reader import TokenReader, UnexpectedToken
 from raylite.protocol.sql.tokens import quote_identifier, unquote_token
 
-_ALTER_PATTERN: Final = re.compile("alter", re.IGNORECASE)
 _BUILT_IN_NAMES: Final = ("true", "false", *ROWID_ALIASES)
 _COLUMNS_SQL: Final = "SELECT name FROM temp.pragma_table_xinfo(?)"
 _DEFINITIONS_SQL: Final = (
@@ -37,7 +35,7 @@ class StaleIndexes(EngineExtension):
         return table is not None and bool(read_computed_indexes(self._connection, table))
 
     def should_wrap_script_statements(self, sql: str) -> bool:
-        return _ALTER_PATTERN.search(sql) is not None
+        return "alter" in sql.lower()
 
     @contextmanager
     def wrap_statement(self, sql: str) -> Generator[None]:

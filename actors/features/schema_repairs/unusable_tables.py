@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Generator
 from contextlib import contextmanager
 from typing import Final
@@ -12,7 +11,6 @@ from raylite.actors.sqlite.extension import EngineExtension
 from raylite.actors.sqlite.schema import can_open_virtual_table, edit_schema
 from raylite.actors.sqlite.table_rebuilds import dropped_table
 
-_DROP_PATTERN: Final = re.compile("drop", re.IGNORECASE)
 _IS_VIRTUAL_TABLE_SQL: Final = "type = 'table' AND NOT rootpage AND name = ? COLLATE NOCASE"
 _REPLACE_MODULE_SQL: Final = f"""UPDATE sqlite_schema
     SET sql = format('CREATE VIRTUAL TABLE "%w" USING fts3tokenize', name) WHERE {_IS_VIRTUAL_TABLE_SQL}"""
@@ -36,7 +34,7 @@ class UnusableTables(EngineExtension):
         return is_virtual and not can_open_virtual_table(self._connection, name)
 
     def should_wrap_script_statements(self, sql: str) -> bool:
-        return _DROP_PATTERN.search(sql) is not None
+        return "drop" in sql.lower()
 
     @contextmanager
     def wrap_statement(self, sql: str) -> Generator[None]:
