@@ -52,6 +52,7 @@ CANNOT_RUN = {
     ),
     "const source = new EventSource(`${url}/changes?after=now`, {": "It needs npm packages.",
     "# env.py": "It needs an Alembic project. tests/services/gateway/by_url/test_alembic_tenants.py runs it in one.",
+    "PRAGMA foreign_keys = OFF;": "It is SQL. tests/services/test_entry_points.py runs it at every entry point.",
     "spec:": "It needs Kubernetes.",
     '{"mcpServers": {"shop": {"command": "raylite", "args": ["mcp", "--url", "http://127.0.0.1:8787/db/shop"],': (
         "It configures an agent's host program. The examples of `raylite mcp` run the same command."

@@ -92,6 +92,11 @@ TABLE = [
     [OFF, *REBUILD, ON, DELETE],
     [OFF, "BEGIN", ADD, "COMMIT", *REBUILD],
     [ON, *REBUILD],
+    [
+        "CREATE INDEX i ON t (n + 1) WHERE n > -9",
+        "ALTER TABLE t ADD b DEFAULT 3",
+        "DELETE FROM t WHERE b = 3",
+    ],
     ["PRAGMA recursive_triggers = ON", FAILING[0]],
 ]
 

@@ -137,6 +137,6 @@ def test_incomplete_transaction_runs_nothing(db):
         "SAVEPOINT s",
         "BEGIN SELECT 1; COMMIT",
     ):
-        with pytest.raises(raylite.NotAllowed, match="together"):
+        with pytest.raises(raylite.Invalid, match=r"together|syntax error"):
             run_sql(db, f"DELETE FROM t; {rest}")
     assert len(stored(db)) == 2

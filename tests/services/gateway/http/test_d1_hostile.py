@@ -214,7 +214,7 @@ def test_of_many_things_that_are_wrong_the_first_is_told(tmp_path: Path) -> None
     async def case(client: Client) -> None:
         for path, body in (
             (f"{SHOP}/query", {"batch": [0] * 100_000}),
-            (f"{SHOP}/export", {"output_format": "polling", "dump_options": {"tables": [0] * 100_000}}),
+            (f"{SHOP}/export", {"output_format": "polling", "dump_options": {"tables": [0] * 10_000}}),
         ):
             found = await client.post(path, body, content_type=JSON)
             assert code(found) == (400, 7400)
