@@ -535,7 +535,7 @@ COLD_CATCH_UP_FINAL_ROUND_SECONDS = 5.0
 ARCHIVED_LOG_VALIDATION_WAIT_SECONDS = 5.0
 """Time that a starting replica waits for the primary to validate the log entries it loaded from cold storage."""
 VIRTUAL_TABLE_CHECK_SECONDS = 10.0
-"""Time that a verification may spend on virtual tables, for each 10 MB of the database and at least once."""
+"""Time that a verification may spend on virtual tables. Above 10 MB, it grows in proportion to the database."""
 DRILL_SECONDS = 86_400.0
 """Approximate interval between automatic test restores of an awake database."""
 MIN_BYTES_TO_REWIND_LIVE_COPY = 32 << 20
