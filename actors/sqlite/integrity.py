@@ -101,11 +101,11 @@ def check_virtual_tables(connection: Connection, seconds: float) -> Iterator[str
                 )
             except (apsw.Error, *_CONTENT_ERRORS) as error:
                 verdict = str(error)
-            if verdict == "ok":
-                continue
-            if boottime() > deadline:
+            if boottime() > deadline:  # FTS4 can report "ok" for a check that was interrupted
                 yield f"the check of the virtual tables stopped at {shown}, after {seconds:.0f} s"
                 return
+            if verdict == "ok":
+                continue
             rebuild = f"Run: INSERT INTO {shown} ({shown}) VALUES ('rebuild')"
             cure = rebuild if module.startswith("fts") else "Drop it and create it again"
             reason = shorten(str(verdict), _MAX_FINDING_CHARACTERS)
