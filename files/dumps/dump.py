@@ -235,11 +235,14 @@ def _disable_unknown_collations(sql: str) -> str:
 
     SQLite can read a table with such a column, but cannot create it. No index uses the collation.
     """
+    parts = []
+    end = 0
     if "COLLATE" in sql.upper() and not virtual_table_module(sql):
-        for word, name in reversed([*pairwise(tokens(sql))]):
+        for word, name in pairwise(tokens(sql)):
             if word.text.upper() == "COLLATE" and unquote_token(name).upper() not in _BUILT_IN_COLLATIONS:
-                sql = f"{sql[: word.start]}/* COLLATE {name.text.replace('*', '')} */{sql[name.end :]}"
-    return sql
+                parts += [sql[end : word.start], f"/* COLLATE {name.text.replace('*', '')} */"]
+                end = name.end
+    return "".join([*parts, sql[end:]])
 
 
 def _terminate_with_semicolon(sql: str) -> str:
