@@ -91,11 +91,11 @@ RESET_PRAGMA_STATEMENTS: Final[tuple[str, ...]] = tuple(
 DDL_KEYWORDS: Final = ("CREATE", "ALTER", "DROP")
 """The first keywords of the statements that change the schema."""
 
-USE_TRANSACTION_ADVICE: Final = (
+_USE_TRANSACTION_ADVICE: Final = (
     "In Python, use `batch()`, or `transaction()` with its `commit()` and `rollback()` methods. "
     "On the command line, `raylite import` runs a SQL file as one transaction. For a remote system, add `--url`."
 )
-USE_SAVEPOINT_ADVICE: Final = (
+_USE_SAVEPOINT_ADVICE: Final = (
     "Savepoints work only inside an open transaction, and not within a batch or script. "
     "In Python, use `transaction()`, or use `batch()` if the statements only need to commit together."
 )
@@ -335,7 +335,7 @@ def _check_d1_rules(action: int, first: str, second: str | None) -> NotAllowed |
 
 def _transaction_control_error(action: int, operation: str) -> NotAllowed:
     if action == apsw.SQLITE_TRANSACTION:
-        return NotAllowed(operation, USE_TRANSACTION_ADVICE)
+        return NotAllowed(operation, _USE_TRANSACTION_ADVICE)
     return NotAllowed(
-        "SAVEPOINT" if operation == "BEGIN" else f"{operation} of a savepoint", USE_SAVEPOINT_ADVICE
+        "SAVEPOINT" if operation == "BEGIN" else f"{operation} of a savepoint", _USE_SAVEPOINT_ADVICE
     )
