@@ -345,8 +345,10 @@ class System:
     def end(self, name: str) -> None:
         """Ends an actor for good."""
         actor = self.actors.pop(name, None)
-        if actor is not None and actor.process is not None:
-            self._die(actor.process)
+        if actor is not None:
+            actor.up.set()  # Ray fails the calls that wait for its start
+            if actor.process is not None:
+                self._die(actor.process)
 
     def kill(self, name: str, *, power: bool = False) -> None:
         """As SIGKILL, or as if its machine lost power; Ray starts it anew. A guest takes its host with it."""
@@ -449,6 +451,8 @@ class System:
         if actor is None:
             raise Unreachable(name, ACTOR_NOT_RUNNING_REASON)
         await actor.up.wait()
+        if self.actors.get(name) is not actor:
+            raise Unreachable(name, "no such actor answers (ActorDiedError)")
         process = actor.process
         assert process is not None, "it is up"
         self._handles.add((caller, process))
