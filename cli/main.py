@@ -138,6 +138,11 @@ def main() -> None:
     Commands about a database accept --url. The others work on the local system, and change nothing if $RAYLITE_URL
     names another system.
     """
+    if has_server():
+        from raylite.actors.cluster import driver  # noqa: PLC0415 - the client alone cannot import it
+
+        context = click.get_current_context()
+        context.with_resource(driver.as_command(f"raylite {context.invoked_subcommand}"))
     if isinstance(sys.stdout, io.TextIOWrapper):
         escape_unencodable_characters(sys.stdout)
 

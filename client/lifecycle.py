@@ -26,7 +26,7 @@ from raylite.router.exit_order import postpone_ray_shutdown
 from raylite.router.transport.caller import USED_AFTER_FORK_ERROR_ARGS
 from raylite.runtime.platform.executor import run_in_daemon_thread
 from raylite.runtime.platform.paths import data_directory
-from raylite.runtime.ports.client import RayBackend, SystemStartOptions
+from raylite.runtime.ports.client import RayBackend, RayNodeOptions, SystemStartOptions
 
 
 def init(
@@ -41,6 +41,7 @@ def init(
     settings: Mapping[str, float | str] | Config | None = None,
     placement: str | None = None,
     dashboard: bool = True,
+    object_store_memory: int | None = None,
 ) -> None:
     """Connect this process to raylite, and start raylite if it is not running. Do nothing if already connected.
 
@@ -52,7 +53,7 @@ def init(
         address: The address of a Ray cluster. It is ignored if this process has already called `ray.init`. By default,
             raylite uses `RAY_ADDRESS` if that variable is set, and otherwise the running cluster that is recorded in
             the data directory. Without either, raylite starts an embedded Ray node, which stops when this process
-            exits.
+            exits. A program that has imported Ray and passes no option joins the cluster of `ray start` instead.
         data_dir: The data directory. The default is `RAYLITE_DATA`, or `~/.raylite` if that variable is not set.
         regions: The regions to simulate, as names or as a mapping from name to `(latitude, longitude)`. The default
             for an embedded node is `enam`, `weur` and `apac`.
@@ -72,12 +73,14 @@ def init(
             the value in `settings`. The default is the previous setting, or `"auto"` on the first start.
         dashboard: Whether an embedded Ray node runs Ray's dashboard, which starts in the background. Without it, the
             node needs less memory, but Ray's job and state APIs do not work.
+        object_store_memory: The size in bytes of an embedded Ray node's object store. The default is Ray's: 30% of the
+            available memory, which is used only as your program stores objects.
 
     Raises:
         Unreachable: The Ray cluster or raylite did not respond.
         Unauthorized: This process does not have the secret token that the cluster uses for authentication.
         InvalidName: A region's name or coordinates are invalid.
-        ParameterError: `cold`, `hibernate`, `retention`, `settings` or `placement` is invalid.
+        ParameterError: `cold`, `hibernate`, `retention`, `settings`, `placement` or `object_store_memory` is invalid.
         NotAllowed: This process uses Ray Client, or was forked from a process that was connected to raylite. Or
             `settings` or `placement` differs from the settings of the running system.
         UnsupportedVersion: This release does not support the version of the cluster, a node or the stored data.
@@ -101,7 +104,7 @@ def init(
         hibernate,
         retention,
         setting_overrides(settings, placement),
-        dashboard,
+        RayNodeOptions(dashboard, object_store_memory),
     )
     with process.connect_disconnect_lock:
         if process.settings is not None and process.is_connected:
@@ -164,7 +167,8 @@ def _connect_to_ray(address: str | None, path: Path, options: InitOptions) -> Ra
         # Ray's threads outlive `ray.shutdown()`, but not a fork.
         raise NotAllowed(*USED_AFTER_FORK_ERROR_ARGS)
     ray = process.backend = backends.load_ray_backend()
-    ray.connect(address, path, options.cold_storage_location, dashboard=options.dashboard)
+    joins_default = backends.does_program_use_ray() and options == InitOptions()
+    ray.connect(address, path, options.cold_storage_location, options.ray_node, joins_default=joins_default)
     postpone_ray_shutdown()
     process.pid_that_joined_system = process.pid_that_connected_to_ray = os.getpid()
     process.init_options = options

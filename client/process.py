@@ -16,7 +16,7 @@ from raylite.protocol import limits
 from raylite.protocol.regions import RegionSpec
 from raylite.protocol.system import Settings
 from raylite.router import backends
-from raylite.runtime.ports.client import ClusterBackend, LocalBackend
+from raylite.runtime.ports.client import DEFAULT_RAY_NODE, ClusterBackend, LocalBackend, RayNodeOptions
 from raylite.runtime.ports.peers import PeerActorClient
 
 
@@ -32,7 +32,7 @@ class InitOptions:
     hibernate_after_idle_seconds: float = limits.HIBERNATE_SECONDS
     history_retention_days: float = 0
     setting_overrides: Mapping[str, Any] = field(default_factory=dict)
-    dashboard: bool = True
+    ray_node: RayNodeOptions = DEFAULT_RAY_NODE
 
 
 class ClientProcessState:

@@ -23,11 +23,18 @@ _IN_PROCESS_READER_MODULE: Final = "raylite.actors.replica.in_process"
 
 
 @cache
+def does_program_use_ray() -> bool:
+    """Return whether the program imported Ray before raylite needed it."""
+    return "ray" in sys.modules
+
+
+@cache
 def load_ray_backend() -> RayBackend:
     """Return the object through which this process's client starts and reaches raylite's actors on Ray.
 
     The first call imports Ray, which is slow, so do not make it on an event loop.
     """
+    does_program_use_ray()  # cache the result before the import changes it
     from raylite.actors.cluster.backend import backend
 
     return backend

@@ -33,6 +33,7 @@ def prepare_actor_process(name: str) -> None:
     This undoes Ray's raised OOM score, enables detection of event loop stalls, and publishes the node's GCS
     reconnect timeout. In the routing actor, it also starts the thread that restarts failed actors.
     """
+    ray_private.keep_output_from_drivers()
     machine.current_machine.inherit_oom_score()  # Ray gives its workers the score that makes the kernel kill them first
     progress.enable_loop_stall_detection()
     restarts.actor_restart_listeners.add(restart_history.add)

@@ -4,11 +4,23 @@ from __future__ import annotations
 
 import os
 import sys
+from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 from typing import Final
 
-from raylite.actors.cluster import drain_requests, nodes, ray_actors, ray_calls, ray_node, ray_private, system
+from raylite.actors.cluster import (
+    drain_requests,
+    driver,
+    local_clusters,
+    nodes,
+    ray_actors,
+    ray_calls,
+    ray_node,
+    ray_private,
+    system,
+    worker_warnings,
+)
 from raylite.actors.cluster.head import run_head_request
 from raylite.actors.cluster.head_probe import check_head_responds
 from raylite.actors.startup import cold_location, data_format
@@ -16,8 +28,10 @@ from raylite.actors.startup.data_directory import DataDirectory
 from raylite.policies.placement.draining import NodeIdentifiers
 from raylite.policies.placement.node_report import NodeReport
 from raylite.protocol import limits
+from raylite.protocol.errors import Error, NotAllowed
 from raylite.protocol.system import Settings
-from raylite.runtime.ports.client import SystemStartOptions
+from raylite.runtime.platform.paths import DEFAULT_DATA_DIRECTORY, data_directory
+from raylite.runtime.ports.client import DEFAULT_RAY_NODE, RayNodeOptions, SystemStartOptions
 
 
 class RayConnection:
@@ -37,6 +51,7 @@ class RayConnection:
     def __init__(self) -> None:
         self._name = self._address = ""
         self._owns_connection = False
+        self._later_init = ExitStack()
         self._join_info: system.ClusterFile | None = None
         self._locked_directory: DataDirectory | None = None
 
@@ -81,14 +96,43 @@ class RayConnection:
         recorded.raise_if_processes_remain(path)
         return False
 
-    def connect(self, address: str | None, path: Path, cold: str = "", *, dashboard: bool = True) -> None:
+    def connect(
+        self,
+        address: str | None,
+        path: Path,
+        cold: str = "",
+        node: RayNodeOptions = DEFAULT_RAY_NODE,
+        *,
+        joins_default: bool = False,
+    ) -> None:
         """Connect this process to Ray unless it is connected already. Remember the cluster's name and address."""
+        address = address or os.environ.get("RAY_ADDRESS")
         if not nodes.is_connected():
-            self._init_ray(address or os.environ.get("RAY_ADDRESS"), path, cold, dashboard)
+            self._init_ray(address, path, cold, node, joins_default)
+            self._later_init.enter_context(driver.accept_later_init(self._is_connected_to, self._hand_over))
+        else:
+            worker_warnings.hide()
+            if address is None:
+                _check_default_cluster_serves(path)
         self._name = nodes.cluster_name()
         self._address = nodes.address()
 
-    def _init_ray(self, address: str | None, path: Path, cold: str, dashboard: bool) -> None:
+    def _is_connected_to(self, address: str | None) -> bool:
+        """Return whether the connected cluster is what a program means by `ray.init(address)`."""
+        if address == "local":
+            return self.owns_local_ray_node
+        if address and "://" in address:
+            return False
+        wanted, own = (ray_private.resolve_address(one) for one in (address, self._address))
+        return not wanted or ray_node.is_same_address(wanted, own)
+
+    def _hand_over(self) -> None:
+        """Leave `ray.shutdown` to the program. Only an embedded node must still stop with raylite."""
+        self._owns_connection = self.owns_local_ray_node
+
+    def _init_ray(
+        self, address: str | None, path: Path, cold: str, node: RayNodeOptions, joins_default: bool
+    ) -> None:
         system.check_not_ray_client(address or "")
         self._owns_connection = True
         recorded = system.read_cluster_file(path)
@@ -102,6 +146,8 @@ class RayConnection:
         if address is not None and address != "local":
             system.connect_or_start_ray(address)
             return
+        if address is None and joins_default and _join_default_cluster(path):
+            return
         data_format.check_stored_format_versions(path, cold_location.absolute_cold_storage_address(cold))
         if address is None:
             directory = DataDirectory(path)
@@ -109,12 +155,18 @@ class RayConnection:
             self._locked_directory = directory
             if (recorded := system.read_cluster_file(path)) is not None:  # read again, now under the lock
                 recorded.raise_if_processes_remain(path)
-        self._start_local_ray_node(dashboard)
+        local_clusters.check_no_other_cluster_uses(DataDirectory(path))
+        self._start_local_ray_node(node)
 
-    def _start_local_ray_node(self, dashboard: bool) -> None:
-        system.connect_or_start_ray("local", dashboard=dashboard)
+    def _start_local_ray_node(self, node: RayNodeOptions) -> None:
+        driver.show_progress("Starting a Ray node for raylite...")
+        system.connect_or_start_ray("local", node)
         self._join_info = system.ClusterFile(
-            nodes.address(), ray_private.cluster_auth_token(), (), python_prefix=sys.prefix
+            nodes.address(),
+            ray_private.cluster_auth_token(),
+            (),
+            dashboard=ray_private.dashboard_url(),
+            python_prefix=sys.prefix,
         )
 
     def settings_of_running_system(self) -> Settings | None:
@@ -140,16 +192,20 @@ class RayConnection:
                 path, cold_location.absolute_cold_storage_address(options.cold_storage_location)
             )
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
+        driver.show_progress(f"Starting raylite in {path}...")
         if self._locked_directory is None:
             with nodes.cluster_lock("the start of the system", limits.BOOTSTRAP_WAIT_SECONDS):
-                return system.running_system_settings() or start(DataDirectory(path))
-        settings = start(self._locked_directory)
-        assert self._join_info is not None, "the owner of a directory has started a node"
-        system.write_cluster_file(path, self._join_info)
+                settings = system.running_system_settings() or start(DataDirectory(path))
+        else:
+            settings = start(self._locked_directory)
+            assert self._join_info is not None, "the owner of a directory has started a node"
+            system.write_cluster_file(path, self._join_info)
+        dashboard = ray_private.dashboard_url()
+        driver.show_progress("raylite is running." + (dashboard and f" Ray's dashboard: {dashboard}"))
         return settings
 
     def previous_cluster_address(self) -> str:
-        return self._address if system.is_listening(self._address) else ""
+        return self._address if local_clusters.is_listening(self._address) else ""
 
     def keep_ray_connected_on_close(self) -> None:
         """Give up ownership of the Ray connection, so that `close` does not call `ray.shutdown`."""
@@ -172,6 +228,7 @@ class RayConnection:
 
         The shutdown also stops a Ray node that this process started.
         """
+        self._later_init.close()
         if self._owns_connection:
             system.disconnect_from_ray()
             self._owns_connection = False
@@ -193,6 +250,36 @@ class RayConnection:
     async def node_report(self) -> NodeReport:
         """Return the Ray nodes that raylite keeps in use, and why it needs each of them."""
         return await run_head_request(nodes.report_nodes_in_use)
+
+
+def _join_default_cluster(path: Path) -> bool:
+    """Join the cluster of `ray start`, unless it cannot run the system in `path`. Return whether it was joined."""
+    if not (address := local_clusters.default_address()):
+        return False
+    with suppress(Error):  # it has another version or token, and so is not meant for this program
+        check_head_responds(address)
+        system.connect_or_start_ray(address)
+        running = system.running_system_settings()
+        if running is None or running.data_dir == str(path):
+            return True
+    system.disconnect_from_ray()
+    return False
+
+
+def _check_default_cluster_serves(path: Path) -> None:
+    """Raise `NotAllowed` if a bare `ray.init()` may have led the program to another directory's `raylite up`."""
+    if not ray_private.is_driver() or local_clusters.default_address() != nodes.address():
+        return
+    running = system.running_system_settings()
+    if running is None or not running.simulated_region_names or running.data_dir == str(path):
+        return
+    recorded = system.read_cluster_file(Path(running.data_dir))
+    is_meant = path != data_directory(DEFAULT_DATA_DIRECTORY) or (path / "system.json").exists()
+    if recorded is not None and recorded.pids and is_meant:
+        raise NotAllowed(
+            f"using the data directory {path} in the Ray cluster that `raylite up` started for {running.data_dir}",
+            f'Call ray.init("local") for a separate cluster, or set RAYLITE_DATA={running.data_dir}.',
+        )
 
 
 backend: Final = RayConnection()

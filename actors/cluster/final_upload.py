@@ -18,7 +18,7 @@ from typing import Final
 
 import msgspec
 
-from raylite.actors.cluster import nodes, previous_run, ray_actors, ray_calls, system, upgrade_record
+from raylite.actors.cluster import driver, nodes, previous_run, ray_actors, ray_calls, system, upgrade_record
 from raylite.actors.cluster.head_probe import check_head_responds
 from raylite.actors.cluster.primaries import for_each_primary
 from raylite.actors.cluster.system import ClusterFile
@@ -142,7 +142,8 @@ def _join_cluster_and_upload(cluster: ClusterFile, *, keeps_ray: bool) -> Upload
     try:
         if keeps_ray:  # otherwise the upload cannot be repeated, so it waits longer
             check_head_responds(cluster.address)
-        system.connect_to_recorded_cluster(cluster)
+        with driver.as_command("raylite down"):
+            system.connect_to_recorded_cluster(cluster)
         plan = nodes.load_registry_start_args()
     except UnsupportedVersion as error:
         return UploadReport(

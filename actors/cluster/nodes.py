@@ -19,6 +19,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from raylite.actors.cluster import (
     compatibility,
     drain_requests,
+    driver,
     interpreter,
     node_probe,
     processes,
@@ -131,6 +132,12 @@ def own_node_address() -> str:
 def own_node_id() -> str:
     """Return the id of this process's node."""
     return str(ray.get_runtime_context().get_node_id())
+
+
+def own_object_store_bytes() -> int:
+    """Return the size of the object store of this process's node."""
+    own = next(one for one in ray.nodes() if one["NodeID"] == own_node_id())
+    return int(own["Resources"]["object_store_memory"])
 
 
 # The nodes' disks
@@ -528,9 +535,7 @@ def report_nodes_in_use() -> NodeReport:
 
 def connect(address: str, options: dict[str, Any]) -> None:
     """Join the Ray cluster at `address`, or start a node if the address is "local". Ray's errors propagate."""
-    ray.init(
-        address=address, namespace=RAY_NAMESPACE, log_to_driver=False, configure_logging=False, **options
-    )
+    driver.init(address, options)
 
 
 def is_connected() -> bool:

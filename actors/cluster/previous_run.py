@@ -91,11 +91,13 @@ def stop() -> None:
 
 def actor_names() -> set[str]:
     """Return raylite's actors. Users' actors can share the namespace, and those of early releases have no recipe."""
-    return restarter.restartable_actor_names("") | {
-        name
-        for name in ray_actors.list_actor_names("")
-        if name.startswith(_ACTOR_NAME_PREFIXES) or name in _SUPERVISORS
-    }
+    named = filter(is_raylite_actor_name, ray_actors.list_actor_names(""))
+    return restarter.restartable_actor_names("").union(named)
+
+
+def is_raylite_actor_name(name: str) -> bool:
+    """Return whether raylite gives this name to an actor."""
+    return name.startswith(_ACTOR_NAME_PREFIXES) or name in _SUPERVISORS
 
 
 def _forget_and_kill() -> None:

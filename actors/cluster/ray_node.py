@@ -103,6 +103,17 @@ def is_zero_padded_loopback(address: str) -> bool:
     return address.rpartition(":")[0] == _ZERO_PADDED_LOOPBACK_IP
 
 
+def is_same_address(first: str, second: str) -> bool:
+    """Return whether two addresses name the same head, in any spelling of this machine."""
+    plain = (one.replace(f"{_ZERO_PADDED_LOOPBACK_IP}:", f"{LOOPBACK_IP}:") for one in (first, second))
+    return first == second or len({ray_private.resolve_address(one) for one in plain}) == 1
+
+
+def uses_tls() -> bool:
+    """Return whether Ray encrypts its connections."""
+    return os.environ.get("RAY_USE_TLS", "0").lower() in ("1", "true")
+
+
 def _command_without_usage_stats(command: list[str]) -> list[str]:
     """Return the command of Ray's dashboard, changed so that `ray_dashboard.py` disables usage statistics.
 
@@ -120,7 +131,7 @@ def _zero_pad_loopback_in_gcs_address(command: list[str]) -> list[str]:
     `ray.init("auto")` reads the head's address from that command line, and would replace the usual spelling
     with the machine's external address. With TLS, the command is unchanged.
     """
-    if os.environ.get("RAY_USE_TLS", "0").lower() in ("1", "true"):
+    if uses_tls():
         return command  # certificates name the usual spelling
     usual, alias = (f"--gcs-address={host}:" for host in (LOOPBACK_IP, _ZERO_PADDED_LOOPBACK_IP))
     return [part.replace(usual, alias) for part in command]
@@ -162,7 +173,8 @@ def _add_fork_server(command: list[str]) -> list[str]:
     return [*client, "raylet", path, *(part.replace(option, f"{option}{wrapper} ") for part in command)]
 
 
-def _first_free_dashboard_port() -> int:
+def first_free_dashboard_port() -> int:
+    """Return the port that Ray's dashboard chooses by default."""
     ports = _DEFAULT_DASHBOARD_PORTS
     return next((port for port in ports if is_port_free(LOOPBACK_IP, port)), ports[0])
 
@@ -172,7 +184,7 @@ def fast_start() -> Generator[None]:
     """Let a node that starts inside the block fork its workers, and start its dashboard in the background."""
     with (
         ray_private.patch_process_commands(raylet=_add_fork_server),
-        ray_private.skip_dashboard_wait(_first_free_dashboard_port),
+        ray_private.skip_dashboard_wait(first_free_dashboard_port),
     ):
         yield
 

@@ -95,9 +95,9 @@ def actor_record(handle: Any) -> dict[str, Any]:
     return dict(_import_private_ray_module("ray._private.state").actors(handle._actor_id.hex()))
 
 
-def actor_records() -> list[dict[str, Any]]:
+def actor_records(**filters: str) -> list[dict[str, Any]]:
     """Return Ray's records of all actors."""
-    return list(_import_private_ray_module("ray._private.state").actors().values())
+    return list(_import_private_ray_module("ray._private.state").actors(**filters).values())
 
 
 def is_known_alive(handle: Any) -> bool:
@@ -209,6 +209,12 @@ def is_ray_client() -> bool:
     return client is not None and bool(client.ray.is_connected())
 
 
+def is_driver() -> bool:
+    """Return whether this process has called `ray.init`, and is no worker."""
+    worker = _import_private_ray_module("ray._private.worker")
+    return bool(worker.global_worker.mode == worker.SCRIPT_MODE)
+
+
 def reread_ray_env_settings() -> None:
     """Make Ray read its `RAY_*` settings from the environment again. Call this only before `ray.init`."""
     _import_private_ray_module("ray._raylet").Config.initialize("")
@@ -226,9 +232,75 @@ def cluster_auth_token() -> str:
     return str(loader.get_raw_token(ignore_auth_mode=False) or "")
 
 
-def resolve_address(address: str) -> str:
-    """Return the "host:port" that Ray connects to when it is given `address`."""
-    return str(_import_private_ray_module("ray._private.services").canonicalize_bootstrap_address(address))
+def ensure_stored_token() -> str:
+    """Return the token that Ray's own tools use, after creating `~/.ray/auth_token` if they have none."""
+    loader = _import_private_ray_module("ray._raylet").AuthenticationTokenLoader.instance()
+    loader.create_token_if_missing()
+    return str(loader.get_raw_token(ignore_auth_mode=True))
+
+
+def resolve_address(address: str | None) -> str:
+    """Return the "host:port" that Ray connects to when it is given `address`, or "" if it would start a node."""
+    services = _import_private_ray_module("ray._private.services")
+    return str(services.canonicalize_bootstrap_address(address) or "")
+
+
+def default_address_file() -> Path:
+    """Return the file in which `ray start` records the address that a bare `ray.init()` joins."""
+    return Path(_import_private_ray_module("ray._common.utils").get_ray_address_file(None))
+
+
+def dashboard_url() -> str:
+    """Return the URL of the connected cluster's dashboard, or ""."""
+    node = _import_private_ray_module("ray._private.worker").global_worker.node
+    return f"http://{node.webui_url}" if node and node.webui_url else ""
+
+
+@contextmanager
+def hide_init_messages() -> Generator[None]:
+    """Keep `ray.init` inside the block from logging anything but warnings and errors."""
+
+    def is_warning(record: logging.LogRecord) -> bool:
+        return record.levelno >= logging.WARNING
+
+    logger = logging.getLogger("ray._private.worker")
+    logger.addFilter(is_warning)
+    try:
+        yield
+    finally:
+        logger.removeFilter(is_warning)
+
+
+@contextmanager
+def override_job_entrypoint(name: str) -> Generator[None]:
+    """Have `ray.init` inside the block report `name` instead of this process's command line."""
+    utilities = _import_private_ray_module("ray._private.utils")
+    original, utilities.get_entrypoint_name = utilities.get_entrypoint_name, lambda: name
+    try:
+        yield
+    finally:
+        utilities.get_entrypoint_name = original
+
+
+def filter_cluster_warnings(is_hidden: Callable[[str], bool]) -> None:
+    """Keep this driver from printing some of the warnings that raylets send to it."""
+    worker = _import_private_ray_module("ray._private.worker")
+    show = worker.print_to_stdstream
+
+    def show_unless_hidden(data: dict[str, Any], ignore_prefix: bool) -> None:
+        if data.get("pid") != "raylet" or not all(map(is_hidden, data["lines"])):
+            show(data, ignore_prefix)
+
+    worker.print_to_stdstream = show_unless_hidden
+
+
+def keep_output_from_drivers() -> None:
+    """Keep this worker's output in its log files. Ray forwards a file to the job that its last marker names."""
+    marker = _import_private_ray_module("ray._private.ray_constants").LOG_PREFIX_JOB_ID
+    for stream in sys.stdout, sys.stderr:
+        with suppress(OSError):  # the disk is full
+            stream.write(f"{marker}raylite\n")
+            stream.flush()
 
 
 @contextmanager

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 import re
-import socket
 import sys
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -19,6 +18,7 @@ import msgspec
 from raylite.actors.cluster import (
     job_environment,
     launch,
+    local_clusters,
     nodes,
     preflight,
     previous_run,
@@ -30,6 +30,7 @@ from raylite.actors.cluster import (
     recovery,
     survey,
     uv_run,
+    worker_warnings,
 )
 from raylite.actors.cold.recovery import log_start_after_recovery
 from raylite.actors.startup import cold_location, data_format
@@ -54,10 +55,10 @@ from raylite.protocol.system import (
 )
 from raylite.protocol.versions import PROTOCOL
 from raylite.runtime.platform.retry import retry
+from raylite.runtime.ports.client import DEFAULT_RAY_NODE, RayNodeOptions
 from raylite.runtime.stream.codec import decode_wire_message, encode_wire_message
 from raylite.runtime.stream.handshake import derive_auth_key
 
-RAY_OBJECT_STORE_BYTES = 80_000_000
 STORAGE_NODE_WAIT_SECONDS = 120.0
 _CHECK_NODES_ADVICE = "Check that every node is running and can write to its data directory, then try again."
 RAY_NODE_ENVIRONMENT_VARIABLES = {
@@ -73,7 +74,10 @@ RAY_NODE_ENVIRONMENT_VARIABLES = {
     "RAY_DEFAULT_PYTHON_VERSION_MATCH_LEVEL": "minor",
     # By default, an idle node lists its log files and checks whether to collect garbage ten times a second.
     "RAY_LOG_MONITOR_MANY_FILES_THRESHOLD": "0",
+    "LOG_NAME_UPDATE_INTERVAL_S": "0.25",  # an exiting driver waits only 0.5 s for a new worker's output
     "RAY_raylet_check_gc_period_milliseconds": "1000",
+    # Ray warns every driver once a node has four times this many workers. The default is the number of CPUs.
+    "RAY_worker_maximum_startup_concurrency": str((os.cpu_count() or 1) + 8),
     # By default, Ray gives up on a process that a busy machine has not started within 30 or 60 s.
     "RAY_DASHBOARD_STARTUP_TIMEOUT_S": f"{limits.PROCESS_START_TIMEOUT_SECONDS:.0f}",
     "RAY_worker_register_timeout_seconds": f"{limits.PROCESS_START_TIMEOUT_SECONDS:.0f}",
@@ -106,7 +110,7 @@ class ClusterFile(msgspec.Struct, frozen=True):
     @property
     def is_joinable(self) -> bool:
         """Whether the system has started, and the cluster's head accepts connections."""
-        return not self.starting and is_listening(self.address)
+        return not self.starting and local_clusters.is_listening(self.address)
 
     def matches_address(self, address: str) -> bool:
         """Return whether an address names this cluster's head or its dashboard, in any spelling of loopback."""
@@ -162,18 +166,6 @@ def remove_cluster_file(path: Path, stopped: ClusterFile) -> None:
         (path / "cluster.json").unlink(missing_ok=True)
 
 
-def is_listening(address: str) -> bool:
-    """Return whether something accepts connections at "host:port". Return False for any other form, such as "auto"."""
-    host, _, port = address.rpartition(":")
-    if not host or not port.isdecimal():
-        return False
-    try:
-        with socket.create_connection((host, int(port)), timeout=1.0):
-            return True
-    except OSError:
-        return False
-
-
 def check_not_ray_client(address: str = "") -> None:
     """Raise `NotAllowed` if this process uses Ray Client, or would use it to connect to `address`."""
     if ray_private.is_ray_client() or address.startswith("ray://"):
@@ -184,16 +176,16 @@ def check_not_ray_client(address: str = "") -> None:
         )
 
 
-def connect_or_start_ray(address: str, *, dashboard: bool = True) -> None:
+def connect_or_start_ray(address: str, node: RayNodeOptions = DEFAULT_RAY_NODE) -> None:
     """Connect to the Ray cluster at `address`, or start a node if the address is "local".
 
-    `dashboard` says whether a new node runs Ray's dashboard. Raise `Unreachable` if the connection fails or the node
-    does not start.
+    Raise `Unreachable` if the connection fails or the node does not start.
     """
     check_not_ray_client(address)
     for name, value in RAY_NODE_ENVIRONMENT_VARIABLES.items():
         os.environ.setdefault(name, value)
     ray_private.reread_ray_env_settings()
+    worker_warnings.hide()
     if address == "local":
         ip = ray_node.node_ip()
         with (
@@ -202,8 +194,8 @@ def connect_or_start_ray(address: str, *, dashboard: bool = True) -> None:
             ray_node.fast_start(),
             uv_run.disable_uv_env_upload(),
         ):
-            options = {"object_store_memory": RAY_OBJECT_STORE_BYTES, "_node_ip_address": ip}
-            _connect(address, options if dashboard else options | {"include_dashboard": False})
+            options = {"object_store_memory": node.object_store_bytes, "_node_ip_address": ip}
+            _connect(address, options if node.dashboard else options | {"include_dashboard": False})
     elif ray_node.is_zero_padded_loopback(address) or _is_loopback_only(address):
         # Use the usual spelling, which TLS certificates name.
         with ray_node.make_ray_accept_node_ip(ray_node.LOOPBACK_IP):
@@ -218,7 +210,11 @@ def _is_loopback_only(address: str) -> bool:
     Ray would fail to connect to it, because Ray replaces a loopback address with the machine's external address.
     """
     is_replaced = ray_node.zero_pad_loopback_ip(address) != address
-    return is_replaced and is_listening(address) and not is_listening(ray_private.resolve_address(address))
+    return (
+        is_replaced
+        and local_clusters.is_listening(address)
+        and not local_clusters.is_listening(ray_private.resolve_address(address))
+    )
 
 
 def _connect(address: str, options: dict[str, Any]) -> None:
@@ -331,6 +327,7 @@ def start_system(
     is_restart = bool(nodes.recorded_storage_nodes())
     if not is_restart:  # the followers of an interrupted start, even of another system, may lock journals
         previous_run.discard()
+    local_clusters.check_no_other_cluster_uses(directory, nodes.address())
     directory.wait_until_journals_unlocked()
     live, held = _read_expected_data_directories(directory, virtual, expected_nodes, only_nodes)
     previous_run.check_data_was_found(held.values())
@@ -360,6 +357,7 @@ def start_system(
     )
     if is_restart:  # only now, so that a refused start leaves the GCS unchanged
         previous_run.discard()
+    worker_warnings.hide_failures()
     job_environment.choose_and_store_runtime_env()
     preflight.check_node_ports_and_disks(
         [one for one in live if one.id in {site.node for site in sites}], settings

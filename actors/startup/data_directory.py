@@ -127,17 +127,21 @@ class DataDirectory:
     def wait_until_journals_unlocked(self) -> None:
         """Wait until no process has locked a follower's journal here. Raise `Unreachable` if one keeps its lock."""
         # The processes of a cluster that was just killed keep their locks for a while.
-        seconds = 3 * limits.DIRECTORY_LOCK_WAIT_SECONDS
-        for journal in self.read_contents().journals:
-            try:
-                lock = RealFileSystem().lock(Path(journal.path) / LOCK_FILE, seconds)
-            except BlockingIOError:
-                raise Unreachable(
-                    str(self.path),
-                    "another Ray cluster or program is running raylite in this data directory",
-                    "Stop that cluster or program first, or use another data directory.",
-                ) from None
-            os.close(lock)
+        if not self.are_journals_unlocked(3 * limits.DIRECTORY_LOCK_WAIT_SECONDS):
+            raise Unreachable(
+                str(self.path),
+                "another Ray cluster or program is running raylite in this data directory",
+                "Stop that cluster or program first, or use another data directory.",
+            )
+
+    def are_journals_unlocked(self, seconds: float) -> bool:
+        """Return whether no process has locked a follower's journal here. Wait up to `seconds` for each."""
+        try:
+            for journal in self.read_contents().journals:
+                os.close(RealFileSystem().lock(Path(journal.path) / LOCK_FILE, seconds))
+        except BlockingIOError:
+            return False
+        return True
 
     def ensure_installation_identity(self, elsewhere: Iterable[DirectoryContents] = ()) -> SystemRecord:
         """Store and return the `SystemRecord`, which identifies this raylite installation.

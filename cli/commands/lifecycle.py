@@ -26,6 +26,7 @@ from raylite.cli.lifecycle.settings import parse_setting_overrides
 from raylite.cli.printing import output
 from raylite.protocol import limits
 from raylite.protocol.config import PLACEMENT_MODE_NAMES, Config
+from raylite.protocol.sizes import parse_size_bytes
 from raylite.protocol.wording import count_with_noun
 
 
@@ -101,6 +102,12 @@ from raylite.protocol.wording import count_with_noun
     is_flag=True,
     help="Start the Ray head node without Ray's dashboard. This saves memory, but `ray job submit` needs it.",
 )
+@click.option(
+    "--object-store-memory",
+    metavar="SIZE",
+    help="The size of the head node's object store, such as 2GiB. Only your own Ray programs fill it.  "
+    "[default: Ray's, 30% of the available memory]",
+)
 @data_dir_option
 @json_option
 def up(
@@ -115,6 +122,7 @@ def up(
     port: int | None,
     expected_nodes: int | None,
     no_dashboard: bool,
+    object_store_memory: str | None,
     data_dir: Path | None,
     as_json: bool,
 ) -> None:
@@ -125,8 +133,8 @@ def up(
 
     With --json or in a pipe, the output has the Ray cluster's address, and the dashboard URL and authentication token
     of a head node that the command started. The address is spelled 127.0.0.01 because Ray would replace 127.0.0.1 with
-    the machine's outward address. To submit Ray jobs, set RAY_ADDRESS to the dashboard URL, RAY_AUTH_MODE to `token`
-    and RAY_AUTH_TOKEN to the token.
+    the machine's outward address. Ray's commands and its dashboard work with Ray's stored token, which
+    `ray get-auth-token` prints.
 
     On an existing Ray cluster, the command checks cold storage from every storage node. If a node cannot use the
     location given with --cold, the exit status is 1 and raylite keeps running.
@@ -136,9 +144,15 @@ def up(
     """
     from raylite.actors.cluster.gateways import GatewayOptions
     from raylite.cli.lifecycle import cluster
+    from raylite.runtime.ports.client import RayNodeOptions
 
     if expected_nodes and (regions or "RAY_ADDRESS" not in os.environ):
         raise click.UsageError("--nodes requires RAY_ADDRESS, and cannot be used together with --regions.")
+    object_store_bytes = parse_size_bytes(object_store_memory or "")
+    if object_store_memory is not None and object_store_bytes is None:
+        raise click.UsageError("--object-store-memory needs a size, such as 2GiB.")
+    if object_store_bytes and "RAY_ADDRESS" in os.environ:
+        raise click.UsageError("With RAY_ADDRESS, give --object-store-memory to `ray start` instead.")
     overrides = parse_setting_overrides(assignments, mode, jurisdictions)
     found = cluster.start_raylite_system(
         data_dir,
@@ -148,7 +162,7 @@ def up(
         retention,
         wan=wan,
         overrides=overrides,
-        dashboard=not no_dashboard,
+        node=RayNodeOptions(not no_dashboard, object_store_bytes),
         expected_nodes=expected_nodes or 0,
     )
     if port is not None:
@@ -171,7 +185,7 @@ def _describe_start(found: dict[str, object], data_dir: Path | None) -> str:
         lines.append(f"Ray's dashboard: {found['dashboard']}")
     lines += ["", f"Open a database:  raylite shell NAME --create{data}"]
     if "token" in found:  # this command started Ray
-        lines += [f"Show Ray's token: raylite up --json{data}", f"Stop raylite:     raylite down{data}"]
+        lines += ["Show Ray's token: ray get-auth-token", f"Stop raylite:     raylite down{data}"]
     return "\n".join(lines)
 
 

@@ -23,6 +23,7 @@ import msgspec
 from raylite.actors.cluster import (
     cold_check,
     final_upload,
+    local_clusters,
     nodes,
     previous_run,
     processes,
@@ -33,7 +34,7 @@ from raylite.actors.cluster import (
 )
 from raylite.actors.cluster.final_upload import UploadOutcome, UploadReport
 from raylite.actors.cluster.head_probe import check_head_responds
-from raylite.actors.cluster.system import RAY_NODE_ENVIRONMENT_VARIABLES, RAY_OBJECT_STORE_BYTES, ClusterFile
+from raylite.actors.cluster.system import RAY_NODE_ENVIRONMENT_VARIABLES, ClusterFile
 from raylite.actors.cluster.upgrade import environments
 from raylite.actors.startup import cold_location, data_format
 from raylite.actors.startup.data_directory import DataDirectory
@@ -49,6 +50,7 @@ from raylite.protocol.regions import DEFAULT_SIMULATED_REGIONS, Regions, parse_r
 from raylite.protocol.system import Settings, checked_hibernation_idle_seconds, retention_days_to_seconds
 from raylite.runtime.platform.machine import socket_temp_directory
 from raylite.runtime.platform.paths import data_directory
+from raylite.runtime.ports.client import DEFAULT_RAY_NODE, RayNodeOptions
 
 ResultT = TypeVar("ResultT")
 SystemStartFunction = Callable[[DataDirectory, tuple[str, ...], Regions], ResultT]
@@ -109,6 +111,7 @@ class _StartOptions(msgspec.Struct, frozen=True):
     retention_seconds: float
     simulates_wan_latency: bool
     setting_overrides: Mapping[str, float | str] | None
+    object_store_bytes: int | None = None
 
     def check_matches_running_system(self, running: Settings) -> None:
         """Raise `NotAllowed` if an option of `raylite up` differs from the running system, which would ignore it."""
@@ -121,6 +124,8 @@ class _StartOptions(msgspec.Struct, frozen=True):
             "--hibernate": self.hibernate_seconds is not None
             and self.hibernate_seconds != running.hibernate_seconds,
             "--retention": self.retention_seconds and self.retention_seconds != running.retention_seconds,
+            "--object-store-memory": self.object_store_bytes
+            and self.object_store_bytes != nodes.own_object_store_bytes(),
             "--wan": self.simulates_wan_latency and not running.simulates_wan_latency,
         }
         if changed := [option for option, is_different in differs.items() if is_different]:
@@ -139,7 +144,7 @@ def start_raylite_system(
     *,
     wan: bool,
     overrides: Mapping[str, float | str] | None = None,
-    dashboard: bool = True,
+    node: RayNodeOptions = DEFAULT_RAY_NODE,
     expected_nodes: int = 0,
 ) -> dict[str, object]:
     """Start raylite on a data directory unless it is running, and return the cluster's details to print.
@@ -148,14 +153,14 @@ def start_raylite_system(
     """
     seconds = checked_hibernation_idle_seconds(limits.HIBERNATE_SECONDS if hibernate is None else hibernate)
     kept = retention_days_to_seconds(retention)
-    options = _StartOptions(regions, cold, hibernate, kept, wan, overrides)
+    options = _StartOptions(regions, cold, hibernate, kept, wan, overrides, node.object_store_bytes)
     path = data_directory(data_dir)
     data_format.check_stored_format_versions(path, cold_location.absolute_cold_storage_address(cold))
     recorded = find_running_cluster(path)
     if recorded is not None and not recorded.pids and "RAY_ADDRESS" in os.environ:
         recorded = None
     if recorded is not None:
-        if recorded.dashboard and not dashboard:
+        if recorded.dashboard and not node.dashboard:
             raise NotAllowed("--no-dashboard while the dashboard is running", "Run `raylite down` first.")
         if (problems := _check_cluster_matches_options(recorded, options)) is not None:
             _report_cold_storage_problems(problems, cold)
@@ -190,7 +195,7 @@ def start_raylite_system(
         return is_new, cold_check.find_cold_storage_problems(settings) if "RAY_ADDRESS" in os.environ else []
 
     _, (is_new, problems) = _start_cluster(
-        path, regions, "Starting raylite", start, dashboard=dashboard, running=recorded
+        path, regions, "Starting raylite", start, node=node, running=recorded
     )
     _report_cold_storage_problems(problems, cold)
     return _cluster_details_for_display(path, system.read_cluster_file(path), started=is_new)
@@ -363,7 +368,7 @@ def _start_cluster(
     what: str,
     start: SystemStartFunction[ResultT],
     *,
-    dashboard: bool = True,
+    node: RayNodeOptions = DEFAULT_RAY_NODE,
     running: ClusterFile | None = None,
 ) -> tuple[str, ResultT]:
     """Join `running` or the cluster at RAY_ADDRESS, or start a head node, and call `start` to start raylite's actors.
@@ -383,9 +388,10 @@ def _start_cluster(
                 step(f"connecting to the Ray cluster at {existing}")
                 return ClusterFile(existing, "", ())
             step("starting a Ray head node")
+            local_clusters.check_no_other_cluster_uses(DataDirectory(path))
             # A cluster that holds them keeps its cluster.json.
             DataDirectory(path).wait_until_journals_unlocked()
-            found = start_ray_head_node(path, dashboard)
+            found = start_ray_head_node(path, node)
             undo.callback(_stop_head_and_remove_cluster_file, path, found)
             system.write_cluster_file(path, msgspec.structs.replace(found, starting=True))
             return found
@@ -401,16 +407,28 @@ def _start_cluster(
 
         done = run_while_connected_to_ray(path, enter, work)
         undo.pop_all()
-        if (started := system.read_cluster_file(path)) is not None and started.dashboard:
+        started = system.read_cluster_file(path)
+        if started is not None and started.pids and _may_become_default(path):
+            local_clusters.make_default(started.address)
+        if started is not None and started.dashboard:
             step("waiting for Ray's dashboard")
             _wait_for_dashboard(started.dashboard)
     return done
 
 
+def _may_become_default(path: Path) -> bool:
+    """Return whether a bare `ray.init()` should join this directory's head node.
+
+    That would lead a bare `raylite.connect` to the wrong databases, unless it means this directory too. With TLS, Ray
+    cannot join the recorded spelling of the address.
+    """
+    return path == data_directory(None) and not ray_node.uses_tls() and not local_clusters.default_address()
+
+
 def _wait_for_dashboard(url: str) -> None:
     """Wait until the dashboard listens, so that the next command can submit a job. Queries work in the meantime."""
     deadline = time.monotonic() + limits.PROCESS_START_TIMEOUT_SECONDS
-    while not system.is_listening(url.removeprefix("http://")):
+    while not local_clusters.is_listening(url.removeprefix("http://")):
         if time.monotonic() > deadline:
             warnings.warn(f"raylite is running, but Ray's dashboard did not start at {url}.", stacklevel=1)
             return
@@ -478,17 +496,19 @@ _LONGEST_RAY_SOCKET_SUBPATH_BYTES = 87
 """The length of Ray's longest socket path within the temporary directory: `raylite-*/session_*/sockets/NAME`."""
 
 
-def start_ray_head_node(data_dir: Path, with_dashboard: bool = True) -> ClusterFile:
+def start_ray_head_node(data_dir: Path, node: RayNodeOptions = DEFAULT_RAY_NODE) -> ClusterFile:
     """Run `ray start --head --block` in a new process session. Raise `Unreachable` if the head node does not start.
 
-    The node gets its own temporary directory, token and free ports, so it does not disturb other Ray clusters here.
+    The node gets its own temporary directory and free ports, so it does not disturb other Ray clusters here.
     """
     host = ray_node.node_ip()
-    token = secrets.token_hex(32)
+    token = _choose_token()
     temp_dir = tempfile.mkdtemp(
         prefix=RAY_TEMP_DIR_PREFIX, dir=socket_temp_directory(_LONGEST_RAY_SOCKET_SUBPATH_BYTES)
     )
     ports = find_free_ports(7, host)
+    if _may_become_default(data_dir):
+        ports[1] = ray_node.first_free_dashboard_port()
     command = [
         *ray_node.RAY_COMMAND, "start", "--head", "--block",
         f"--node-ip-address={host}", f"--port={ports[0]}", f"--dashboard-port={ports[1]}",
@@ -496,8 +516,9 @@ def start_ray_head_node(data_dir: Path, with_dashboard: bool = True) -> ClusterF
         # With fixed ports, the raylet does not wait for its agents. See `ray_node._add_dashboard_agent_port_flag`.
         f"--dashboard-agent-grpc-port={ports[4]}", f"--metrics-export-port={ports[5]}",
         f"--runtime-env-agent-port={ports[6]}",
-        f"--temp-dir={temp_dir}", f"--object-store-memory={RAY_OBJECT_STORE_BYTES}", "--disable-usage-stats",
-        *(() if with_dashboard else ("--include-dashboard=false",)),
+        f"--temp-dir={temp_dir}", "--disable-usage-stats",
+        *((f"--object-store-memory={node.object_store_bytes}",) if node.object_store_bytes else ()),
+        *(() if node.dashboard else ("--include-dashboard=false",)),
     ]  # fmt: skip
     environment = (
         RAY_NODE_ENVIRONMENT_VARIABLES | os.environ | {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": token}
@@ -508,7 +529,7 @@ def start_ray_head_node(data_dir: Path, with_dashboard: bool = True) -> ClusterF
             command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment, start_new_session=True
         )
     address = ray_node.zero_pad_loopback_ip(f"{host}:{ports[0]}")
-    dashboard = f"http://{ray_node.LOOPBACK_IP}:{ports[1]}" if with_dashboard else ""
+    dashboard = f"http://{ray_node.LOOPBACK_IP}:{ports[1]}" if node.dashboard else ""
     cluster = ClusterFile(
         address, token, (process.pid,), temp_dir, dashboard=dashboard, python_prefix=sys.prefix
     )
@@ -519,11 +540,22 @@ def start_ray_head_node(data_dir: Path, with_dashboard: bool = True) -> ClusterF
     return cluster
 
 
+def _choose_token() -> str:
+    """Return Ray's stored token, or a new one for this start if Ray can neither read nor store one."""
+    try:
+        return ray_private.ensure_stored_token()
+    except (RuntimeError, OSError) as error:
+        warnings.warn(f"Ray's tools need the token that `raylite up --json` shows: {error}", stacklevel=1)
+        return secrets.token_hex(32)
+
+
 def stop_ray_head_node(cluster: ClusterFile) -> list[int]:
     """Stop the processes that `start_ray_head_node` started and their descendants, and return their process ids.
 
     Their temporary directory is removed once no process uses it.
     """
+    if cluster.pids:
+        local_clusters.withdraw_default(cluster.address)
     chosen = cluster.live_processes()
     family = sorted({one for pid in chosen for one in (pid, *descendant_pids(pid))})
     # A running `ray start` stops its children in order. Orphans need a signal each.

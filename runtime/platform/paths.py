@@ -6,6 +6,8 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 
+DEFAULT_DATA_DIRECTORY = "~/.raylite"
+
 
 def node_data_directory(data_dir: str, virtual: Sequence[str] = ()) -> Path:
     """Return this node's data directory: `RAYLITE_DATA` if it is set, otherwise `data_dir`.
@@ -18,4 +20,4 @@ def node_data_directory(data_dir: str, virtual: Sequence[str] = ()) -> Path:
 
 def data_directory(data_dir: str | os.PathLike[str] | None) -> Path:
     """Return the absolute path of the data directory: `data_dir`, else `RAYLITE_DATA`, else `~/.raylite`."""
-    return Path(data_dir or node_data_directory("~/.raylite")).expanduser().resolve()
+    return Path(data_dir or node_data_directory(DEFAULT_DATA_DIRECTORY)).expanduser().resolve()

@@ -9,8 +9,9 @@ from typing import Any, Protocol
 
 from raylite.policies.placement.draining import NodeIdentifiers
 from raylite.policies.placement.node_report import NodeReport
+from raylite.protocol import limits
 from raylite.protocol.bookmark import Bookmark
-from raylite.protocol.errors import Error
+from raylite.protocol.errors import Error, ParameterError
 from raylite.protocol.query import Query, Rows
 from raylite.protocol.read_counts import InProcessReadCounts
 from raylite.protocol.regions import Regions
@@ -75,6 +76,25 @@ class SystemStartOptions:
     config_overrides: Mapping[str, Any]
 
 
+@dataclass(frozen=True)
+class RayNodeOptions:
+    """The options of a Ray node that raylite starts. Without a size, the object store has Ray's default."""
+
+    dashboard: bool = True
+    object_store_bytes: int | None = None
+
+    def __post_init__(self) -> None:
+        size = self.object_store_bytes
+        if size is not None and (type(size) is not int or size < limits.MIN_OBJECT_STORE_BYTES):
+            raise ParameterError(
+                f"{size!r} is not a valid size of Ray's object store",
+                f"Give a whole number of bytes, at least {limits.MIN_OBJECT_STORE_BYTES:,}.",
+            )
+
+
+DEFAULT_RAY_NODE = RayNodeOptions()
+
+
 class RayBackend(ClusterBackend, Protocol):
     """A client's interface for joining a Ray cluster, and for starting and inspecting raylite on it.
 
@@ -91,8 +111,19 @@ class RayBackend(ClusterBackend, Protocol):
             Unreachable: The recorded cluster still has processes, but does not respond.
         """
 
-    def connect(self, address: str | None, path: Path, cold: str = "", *, dashboard: bool = True) -> None:
-        """Connect this process to Ray, and start a local Ray node if there is no cluster. See `raylite.init`."""
+    def connect(
+        self,
+        address: str | None,
+        path: Path,
+        cold: str = "",
+        node: RayNodeOptions = DEFAULT_RAY_NODE,
+        *,
+        joins_default: bool = False,
+    ) -> None:
+        """Connect this process to Ray, and start a local Ray node if there is no cluster. See `raylite.init`.
+
+        With `joins_default`, the cluster that a bare `ray.init()` would join is preferred to a new node.
+        """
 
     def settings_of_running_system(self) -> Settings | None:
         """Return the settings of the system that runs in the connected cluster, or None. Blocks."""

@@ -17,8 +17,9 @@ import psutil
 from ray.util import get_node_ip_address
 
 from raylite.actors.cluster import ray_node
-from raylite.actors.cluster.system import RAY_OBJECT_STORE_BYTES, is_listening
+from raylite.actors.cluster.local_clusters import is_listening
 from raylite.cli.lifecycle.cluster import find_free_ports
+from raylite.protocol.limits import MIN_OBJECT_STORE_BYTES
 
 ROOT = Path(__file__).parents[2]
 START_SECONDS = 120
@@ -125,7 +126,7 @@ class RayProcesses:
     def _start_node(self, name, options, variables):
         command = [
             *ray_node.RAY_COMMAND, "start", "--block", *options,
-            "--num-cpus=1", f"--object-store-memory={RAY_OBJECT_STORE_BYTES}", "--min-worker-port=0",
+            "--num-cpus=1", f"--object-store-memory={MIN_OBJECT_STORE_BYTES}", "--min-worker-port=0",
             "--max-worker-port=0", "--dashboard-agent-listen-port=0", "--disable-usage-stats",
             f"--temp-dir={self.temp_dir(name)}",
         ]  # fmt: skip

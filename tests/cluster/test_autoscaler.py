@@ -18,6 +18,7 @@ from ray.autoscaler._private.fake_multi_node.node_provider import FAKE_HEAD_NODE
 
 import raylite
 from raylite.actors.cluster import nodes, ray_actors, ray_node, ray_private, system
+from raylite.protocol.limits import MIN_OBJECT_STORE_BYTES
 from raylite.protocol.system import STORAGE_NODE_LABEL
 
 IDLE_SECONDS = 6
@@ -29,7 +30,7 @@ SCRIPTS = (
 
 def configuration(address):
     def worker(name, **labels):
-        resources = {"CPU": 1, name: 1, "object_store_memory": system.RAY_OBJECT_STORE_BYTES}
+        resources = {"CPU": 1, name: 1, "object_store_memory": MIN_OBJECT_STORE_BYTES}
         return {
             "resources": resources,
             "labels": labels,
@@ -85,7 +86,7 @@ def address(tmp_path):
     command = [
         *ray_node.RAY_COMMAND, "start", "--head", "--block", f"--port={port}", "--num-cpus=2",
         "--include-dashboard=false", "--min-worker-port=0", "--max-worker-port=0", "--dashboard-agent-listen-port=0",
-        f"--object-store-memory={system.RAY_OBJECT_STORE_BYTES}", f"--autoscaling-config={tmp_path / 'cluster.json'}",
+        f"--object-store-memory={MIN_OBJECT_STORE_BYTES}", f"--autoscaling-config={tmp_path / 'cluster.json'}",
     ]  # fmt: skip
     with pytest.MonkeyPatch.context() as patch, log.open("w") as output:
         shared = {

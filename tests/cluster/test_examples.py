@@ -27,8 +27,9 @@ from tests.unit.s3_server import Server
 
 import raylite
 from raylite.actors.cluster import ray_node
-from raylite.actors.cluster.system import RAY_NODE_ENVIRONMENT_VARIABLES, RAY_OBJECT_STORE_BYTES
+from raylite.actors.cluster.system import RAY_NODE_ENVIRONMENT_VARIABLES
 from raylite.cli.lifecycle.cluster import find_free_ports
+from raylite.protocol.limits import MIN_OBJECT_STORE_BYTES
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -77,7 +78,7 @@ def reader(folder, s3):
                 ray=shlex.join(ray_node.RAY_COMMAND),
                 port=port,
                 temp_dir=temp_dir,
-                memory=RAY_OBJECT_STORE_BYTES,
+                memory=MIN_OBJECT_STORE_BYTES,
             )
         )
         script.chmod(0o755)

@@ -12,7 +12,7 @@ import pytest
 from tests.cluster.several_nodes import SeveralNodes
 from tests.services.http_server import call, unassigned_port
 
-from raylite.actors.cluster import nodes, processes, ray_actors, system
+from raylite.actors.cluster import local_clusters, nodes, processes, ray_actors, system
 from raylite.client.process import process
 from raylite.protocol.gateways import GatewayOptions, gateway_name
 from raylite.router.background import background
@@ -45,7 +45,7 @@ def test_gateways_return_after_down_and_up(tmp_path):
         token = run("token", "create", "app", "--scope", "read")["token"]
         run("down")
         run("up", "--no-dashboard")
-        until(lambda: system.is_listening(f"127.0.0.1:{port}"))
+        until(lambda: local_clusters.is_listening(f"127.0.0.1:{port}"))
         assert [call(f"{url}/metrics", one, method="GET")[0] for one in ("", token)] == [401, 200]
         assert gateways() == [port]
         assert run("serve", "--every-node", "--port", port, "--rate", "100")["serving"] == [url]

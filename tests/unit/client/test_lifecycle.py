@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import pytest
 
 import raylite
-from raylite.actors.cluster import nodes, system
+from raylite.actors.cluster import local_clusters, nodes, system
 from raylite.client import api, handle_router
 from raylite.client.handle_router import SystemReference
 from raylite.client.process import process
@@ -54,7 +54,7 @@ def ray(monkeypatch, tmp_path):
     monkeypatch.setattr(nodes, "disconnect", fake.shutdown)
     monkeypatch.setattr(system, "RAY_NODE_ENVIRONMENT_VARIABLES", {})
     monkeypatch.setattr(system, "connect_to_recorded_cluster", fake.connect_to_recorded_cluster)
-    monkeypatch.setattr(system, "is_listening", lambda address: address == HEAD)
+    monkeypatch.setattr(local_clusters, "is_listening", lambda address: address == HEAD)
     monkeypatch.setattr("raylite.actors.cluster.head_probe._probe", lambda at: "" if at == HEAD else "silent")
     monkeypatch.setattr(system, "running_system_settings", lambda: fake.settings)
     yield fake
@@ -99,7 +99,7 @@ def test_reconnection_follows_a_cluster_that_restarted_at_another_address(ray, t
     moved = "10.0.0.1:6380"
     for address in (HEAD, HEAD, moved):
         system.write_cluster_file(tmp_path, system.ClusterFile(address, "", ()))
-        monkeypatch.setattr(system, "is_listening", address.__eq__)
+        monkeypatch.setattr(local_clusters, "is_listening", address.__eq__)
         raylite.init(data_dir=None if ray.addresses else tmp_path)
         ray.shutdown()
     assert ray.addresses == [HEAD, HEAD, moved]

@@ -13,7 +13,7 @@ import pytest
 from ray.exceptions import RayTaskError
 
 import raylite
-from raylite.actors.cluster import compatibility, nodes, ray_private, scheduling, system
+from raylite.actors.cluster import compatibility, local_clusters, nodes, ray_private, scheduling, system
 from raylite.actors.registry.registry import Registry
 from raylite.actors.startup.data_directory import DataDirectory, DirectoryContents
 from raylite.cli.lifecycle import cluster
@@ -76,7 +76,7 @@ def test_running_cluster_of_another_version_is_refused(
 ):
     stored.update({b"registry-plan": b"not decodable by this release", b"version": announced})
     system.write_cluster_file(tmp_path, system.ClusterFile("somewhere", "", ()))
-    monkeypatch.setattr(system, "is_listening", lambda _: True)
+    monkeypatch.setattr(local_clusters, "is_listening", lambda _: True)
     monkeypatch.setattr(system, "connect_to_recorded_cluster", lambda _: None)
     before = contents(tmp_path)
     with pytest.raises(UnsupportedVersion, match=f"{named}.*{RELEASE}"):

@@ -14,7 +14,8 @@ import pytest
 
 import raylite
 from raylite.actors.cluster import nodes, system
-from raylite.actors.cluster.system import ClusterFile, is_listening
+from raylite.actors.cluster.local_clusters import is_listening
+from raylite.actors.cluster.system import ClusterFile
 from raylite.actors.follower.journal import Journal
 from raylite.actors.follower.ownership import JournalOwner
 from raylite.actors.startup.data_directory import DataDirectory, DirectoryContents

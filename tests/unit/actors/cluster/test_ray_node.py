@@ -8,7 +8,7 @@ import sys
 import pytest
 from ray._private import ray_constants, services
 
-from raylite.actors.cluster import nodes, ray_node, ray_private, system
+from raylite.actors.cluster import local_clusters, nodes, ray_node, ray_private, system
 from raylite.protocol.errors import ParameterError
 
 OUTWARD = "192.0.2.10"
@@ -108,7 +108,7 @@ def test_loopback_applies_only_while_the_embedded_node_starts(monkeypatch):
 )
 def test_driver_connects_where_the_cluster_listens(monkeypatch, given, listening, joined):
     seen = []
-    monkeypatch.setattr(system, "is_listening", listening.__contains__)
+    monkeypatch.setattr(local_clusters, "is_listening", listening.__contains__)
     monkeypatch.setattr(
         nodes, "connect", lambda address, _: seen.append(ray_private.resolve_address(address))
     )

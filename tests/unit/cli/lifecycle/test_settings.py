@@ -121,8 +121,8 @@ def test_running_system_refuses_an_option_that_it_would_ignore(up, monkeypatch, 
     assert f"changing {option} and --wan while" in up(option, different, "--wan").stderr
 
 
-def test_help_of_up_names_the_variables_for_ray_jobs(up):
-    assert "RAY_AUTH_TOKEN" in up("--help").stdout
+def test_help_of_up_names_rays_token(up):
+    assert "get-auth-token" in up("--help").stdout
 
 
 def test_ports_for_ray_are_free_on_its_address_and_not_ephemeral(monkeypatch):
