@@ -600,7 +600,7 @@ USAGE_STATEMENT_ROWS = 200_000
 UNSTORED_USAGE_SAMPLES = 10_000
 """Number of usage samples that a process buffers while they cannot be stored. A sample covers one database and hour."""
 MAX_SQL_CHARACTERS_IN_STATS = 1000
-"""Length to which the SQL in query statistics is truncated."""
+"""Length to which the SQL in query statistics is shortened."""
 MIN_OBJECT_STORE_BYTES = 80_000_000
 """Smallest object store of a Ray node that raylite starts. Ray refuses less than 75 MiB."""
 METRICS_SECONDS = 5.0

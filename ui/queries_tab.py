@@ -10,13 +10,15 @@ from typing import Final
 
 from raylite.client.monitoring.insights import fetch_query_insights
 from raylite.client.sync import Database
+from raylite.protocol.sql.abbreviation import shorten_lists
 from raylite.ui.grids import Grid, make_number_column_definition, make_text_column_definition
 from raylite.ui.location import Location, Navigator
 from raylite.ui.parts import add_toolbar, add_toolbar_button, run_or_show_error
 from raylite.ui.table_sql import UI_QUERY_MARKER_COMMENT
 
+_VISIBLE_CHARACTERS: Final = 160
 _GRID_COLUMNS: Final = (
-    make_text_column_definition("query", "query", flex=4, minWidth=280),
+    make_text_column_definition("query", "query", flex=4, minWidth=280, tooltipField="sql"),
     make_number_column_definition("runs", "runs"),
     make_number_column_definition("mean", "mean (ms)"),
     make_number_column_definition("slowest", "slowest (ms)"),
@@ -42,7 +44,8 @@ class QueriesTab:
         self._grid.set_rows(
             [
                 {
-                    "query": one.text, "runs": one.runs, "mean": round(one.ms / one.runs, 2),
+                    "query": shorten_lists(one.text, _VISIBLE_CHARACTERS), "sql": one.text,
+                    "runs": one.runs, "mean": round(one.ms / one.runs, 2),
                     "slowest": round(one.slowest_ms, 2), "read": one.rows_read, "written": one.rows_written,
                     "scans": ", ".join(one.scans), "index": one.index,
                 }

@@ -16,6 +16,7 @@ from raylite.protocol.errors import Error, Unreachable
 from raylite.protocol.hosting import HOST_ACTOR_NAME_PREFIX, is_primary_or_replica
 from raylite.protocol.port_range import parse_port_range
 from raylite.protocol.query import Failure, Query, error_to_failure
+from raylite.protocol.sql.abbreviation import abbreviate
 from raylite.protocol.status import ActorStatus, QueryInFlight
 from raylite.protocol.system import Settings, database_of_actor
 from raylite.runtime.platform import log
@@ -336,4 +337,4 @@ class ActorService:
 
 
 def _first_statement_sql(query: Query) -> str:
-    return query.statements[0].sql[: limits.MAX_SQL_CHARACTERS_IN_STATS] if query.statements else ""
+    return abbreviate(query.statements[0].sql, limits.MAX_SQL_CHARACTERS_IN_STATS) if query.statements else ""

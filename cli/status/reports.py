@@ -35,6 +35,7 @@ from raylite.protocol.bookmark import Bookmark
 from raylite.protocol.catalogue import DatabaseInfo, expected_running_actor_names
 from raylite.protocol.config import format_setting
 from raylite.protocol.rebuilt import RebuiltDatabase
+from raylite.protocol.sql.abbreviation import abbreviate
 from raylite.protocol.status import ActorStatus, QueryInFlight
 from raylite.protocol.wording import count_with_noun
 from raylite.router.remote.address import is_url
@@ -191,11 +192,8 @@ def print_running_queries(found: Sequence[QueryInFlight], *, as_json: bool) -> N
 
 def _format_sql_on_one_line(sql: str) -> str:
     """Return a SQL statement on one line. A long statement is shortened only if the output is a terminal."""
-    line = to_printable_single_line(sql)
-    return (
-        f"{line[:_MAX_DISPLAYED_SQL_CHARACTERS]}..."
-        if console.is_terminal and len(line) > _MAX_DISPLAYED_SQL_CHARACTERS
-        else line
+    return to_printable_single_line(
+        abbreviate(sql, _MAX_DISPLAYED_SQL_CHARACTERS) if console.is_terminal else sql
     )
 
 

@@ -8,7 +8,7 @@ from typing import Final
 from raylite.protocol import limits
 from raylite.protocol.sql.tokens import TokenKind, first_word, tokens_of_kinds
 
-_SELECT_AND_DML_KEYWORDS: Final = frozenset({"SELECT", "INSERT", "UPDATE", "DELETE", "REPLACE", "WITH"})
+SELECT_AND_DML_KEYWORDS: Final = frozenset({"SELECT", "INSERT", "UPDATE", "DELETE", "REPLACE", "WITH"})
 
 
 def replace_literals_with_placeholders(sql: str) -> str:
@@ -32,4 +32,4 @@ def fingerprint(sql: str) -> str:
 
 @lru_cache(limits.SQL_CACHE_ENTRIES // 4)
 def _cached_fingerprint(sql: str) -> str:
-    return replace_literals_with_placeholders(sql) if first_word(sql) in _SELECT_AND_DML_KEYWORDS else sql
+    return replace_literals_with_placeholders(sql) if first_word(sql) in SELECT_AND_DML_KEYWORDS else sql

@@ -89,6 +89,7 @@ _TEMP_KEYWORDS: Final = frozenset({"TEMP", "TEMPORARY"})
 _CREATE_TRIGGER_DETECTION_TOKENS: Final = _TEMP_KEYWORDS | {";", "EXPLAIN", "CREATE", "TRIGGER", "END"}
 # To skip quoted text, it is enough to read a doubled quote as the end of one token and the start of the next.
 _QUOTED_TEXT_PATTERN: Final = r"""'[^']*+'?|"[^"]*+"?|`[^`]*+`?|\[[^\]]*+\]?"""
+QUOTED_TEXT_OR_COMMENT_PATTERN: Final = f"{_QUOTED_TEXT_PATTERN}|{_COMMENT_PATTERN}"
 _SQL_BEFORE_TRAILING_COMMENTS_REGEX: Final = re.compile(
     any_number_of(rf"""{_WHITESPACE_OR_COMMENTS_PATTERN}(?:[^'"`\[/-]++|{_QUOTED_TEXT_PATTERN}|[/-])""")
 )

@@ -13,7 +13,7 @@ from raylite.protocol import limits
 from raylite.protocol.features.usage import BUCKETS_PER_DOUBLING, HOUR_SECONDS, StatementSample, UsageSample
 from raylite.protocol.query import Rows, Statement
 from raylite.protocol.read_counts import KEY_FOR_STATEMENTS_OVER_LIMIT, InProcessReadCounts
-from raylite.protocol.sql.fingerprints import replace_literals_with_placeholders
+from raylite.protocol.sql.abbreviation import text_for_statistics
 from raylite.protocol.status import StatementTotals
 from raylite.runtime.platform.machine import boottime, wall_seconds, wall_us
 
@@ -42,7 +42,7 @@ class UsageMeter:
         self._size = 0
         self._sample_ends_at = -inf
         self._sample: UsageSample | None = None
-        self._totals_by_sql: dict[str, StatementSample] = {}
+        self._totals_by_sql: dict[str | int, StatementSample] = {}
 
     def record_request(self, statements: Sequence[Statement], results: Sequence[Rows], ms: float) -> None:
         """Count a request that has run, and each of its statements that succeeded."""
@@ -146,17 +146,17 @@ class UsageMeter:
 
     def _find_totals(self, sample: UsageSample, sql: str) -> StatementSample:
         """Return a statement's totals after a cache miss. Forget the cheaper half of too many statements."""
-        sql = sql[: limits.MAX_SQL_CHARACTERS_IN_STATS]
+        key = sql if len(sql) <= limits.MAX_SQL_CHARACTERS_IN_STATS else hash(sql)
         most = limits.USAGE_STATEMENTS_PER_HOUR
-        if (totals := self._totals_by_sql.get(sql)) is not None:
+        if (totals := self._totals_by_sql.get(key)) is not None:
             return totals
-        text = replace_literals_with_placeholders(sql.strip())
+        text = text_for_statistics(sql)
         if text not in sample.statements and len(sample.statements) >= 2 * most:
             sample.statements = dict(nlargest(most, sample.statements.items(), lambda one: one[1].ms))
             self._totals_by_sql.clear()
         elif len(self._totals_by_sql) >= 4 * most:
             self._totals_by_sql.clear()
-        totals = self._totals_by_sql[sql] = sample.statements.setdefault(text, StatementSample())
+        totals = self._totals_by_sql[key] = sample.statements.setdefault(text, StatementSample())
         return totals
 
 

@@ -78,3 +78,18 @@ SCHEMA = [
 def test_an_index_is_named_only_if_sqlite_would_use_it(text: str, columns: list[str]) -> None:
     (found,) = suggest_indexes([text], SCHEMA)
     assert re.findall(r'"([^"]+)"', found)[2:] == columns
+
+
+def test_queries_with_the_same_long_column_list_are_told_apart(tmp_path):
+    names = [f"a_long_column_name_{n}" for n in range(60)]
+    raylite.local(tmp_path)
+    try:
+        shop = raylite.connect("shop", create=True)
+        shop.exec(f"CREATE TABLE t (id INTEGER PRIMARY KEY, owner, {', '.join(names)})")
+        for condition in "id = 1", "owner = 2", "owner = 3":
+            shop.execute(f"SELECT {', '.join(names)} FROM t WHERE {condition}")
+        found = {one.text.partition(" WHERE ")[2]: one for one in fetch_query_insights(shop)}
+    finally:
+        raylite.shutdown()
+    assert (found["id = ?"].runs, found["owner = ?"].runs) == (1, 2)
+    assert "owner" in found["owner = ?"].index
