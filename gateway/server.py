@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import gc
 import ipaddress
 import re
@@ -24,6 +25,8 @@ from raylite.protocol import limits
 from raylite.protocol.errors import NotAllowed, ParameterError
 from raylite.protocol.gateways import GatewayOptions
 from raylite.protocol.system import Settings
+from raylite.protocol.wording import count_with_noun
+from raylite.runtime.platform import log
 from raylite.runtime.platform.paths import node_data_directory
 
 _ADVERTISED_URL: Final = re.compile(r"https?://([\w.-]+|\[[\w:.]+\])(:\d{1,5})?(/[\w.~:%/-]*)?", re.ASCII)
@@ -68,6 +71,7 @@ class HttpServer:
         self._root_token = root_token
         self._uvicorn: uvicorn.Server | None = None
         self._is_stop_announced = False
+        self._recent_requests = 0
 
     @property
     def state(self) -> str:
@@ -85,6 +89,7 @@ class HttpServer:
 
     def _with_stop_notice(self, application: ASGIApp) -> ASGIApp:
         def serve(scope: Scope, receive: Receive, send: Send) -> Awaitable[None]:
+            self._recent_requests += scope["path"] not in ("/health", "/ready")
             if not self._is_stop_announced:
                 return application(scope, receive, send)
 
@@ -97,6 +102,16 @@ class HttpServer:
             return respond(scope, receive, send_and_close)
 
         return serve
+
+    async def _log_summaries(self) -> None:
+        log.write_detail(log.LogEvent("opened", self._options.url))
+        while True:
+            await asyncio.sleep(limits.LOG_SUMMARY_SECONDS)
+            if self._recent_requests:
+                log.write_detail(
+                    log.LogEvent("last minute", count_with_noun(self._recent_requests, "request"))
+                )
+                self._recent_requests = 0
 
     def drain(self) -> bool:
         """Make `serve` return after the requests in flight. Return False if the server has not started."""
@@ -147,6 +162,7 @@ class HttpServer:
                     await stack.enter_async_context(worker.joined(application, bound))
                 self._uvicorn = uvicorn.Server(configuration)
                 copies = [stack.enter_context(bound.dup()) for _ in range(_LISTENING_DESCRIPTORS - 1)]
+                stack.callback(asyncio.create_task(self._log_summaries()).cancel)
                 on_ready()
                 await self._uvicorn.serve(sockets=[bound, *copies])
 

@@ -607,6 +607,14 @@ METRICS_SECONDS = 5.0
 """Interval at which actors report metrics and log changes of state."""
 LOG_BYTES = 16 << 20
 """Size at which a node's log file is rotated. One older file is kept."""
+ACTOR_LOG_BYTES = 4 << 20
+"""Size at which an actor's log in Ray's dashboard is cut to its newest lines."""
+LOG_SUMMARY_SECONDS = 60.0
+"""Interval at which an actor that had work logs a summary of it."""
+SLOW_QUERY_SECONDS = 1.0
+"""Time from arrival to response above which an actor logs a query."""
+SLOW_QUERIES_PER_SUMMARY = 10
+"""Number of slow queries that an actor logs between two summaries. It only counts the others."""
 
 # Connections
 MAX_FRAME_BYTES = (1 << 20) + MAX_LOG_CHUNK_BYTES + MAX_APPEND_MESSAGE_BYTES + MAX_RESULT_BYTES_SETTING

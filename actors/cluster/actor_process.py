@@ -18,6 +18,7 @@ from raylite.actors.registry.supervision import restarts
 from raylite.protocol import limits
 from raylite.protocol.restarts import RestartCause, restart_cause_of_ray_death
 from raylite.protocol.system import ROUTING_ACTOR_NAME
+from raylite.protocol.versions import RELEASE
 from raylite.runtime.platform import log, machine, progress
 from raylite.runtime.platform.paths import node_data_directory
 
@@ -27,13 +28,19 @@ _ACTOR_MODULES_TO_PRELOAD: Final = ("raylite.actors.cluster.launch", "raylite.ac
 """Modules that import all actor classes. The restarter loads them early, so that no restart waits for an import."""
 
 
-def prepare_actor_process(name: str) -> None:
+def prepare_actor_process(name: str, failure: str = "") -> None:
     """Set up the process of the actor `name`, without waiting for Ray's head node.
 
     This undoes Ray's raised OOM score, enables detection of event loop stalls, and publishes the node's GCS
-    reconnect timeout. In the routing actor, it also starts the thread that restarts failed actors.
+    reconnect timeout. In the routing actor, it also starts the thread that restarts failed actors. `failure` says why
+    the actor's previous process ended, if it failed.
     """
     ray_private.keep_output_from_drivers()
+    ray_private.hide_warning_about_blocking_get()
+    log.start_actor_log(name)
+    log.write_detail(log.LogEvent("started", f"{name}, raylite {RELEASE}"))
+    if failure:
+        log.write_detail(log.LogEvent("failover", f"this process replaces one that failed ({failure})"))
     machine.current_machine.inherit_oom_score()  # Ray gives its workers the score that makes the kernel kill them first
     progress.enable_loop_stall_detection()
     restarts.actor_restart_listeners.add(restart_history.add)

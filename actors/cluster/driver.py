@@ -43,12 +43,14 @@ def show_progress(text: str) -> None:
 
 def init(address: str, options: dict[str, Any]) -> None:
     """Call `ray.init` without its greeting, and keep the program's logging as it is."""
+    ray: Any = importlib.import_module("ray")
     with ExitStack() as stack:
         stack.enter_context(ray_private.hide_init_messages())
         if _commands:
             stack.enter_context(ray_private.override_job_entrypoint(_commands[-1]))
-            options = options | {"log_to_driver": False, "configure_logging": False}
-        importlib.import_module("ray").init(
+            job = ray.job_config.JobConfig(metadata={"job_name": _commands[-1]})
+            options = options | {"job_config": job, "log_to_driver": False, "configure_logging": False}
+        ray.init(
             address=address, namespace=RAY_NAMESPACE, logging_level=logging.getLogger("ray").level, **options
         )
 

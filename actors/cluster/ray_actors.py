@@ -189,8 +189,10 @@ def _subclass_with_process_setup(kind: type) -> type:
     """
     construct_base = cast("Any", kind).__init__
 
-    def construct(self: Any, prepare: Callable[[str], None], name: str, *arguments: object) -> None:
-        prepare(name)
+    def construct(
+        self: Any, prepare: Callable[[str, str], None], name: str, *arguments: object, failure: str = ""
+    ) -> None:
+        prepare(name, failure)
         construct_base(self, *arguments)
 
     return type(kind.__name__, (kind,), {"__init__": construct})

@@ -294,6 +294,11 @@ def filter_cluster_warnings(is_hidden: Callable[[str], bool]) -> None:
     worker.print_to_stdstream = show_unless_hidden
 
 
+def hide_warning_about_blocking_get() -> None:
+    """Keep Ray from logging that `ray.get` blocks this actor's event loop. raylite calls it on other threads."""
+    _import_private_ray_module("ray._private.worker").blocking_get_inside_async_warned = True
+
+
 def keep_output_from_drivers() -> None:
     """Keep this worker's output in its log files. Ray forwards a file to the job that its last marker names."""
     marker = _import_private_ray_module("ray._private.ray_constants").LOG_PREFIX_JOB_ID

@@ -44,12 +44,13 @@ UPTIME_TO_RESET_BACKOFF_SECONDS: Final = 2.0
 class ActorStartRecipe(NamedTuple):
     """The class, Ray options and constructor arguments with which an actor is started and restarted.
 
-    `options` includes the actor's name, but no `runtime_env`.
+    `options` includes the actor's name, but no `runtime_env`. `failure` is the cause of a restart.
     """
 
     actor_class: type
     options: dict[str, Any]
     arguments: tuple[object, ...]
+    failure: str = ""
 
 
 class RestarterBackend(Protocol):
@@ -106,7 +107,8 @@ class RayRestarterBackend:
         # The `runtime_env` depends on the creating process, and may name a package that Ray has deleted since.
         options = job_environment.runtime_env_actor_options() | recipe.options
         try:
-            return _cached_ray_actor_class(recipe.actor_class).options(**options).remote(*recipe.arguments)
+            actor_class = _cached_ray_actor_class(recipe.actor_class).options(**options)
+            return actor_class.remote(*recipe.arguments, failure=recipe.failure)
         except ActorAlreadyExistsError:
             return None
 
@@ -264,7 +266,7 @@ class Restarter:
             if now < process.restart_at:
                 return
         recipe = self._backend.kv_get(key) if cause else None
-        successor = self._start_actor_from_pickled_args(name, recipe) if recipe else None
+        successor = self._start_actor_from_pickled_args(name, recipe, str(cause)) if recipe else None
         # A successor comes first, so that a crash of this process cannot lose the recipe.
         is_wanted = self._backend.kv_delete(key)
         del self._watched_processes[key]
@@ -274,13 +276,14 @@ class Restarter:
         elif cause and is_wanted:
             self._on_restart(name, cause, message)
 
-    def _start_actor_from_pickled_args(self, name: str, recipe: bytes) -> Any:
+    def _start_actor_from_pickled_args(self, name: str, recipe: bytes, failure: str) -> Any:
         """Start an actor from its pickled class, options and arguments. Return its handle, or None on failure.
 
         Ray's errors propagate. Any other error is logged, and the actor is not restarted.
         """
         try:
-            return start_restartable_actor(cast("ActorStartRecipe", cloudpickle.loads(recipe)), self._backend)
+            loaded = cast("ActorStartRecipe", cloudpickle.loads(recipe))
+            return start_restartable_actor(loaded._replace(failure=failure), self._backend)
         except RayError:
             raise
         except Exception as error:  # noqa: BLE001 - each new restarter would crash on this recipe too

@@ -147,6 +147,10 @@ class Host(ActorService):
         )
         return self._status_monitor.summarize_host_status(own)
 
+    def log_summary(self, status: ActorStatus) -> None:
+        super().log_summary(status)
+        self._status_monitor.log_busiest_guests()
+
     async def busiest_guest_statuses(self, pattern: str) -> list[ActorStatus]:
         """Return the statuses of the busiest hosted primaries and replicas whose databases match `pattern`."""
         return await self._status_monitor.busiest_guest_statuses(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import heapq
+from collections import Counter
 from collections.abc import Iterable
 from typing import Final
 
@@ -12,11 +13,13 @@ from raylite.actors.host.guest import PrimaryOrReplica
 from raylite.protocol.patterns import name_matches_glob
 from raylite.protocol.status import ActorStatus
 from raylite.protocol.system import database_of_actor
+from raylite.protocol.wording import count_with_noun
 from raylite.runtime.platform import log
 
 _IDLE_GUESTS_PER_STATUS_CHECK: Final = 20
 """The number of idle, healthy guests whose status each periodic check reads, in round-robin order."""
 _MAX_LISTED_PROBLEMS: Final = 5
+_MAX_LOGGED_BUSIEST_GUESTS: Final = 5
 _EMPTY_STATUS: Final = ActorStatus("", "", "", 0, "")
 MAX_LISTED_BUSIEST_GUESTS: Final = 100
 """The most guests that a host lists as its busiest, for `raylite top` and the web page."""
@@ -33,6 +36,17 @@ class GuestStatusMonitor:
         self._just_started: set[PrimaryOrReplica] = set()
         self._recent_query_counts: dict[PrimaryOrReplica, int] = {}
         self._max_replica_lag_ms = 0.0
+        self._queries_since_summary: Counter[str] = Counter()
+
+    def log_busiest_guests(self) -> None:
+        """Log the guests that had the most queries since the previous call."""
+        counts, self._queries_since_summary = self._queries_since_summary, Counter()
+        bookmarks = {one.actor: one.bookmark for one in self._statuses.values()} if counts else {}
+        for name, count in counts.most_common(_MAX_LOGGED_BUSIEST_GUESTS):
+            position = f", bookmark {bookmarks[name]}" if bookmarks.get(name) else ""
+            log.write_detail(
+                log.LogEvent("busiest", f"{name}, {count_with_noun(count, 'query', 'queries')}{position}")
+            )
 
     def _statuses_except_just_started(self) -> list[ActorStatus]:
         """Return the last status of each hosted primary or replica that was checked more than once.
@@ -115,7 +129,9 @@ class GuestStatusMonitor:
             status = await _copy_guest_status(one)
             before = self._statuses.pop(one, _EMPTY_STATUS)
             self._statuses[one] = status
-            self._recent_query_counts[one] = status.work.queries - before.work.queries
+            self._recent_query_counts[one] = queries = status.work.queries - before.work.queries
+            if queries:
+                self._queries_since_summary[one.name] += queries
             if before.bookmark not in ("", status.bookmark):  # otherwise the lag describes an old write
                 self._max_replica_lag_ms = max(self._max_replica_lag_ms, status.lag_ms or 0.0)
             if one not in self._just_started:

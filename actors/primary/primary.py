@@ -71,7 +71,7 @@ from raylite.protocol.quorum import Members
 from raylite.protocol.replication import messages as m
 from raylite.protocol.status import ActorStatus, DatabaseFileCheck, Restored, TimeSpan, Verified
 from raylite.protocol.system import REGISTRY_DATABASE_NAME, PrimaryConfig, Settings, primary_actor_name
-from raylite.runtime.platform import operations
+from raylite.runtime.platform import log, operations
 from raylite.runtime.platform.machine import boottime, token_hex, wall_seconds, wall_us
 from raylite.runtime.platform.shutdown import RunOnceShutdown
 from raylite.runtime.ports.actors import RegistryMethodsForActors
@@ -109,6 +109,7 @@ class Primary(ActorService):
             self.process_context.usage_outbox, config.database_id, config.region, "primary"
         )
         self.query_responder.usage_recorder = self._usage_meter
+        self.query_responder.may_log_sql = not id_suffix_of(config.database_id)
         self._outbox = LogChunkHandoffQueue(self._replicate_log_chunks)
         self._workers = DatabaseWorkerThreads(
             config.database, environment.crash_and_restart_actor, self.process_context.sql_resources
@@ -478,7 +479,10 @@ class Primary(ActorService):
         self.time_travel.require_matching_database_id(database_id)
         await self._limits_fetched.wait()
         check_not_protected(self.config.database, self._limits, "restoring")
-        return await self.time_travel.restore(bookmark, key, since)
+        restored = await self.time_travel.restore(bookmark, key, since)
+        text = f"to bookmark {bookmark}. To undo that, restore to {restored.undo}"
+        log.write_log_event(log.event_of(self.name, "restored", text))
+        return restored
 
     async def fork(self, database_id: str, bookmark: str) -> tuple[str, Fork]:
         """Create a fork in cold storage, and return its id and its origin. See `TimeTravel.fork`.
@@ -643,6 +647,10 @@ class Primary(ActorService):
         self._opened_at = boottime()
         self.replicator.on_replay_finished()
         self._startup_gate.on_opened(self._dispatcher)
+        text = (
+            f"in {self.region}, epoch {position.epoch}, {self._database_bytes():,} bytes, bookmark {position}"
+        )
+        log.write_detail(log.event_of(self.name, "opened", text))
         self._start_background_tasks(self.replicator, self._directory)
         await self.on_database_opened()
 
@@ -747,6 +755,7 @@ class Primary(ActorService):
             return None
         if compacts and self.replicator is not None and self.archive_manager is not None:
             self.replicator.compact_follower_logs(leader.commit_position)
+        log.write_detail(log.event_of(self.name, "hibernating", f"at bookmark {leader.commit_position}"))
         self.fence()
         self._restart_timer.start()
         await self._run_once_shutdown.run(self._close)
@@ -792,6 +801,9 @@ class Primary(ActorService):
     def on_fenced(self, epoch: int) -> None:
         """Terminate this actor without a restart, because another primary has taken over."""
         self._startup_gate.close()
+        log.write_detail(
+            log.event_of(self.name, "replaced", f"another primary has taken over in epoch {epoch}")
+        )
         self.environment.request_actor_exit()
 
     @property
@@ -821,7 +833,9 @@ class Primary(ActorService):
 
         See `QueryDispatcher.drain_queries`.
         """
-        return await self._startup_gate.drain_queries(seconds, force)
+        if is_drained := await self._startup_gate.drain_queries(seconds, force):
+            log.write_detail(log.event_of(self.name, "moving", "ready for the next primary to take over"))
+        return is_drained
 
     def fence(self) -> None:
         """Stop serving and replicating at once. See `ActorService.fence`."""

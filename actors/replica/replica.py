@@ -48,6 +48,7 @@ from raylite.protocol.errors import (
 )
 from raylite.protocol.features.transfer import CloseTransferRequest, ReadExportPartRequest, StartExportRequest
 from raylite.protocol.features.usage import ReportId, UsageReport
+from raylite.protocol.jurisdictions import id_suffix_of
 from raylite.protocol.query import Answer, Failure, LongPollOptions, Query
 from raylite.protocol.read_counts import InProcessReadCounts
 from raylite.protocol.replication import messages as m
@@ -85,6 +86,7 @@ class Replica(ActorService):
         self.query_responder.usage_recorder = UsageMeter(
             self.process_context.usage_outbox, config.database_id, config.region, "replica"
         )
+        self.query_responder.may_log_sql = not id_suffix_of(config.database_id)
         self._pending_reads = PendingReads(self.crash_after_short_delay)
         workers = DatabaseWorkerThreads(
             config.database, environment.crash_and_restart_actor, self.process_context.sql_resources

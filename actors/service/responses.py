@@ -9,11 +9,13 @@ from typing import Final, Protocol
 
 import msgspec
 
+from raylite.actors.service.activity import ActivityLog
+from raylite.protocol import limits
 from raylite.protocol.bookmark import Bookmark
-from raylite.protocol.errors import Error, Invalid, PartlyApplied
+from raylite.protocol.errors import Cancelled, Error, Invalid, LimitExceeded, PartlyApplied
 from raylite.protocol.query import Answer, Failure, Query, Rows, Statement, error_to_failure
 from raylite.protocol.read_counts import FIRST_LATENCY_BUCKET_LOG2_SECONDS, InProcessReadCounts
-from raylite.protocol.status import StatementTotals, Work
+from raylite.protocol.status import ActorStatus, StatementTotals, Work
 from raylite.runtime.platform import tracing
 from raylite.runtime.platform.machine import boottime
 from raylite.runtime.ports.client import QueryOutcome
@@ -44,6 +46,8 @@ class QueryResponder:
     Attributes:
         overall_query_statistics: The totals of all queries.
         usage_recorder: Also receives every query, if it is set.
+        may_log_sql: Whether a slow query's log line may have its SQL. Ray copies the lines to its head node, which can
+            be outside a database's jurisdiction.
     """
 
     def __init__(self, actor: str, region: str, *, primary: bool) -> None:
@@ -54,10 +58,17 @@ class QueryResponder:
         self._latency_histogram: Counter[int] = Counter()
         self.usage_recorder: UsageRecorder | None = None
         self._host_responder: QueryResponder | None = None
+        self.may_log_sql = False
+        self._activity_log = ActivityLog()
 
     def share_statistics_with_host_actor(self, host: QueryResponder) -> None:
         """Also count all further queries in the statistics of the host actor that runs this primary or replica."""
         self._host_responder = host
+        self._activity_log = host._activity_log
+
+    def summarize_recent_work(self, status: ActorStatus) -> str:
+        """Describe the actor's work since the previous call, or return "" if there was none."""
+        return self._activity_log.summarize(status, self._latency_histogram)
 
     def build_response(
         self, query: Query, execution: QueryOutcome, mark: Bookmark, began: float, ran: float | None = None
@@ -84,6 +95,8 @@ class QueryResponder:
                 host.overall_query_statistics.rows_written += written
         now = boottime()
         seconds = max(now - began, 1e-6)
+        if seconds >= limits.SLOW_QUERY_SECONDS:
+            self._log_slow_query(query, execution, seconds)
         if self.usage_recorder is not None:
             self.usage_recorder.record_request(query.statements, execution.results, 1000 * seconds)
         if execution.error is not None:
@@ -106,8 +119,36 @@ class QueryResponder:
             has_deferred_violation=execution.has_deferred_violation,
         )
 
+    def _log_slow_query(self, query: Query, execution: QueryOutcome, seconds: float) -> None:
+        durations = [one.meta.duration_ms for one in execution.results]
+        if execution.error is None:
+            timing = f"{seconds:.1f} s, of which {sum(durations) / 1000:.1f} s in SQLite"
+            index = max(range(len(durations)), key=durations.__getitem__, default=0)
+        else:
+            timing = f"{type(execution.error).__name__} after {seconds:.1f} s"
+            index = len(durations)
+        # In SQL that does not parse, any word could be a value.
+        is_valid = execution.error is None or isinstance(execution.error, LimitExceeded | Cancelled)
+        has_sql = self.may_log_sql and is_valid and index < len(query.statements)
+        self._activity_log.record_slow_query(
+            self._actor_name, timing, query.statements[index].sql if has_sql else ""
+        )
+
     def record_client_side_reads(self, counts: InProcessReadCounts) -> None:
         """Record reads that a client ran in its own process. Their latency is the time that SQLite took."""
+        self._count_client_side_reads(counts)
+        if self._host_responder is not None:
+            self._host_responder._count_client_side_reads(counts)
+        if self.usage_recorder is not None:
+            self.usage_recorder.record_client_side_reads(counts)
+        for sql, reads in counts.totals_by_sql.items():
+            if reads.slowest_ms >= 1000 * limits.SLOW_QUERY_SECONDS:
+                timing = f"{reads.slowest_ms / 1000:.1f} s in a client's process"
+                self._activity_log.record_slow_query(
+                    self._actor_name, timing, sql if self.may_log_sql else ""
+                )
+
+    def _count_client_side_reads(self, counts: InProcessReadCounts) -> None:
         self.overall_query_statistics.queries += counts.queries
         self._latency_histogram.update(counts.slow_queries_by_bucket)
         self._latency_histogram[FIRST_LATENCY_BUCKET_LOG2_SECONDS] += counts.queries - sum(
@@ -116,8 +157,6 @@ class QueryResponder:
         for reads in counts.totals_by_sql.values():
             self.overall_query_statistics.rows_read += reads.rows_read
             self.overall_query_statistics.seconds += reads.ms / 1000
-        if self.usage_recorder is not None:
-            self.usage_recorder.record_client_side_reads(counts)
 
     def record_rows_after_first_batch(
         self, sql: str, returned: int, rows_read: int, duration_ms: float, size_bytes: int

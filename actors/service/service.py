@@ -9,6 +9,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
+import msgspec
+
 from raylite.actors.service.metrics import MetricSample, collect_actor_metrics
 from raylite.actors.service.responses import QueryResponder
 from raylite.protocol import limits
@@ -247,6 +249,8 @@ class ActorService:
 
     async def _report_metrics_periodically(self) -> None:
         before = ActorStatus(self.name, "", self.region, 0, "")
+        summary_due = boottime() + limits.LOG_SUMMARY_SECONDS
+        lags: list[float] = []
         while True:
             await asyncio.sleep(limits.METRICS_SECONDS)
             now = await self.status()
@@ -254,7 +258,18 @@ class ActorService:
                 log.write_log_event(event)
             for name, value, tags in collect_actor_metrics(now, self.query_responder):
                 self.environment.set_gauge(name, value, **tags)
+            if now.lag_ms is not None:
+                lags.append(now.lag_ms)
+            if boottime() >= summary_due:
+                summary_due = boottime() + limits.LOG_SUMMARY_SECONDS - limits.METRICS_SECONDS / 2
+                self.log_summary(msgspec.structs.replace(now, lag_ms=max(lags, default=None)))
+                lags.clear()
             before = now
+
+    def log_summary(self, status: ActorStatus) -> None:
+        """Log the work since the previous summary, if there was any."""
+        if text := self.query_responder.summarize_recent_work(status):
+            log.write_detail(log.event_of(self.name, "last minute", text))
 
     def spawn(self, work: Coroutine[object, object, None]) -> asyncio.Task[None]:
         """Start a background task. If the task fails, the actor crashes."""

@@ -1,4 +1,4 @@
-"""The event log: one JSON line for each event, in a file of the node. Warnings also go to Ray's logs.
+"""The event log: one JSON line for each event, in a file of the node. Ray gets them as `actor_log` describes.
 
 The lines pass through loggers below `raylite`, so an application can handle them too. A thread writes them, so logging
 never blocks.
@@ -22,17 +22,22 @@ import msgspec
 
 from raylite.protocol import limits
 from raylite.protocol.errors import Error
+from raylite.protocol.hosting import is_primary_or_replica
 from raylite.protocol.status import ActorStatus
 from raylite.protocol.system import database_of_actor
+from raylite.runtime.platform import actor_log
 from raylite.runtime.platform.machine import Machine
 
 LOG_FILE_NAME: Final = "raylite.jsonl"
-AUDIT_OUTCOME_SUCCEEDED: Final = "done"
-"""The outcome of an administrative action that succeeded."""
+AUDIT_OUTCOME_SUCCEEDED: Final = actor_log.AUDIT_OUTCOME_SUCCEEDED
+_INFO_EVENTS: Final = frozenset(("state", "solved", "moved", "restored"))
+_MAX_QUEUED_LINES: Final = 10_000
+"""While the disk hangs, further lines are dropped."""
 _NUMBER_IN_MESSAGE_PATTERN: Final = re.compile(r"(?<![\w:.-])\d[\d.,]*")
 _ROOT_LOGGER: Final = logging.getLogger("raylite")
 _AUDIT_LOGGER: Final = logging.getLogger("raylite.audit")
 _EVENT_LOGGER: Final = logging.getLogger("raylite.events")
+_DETAIL_LOGGER: Final = logging.getLogger("raylite.details")
 _ROOT_LOGGER.addHandler(logging.NullHandler())
 _log_queue_listeners: Final[list[QueueListener]] = []
 """The `QueueListener` whose thread writes this process's log file. The list is empty until logging starts."""
@@ -77,9 +82,20 @@ def write_audit_record(record: AuditRecord) -> None:
 
 
 def write_log_event(event: LogEvent) -> None:
-    """Log an event, at INFO level for a change of state or a solved problem, and at WARNING level otherwise."""
-    level = logging.INFO if event.event in ("state", "solved") else logging.WARNING
+    """Log an event, at WARNING level if it reports a failure."""
+    level = logging.INFO if event.event in _INFO_EVENTS else logging.WARNING
     _EVENT_LOGGER.log(level, msgspec.json.encode(event).decode())
+
+
+def write_detail(event: LogEvent) -> None:
+    """Log a frequent event, but not to the node's file, where it would displace problems and audit records."""
+    _DETAIL_LOGGER.info(msgspec.json.encode(event).decode())
+
+
+def event_of(actor: str, event: str, text: str) -> LogEvent:
+    """Return an event about the named actor, which need not be the actor of this process."""
+    database = database_of_actor(actor) if is_primary_or_replica(actor) else ""
+    return LogEvent(event, text, actor.partition(":")[0], database=database)
 
 
 def log_guest_failure(actor: str, error: BaseException) -> None:
@@ -87,9 +103,7 @@ def log_guest_failure(actor: str, error: BaseException) -> None:
 
     The traceback is included unless the exception is a raylite error.
     """
-    event = LogEvent(
-        "end", f"{type(error).__name__}: {error}", actor.partition(":")[0], database=database_of_actor(actor)
-    )
+    event = event_of(actor, "end", f"{type(error).__name__}: {error}")
     _EVENT_LOGGER.warning(
         msgspec.json.encode(event).decode(), exc_info=None if isinstance(error, Error) else error
     )
@@ -130,27 +144,32 @@ def _event_from_actor_status(event: str, text: str, status: ActorStatus) -> LogE
 # Output
 
 
-def start_logging(folder: Path, actor: str) -> None:
-    """Start writing this process's log to a file in `folder`, which all processes of the node share.
-
-    Warnings and audit records also go to standard error, which Ray keeps as the actor's log. Later calls do nothing.
-    """
+def start_actor_log(actor: str) -> None:
+    """Start writing this process's log to standard error, which must be a Ray worker's. Later calls do nothing."""
     if _log_queue_listeners:
+        return
+    _ROOT_LOGGER.setLevel(logging.INFO)
+    waiting: SimpleQueue[object] = SimpleQueue()
+    queued = QueueHandler(waiting)
+    queued.addFilter(lambda _: waiting.qsize() < _MAX_QUEUED_LINES)
+    queued.setFormatter(_JsonFormatter(actor))
+    _ROOT_LOGGER.addHandler(queued)
+    _log_queue_listeners.append(QueueListener(waiting, actor_log.ActorLogHandler()))
+    _log_queue_listeners[0].start()
+
+
+def start_logging(folder: Path, actor: str) -> None:
+    """Also write the log to a file in `folder`, which all processes of the node share. Later calls do nothing."""
+    start_actor_log(actor)
+    listener = _log_queue_listeners[0]
+    if len(listener.handlers) > 1:
         return
     with suppress(OSError):  # `raylite logs` needs the file, also before the first event
         folder.mkdir(parents=True, exist_ok=True)
         (folder / LOG_FILE_NAME).touch()
-    _ROOT_LOGGER.setLevel(logging.INFO)
-    stderr = logging.StreamHandler()
-    stderr.addFilter(lambda line: line.levelno >= logging.WARNING or line.name == _AUDIT_LOGGER.name)
-    waiting: SimpleQueue[object] = SimpleQueue()
-    queued = QueueHandler(waiting)
-    queued.setFormatter(_JsonFormatter(actor))
-    _ROOT_LOGGER.addHandler(queued)
-    _log_queue_listeners.append(
-        QueueListener(waiting, _MultiprocessLogFileHandler(folder / LOG_FILE_NAME, delay=True), stderr)
-    )
-    _log_queue_listeners[0].start()
+    file = _MultiprocessLogFileHandler(folder / LOG_FILE_NAME, delay=True)
+    file.addFilter(lambda line: line.name != _DETAIL_LOGGER.name)
+    listener.handlers += (file,)
 
 
 def flush_log_before_exit(seconds: float) -> None:
@@ -195,7 +214,7 @@ class _MultiprocessLogFileHandler(WatchedFileHandler):
                 self._rotate()
 
     def handleError(self, record: logging.LogRecord) -> None:
-        """Ignore a failed write, such as on a full disk. Warnings and audit records are on standard error too."""
+        """Ignore a failed write, such as on a full disk. The events are on standard error too."""
 
     def _rotate(self) -> None:
         with open(f"{self.baseFilename}.lock", "wb") as lock:

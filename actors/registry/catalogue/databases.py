@@ -17,6 +17,8 @@ from raylite.protocol.catalogue import DatabaseEntry, DatabaseState
 from raylite.protocol.errors import DatabaseNotFound, Unreachable
 from raylite.protocol.quorum import Members
 from raylite.protocol.rebuilt import RecoveryPoint
+from raylite.protocol.system import primary_actor_name
+from raylite.runtime.platform import log
 from raylite.runtime.platform.machine import boottime
 
 _DATABASE_LOCK_TIMEOUT_SECONDS: Final = 2 * limits.ACTOR_START_TIMEOUT_SECONDS
@@ -121,6 +123,9 @@ class DatabaseEntryStore:
         with self._mark_for_reload_on_error(entry.name):
             await self.catalogue.update_database(entry, members)
         current = self.awake_databases.find_by_id(entry.database_id) or entry
+        if current.state is entry.state and _primary_location(current) != _primary_location(entry):
+            text = f"from {_primary_location(current)} to {_primary_location(entry)}"
+            log.write_log_event(log.event_of(primary_actor_name(entry.name), "moved", text))
         entry = msgspec.structs.replace(entry, members=members or current.members)
         self.awake_databases.update_entry(entry.name, entry)
         return entry
@@ -149,3 +154,7 @@ class DatabaseEntryStore:
     async def _reload_entry(self, name: str) -> None:
         self.awake_databases.update_entry(name, await self.catalogue.find_by_name(name, after_writes=True))
         self._possibly_stale.discard(name)
+
+
+def _primary_location(entry: DatabaseEntry) -> str:
+    return entry.primary_host_actor or f"its own actor in {entry.region}"

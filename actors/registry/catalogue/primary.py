@@ -55,6 +55,15 @@ class CataloguePrimary(Primary):
         self._on_ready_for_queries = opened
         self._get_registry_problems = problems
         self.backup_time_us = 0
+        self._summarized_bookmark = ""
+
+    def log_summary(self, status: ActorStatus) -> None:
+        """Log a summary only if the catalogue has changed, because even an idle registry reads it."""
+        if status.bookmark == self._summarized_bookmark:
+            self.query_responder.summarize_recent_work(status)  # starts the next period
+        else:
+            self._summarized_bookmark = status.bookmark
+            super().log_summary(status)
 
     def _actor_name(self) -> str:
         return REGISTRY_ACTOR_NAME

@@ -19,6 +19,7 @@ from raylite.protocol.catalogue import DatabaseEntry
 from raylite.protocol.errors import Error
 from raylite.protocol.hosting import is_primary_or_replica
 from raylite.protocol.system import database_of_actor, primary_actor_name
+from raylite.runtime.platform import log
 
 _CHECK_SECONDS: Final = 0.5
 _MAX_CONCURRENT_FAILOVERS: Final = 256
@@ -111,10 +112,13 @@ class Failover:
         node = self._hosts[host].node
         kept = {replica: one for replica, one in replicas.items() if self._hosts[one].node != node}
         with self._databases.awake_databases.reserve_host_actor_slot(actor, host):
-            if not self._locations.is_lost(entry.primary_host_actor or actor):
+            is_lost = self._locations.is_lost(entry.primary_host_actor or actor)
+            if not is_lost:
                 await self._mover.check_primary_may_leave(entry)
                 await self._mover.drain_primary_with_retries(entry, 0.0)
             await self._databases.commit_entry(entry.with_host_actor_assignments(kept | {actor: host}))
+        reason = "its node is lost" if is_lost else "its node's disk is full"
+        log.write_log_event(log.event_of(actor, "failover", f"to {host}, because {reason}"))
         self._reconciler.abandon_dedicated_actors(entry.name)  # an interrupted promotion has left one too
         if not entry.primary_host_actor:
             self._balancer.promote_later(entry.name)

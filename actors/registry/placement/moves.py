@@ -31,7 +31,7 @@ from raylite.protocol.hosting import HostGroup, PlacementMode
 from raylite.protocol.regions import Regions
 from raylite.protocol.status import PRIMARY_BLOCKED_STATE
 from raylite.protocol.system import FollowerLocation, database_of_actor, primary_actor_name
-from raylite.runtime.platform import machine
+from raylite.runtime.platform import log, machine
 from raylite.runtime.platform.machine import boottime
 from raylite.runtime.ports.cluster import Cluster
 
@@ -178,6 +178,7 @@ class DatabaseMover:
             if actor == primary_actor_name(name):
                 await self.drain_primary_with_retries(entry, limits.DRAIN_TRANSACTION_SECONDS)
             await self._reconciler.relocate_dedicated_actor(entry, actor, source, node)
+        log.write_log_event(log.event_of(actor, "moved", f"off node {source[:8]}"))
         await self._cluster.actor_proxy(
             ActorService, actor, seconds=limits.ACTOR_START_TIMEOUT_SECONDS
         ).wait_until_started()

@@ -5,9 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from raylite.protocol.hosting import is_primary_or_replica
 from raylite.protocol.restarts import Restart, RestartCause
-from raylite.protocol.system import database_of_actor
 from raylite.runtime.platform import log
 from raylite.runtime.platform.machine import wall_seconds
 
@@ -27,7 +25,6 @@ On Ray, each process adds a callback that writes to the cluster's restart histor
 def report_actor_restart(actor: str, cause: RestartCause, detail: str = "") -> None:
     """Log that an actor's process is being replaced, and notify `actor_restart_listeners`. Never blocks."""
     text = f"{actor}: {cause}" + (f": {detail[:_MAX_RESTART_DETAIL_CHARACTERS]}" if detail else "")
-    database = database_of_actor(actor) if is_primary_or_replica(actor) else ""
-    log.write_log_event(log.LogEvent("restart", text, actor.partition(":")[0], database=database))
+    log.write_log_event(log.event_of(actor, "restart", text))
     for listener in actor_restart_listeners:
         listener(Restart(actor, cause, wall_seconds()))

@@ -87,7 +87,8 @@ def test_failed_actor_is_restarted_each_time_with_the_cause(ray, reason, cause):
         watching.restart_dead_actors()
         assert "primary:shop" in ray.names
         watching.refresh_watched_actors()
-    assert (ray.created, ray.reports, len(ray.store)) == ([SHOP] * 3, [("primary:shop", cause)] * 2, 1)
+    assert ray.created == [SHOP, *[SHOP._replace(failure=cause)] * 2]
+    assert (ray.reports, len(ray.store)) == ([("primary:shop", cause)] * 2, 1)
 
 
 @pytest.mark.parametrize(

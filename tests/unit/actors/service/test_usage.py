@@ -132,3 +132,32 @@ def test_alerts_ask_for_metrics_that_there_are_and_say_what_to_do() -> None:
     assert set(re.findall(r"alert: (\w+)", rules)) == set(
         re.findall(r"^\| `(Raylite\w+)` \|", manual, re.MULTILINE)
     )
+
+
+def test_summary_covers_only_the_work_since_the_previous_one(served):
+    status = msgspec.structs.replace(PRIMARY, work=served.overall_query_statistics)
+    assert served.summarize_recent_work(status).startswith("4 queries, 1 failed, 1 refused, 2 slow, mean ")
+    assert served.summarize_recent_work(status) == ""
+    served.build_response(ASKED, execution(), MARK, 1000 - 0.003)
+    assert (
+        served.summarize_recent_work(status) == f"1 query, mean 3.00 ms, 99% under 3.91 ms, bookmark {MARK}"
+    )
+
+
+def test_replica_that_only_applies_entries_has_a_summary():
+    responder = QueryResponder(REPLICA.actor, "apac", primary=False)
+    status = msgspec.structs.replace(REPLICA, bookmark="new")
+    assert [responder.summarize_recent_work(status) for _ in range(2)] == ["bookmark new, lag 250 ms", ""]
+
+
+@pytest.mark.parametrize("may_log_sql", [True, False])
+def test_guests_of_a_host_share_a_limit_on_slow_query_lines(caplog, may_log_sql):
+    caplog.set_level("INFO", "raylite")
+    host = QueryResponder(HOST.actor, "weur", primary=False)
+    for number in range(30):
+        guest = QueryResponder(f"primary:tenant-{number}", "weur", primary=True)
+        guest.share_statistics_with_host_actor(host)
+        guest.may_log_sql = may_log_sql
+        guest.build_response(ASKED, execution(), MARK, responses.boottime() - 2)
+    assert (caplog.text.count("slow query"), "SELECT" in caplog.text) == (10, may_log_sql)
+    assert "30 slow" in host.summarize_recent_work(HOST)

@@ -21,6 +21,7 @@ log.start_logging(Path(sys.argv[1]), sys.argv[2])
 log.write_log_event(log.LogEvent("state", "serving", "primary", "weur", "shop", 3, "a bookmark"))
 log.write_log_event(log.LogEvent("problem", "the disk is full"))
 log.write_audit_record(log.AuditRecord("app", "delete", "shop", log.AUDIT_OUTCOME_SUCCEEDED))
+log.write_detail(log.event_of("replica:blog:weur", "last minute", "one\\n:job_id:01"))
 try:
     1 / 0
 except ZeroDivisionError:
@@ -50,9 +51,31 @@ def test_each_line_says_when_of_whom_and_what(tmp_path: Path) -> None:
     assert (act["who"], act["what"], act["database"], act["outcome"]) == ("app", "delete", "shop", "done")
     assert (defect["event"], defect["text"]) == ("log", "a defect")
     assert "ZeroDivisionError" in defect["error"]
-    assert [json.loads(line) for line in shown.splitlines()][1:] == lines[2:], (
-        "the usual is in the file alone"
-    )
+    assert [line[20:] for line in shown.splitlines() if not line.startswith(" ")] == [
+        "INFO state: serving",
+        "WARNING problem: the disk is full",
+        "INFO audit: delete shop by app: done",
+        r"INFO replica:blog last minute: one\n:job_id:01",
+        "ERROR log: a defect",
+    ]
+
+
+@pytest.mark.parametrize("mode", ["w", "a"])
+def test_actor_log_is_bounded_and_keeps_the_newest_lines(tmp_path, mode):
+    flood = """limits.ACTOR_LOG_BYTES = 30_000
+for n in range(2000):
+    log.write_audit_record(log.AuditRecord("app", "import", str(n), "near a secret: syntax error"))
+log.flush_log"""
+    with open(tmp_path / "stderr", mode) as file:
+        program = PROGRAM.replace("log.flush_log", flood)
+        subprocess.run(
+            [sys.executable, "-c", program, tmp_path, "gateway", "9999999"], stderr=file, check=True
+        )
+    text = (tmp_path / "stderr").read_text()
+    assert len(text) <= 30_000
+    assert text.startswith("Older lines were removed")
+    assert all(f"import {n} " in text for n in range(1800, 2000))
+    assert "secret" not in text
 
 
 @pytest.mark.slow
