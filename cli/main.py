@@ -18,7 +18,7 @@ from raylite.cli.commands.limits import limits
 from raylite.cli.commands.location import durability, move
 from raylite.cli.commands.mcp import mcp
 from raylite.cli.commands.migrations import migrations
-from raylite.cli.commands.monitoring import cancel, insights, logs, queries, status, top, ui
+from raylite.cli.commands.monitoring import cancel, insights, logs, prometheus, queries, status, top, ui
 from raylite.cli.commands.repair import drain, rebalance, recover, replace_follower, resolve
 from raylite.cli.commands.shell import shell
 from raylite.cli.commands.simulate import simulate
@@ -53,7 +53,7 @@ COMMANDS_BY_HELP_HEADING: Final = {
     ),
     "Import and export": (import_file_command, export),
     "Time travel and backups": (time_travel, fork, backup, restore, verify, cold),
-    "Monitoring": (status, top, ui, logs, queries, cancel, insights, usage),
+    "Monitoring": (status, top, ui, logs, queries, cancel, insights, usage, prometheus),
     "Repair": (recover, resolve, replace_follower, rebalance, drain),
     "HTTP API and agents": (serve, token, mcp),
     "Development": (simulate,),

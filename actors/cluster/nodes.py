@@ -140,6 +140,11 @@ def own_object_store_bytes() -> int:
     return int(own["Resources"]["object_store_memory"])
 
 
+def metrics_addresses() -> list[str]:
+    """Return the "host:port" at which each live node exports metrics."""
+    return [f"{one['NodeManagerAddress']}:{one['MetricsExportPort']}" for one in ray.nodes() if one["Alive"]]
+
+
 # The nodes' disks
 
 

@@ -250,6 +250,14 @@ def default_address_file() -> Path:
     return Path(_import_private_ray_module("ray._common.utils").get_ray_address_file(None))
 
 
+def service_discovery_file() -> Path:
+    """Return the file in which the dashboard lists the cluster's metrics endpoints, if this node is the head."""
+    folder = _import_private_ray_module("ray._private.worker").global_worker.node.get_temp_dir_path()
+    return Path(
+        folder, _import_private_ray_module("ray._private.ray_constants").PROMETHEUS_SERVICE_DISCOVERY_FILE
+    )
+
+
 def dashboard_url() -> str:
     """Return the URL of the connected cluster's dashboard, or ""."""
     node = _import_private_ray_module("ray._private.worker").global_worker.node

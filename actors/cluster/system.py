@@ -32,6 +32,7 @@ from raylite.actors.cluster import (
     uv_run,
     worker_warnings,
 )
+from raylite.actors.cluster.prometheus import files as prometheus_files
 from raylite.actors.cold.recovery import log_start_after_recovery
 from raylite.actors.startup import cold_location, data_format
 from raylite.actors.startup.data_directory import DataDirectory, DirectoryContents
@@ -164,6 +165,7 @@ def remove_cluster_file(path: Path, stopped: ClusterFile) -> None:
     recorded = read_cluster_file(path)
     if recorded is not None and (recorded.address, recorded.pids) == (stopped.address, stopped.pids):
         (path / "cluster.json").unlink(missing_ok=True)
+        prometheus_files.withdraw_targets(path)
 
 
 def check_not_ray_client(address: str = "") -> None:
@@ -383,6 +385,7 @@ def start_system(
     start_others(settings)
     _start_registry_and_wait(plan, retry_seconds + 2 * lease_seconds_above_default(settings.config))
     ray_actors.wait_for_results([routing.pid.remote(protocol=PROTOCOL)], "the routing actor")
+    prometheus_files.update(directory.path, settings)
     return settings
 
 

@@ -186,6 +186,42 @@ def logs(
     )
 
 
+@click.command(cls=Command, examples=["raylite prometheus > prometheus.yml"])
+@click.option(
+    "--folder",
+    type=click.Path(file_okay=False, path_type=Path),
+    metavar="DIR",
+    help="Where to keep the files that the configuration names. If DIR has the setgid bit, its group can read them, "
+    "including Ray's token.  [default: the previous folder, or `prometheus` in the data directory]",
+)
+@data_dir_option
+def prometheus(folder: Path | None, data_dir: Path | None) -> None:
+    """Print a configuration for Prometheus, with raylite's alert rules.
+
+    The configuration keeps working after a restart, because each start of raylite updates the files that it names. Run
+    the command and Prometheus on Ray's head node.
+    """
+    from raylite.actors.cluster.prometheus import files
+    from raylite.cli.printing import output
+    from raylite.client import lifecycle
+    from raylite.protocol.errors import Error
+    from raylite.runtime.platform.machine import describe_exception
+    from raylite.runtime.platform.paths import node_data_directory
+
+    with open_cli_session(data_dir):
+        settings = lifecycle.settings()
+        path = node_data_directory(settings.data_dir, settings.simulated_region_names)
+        try:
+            configuration = files.set_up(path, settings, folder)
+        except OSError as error:
+            raise Error(f"Cannot write Prometheus's files: {describe_exception(error)}") from None
+    if not files.has_targets(path):
+        output.print_note(
+            "Warning: Ray lists no targets here. Use the head node, and start it with the dashboard."
+        )
+    click.echo(configuration, nl=False)
+
+
 @click.command(cls=Command, examples=["raylite queries"])
 @data_dir_option
 @json_option

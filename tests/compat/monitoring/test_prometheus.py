@@ -1,8 +1,9 @@
-"""A real Prometheus with the files of docs/monitoring: what the dashboard asks has answers, and a full disk is told."""
+"""A real Prometheus, configured by `raylite prometheus`, answers Grafana's queries and alerts on a full disk."""
 
 from __future__ import annotations
 
 import json
+import os
 import re
 import shutil
 import signal
@@ -17,6 +18,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import yaml
+from tests.cluster.computer import new_computer
 from tests.cluster.writers import send
 from tests.small_mount import SmallMount, small_mount
 
@@ -26,24 +29,20 @@ from raylite.cli.lifecycle.cluster import find_free_ports
 from raylite.router.background import background
 
 MONITORING = Path(__file__).parents[3] / "docs" / "monitoring"
-DAILY = "cold_verified_age"
-"""What there is after a day alone."""
 
 
 class Prometheus:
-    """One that watches the system of this directory, oftener than a user's, so that alerts need no minutes."""
+    """One that watches the system of this configuration, oftener than a user's, so that alerts need no minutes."""
 
-    def __init__(self, data: Path, folder: Path) -> None:
+    def __init__(self, settings: str, folder: Path) -> None:
         program = shutil.which("prometheus")
         if program is None:
             pytest.skip("there is no prometheus on the path")
-        cluster = json.loads((data / "cluster.json").read_text())
-        (folder / "token").write_text(cluster["token"])
-        settings = (MONITORING / "prometheus.yml").read_text().replace("TEMP", cluster["temp_dir"])
-        (folder / "prometheus.yml").write_text(settings.replace("10s", "1s"))
-        (folder / "alerts.yml").write_text(
-            re.sub(r"for: \d+m", "for: 0s", (MONITORING / "alerts.yml").read_text())
+        rules = Path(yaml.safe_load(settings)["rule_files"][0])
+        (folder / "prometheus.yml").write_text(
+            settings.replace("10s", "1s").replace(str(rules), "alerts.yml")
         )
+        (folder / "alerts.yml").write_text(re.sub(r"for: \d+m", "for: 0s", rules.read_text()))
         (port,) = find_free_ports(1)
         self._url = f"http://127.0.0.1:{port}/api/v1"
         self.process = subprocess.Popen(
@@ -65,23 +64,29 @@ class Prometheus:
         return {(one["alertname"], one.get("actor", one.get("database", ""))) for one in labels}
 
 
-def command(name: str, data: Path) -> None:
+def command(name, data, *options, **variables):
     """Runs `raylite NAME` for this directory."""
-    subprocess.run([sys.executable, "-m", "raylite.cli.main", name, "--data", data], check=True, timeout=120)
+    line = [sys.executable, "-m", "raylite.cli.main", name, "--data", data, *options]
+    return subprocess.check_output(line, env=os.environ | variables, text=True, timeout=120)
 
 
 @pytest.fixture
 def watched(tmp_path: Path) -> Iterator[tuple[Prometheus, SmallMount]]:
-    """A system whose follower 0 has a small disk, and who watches it."""
+    """A system whose follower 0 has a small disk, and a Prometheus that has watched it since before a restart."""
     data = tmp_path / "data"
     with ExitStack() as stack:
         disk = stack.enter_context(small_mount(data / "followers" / "0", 160 << 20))
         command("up", data)
         stack.callback(command, "down", data)
         (tmp_path / "prometheus").mkdir()
-        prometheus = Prometheus(data, tmp_path / "prometheus")
+        prometheus = Prometheus(command("prometheus", data), tmp_path / "prometheus")
         stack.callback(prometheus.process.wait, 30)
         stack.callback(prometheus.process.terminate)
+        until(lambda: prometheus.get("query", query="ray_raylite_problems")["result"], 90)
+        command("down", data)
+        until(lambda: ("RayliteSilent", "") in prometheus.firing(), 60)
+        until(lambda: prometheus.get("targets")["activeTargets"] == [], 60)
+        command("up", data, "--no-dashboard", RAY_AUTH_TOKEN=b"another token".hex())
         raylite.init(data_dir=data)
         stack.callback(raylite.shutdown)
         yield prometheus, disk
@@ -105,13 +110,14 @@ def test_the_dashboard_has_answers_and_a_full_disk_an_alert(
     prometheus, disk = watched
     shop = raylite.connect("shop", create=True)
     shop.exec("CREATE TABLE t (a)")
+    raylite.create_database("tenant", placement="shared")
+    raylite.connect("tenant").exec("CREATE TABLE t (a)")
     assert not any(one.problem for one in back_up(str(tmp_path / "backup"), tmp_path))
     panels = json.loads((MONITORING / "grafana.json").read_text())["panels"]
     asked = [
         one["expr"].replace("$database", ".*").replace("$__rate_interval", "1m")
         for panel in panels
         for one in panel["targets"]
-        if "raylite_host_" not in one["expr"]  # one database starts no host
     ]
 
     def unanswered() -> list[str]:
@@ -120,12 +126,23 @@ def test_the_dashboard_has_answers_and_a_full_disk_an_alert(
             shop.prepare("SELECT * FROM missing").all()
         return [one for one in asked if not prometheus.get("query", query=one)["result"]]
 
-    quiet = {one for one in asked if DAILY in one or one.endswith("> 0")}
+    quiet = {one for one in asked if one.endswith("> 0")}
     until(lambda: set(unanswered()) <= quiet, 90)
     assert ("RayliteProblem", "follower:0") not in prometheus.firing()
     disk.fill()
     background.run(send("follower:0", signal.SIGKILL))  # the next one finds what room there is
     until(lambda: ("RayliteProblem", "follower:0") in prometheus.firing(), 60)
-    assert [one for one in unanswered() if DAILY not in one] == []
+    assert unanswered() == []
     disk.free()
     until(lambda: ("RayliteProblem", "follower:0") not in prometheus.firing(), 60)
+
+
+def test_prometheus_finds_the_nodes_of_a_cluster_that_the_user_started(tmp_path):
+    with new_computer() as computer:
+        computer.ray_start()
+        computer.run("raylite", "up", RAY_ADDRESS="auto")
+        settings = computer.run("raylite", "prometheus", "--folder", "shared files").stdout
+        prometheus = Prometheus(settings, tmp_path)
+        with prometheus.process, ExitStack() as stack:
+            stack.callback(prometheus.process.terminate)
+            until(lambda: prometheus.get("query", query="ray_raylite_problems")["result"], 90)

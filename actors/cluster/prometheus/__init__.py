@@ -1,0 +1,1 @@
+"""What Prometheus needs to scrape a cluster (docs/operations/monitoring.md)."""
