@@ -24,6 +24,7 @@ global:
 rule_files: [{alerts}]
 scrape_configs:
   - job_name: ray
+    honor_timestamps: false
     file_sd_configs:
       - files: [{targets}]
         refresh_interval: 10s
