@@ -45,6 +45,7 @@ class FakeRay:
 def ray(monkeypatch, tmp_path):
     fake = FakeRay()
     monkeypatch.delenv("RAY_ADDRESS", raising=False)
+    monkeypatch.setenv("RAY_TMPDIR", str(tmp_path))
     monkeypatch.setenv("RAYLITE_DATA", str(tmp_path / "default"))
     monkeypatch.setattr(process, "pid_that_connected_to_ray", 0)
     monkeypatch.setattr(nodes, "is_connected", lambda: bool(fake.name))
@@ -158,3 +159,25 @@ def test_importing_raylite_imports_neither_ray_nor_fastapi():
     )
     assert subprocess.check_output([sys.executable, "-c", program], text=True, timeout=60) == "[]\n"
     assert all(hasattr(raylite, name) for name in raylite.__all__)
+
+
+@pytest.mark.parametrize(
+    ("uses_ray", "options", "running_in", "addresses"),
+    [
+        (True, {}, "default", [HEAD]),
+        (True, {}, "another", [HEAD, "embedded"]),
+        (True, {"wan": True}, "default", ["embedded"]),
+        (False, {}, "default", ["embedded"]),
+    ],
+)
+def test_only_a_ray_program_without_options_joins_the_default_cluster(
+    ray, monkeypatch, tmp_path, uses_ray, options, running_in, addresses
+):
+    local_clusters.make_default(HEAD)
+    ray.settings = Settings("system", str(tmp_path / running_in), b"key", Regions())
+    monkeypatch.setattr(backends, "does_program_use_ray", lambda: uses_ray)
+    monkeypatch.setattr(
+        backends.load_ray_backend(), "_start_local_ray_node", lambda _: ray.connect("embedded", {})
+    )
+    raylite.init(**options)
+    assert ray.addresses == addresses
