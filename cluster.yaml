@@ -1,21 +1,26 @@
 # A Ray cluster for raylite on AWS: a head node, six storage nodes in three availability zones, and autoscaled workers
-# for your own tasks. Each zone is a raylite region. This file has never been launched on AWS.
+# for your own tasks. Each zone is a raylite region. This file has run against a simulated EC2, but never on AWS.
 #
 # Create a bucket, then create the two instance profiles with examples/aws_access.yaml. Fill in a subnet for each zone
-# below, and run these commands from the repository's root:
+# and the bucket (COLD, at the end of this file). Then run these commands from the repository's root:
 #
-#   ray get-auth-token --generate          # once; writes ~/.ray/auth_token, which is copied to the nodes
-#   export RAY_AUTH_MODE=token
+#   ray get-auth-token --generate            # once; writes ~/.ray/auth_token, which is copied to the nodes
 #   pip install -c constraints.txt . boto3
 #   ray up cluster.yaml
-#   ray exec cluster.yaml 'ray status'     # repeat until all six workers are listed
-#   ray exec cluster.yaml 'RAY_ADDRESS=127.0.0.1:6379 raylite up --cold s3://bucket/prefix'
+#   ray exec cluster.yaml 'raylite status'   # repeat until raylite runs
 #
-# Clients by URL also need gateways, and a rule that opens their port. See docs/operations/gateways.md.
+# The storage nodes start raylite once all six have joined. Each of them logs its attempts to ~/start-raylite.log.
 #
-# To stop the cluster, stop the clients that write, and upload to cold storage first:
+# Gateways, for clients by URL: set GATEWAYS at the end of this file, and run `ray up`. Every storage node then serves
+# port 8787, which a load balancer or client in Ray's security group can reach. See docs/operations/gateways.md.
 #
-#   ray exec cluster.yaml 'RAY_ADDRESS=127.0.0.1:6379 raylite down' && ray down cluster.yaml
+# A repeated `ray up` restarts Ray on the head, and can restart it on all workers at once. The databases are then
+# unavailable until raylite has started again, which it does by itself.
+#
+# To stop the cluster, stop the clients that write, and upload to cold storage first. A later `ray up` starts the same
+# instances, with their databases.
+#
+#   ray exec cluster.yaml 'raylite down' && ray down cluster.yaml
 #
 # WARNING: after the first `ray up`, do not change the SSH key, or the `node_config` of the head or a storage node. Ray
 # would replace those nodes, running or stopped, with nodes that have empty disks. The head's `node_config` is shared by
@@ -31,9 +36,10 @@
 # without the head (RAY_gcs_rpc_server_reconnect_timeout_s), and the cluster continues when Ray starts there again. If
 # the head's disk may be lost, replace the two RAY_gcs_storage variables with RAY_REDIS_ADDRESS=HOST:PORT. Either way,
 # the head must return at the same IP address. Ray's launcher starts nothing at boot: after a reboot of the head, repeat
-# `ray up` and `raylite up`. For machines that return by themselves, see docs/operations/production.md.
+# `ray up`. For machines that return by themselves, see docs/operations/production.md.
 #
 # Autoscaling: raylite runs only on the nodes with the label raylite.io/storage, so Ray removes idle `compute` workers.
+# Autoscaler v2 is turned off. After a restart, it finds the dead head in RocksDB, and stops the head's own instance.
 #
 # Firewalls: Ray's default security group allows all traffic between the nodes. For clients outside the group, add
 # `--set actor_ports=9000-9099` to `raylite up`, and open that range in addition to Ray's ports.
@@ -103,7 +109,8 @@ available_node_types:
 file_mounts:
   ~/raylite-0.5.0: .
   ~/.ray/auth_token: ~/.ray/auth_token
-rsync_exclude: [".git", ".venv", ".hypothesis", "__pycache__"]
+# A change to a copied file restarts Ray on the workers, so this file is not among them.
+rsync_exclude: [".git", ".venv", ".hypothesis", "__pycache__", "cluster.yaml"]
 rsync_filter: [".gitignore"]
 
 setup_commands:
@@ -113,13 +120,14 @@ setup_commands:
   - grep -q RAY_gcs_rpc ~/.bashrc || sed -i '1i export RAY_gcs_rpc_server_reconnect_timeout_s=86400' ~/.bashrc
 head_setup_commands:
   - ~/venv/bin/pip install -c ~/raylite-0.5.0/constraints.txt boto3
+  - grep -q RAY_ADDRESS ~/.bashrc || sed -i '1i export RAY_ADDRESS=127.0.0.1:6379' ~/.bashrc
 worker_setup_commands: []
 
 head_start_ray_commands:
   - export PATH=$HOME/venv/bin:$PATH RAY_AUTH_MODE=token; ray stop
   - >-
     export PATH=$HOME/venv/bin:$PATH RAY_AUTH_MODE=token RAY_worker_niceness=0; ulimit -n 65536;
-    export RAY_gcs_rpc_server_reconnect_timeout_s=86400;
+    export RAY_gcs_rpc_server_reconnect_timeout_s=86400 RAY_enable_autoscaler_v2=0;
     export RAY_USAGE_STATS_ENABLED=0 RAY_USAGE_STATS_REPORT_URL=disabled;
     mkdir -p -m 700 ~/ray-gcs; export RAY_gcs_storage=rocksdb RAY_gcs_storage_path=$HOME/ray-gcs;
     ray start --head --port=6379 --autoscaling-config=~/ray_bootstrap_config.yaml
@@ -127,5 +135,13 @@ worker_start_ray_commands:
   - export PATH=$HOME/venv/bin:$PATH RAY_AUTH_MODE=token; ray stop
   - >-
     export PATH=$HOME/venv/bin:$PATH RAY_AUTH_MODE=token RAY_worker_niceness=0; ulimit -n 65536;
-    export RAY_gcs_rpc_server_reconnect_timeout_s=86400;
+    export RAY_gcs_rpc_server_reconnect_timeout_s=86400 RAY_worker_maximum_startup_concurrency=10;
     ray start --address=$RAY_HEAD_IP:6379
+  # GATEWAYS has the options of `raylite serve`: "--stop" for no gateways, or "--host 0.0.0.0" to run them.
+  - >-
+    export COLD=s3://YOUR_BUCKET/raylite GATEWAYS="--stop";
+    export PATH=$HOME/venv/bin:$PATH RAY_AUTH_MODE=token RAY_ADDRESS=$RAY_HEAD_IP:6379 RAYLET=$(pgrep -nx raylet);
+    case $RAY_OVERRIDE_LABELS in *raylite.io/storage*)
+    nohup setsid --fork sh -c 'while kill -0 $RAYLET; do
+    raylite up --nodes 6 --cold $COLD && raylite serve --every-node $GATEWAYS && break; sleep 10; done'
+    </dev/null >~/start-raylite.log 2>&1;; esac

@@ -160,7 +160,7 @@ compat-libsql *args:
 compat-openapi examples="50" *args:
     RAYLITE_OPENAPI={{examples}} uv run --locked --all-extras --group compat pytest {{serial}} tests/compat/openapi {{args}}
 
-# test `raylite ui` and cross-origin requests in Chromium, which must be on the path; `--pictures` redraws the pictures of the docs
+# test `raylite ui`, Ray's dashboard and cross-origin requests in Chromium, which must be on the path; `--pictures` redraws the pictures of the docs
 [group("compatibility")]
 compat-ui *args:
     uv run --locked --all-extras --group compat pytest {{serial}} tests/compat/ui {{args}}
@@ -169,6 +169,11 @@ compat-ui *args:
 [group("compatibility")]
 compat-prometheus *args:
     uv run --locked --all-extras pytest {{serial}} tests/compat/monitoring {{args}}
+
+# launch and restart cluster.yaml with Ray's autoscaler on a simulated EC2; needs root
+[group("compatibility")]
+compat-aws *args:
+    uv run --locked --all-extras pytest {{serial}} -s tests/compat/aws {{args}}
 
 # run unmodified programs that support SQLite; Airflow gets its own environment
 [group("compatibility")]

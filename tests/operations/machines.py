@@ -48,25 +48,25 @@ class Process(subprocess.Popen):
 
 
 class Machine:
-    def __init__(self, name, root, logs, lan, cleanup: ExitStack):
-        self.name, self.address, self.folder = name, ADDRESS[name], root / name
+    def __init__(self, name, root, logs, lan, cleanup: ExitStack, address=None):
+        self.name, self.address, self.folder = name, address or ADDRESS[name], root / name
         self.data, self.services = self.folder / "data", {}
-        self._logs, self._lan, self._namespace = logs, lan, f"raylite-{root.name}-{name}"
+        self._logs, self._lan, self.namespace = logs, lan, f"raylite-{root.name}-{name}"
         self._container, self._processes = None, []
         self.data.mkdir(parents=True)
         # With this file in its home directory, Ray asks no cloud's metadata service.
         (self.folder / "ray_bootstrap_config.yaml").write_text("{}")
-        hosts = {"localhost": "127.0.0.1", **ADDRESS}
+        hosts = {"localhost": "127.0.0.1", **ADDRESS, name: self.address}
         (self.folder / "hosts").write_text("".join(f"{address} {host}\n" for host, address in hosts.items()))
         system("mount", "-t", "tmpfs", "-o", f"size={DISK_MEGABYTES}m,mode=700", "tmpfs", self.data)
         cleanup.callback(system, "umount", "-l", self.data)
-        system("ip", "netns", "add", self._namespace)
-        cleanup.callback(system, "ip", "netns", "delete", self._namespace)
+        system("ip", "netns", "add", self.namespace)
+        cleanup.callback(system, "ip", "netns", "delete", self.namespace)
         if lan is None:
             # Without a MAC address of its own, a bridge changes it when a machine is unplugged.
             self.ip("link add eth0 address 02:00:00:00:00:01 type bridge")
         else:
-            lan.ip(f"link add {name} type veth peer name eth0 netns {self._namespace}")
+            lan.ip(f"link add {name} type veth peer name eth0 netns {self.namespace}")
         self.ip(f"addr add {self.address}/24 dev eth0")
         self.ip("link set eth0 up")
         self.ip("link set lo up")
@@ -74,7 +74,7 @@ class Machine:
         cleanup.callback(self.kill)
 
     def ip(self, command):
-        system("ip", "-n", self._namespace, *command.split())
+        system("ip", "-n", self.namespace, *command.split())
 
     def localize(self, text):
         """Replace the folders that a shipped file names with this machine's."""
@@ -87,7 +87,7 @@ class Machine:
 
     def boot(self, *units):
         (self.folder / "boot_id").write_text(f"{uuid.uuid4()}\n")
-        command = ["ip", "netns", "exec", self._namespace, "unshare", "--pid", "--uts", "--mount-proc"]
+        command = ["ip", "netns", "exec", self.namespace, "unshare", "--pid", "--uts", "--mount-proc"]
         command += ["--kill-child", "bash", "-c", _INIT, "init", self.name, self.folder]
         self._container = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
         assert self._container.stdout.readline() == b"up\n"

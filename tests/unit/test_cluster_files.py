@@ -74,7 +74,7 @@ def test_ray_accepts_the_file_and_its_nodes_outlive_the_head(name):
     for start in head, worker:
         assert "RAY_worker_niceness=0" in start
         assert f"{HEAD_TIMEOUT}=86400" in start
-    assert "RAY_ADDRESS=127.0.0.1:6379 raylite up" in (ROOT / name).read_text()
+    assert "RAY_enable_autoscaler_v2=0" in head
 
 
 def pinned():

@@ -14,6 +14,7 @@ PREREQUISITES = {
     "cluster/head_loss": ("redis-server",),
     "cluster/stays_local": ("unshare", "ip", "ss"),
     "compat": ("npm",),
+    "compat-aws": ("root", "ip", "unshare", "/usr/sbin/sshd", "rsync"),
     "compat-libsql": ("npm",),
     "compat-prometheus": ("prometheus",),
     "compat-ui": ("chromium",),
@@ -23,6 +24,7 @@ PREREQUISITES = {
 DEADLINE_MINUTES = {
     "ci": 90,
     "cluster/examples": 60,
+    "compat-aws": 45,
     "compat-django": 60,
     "compat-programs": 40,
     "operations": 60,
