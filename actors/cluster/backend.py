@@ -155,6 +155,8 @@ class RayConnection:
             self._locked_directory = directory
             if (recorded := system.read_cluster_file(path)) is not None:  # read again, now under the lock
                 recorded.raise_if_processes_remain(path)
+                if recorded.pids:  # the node of `raylite up` was killed
+                    local_clusters.withdraw_default(recorded.address)
         local_clusters.check_no_other_cluster_uses(DataDirectory(path))
         self._start_local_ray_node(node)
 

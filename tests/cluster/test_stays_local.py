@@ -64,6 +64,10 @@ def test_local_system_stays_local(tmp_path, scenario):
         "AUDIT_LOG": str(log),
         "PYTHONPATH": os.pathsep.join([str(tmp_path), str(Path(__file__).parents[2])]),
     }
+    if (
+        scenario == "up"
+    ):  # from inside the namespace, this machine's default cluster would seem to have stopped
+        environment["RAY_TMPDIR"] = str(tmp_path)
     # The shell stays as process 1 and reaps orphans.
     command = [
         *UNSHARE,
