@@ -337,6 +337,7 @@ SETUPS = {
     },
     "docs/operations/monitoring.md": {
         "--follow": Setup(f"{UP}; {FILL}", prints="shop", interrupt=True),
+        "raylite prometheus": Setup(then="grep -q raylite-alerts.yml prometheus.yml"),
         "--tracing": Setup(
             "mkdir my_package; echo 'def setup(): open(\"'$PWD'/traced\", \"w\")' > my_package/tracing.py; "
             f"PYTHONPATH=$PWD; {START_OVER}; {RAY_TOKEN}"
@@ -344,11 +345,9 @@ SETUPS = {
         "raylite up": Setup(then="[ -e traced ]"),
     },
     "docs/guides/ray.md": {
-        "def add_order": Setup('run_shell("raylite up --placement shared --json > up.json")'),
-        "RAY_AUTH_TOKEN": Setup(replace={"=TOKEN": "=$(jq -r .token up.json)"}),
+        "def add_order": Setup('run_shell("raylite up --placement shared")'),
         "ray job submit": Setup(
             """echo 'import raylite; raylite.connect("jobs", create=True)' > job.py""",
-            {"http://127.0.0.1:PORT": "$(jq -r .dashboard up.json)"},
             then="raylite info jobs",
         ),
         "task_consumer": Setup(

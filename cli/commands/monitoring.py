@@ -196,7 +196,7 @@ def logs(
 )
 @data_dir_option
 def prometheus(folder: Path | None, data_dir: Path | None) -> None:
-    """Print a configuration for Prometheus, with raylite's alert rules.
+    """Print a Prometheus configuration with alert rules.
 
     The configuration keeps working after a restart, because each start of raylite updates the files that it names. Run
     the command and Prometheus on Ray's head node.
