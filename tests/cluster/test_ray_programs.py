@@ -103,3 +103,27 @@ def test_embedded_start_shows_progress_at_a_terminal(computer):
         terminal.expect(r"raylite is running. Ray's dashboard: http://127.0.0.1:\d+")
         terminal.expect("'object_store_memory': 100000000.0")
         terminal.expect(pexpect.EOF)
+
+
+FLOOD = """
+import os, time, ray, raylite
+from raylite.runtime.platform import log
+raylite.init(regions=["enam"], dashboard=False)
+
+def flood(_):
+    for _ in range(200):
+        log.write_detail(log.LogEvent("flood", "x" * 2000))
+
+actor = ray.get_actor("follower:0")
+for _ in range(15):
+    ray.get(actor.__ray_call__.remote(flood))
+    time.sleep(0.3)
+path = ray.get(actor.__ray_call__.remote(lambda _: ray._private.worker.global_worker.get_err_file_path()))
+print(os.path.getsize(path))
+"""
+
+
+def test_actors_log_is_cut_and_still_stays_out_of_the_driver(computer):
+    done = computer.python(FLOOD)
+    assert 400_000 < int(done.stdout) <= 4 << 20
+    assert "flood" not in done.stderr

@@ -28,7 +28,7 @@ class User:
             cloud.iam.create_instance_profile(InstanceProfileName=name)
         text = (ROOT / "cluster.yaml").read_text().replace("YOUR_BUCKET", "cold")
         text = re.sub(r"resolve:ssm:\S+", cloud.ec2.describe_images()["Images"][0]["ImageId"], text)
-        # One storage node in each zone, because seven Ray nodes that restart together overload two cores.
+        # One storage node in each zone, so that the test fits on two cores.
         text = text.replace("_workers: 2", "_workers: 1").replace("--nodes 6", "--nodes 3")
         network = cloud.ec2.create_vpc(CidrBlock="10.88.0.0/24")["Vpc"]["VpcId"]
         for number, zone in enumerate(("us-east-1a", "us-east-1b", "us-east-1c"), 1):
