@@ -11,6 +11,8 @@ from raylite.protocol.sql.fingerprints import SELECT_AND_DML_KEYWORDS, replace_l
 from raylite.protocol.sql.tokens import QUOTED_TEXT_OR_COMMENT_PATTERN, TokenKind, first_word, tokens
 
 _MAX_READ_CHARACTERS: Final = 32_000
+_MAX_NORMALIZED_CHARACTERS: Final = 6000
+"""These two limits bound the time that a statement takes from its actor's event loop."""
 _MAX_LISTS: Final = 32
 _MAX_LOGGED_CHARACTERS: Final = 300
 _OMITTED_ITEMS: Final = ", /* ... */"
@@ -35,8 +37,9 @@ def text_for_statistics(sql: str) -> str:
 @lru_cache(128)
 def _text_for_statistics(sql: str) -> str:
     length = limits.MAX_SQL_CHARACTERS_IN_STATS
+    sql = shorten_lists(sql.strip(), length)[:_MAX_NORMALIZED_CHARACTERS]
     # The middle is cut last, because a cut inside a string would expose the rest of that string.
-    return _cut_middle(replace_literals_with_placeholders(shorten_lists(sql.strip(), length)), length)
+    return _cut_middle(replace_literals_with_placeholders(sql), length)
 
 
 def text_for_log(sql: str) -> str:
