@@ -62,3 +62,14 @@ def test_reads_of_the_catalogue_alone_cause_no_summary(logged, caplog):
         if not caplog.records:
             return
     pytest.fail(caplog.text)
+
+
+def test_sql_of_a_database_in_a_jurisdiction_is_not_logged(tmp_path, caplog, monkeypatch):
+    monkeypatch.setattr(limits, "SLOW_QUERY_SECONDS", 0)
+    caplog.set_level(logging.INFO, "raylite")
+    with raylite.local(tmp_path / "data", settings={"jurisdictions": f"eu=local@{tmp_path}/eu"}):
+        raylite.create_database("bound", jurisdiction="eu")
+        raylite.connect("bound").execute("SELECT 1 AS confined")
+        raylite.connect("free", create=True).execute("SELECT 1 AS anywhere")
+    assert "anywhere" in caplog.text
+    assert "confined" not in caplog.text
