@@ -17,7 +17,7 @@ from tests.services.http_server import call, unassigned_port
 
 from raylite.gateway.workers.ownership import owner_of
 
-connect = test_upgrade.connect
+connect, old = test_upgrade.connect, test_upgrade.old
 
 
 @pytest.mark.timeout(500)
