@@ -163,6 +163,8 @@ class Machine:
         (self.data / "ballast").unlink()
 
     def _keep_logs(self):
-        for kind, folder in ("raylite", self.data / "logs"), ("ray", self.folder / "ray/session_latest/logs"):
+        # The link may be valid only on the machine.
+        session = (self.folder / "ray/session_latest").resolve().name
+        for kind, folder in ("raylite", self.data / "logs"), ("ray", self.folder / "ray" / session / "logs"):
             if folder.exists():
                 shutil.copytree(folder, self._logs / f"{next(_numbers):04}-{self.name}-{kind}-logs")
