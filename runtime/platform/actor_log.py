@@ -38,7 +38,9 @@ class ActorLogHandler(logging.Handler):
             if stat.S_ISREG(file.st_mode) and file.st_size + len(data) > limits.ACTOR_LOG_BYTES:
                 os.ftruncate(_STDERR, 0)
                 os.lseek(_STDERR, 0, os.SEEK_SET)
-                data = b"Older lines were removed. See `raylite logs`.\n" + b"".join(self._newest)
+                data = b"Older lines were removed. This node's raylite.jsonl has the events.\n" + b"".join(
+                    self._newest
+                )
             os.write(_STDERR, data)
 
 
@@ -47,7 +49,9 @@ def describe_event(fields: dict[str, Any]) -> str:
     database = fields.get("database", "")
     if "what" in fields:  # the reason for a failure can quote a request's data
         outcome = (
-            "done" if fields["outcome"] == AUDIT_OUTCOME_SUCCEEDED else "see `raylite logs` for the outcome"
+            "done"
+            if fields["outcome"] == AUDIT_OUTCOME_SUCCEEDED
+            else "the outcome is in this node's raylite.jsonl"
         )
         text = f"audit: {fields['what']} {database} by {fields['who'] or 'an unnamed caller'}: {outcome}"
     else:
