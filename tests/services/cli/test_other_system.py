@@ -24,6 +24,7 @@ pytestmark = pytest.mark.slow
 LEAVE_THE_SYSTEM_ALONE = {
     *("cold copy", "cold new-key", "cold rotate-key", "demo", "migrations create", "simulate"),
     *("info", "insights", "list", "logs", "queries", "status", "time-travel info", "token list", "top", "verify"),
+    "prometheus",
     *("durability", "placement", "tail"),  # without a new value
 }  # fmt: skip
 NEED_NO_GATEWAY = {"recover", "restore", "serve", "up"}
