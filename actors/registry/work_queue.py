@@ -1,0 +1,86 @@
+"""The registry's background work: one task for each name, with a limit, retries, and the last error in the status."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from itertools import islice
+from typing import Final
+
+from raylite.actors.service.service import SpawnTaskCallback
+from raylite.policies.backoff import Backoff
+from raylite.protocol.errors import Error
+from raylite.runtime.platform import machine
+
+_MAX_LISTED_PROBLEMS: Final = 10
+
+Work = Callable[[str], Awaitable[bool | None]]
+"""Does whatever is left to do for a name. It raises an `Error`, or returns False without one, to be retried."""
+
+
+class Lane:
+    """One kind of work. It has its own limit, so that slow work of another kind cannot delay it.
+
+    Attributes:
+        pending: The unfinished names, each with whether it was added again since its last attempt began.
+        errors: Why the last attempt failed, by name.
+    """
+
+    def __init__(self, work: Work, limit: int, backoff: Backoff, spawn: SpawnTaskCallback) -> None:
+        self._work = work
+        self._slots = asyncio.Semaphore(limit)
+        self._backoff = backoff
+        self._spawn_task = spawn
+        self.pending: dict[str, bool] = {}
+        self.errors: dict[str, str] = {}
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a new name would have to wait."""
+        return self._slots.locked()
+
+    def add(self, name: str) -> None:
+        """Make sure that an attempt begins after this call, and that attempts continue until one succeeds."""
+        if name not in self.pending:
+            self._spawn_task(self._run(name))
+        self.pending[name] = True
+
+    async def _run(self, name: str) -> None:
+        failures = 0
+        while self.pending[name]:
+            try:
+                async with self._slots:
+                    self.pending[name] = False
+                    is_done = await self._work(name) is not False
+                self.errors.pop(name, None)
+            except Error as error:
+                self.errors[name], is_done = error.summary, False
+            if not is_done:
+                self.pending[name] = True
+                await asyncio.sleep(self._backoff.delay_seconds(failures, machine.current_machine.random()))
+                failures += 1
+        del self.pending[name]
+
+
+class WorkQueue:
+    """Creates the lanes, and reports their errors. `spawn` starts a background task of the registry."""
+
+    def __init__(self, spawn: SpawnTaskCallback) -> None:
+        self.spawn = spawn
+        self._lanes: list[tuple[str, Lane]] = []
+
+    def lane(self, failure: str, work: Work, limit: int, backoff: Backoff) -> Lane:
+        """Return a new lane. `failure` begins its lines in the status, with a replacement field for the name."""
+        self._lanes.append((failure, lane := Lane(work, limit, backoff, self.spawn)))
+        return lane
+
+    @property
+    def problem_messages(self) -> list[str]:
+        """The last errors of the work that is being retried."""
+        found = []
+        for failure, lane in self._lanes:
+            listed = islice(lane.errors.items(), _MAX_LISTED_PROBLEMS)
+            found += [f"{failure.format(name)}: {why}" for name, why in listed]
+            if (hidden := len(lane.errors) - _MAX_LISTED_PROBLEMS) > 0:
+                found[-1] += f" ({hidden:,} more are being retried)"
+        return found
