@@ -8,7 +8,7 @@ import errno
 import socket
 from collections import deque
 from collections.abc import Callable
-from itertools import count
+from itertools import count, product
 from typing import Any
 
 from tests.simulation.system.loop import Loop, Process, running
@@ -40,6 +40,7 @@ class Network:
         self.loop = loop
         self.delay = (0.0001, 0.002)
         self.mute, self.deaf = set[str](), set[str]()
+        self.cuts: set[tuple[str, str]] = set()
         self.extra_delays: dict[tuple[str, str], float] = {}
         self.messages = 0
         self._listeners: dict[tuple[str, int], Listener] = {}
@@ -48,7 +49,11 @@ class Network:
 
     def is_cut(self, one: str, other: str) -> bool:
         """Whether what the first node sends does not reach the second one now."""
-        return one in self.mute or other in self.deaf
+        return one in self.mute or other in self.deaf or (one, other) in self.cuts
+
+    def cut(self, some, others) -> None:
+        """Separate two groups of nodes in both directions."""
+        self.cuts |= {*product(some, others), *product(others, some)}
 
     def latency(self) -> float:
         """How long the next thing that is sent takes."""
@@ -93,10 +98,11 @@ class Network:
         here.open(protocol)
         return here, protocol
 
-    def heal(self) -> None:
+    def heal(self, only: str = "") -> None:
         """Everything gets through again, and what waited arrives."""
         self.mute.clear()
         self.deaf.clear()
+        self.cuts = {link for link in self.cuts if only and only not in link}
         for transport in list(self._transports):
             transport.flush()
             if transport.is_lost and not transport.dead:

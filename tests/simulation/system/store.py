@@ -1,14 +1,14 @@
-"""A bucket behind the port to object stores: all nodes see it, and it can be away, refuse, or be slow."""
+"""A bucket behind the port to object stores: it can be away, refuse, hang, or be out of some nodes' reach."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 
 from greenlet import getcurrent
-from tests.simulation.system.loop import Loop
+from tests.simulation.system.loop import Loop, running
 
 from raylite.actors.cold.store import ObjectInfo
-from raylite.protocol.errors import Error
+from raylite.protocol.errors import Error, Unreachable
 
 ADDRESS = "simulated://bucket"
 
@@ -21,6 +21,8 @@ class Bucket:
     def __init__(self, loop: Loop, clock: Callable[[], float]) -> None:
         self.seconds = 0.02
         self.error: Error | None = None
+        self.is_hanging = False
+        self.unreachable_from: set[str] = set()
         self.objects: dict[str, tuple[bytes, float]] = {}
         self._loop, self._clock = loop, clock
 
@@ -60,5 +62,9 @@ class Bucket:
         """A call travels, and fails if the bucket says no by then. Whoever founds a system asks it at once."""
         if getcurrent() is not self._loop.hub:
             self._loop.park(self._loop.random.uniform(0, self.seconds))
+            while self.is_hanging:
+                self._loop.park(1.0)
+        if (process := running.get()) and process.node in self.unreachable_from:
+            raise Unreachable("the bucket", f"{process.node} has no route to it")
         if self.error is not None:
             raise self.error
