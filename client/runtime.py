@@ -42,7 +42,9 @@ class Runtime:
         streams: bool = True,
         peers: PeerActorClient | None = None,
         is_in_process_system: bool = False,
+        transport_class: type[ClientTransport] = ClientTransport,
     ) -> None:
+        self._transport_class = transport_class
         self.settings = settings
         self.uses_direct_connections = streams
         self.actor_client = peers or backends.load_ray_backend().actor_client
@@ -55,7 +57,7 @@ class Runtime:
     def transport_for_region(self, region: str) -> ClientTransport:
         """Return the transport that all of this loop's handles in `region` share. Create it on first use."""
         if region not in self._transports:
-            self._transports[region] = ClientTransport(
+            self._transports[region] = self._transport_class(
                 self.settings,
                 region,
                 self.actor_client,

@@ -7,6 +7,8 @@ import contextlib
 import os
 from collections.abc import Callable, Sequence
 
+import msgspec
+
 from raylite.actors.cluster import gateways, nodes, scheduling
 from raylite.actors.cluster.child_actor import run_in_child_actor
 from raylite.actors.cluster.head import run_head_request
@@ -71,6 +73,10 @@ class Gateway:
         if not self._listen_attempted.is_set():
             raise Unreachable(self.name, f"the gateway did not start within {listen.start_seconds / 2:g} s")
         return self.options.url
+
+    async def describe(self) -> dict[str, object]:
+        """Return the gateway's name and options. See `ActorService.describe`."""
+        return {"name": self.name, "primaries": [], "options": msgspec.to_builtins(self.options)}
 
     async def drain(self, notice_seconds: float) -> None:
         """Stop accepting connections, and wait for up to `GATEWAY_DRAIN_SECONDS` for the requests in flight.

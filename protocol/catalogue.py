@@ -117,6 +117,11 @@ class DatabaseEntry(msgspec.Struct, frozen=True):
         return self.hosts_by_actor.get(primary_actor_name(self.name), "")
 
     @property
+    def primary_process(self) -> str:
+        """The name of the Ray actor that runs the primary: its host's, or its own."""
+        return self.primary_host_actor or primary_actor_name(self.name)
+
+    @property
     def host_actor_by_primary_or_replica(self) -> dict[str, str]:
         """A map from the name of each primary or replica that should be running to the name of its host actor.
 

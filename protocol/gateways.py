@@ -14,6 +14,8 @@ ADDRESS_PLACEHOLDER: Final = "{address}"
 """Stands for the address of the gateway's node in an advertised URL."""
 STOP_NOTICE_SECONDS: Final = 5.0
 """Time for which a gateway that is about to be replaced keeps serving, while load balancers turn away from it."""
+GATEWAY_SERVICE: Final = "raylite.gateway.gateway:Gateway"
+"""The class that a gateway's process loads. The registry starts gateways, and knows them only by this name."""
 
 
 class GatewayOptions(msgspec.Struct, frozen=True):

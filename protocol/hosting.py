@@ -12,6 +12,7 @@ from typing import NamedTuple
 import msgspec
 
 from raylite.protocol.errors import ParameterError
+from raylite.protocol.health import Trouble
 from raylite.protocol.system import PrimaryConfig, ReplicaConfig, primary_actor_name, replica_actor_name
 
 HOST_ACTOR_NAME_PREFIX = "host:"
@@ -80,7 +81,7 @@ class HostActorLoadReport(msgspec.Struct, frozen=True):
         longest_idle_actors_and_seconds: The guests that have been idle longest, with their idle time in seconds,
             longest first.
         busiest_actor_query_rates: The busiest guests, with their queries per second, busiest first.
-        unresponsive_followers: The followers that do not respond to this host actor.
+        troubles: The primaries that cannot serve, with the reasons.
     """
 
     max_hosted_actors: int
@@ -88,7 +89,7 @@ class HostActorLoadReport(msgspec.Struct, frozen=True):
     actors_stuck_stopping: tuple[str, ...] = ()
     longest_idle_actors_and_seconds: tuple[tuple[str, float], ...] = ()
     busiest_actor_query_rates: tuple[tuple[str, float], ...] = ()
-    unresponsive_followers: tuple[str, ...] = ()
+    troubles: dict[str, Trouble] = {}
 
 
 class HostedActorBookmarkChanges(msgspec.Struct, frozen=True):

@@ -681,6 +681,10 @@ RESTART_AFTER_QUIESCE_SECONDS = 30.0
 # Ray's head node
 HEAD_RECONNECT_SECONDS = 86_400
 """Time for which the Ray nodes that raylite starts, and the programs that it connects, outlive Ray's head node."""
+SILENT_NODE_SECONDS = 120.0
+"""Time after which raylite tells Ray that a node is dead, if neither a quorum nor the head has reached it."""
+REFUSING_NODE_SECONDS = 5.0
+"""The same for a node whose machine refuses connections to its raylet."""
 RAY_HEAD_SLOW_THRESHOLD_SECONDS = 0.5
 """Time that a request to Ray's head node may wait before the process probes the head.
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+import threading
 import traceback
 from functools import cached_property, partial
 from pathlib import Path
@@ -75,9 +76,14 @@ class RayActorEnvironment:
     def request_actor_exit(self) -> None:
         """Send this actor a Ray call that makes it exit without a restart.
 
-        Ray accepts such an exit only inside one of the actor's own calls.
+        Ray accepts such an exit only inside one of the actor's own calls. It then waits for the calls that the actor
+        has made, which may never end, so a kill follows.
         """
-        ray.get_runtime_context().current_actor.leave.remote()
+        own = ray.get_runtime_context().current_actor
+        own.leave.remote()
+        kill = threading.Timer(limits.LIVENESS_CHECK_TIMEOUT_SECONDS, ray_actors.kill, (own,))
+        kill.daemon = True
+        kill.start()
 
     def exit_actor_now(self) -> None:
         """Exit the actor. Must be called inside one of its methods."""

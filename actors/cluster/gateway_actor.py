@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
-import importlib
+import pkgutil
 
 from raylite.actors.cluster.ray_actors import NamedActorSpec, options_pinned_to_node
-from raylite.protocol.gateways import GatewayOptions, gateway_name
+from raylite.protocol.gateways import GATEWAY_SERVICE, GatewayOptions, gateway_name
 from raylite.protocol.system import Settings
 
 
 class Gateway:
-    """Forwards Ray's calls to `raylite.gateway.gateway.Gateway`, which documents them."""
+    """Forwards Ray's calls to an instance of the class that `service` names, which documents them."""
 
-    def __init__(self, name: str, listen: GatewayOptions, settings: Settings) -> None:
-        self._service = importlib.import_module("raylite.gateway.gateway").Gateway(name, listen, settings)
+    def __init__(self, service: str, name: str, listen: GatewayOptions, settings: Settings) -> None:
+        self._service = pkgutil.resolve_name(service)(name, listen, settings)
+
+    async def describe(self) -> object:
+        return await self._service.describe()
 
     async def up(self, listen: GatewayOptions) -> object:
         return await self._service.up(listen)
@@ -34,4 +37,6 @@ class Gateway:
 def start_gateway_actor(node: str, listen: GatewayOptions, settings: Settings) -> None:
     """Ask Ray to start a gateway on a node, unless the node has one on that port. Blocks."""
     name = gateway_name(node, listen.port)
-    NamedActorSpec(Gateway, name, options_pinned_to_node(node)).get_or_start(name, listen, settings)
+    NamedActorSpec(Gateway, name, options_pinned_to_node(node)).get_or_start(
+        GATEWAY_SERVICE, name, listen, settings
+    )

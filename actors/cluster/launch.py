@@ -9,12 +9,13 @@ of the other actors. Every actor is handed `call_top_level_actor`, with which it
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 from raylite.actors.cluster import compatibility, drain_requests, nodes, ray_actors, restarter
 from raylite.actors.cluster.actor_environment import RayActorEnvironment
+from raylite.actors.cluster.dead_nodes import DeadNodeRemover
 from raylite.actors.cluster.gateway_actor import start_gateway_actor
 from raylite.actors.cluster.head import run_head_request
 from raylite.actors.cluster.ray_actors import (
@@ -53,6 +54,7 @@ from raylite.protocol.system import (
 )
 from raylite.runtime.ports.cluster import ActorProcessState, DiskScanResult
 from raylite.runtime.ports.rpc import (
+    ACTOR_NOT_RUNNING_REASON,
     ActorMethodCaller,
     is_actor_not_running_error,
     make_actor_proxy,
@@ -60,6 +62,7 @@ from raylite.runtime.ports.rpc import (
 )
 
 ActorT = TypeVar("ActorT")
+_dead_node_remover: Final = DeadNodeRemover()
 
 
 class RayCluster:
@@ -206,6 +209,18 @@ class RayCluster:
         await self.kill_actor(ROUTING_ACTOR_NAME)
         await run_head_request(start_routing_actor, self._call_actor, node)
 
+    async def move_registry(self, helper: str, source: str, node: str = "") -> None:
+        def ask() -> None:
+            if (handle := find_actor_handle(helper)) is None:
+                raise Unreachable(helper, ACTOR_NOT_RUNNING_REASON)
+            replace = partial(_replace_registry, self._call_actor, source, node)
+            ray_actors.wait_for_results([handle.__ray_call__.remote(replace)], helper)
+
+        await run_head_request(ask)
+
+    async def remove_dead_nodes(self, alive: Collection[str], *, has_quorum: bool) -> bool:
+        return await run_head_request(partial(_dead_node_remover.check, alive, has_quorum=has_quorum))
+
     async def live_nodes(self) -> list[Node]:
         """Return the nodes that Ray regards as alive."""
         return await run_head_request(nodes.live_nodes)
@@ -259,25 +274,7 @@ class RayCluster:
 
 
 class RayRoutingEnvironment(RayActorEnvironment):
-    """Lets the routing actor restart the registry actor on another node, and store the routing policy.
-
-    Implements `RoutingActorEnvironment`.
-    """
-
-    async def replace_registry(self, node: str) -> None:
-        """Kill the registry actor if it runs on `node`, and start a new one, on another node if possible.
-
-        If this process dies between the two steps, the next process that calls the registry starts it.
-        """
-
-        def replace() -> None:
-            plan = nodes.load_registry_start_args()
-            handle = find_actor_handle(REGISTRY_ACTOR_NAME)
-            if plan is not None and handle is not None and nodes.node_id_of_actor(handle) == node:
-                ray_actors.kill(handle)
-                start_registry(plan, self._call_actor_process, node)
-
-        await run_head_request(replace)
+    """Lets the routing actor store the routing policy. Implements `RoutingActorEnvironment`."""
 
     async def store_routing_policy(self, policy: bytes) -> None:
         await run_head_request(nodes.store_routing_policy, policy)
@@ -299,8 +296,22 @@ def start_follower(
     )
 
 
+def _replace_registry(
+    call_top_level_actor: ActorMethodCaller, source: str, node: str, _helper: object
+) -> None:
+    """If this process dies between the kill and the start, the next process that calls the registry starts it."""
+    plan = nodes.load_registry_start_args()
+    handle = find_actor_handle(REGISTRY_ACTOR_NAME)
+    if plan is not None and handle is not None and nodes.node_id_of_actor(handle) == source:
+        start_registry(plan, call_top_level_actor, source, node, replaces=handle)
+
+
 def start_registry(
-    plan: RegistryStartArguments, call_top_level_actor: ActorMethodCaller, avoid: str = ""
+    plan: RegistryStartArguments,
+    call_top_level_actor: ActorMethodCaller,
+    avoid: str = "",
+    node: str = "",
+    replaces: Any = None,
 ) -> Any:
     """Return the registry's actor handle. Start the registry if it is not running. Blocks.
 
@@ -312,12 +323,12 @@ def start_registry(
     environment = RayActorEnvironment(call_top_level_actor)
     cluster = RayCluster(plan.settings, call_top_level_actor)
     arguments = config, plan.settings, environment, cluster, plan.sites, plan.record.rebuilt
-    return _start_version_checking_actor(
-        Registry,
-        REGISTRY_ACTOR_NAME,
-        actor_placement_options(avoid=avoid, actor=REGISTRY_ACTOR_NAME),
-        *arguments,
-    )
+    options = actor_placement_options(avoid=avoid, node=node, actor=REGISTRY_ACTOR_NAME)
+    if (
+        replaces is not None
+    ):  # as late as possible, since any caller would start a missing registry on any node
+        ray_actors.kill(replaces)
+    return _start_version_checking_actor(Registry, REGISTRY_ACTOR_NAME, options, *arguments)
 
 
 def start_routing_actor(

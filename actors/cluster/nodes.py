@@ -280,6 +280,18 @@ def run_on_nodes(
     return found
 
 
+def run_on_head(function: Callable[[], ResultT]) -> ResultT | None:
+    """Run a function that is pickled by value in a task on the head node. Return None if that fails. Blocks."""
+    for node in (one for one in live_nodes() if one.head):
+        task = _make_remote_task(
+            function, scheduling_strategy=NodeAffinitySchedulingStrategy(node.id, soft=False)
+        )
+        with suppress(RayError):
+            result: ResultT = ray.get(task.remote(), timeout=limits.NODE_DISK_SCAN_TIMEOUT_SECONDS)
+            return result
+    return None
+
+
 def _describe_disk_problem(cause: object) -> str:
     """Return a message that says why a node's data directory cannot be used, given the exception `cause`.
 
@@ -434,7 +446,7 @@ def recorded_storage_nodes() -> set[str]:
 def has_system_stopped() -> bool:
     """Return whether the GCS records a system of which no storage node can be reached any more. Blocks."""
     storage = recorded_storage_nodes()
-    return bool(storage) and own_node_id() not in storage and not node_probe.is_any_node_reachable(storage)
+    return bool(storage) and own_node_id() not in storage and not node_probe.reachable_nodes(storage)
 
 
 def has_run_a_system() -> bool:

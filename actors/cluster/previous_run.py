@@ -10,7 +10,7 @@ import time
 from collections.abc import Collection
 from typing import Final
 
-from raylite.actors.cluster import nodes, ray_actors, restarter
+from raylite.actors.cluster import dead_nodes, nodes, ray_actors, restarter
 from raylite.actors.startup.data_directory import DataDirectory, DirectoryContents
 from raylite.protocol import limits
 from raylite.protocol.errors import Unreachable
@@ -52,21 +52,26 @@ def check_data_was_found(disks: Collection[DirectoryContents]) -> None:
         )
 
 
-def wait_until_ended() -> None:
+def wait_until_ended(*, is_lost: bool = False) -> None:
     """Wait until Ray has declared every storage node of the previous run dead, or raise `Unreachable`.
 
-    A node that this process cannot reach may still serve, so only Ray's verdict allows a new start.
+    Nodes that this process cannot reach may still serve. They are therefore removed only once half of them are known
+    to be dead, or if an operator says that the system `is_lost`.
     """
     deadline = time.monotonic() + NODE_DEATH_WAIT_SECONDS
-    while (previous := nodes.recorded_storage_nodes()) and any(
-        one.id in previous for one in nodes.live_nodes()
-    ):
-        if time.monotonic() >= deadline or not nodes.has_system_stopped():
+    remover = dead_nodes.DeadNodeRemover()
+    while True:
+        previous, listed = nodes.recorded_storage_nodes(), {one.id for one in nodes.live_nodes()}
+        if previous & listed and (time.monotonic() >= deadline or not nodes.has_system_stopped()):
             raise Unreachable(
                 "the Ray cluster",
                 "raylite was not started again, because Ray still lists some of its storage nodes as alive",
                 "Check that this machine can reach the nodes of `ray status`, then try again.",
             )
+        if len(listed) > 1:
+            remover.check(is_stopped=is_lost or 2 * len(previous & listed) <= len(previous))
+        if not previous & listed:
+            return
         time.sleep(limits.RETRY_DELAY_SECONDS)
 
 

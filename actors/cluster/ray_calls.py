@@ -12,6 +12,7 @@ from ray.exceptions import RayActorError, RayError
 
 from raylite.actors.cluster import handle_cache, head, launch, nodes, restart_history
 from raylite.actors.cluster.actor_environment import make_ray_peer_client
+from raylite.actors.cluster.dead_nodes import DeadNodeRemover
 from raylite.actors.cluster.head import run_head_request
 from raylite.actors.cluster.ray_actors import to_raylite_error
 from raylite.actors.registry.supervision import restarts
@@ -32,6 +33,7 @@ _handle_lookup_executor: Final = DaemonThreadPoolExecutor(8, "raylite-lookup")
 """Threads that look up actor handles. A lookup blocks while Ray's head is down, and must not starve other work."""
 _registry_hang_check_tasks: Final[dict[tuple[asyncio.AbstractEventLoop, Any], asyncio.Task[bool]]] = {}
 """The running tasks that check whether the registry actor hangs, by event loop and actor handle."""
+_dead_node_remover: Final = DeadNodeRemover()
 
 
 async def call_top_level_actor(
@@ -139,9 +141,13 @@ async def _replace_registry_if_hung(registry: Any) -> bool:
     from raylite.actors.registry.supervision.liveness import ActorFailure, FailureDetector  # noqa: PLC0415
     from raylite.actors.registry.supervision.supervisor import detect_registry_failure  # noqa: PLC0415
 
+    has_responded = False
+
     async def responds() -> bool:
+        nonlocal has_responded
         with contextlib.suppress(RayError):  # another process has replaced the actor, or it has died
             await registry.status.remote(protocol=PROTOCOL)
+        has_responded = True
         return True
 
     async def inspect(member: Member) -> object:
@@ -151,8 +157,7 @@ async def _replace_registry_if_hung(registry: Any) -> bool:
     def replace(failure: ActorFailure) -> None:
         # Many callers can notice one hang.
         is_first = nodes.actor_process_state(registry) == failure.process_state
-        ray.kill(registry, no_restart=True)
-        launch.start_registry(plan, call_top_level_actor, failure.process_state.node)
+        launch.start_registry(plan, call_top_level_actor, failure.process_state.node, replaces=registry)
         if is_first:
             restarts.actor_restart_listeners.add(restart_history.add)  # this process may be a client
             restarts.report_actor_restart(REGISTRY_ACTOR_NAME, failure.cause)
@@ -161,4 +166,7 @@ async def _replace_registry_if_hung(registry: Any) -> bool:
     failure = await detect_registry_failure(detector, responds, plan.members, inspect)
     if failure is not None:
         await run_head_request(replace, failure)
+    elif len({site.node for site in plan.sites}) > 1 and not has_responded:
+        # No lease can be shown to have expired if most nodes have restarted, and only this ends their old actors.
+        await run_head_request(_dead_node_remover.check)
     return failure is not None

@@ -15,7 +15,7 @@ from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
 from functools import cache
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from uuid import UUID
 
 from raylite.protocol import limits
@@ -188,6 +188,48 @@ def autoscaler_node_types() -> dict[str, str]:
     client = _import_private_ray_module("ray._private.worker").global_worker.gcs_client
     found = client.get_all_node_info(timeout=limits.ACTOR_CALL_TIMEOUT_SECONDS)
     return {one.node_id.hex(): one.node_type_name for one in found.values()}
+
+
+class Raylet(NamedTuple):
+    """Where a node's raylet listens, and its start in milliseconds since 1970."""
+
+    host: str
+    port: int
+    started_ms: int
+    is_head: bool = False
+
+
+def live_raylets() -> dict[str, Raylet]:
+    """Return the raylets of the nodes that Ray lists as alive, by node id."""
+    client = _import_private_ray_module("ray._private.worker").global_worker.gcs_client
+    return {
+        one.node_id.hex(): Raylet(
+            one.node_manager_address, one.node_manager_port, one.start_time_ms, one.is_head_node
+        )
+        for one in client.get_all_node_info(timeout=limits.ACTOR_CALL_TIMEOUT_SECONDS).values()
+        if one.state == one.ALIVE
+    }
+
+
+def unregister_node(node: str, reason: str) -> None:
+    """Have Ray declare a node dead, with the request that a raylet sends as it exits."""
+    client = _import_private_ray_module("ray._private.worker").global_worker.gcs_client
+    request = _import_private_ray_module("ray.core.generated.gcs_service_pb2").UnregisterNodeRequest(
+        node_id=bytes.fromhex(node),
+        node_death_info={"reason": "UNEXPECTED_TERMINATION", "reason_message": reason},
+    )
+    with _import_private_ray_module("ray._private.grpc_utils").init_grpc_channel(client.address) as channel:
+        head = _import_private_ray_module("ray.core.generated.gcs_service_pb2_grpc").NodeInfoGcsServiceStub(
+            channel
+        )
+        try:
+            head.UnregisterNode(
+                request,
+                timeout=limits.ACTOR_CALL_TIMEOUT_SECONDS,
+                metadata=[("ray_cluster_id", client.cluster_id.hex())],
+            )
+        except importlib.import_module("grpc").RpcError as error:
+            raise Unreachable(f"node {node[:8]}", f"Ray did not remove it ({error.details()})") from error
 
 
 def draining_nodes() -> dict[str, int]:

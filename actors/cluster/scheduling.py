@@ -6,7 +6,7 @@ import random
 from collections.abc import Sequence
 from typing import Any
 
-from raylite.actors.cluster import nodes, upgrade_record
+from raylite.actors.cluster import node_probe, nodes, upgrade_record
 from raylite.policies.placement.storage_nodes import node_preference_tiers, nodes_for_non_follower_actors
 from raylite.protocol.errors import Unreachable
 from raylite.protocol.system import STORAGE_NODE_LABEL, FollowerLocation, Node, NodeSuitability
@@ -48,6 +48,10 @@ def actor_placement_options(
     incompatible = nodes.version_mismatched_nodes()
     held = {site.node for site in sites or (plan.sites if plan else ())}
     alive = [one for one in alive if one.id not in incompatible] or alive
+    # Ray would wait for a dead node that it still lists.
+    if len(held) > 1 and not (node and node_probe.reachable_nodes([node])):
+        silent = held - node_probe.reachable_nodes(held)
+        alive = [one for one in alive if one.id not in silent or silent == held]
     if within and not (plan and plan.settings.simulated_region_names):
         alive = [one for one in alive if one.region in within]
         if not alive:

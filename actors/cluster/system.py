@@ -447,7 +447,7 @@ def recover_system_from_cold_storage(
     nodes have any other system's files, and the errors of `start_system` and
     `recovery.begin_recovery_from_cold_storage`.
     """
-    previous_run.wait_until_ended()
+    previous_run.wait_until_ended(is_lost=True)
     live, held = read_data_directories(directory, virtual, needs_all=bool(discarded))
     if discarded:
         directory.move_discarded_system_files_aside(discarded)

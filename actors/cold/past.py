@@ -238,6 +238,14 @@ def compare_restore_with_live_file(
     return Verified(str(goal), restored_pages, digest.hexdigest(), tuple(problems), warnings)
 
 
+def digest_pages(path: Path) -> str:
+    """Return a digest of a database file that leaves out the header fields in which equal copies can differ."""
+    digest = blake2b(digest_size=16)
+    for page in _read_pages_with_masked_header(path):
+        digest.update(page)
+    return digest.hexdigest()
+
+
 def _corrupt_live_file(goal: Bookmark, finding: str) -> Corrupt:
     reason = f"SQLite's integrity check failed: {finding}"
     return Corrupt("the primary's database file", f"at bookmark {goal}", reason)

@@ -22,6 +22,7 @@ _HISTORICAL_QUERY_EXECUTOR: Final = DaemonThreadPoolExecutor(16, "cold-query")
 _SNAPSHOT_AND_RETENTION_EXECUTOR: Final = DaemonThreadPoolExecutor(4, "cold-maintenance")
 _RECOVERY_EXECUTOR: Final = DaemonThreadPoolExecutor(32, "cold-recovery")
 _OWNER_CHECK_EXECUTOR: Final = DaemonThreadPoolExecutor(4, "cold-owner")
+_DIGEST_EXECUTOR: Final = DaemonThreadPoolExecutor(1, "cold-digest")
 _RESTORE_CHECK_LIMITER_EXECUTOR: Final = DaemonThreadPoolExecutor(2, "cold-drill")
 _MAX_RESTORE_CHECK_SLOT_SECONDS: Final = 3600.0
 """How long a test restore may hold its slot and delay other test restores. After that it continues without a slot."""
@@ -69,6 +70,11 @@ def create_recovery_executor() -> ConcurrencyLimitedExecutor:
 def create_owner_check_executor() -> ConcurrencyLimitedExecutor:
     """Return an executor for reading the owner marker, which must not queue behind transfers that hang."""
     return ConcurrencyLimitedExecutor(_OWNER_CHECK_EXECUTOR)
+
+
+def create_digest_executor() -> ConcurrencyLimitedExecutor:
+    """Return an executor for digests of live databases, which hold a snapshot and must not queue behind transfers."""
+    return ConcurrencyLimitedExecutor(_DIGEST_EXECUTOR)
 
 
 @contextlib.asynccontextmanager

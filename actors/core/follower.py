@@ -207,6 +207,9 @@ class FollowerLog:
         It must if the current log was discarded as corrupt, or if the request asks to replace it. A deleted database is
         never joined again.
         """
+        if message.reserved_incarnation:
+            is_empty = self.log_index.members is None and not self.promised_epoch
+            return is_empty and self._is_current_log_incarnation(message.incarnation_to_replace)
         return not self.is_database_deleted and (
             self.is_discarded_as_corrupt or message.incarnation_to_replace == self.incarnation
         )
@@ -259,6 +262,7 @@ class FollowerLog:
             self.commit_position,
             members,
             lease,
+            self.has_disk_space,
         )
 
     def _handle_drop_database(self, to: object, now: float) -> list[Effect]:

@@ -259,7 +259,7 @@ class Leader:
 
     @property
     def is_rejoining_or_replacing_follower(self) -> bool:
-        """Whether a follower is about to rejoin or to be replaced. This leader must keep running until that is done."""
+        """Whether a follower is about to rejoin or to be replaced."""
         return self.is_changing_members or any(one.has_no_log for one in self.peers.values())
 
     @property

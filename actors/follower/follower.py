@@ -32,6 +32,7 @@ from raylite.protocol.errors import (
     Corrupt,
     Error,
     ForeignDirectory,
+    StorageFailed,
     StorageFull,
     Unreachable,
     UnsupportedVersion,
@@ -41,11 +42,12 @@ from raylite.protocol.replication import messages as m
 from raylite.protocol.status import ActorStatus
 from raylite.protocol.system import Settings, primary_or_replica_directory
 from raylite.runtime.platform import log, progress, threads
-from raylite.runtime.platform.machine import boottime
+from raylite.runtime.platform.machine import boottime, describe_exception
 from raylite.runtime.ports.cluster import ActorEnvironment
 from raylite.runtime.stream.codec import WireMessage
 from raylite.runtime.stream.connection import Connection, DeferredReply
 from raylite.runtime.stream.handshake import Endpoint
+from raylite.runtime.stream.server import connect, reject_all_requests
 
 _DISK_FULL_ADVICE_TEXT = "Free space on that disk. The follower then resumes automatically"
 _MEMBERSHIP_CHECK_PAUSE_SECONDS = 0.25
@@ -100,7 +102,28 @@ class Follower(ActorService):
             self.data_subdirectory(primary_or_replica_directory(database_id, "primary")),
         )
 
-    async def has_disk_space(self) -> bool:
+    async def node_health(self) -> tuple[str, Endpoint]:
+        """Return why this node's disk cannot take primaries, or "", and where this follower listens."""
+        if isinstance(self._open_error, Unreachable):
+            return self._open_error.summary, await super().endpoint()
+        return "" if self._has_disk_space() else "the disk is full", await super().endpoint()
+
+    async def can_reach(self, endpoint: Endpoint) -> bool:
+        """Return whether an actor accepts a connection from this node, for a caller that cannot reach it."""
+        try:
+            connection = await connect(
+                self.identity,
+                endpoint,
+                reject_all_requests,
+                tls=self.tls,
+                seconds=limits.PEER_UNRESPONSIVE_SECONDS,
+            )
+        except Error:
+            return False
+        connection.close()
+        return True
+
+    def _has_disk_space(self) -> bool:
         """Return whether this node's disk has space for primaries. The preallocated journal outlasts their files."""
         files = self._file_system or RealFileSystem()
         # Only the journal notices an exceeded quota.
@@ -199,7 +222,7 @@ class Follower(ActorService):
     # The journal
 
     async def _open_journal_and_serve(self) -> None:
-        """Open the journal, retrying while the disk is full, and then run the follower's periodic tasks.
+        """Open the journal, retrying while the disk is full or failing, and then run the follower's periodic tasks.
 
         Everything recovered from the journal is durable. The journal is never opened if its directory has another
         owner, no owner or an unknown version. The follower then rejects all requests, and `status` says why.
@@ -219,8 +242,8 @@ class Follower(ActorService):
                 self._open_error = error
                 self._open_attempted.set()
                 return
-            except StorageFull as error:
-                self._open_error = error
+            except (StorageFull, StorageFailed, OSError) as error:
+                self._open_error = error if isinstance(error, StorageFull) else self._disk_error(error)
                 self._open_attempted.set()
                 await asyncio.sleep(limits.DISK_FULL_RETRY_SECONDS)
         self._open_error = None
@@ -231,6 +254,13 @@ class Follower(ActorService):
         if self.settings.cold:  # without cold storage, no log is ever compacted
             self.spawn(self._drop_obsolete_logs(self._log_store))
         await self._run_tick_loop(self._log_store)
+
+    def _disk_error(self, error: StorageFailed | OSError) -> Unreachable:
+        return Unreachable(
+            f"the disk of {self._journal_directory} is failing",
+            error.reason if isinstance(error, StorageFailed) else describe_exception(error),
+            "Repair or replace that disk. The follower then resumes automatically.",
+        )
 
     async def _open_journal(self, owner: JournalOwner) -> Journal:
         def work() -> Journal:

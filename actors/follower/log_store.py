@@ -182,7 +182,7 @@ class LogStore:
             self.diverged_commits_by_database[database] = log.commit_position
             return
         self.journal.reserve_space(MAX_WRITE_BYTES_ON_FULL_DISK)
-        self._create_empty_log(database)
+        self._create_empty_log(database, token_hex(8))
 
     def find_missing_logs(self, payload: m.FindMissingLogsRequest) -> m.FindMissingLogsReply:
         """Return a reply that lists the requested databases whose logs this follower lacks. Does no I/O.
@@ -199,7 +199,7 @@ class LogStore:
             or log.incarnation != incarnation
             or committed not in (None, log.commit_position)
         )
-        return m.FindMissingLogsReply("", tuple(lacking))
+        return m.FindMissingLogsReply("", tuple(lacking), self.has_disk_space)
 
     def is_leaderless(self, database: str, now: float, seconds: float) -> bool:
         """Return whether the database has a log here that has had no leader for `seconds`."""
@@ -216,7 +216,9 @@ class LogStore:
         log = self._logs.get(payload.database_id)
         reply: DeferredReply[WireMessage] = DeferredReply(loop=self._loop)
         if log is None and (
-            payload.database_id in self._deleted_databases or not isinstance(payload, m.CreateLogRequest)
+            payload.database_id in self._deleted_databases
+            or not isinstance(payload, m.CreateLogRequest)
+            or payload.reserved_incarnation
         ):
             # The deletion may not be fsynced yet.
             self._queue_reply_until_fsync(reply, self._reply_for_missing_log(payload))
@@ -237,7 +239,10 @@ class LogStore:
             if log is None or (
                 isinstance(payload, m.CreateLogRequest) and log.must_recreate_log_for_join(payload)
             ):
-                self._queue_reply_until_fsync(reply, self._create_empty_log(payload.database_id))
+                reserved = payload.reserved_incarnation if isinstance(payload, m.CreateLogRequest) else ""
+                self._queue_reply_until_fsync(
+                    reply, self._create_empty_log(payload.database_id, reserved or token_hex(8))
+                )
             else:
                 log.has_disk_space = self.journal.has_disk_space
                 log.wall_clock_us = wall_us()
@@ -330,9 +335,8 @@ class LogStore:
         self._fsync_and_send_replies()
         self.journal.close()
 
-    def _create_empty_log(self, database: str) -> m.CreateLogReply:
-        """Create an empty log for the database under a new random incarnation id. It replaces any earlier log."""
-        incarnation = token_hex(8)
+    def _create_empty_log(self, database: str, incarnation: str) -> m.CreateLogReply:
+        """Create an empty log for the database under a new incarnation id. It replaces any earlier log."""
         self.diverged_commits_by_database.pop(database, None)
         (location,) = self.journal.write([JournalRecord(database, StoreFollowerJoined(incarnation))])
         self._remove_log_from_tracking_sets(database)

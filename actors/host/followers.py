@@ -45,11 +45,6 @@ class FollowerMonitor:
         self._get_primaries = primaries
         self._heartbeats: dict[str, _FollowerHeartbeat] = {}
 
-    @property
-    def silent_followers(self) -> tuple[str, ...]:
-        """The followers that do not respond."""
-        return tuple(name for name, one in self._heartbeats.items() if one.is_silent)
-
     async def run(self) -> None:
         """Keep a heartbeat running to each follower that this host actor's primaries use, until cancelled."""
         try:

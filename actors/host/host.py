@@ -16,9 +16,12 @@ from raylite.actors.host.monitor import GuestStatusMonitor
 from raylite.actors.host.uploads import flush_primaries_to_cold_storage
 from raylite.actors.hosting import SharedProcessResources
 from raylite.actors.primary.primary import Primary
+from raylite.actors.primary.warm_file import check_readiness
 from raylite.actors.service.service import ActorService
+from raylite.actors.storage.disk_probe import DiskProbe
 from raylite.protocol import limits
 from raylite.protocol.features.usage import ReportId, UsageReport
+from raylite.protocol.health import Readiness, Trouble
 from raylite.protocol.hosting import (
     ActorNotHostedReply,
     HostActorAssignments,
@@ -26,7 +29,7 @@ from raylite.protocol.hosting import (
     HostedActorBookmarkChanges,
 )
 from raylite.protocol.status import ActorStatus, QueryInFlight
-from raylite.protocol.system import Settings
+from raylite.protocol.system import PrimaryConfig, Settings
 from raylite.runtime.platform import machine, threads
 from raylite.runtime.ports.cluster import ActorEnvironment
 
@@ -69,6 +72,8 @@ class Host(ActorService):
         self._follower_monitor = FollowerMonitor(self, self._running_primaries)
         self._activity = self.guest_supervisor.activity
         self._status_monitor = GuestStatusMonitor()
+        self._disk_probe = DiskProbe(self.data_subdirectory(""))
+        self._troubles: dict[Primary, Trouble] = {}
         self._report_due.set()
         self.spawn(self._follower_monitor.run())
         self.spawn(self._process_context.successor_watch.run(settings))
@@ -104,8 +109,25 @@ class Host(ActorService):
             tuple(guest_supervisor.guest_names_stuck_stopping),
             idle,
             busy,
-            self._follower_monitor.silent_followers,
+            await self._collect_troubles(),
         )
+
+    async def _collect_troubles(self) -> dict[str, Trouble]:
+        """Ask the primaries that are in use or had trouble before. Another one is asked once it gets a query."""
+        self._troubles = {
+            one: trouble
+            for one in dict.fromkeys((*self._troubles, *self._activity.active_guests))
+            if isinstance(one, Primary) and (trouble := await one.trouble())
+        }
+        return {one.name: trouble for one, trouble in self._troubles.items()}
+
+    async def node_health(self) -> tuple[str, None]:
+        """Stand in for `Follower.node_health`, because a failing disk crashes or blocks the follower."""
+        return await self._disk_probe.problem(), None
+
+    async def readiness(self, config: PrimaryConfig) -> Readiness:
+        """Return how well this node could run a primary."""
+        return await check_readiness(self, self._disk_probe, config)
 
     async def poll_changed_log_positions(self, source: str, version: int) -> HostedActorBookmarkChanges:
         """Return the log positions of hosted primaries and replicas that changed since the caller's last call.
@@ -171,6 +193,19 @@ class Host(ActorService):
         Returns the reason for each failure, by the primary's name.
         """
         return await flush_primaries_to_cold_storage(self._running_primaries())
+
+    async def describe(self) -> dict[str, object]:
+        return {"name": self.name, "primaries": [one.name for one in self._running_primaries()]}
+
+    async def drain(self, seconds: float, force: bool, hold_seconds: float) -> list[str]:
+        found = await asyncio.gather(
+            *(one.drain(seconds, force, hold_seconds) for one in self._running_primaries())
+        )
+        return [name for busy in found for name in busy]
+
+    async def resume(self) -> None:
+        for one in self._running_primaries():
+            await one.resume()
 
     def fence(self) -> None:
         """Make this host actor and all its primaries and replicas stop serving at once."""

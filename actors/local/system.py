@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 import os
 import traceback
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -336,9 +336,6 @@ class _LocalActorEnvironment:
     def crash_and_restart_actor(self, error: BaseException) -> None:
         self._system.crash_and_restart_actor(self._actor_name, self, error)
 
-    async def replace_registry(self, node: str) -> None:
-        """Do nothing, because a local system has no other node on which to restart the registry."""
-
     async def store_routing_policy(self, policy: bytes) -> None:
         """Do nothing, because the routing actor keeps the policy in memory and lives as long as the system."""
 
@@ -441,6 +438,12 @@ class _LocalCluster:
 
     async def start_gateway(self, node: str, options: GatewayOptions) -> None:
         """Do nothing, because a local system opens no HTTP port, whatever its catalogue records."""
+
+    async def move_registry(self, helper: str, source: str, node: str = "") -> None:
+        """Do nothing, because there is no other node."""
+
+    async def remove_dead_nodes(self, alive: Collection[str], *, has_quorum: bool) -> bool:
+        return False
 
     async def move_gateway(self, name: str, node: str) -> None:
         """Do nothing, because there is no gateway."""

@@ -20,7 +20,13 @@ from raylite.actors.cold import pools, timeline
 from raylite.actors.cold.access import ArchiveJobRunner, RevocableArchiveAccess
 from raylite.actors.cold.fork import fork
 from raylite.actors.cold.manifest import SnapshotState
-from raylite.actors.cold.past import TimeTravelFileCache, compare_restore_with_live_file, copy_live_database
+from raylite.actors.cold.past import (
+    TimeTravelFileCache,
+    compare_restore_with_live_file,
+    copy_live_database,
+    digest_pages,
+)
+from raylite.actors.cold.restore import restore
 from raylite.actors.cold.rewind import rewind
 from raylite.actors.cold.snapshot import FilePageSource, SnapshotUpload, write_snapshot
 from raylite.actors.cold.upload_schedule import UploadState
@@ -40,7 +46,7 @@ from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.policies.backoff import Backoff
 from raylite.protocol import limits
 from raylite.protocol.bookmark import Bookmark
-from raylite.protocol.errors import Corrupt, Error, NotAllowed, Unreachable
+from raylite.protocol.errors import BookmarkError, Corrupt, Error, NotAllowed, Unreachable
 from raylite.protocol.query import Query
 from raylite.protocol.status import TimeSpan, Verified
 from raylite.protocol.system import Settings
@@ -70,6 +76,7 @@ class ArchiveManager:
         defer: Do not contact cold storage until the first upload is due. A host actor may be opening
             hundreds of databases.
         replacement_error: Returns the error for writes if another system has taken over cold storage.
+        on_compaction: Called with the entry up to which the followers are asked to compact their logs.
     """
 
     def __init__(
@@ -83,7 +90,9 @@ class ArchiveManager:
         *,
         defer: bool = False,
         replacement_error: Callable[[], Error | None] = lambda: None,
+        on_compaction: Callable[[Bookmark], None] = lambda _: None,
     ) -> None:
+        self._on_compaction = on_compaction
         self._replacement_error = replacement_error
         self._committed_log = source
         self._primary_directory = directory
@@ -210,6 +219,7 @@ class ArchiveManager:
         """Ask the followers to compact their logs, and repeat the request at growing intervals in case they miss it."""
         self._is_compaction_scheduled = False
         if self._uploader.schedule.is_archived(held):  # otherwise the archive has turned out to be corrupt
+            self._on_compaction(held)
             self._committed_log.compact(held)
         if self._uploader.schedule.archived_position != held:
             self._schedule_compaction_to_archived_entry()
@@ -390,6 +400,30 @@ class ArchiveManager:
             except OSError:
                 self._access.check_not_fenced()  # the next primary has removed the folder
                 raise
+
+    async def digest_snapshot(self, snapshot: Snapshot) -> str:
+        """Return the digest of a snapshot's pages, and close the snapshot. This needs no cold storage."""
+
+        def digest() -> str:
+            return digest_pages(copy_live_database(snapshot, folder, self._database_id))
+
+        async with self.temporary_folder() as folder:
+            return await ArchiveJobRunner(self._access, pools.create_digest_executor()).run_in_thread(digest)
+
+    async def digest_archived_state(self, goal: Bookmark) -> str:
+        """Return the digest of the pages that cold storage has for a committed entry, or "" if it has expired."""
+
+        def digest() -> str:
+            folder.mkdir()
+            restore(self._access.open_archive(), goal, RealFileSystem(), folder / "restored")
+            return digest_pages(folder / "restored")
+
+        await self.upload_log_through(goal)
+        async with self.temporary_folder() as folder:
+            try:
+                return await self._past_state_worker.run_in_thread(digest)
+            except BookmarkError:
+                return ""
 
     @contextlib.asynccontextmanager
     async def temporary_folder(self) -> AsyncGenerator[Path]:

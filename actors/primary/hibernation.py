@@ -38,14 +38,10 @@ async def request_hibernation_when_idle(
 async def upload_log_and_check_quiescent(leader: Leader, archiving: ArchiveManager | None) -> bool:
     """Upload the committed log to cold storage, and return whether the primary may hibernate.
 
-    It may not if the upload fails, an entry is uncommitted or newly committed, a follower is being
-    repaired, or a follower's log conflicts with the primary's.
+    It may not if the upload fails, an entry is uncommitted or newly committed, or a follower's log conflicts with
+    the primary's.
     """
-    if (
-        leader.is_rejoining_or_replacing_follower
-        or leader.conflicting_follower_commits
-        or leader.commit_index.uncommitted_chunk_count
-    ):
+    if leader.conflicting_follower_commits or leader.commit_index.uncommitted_chunk_count:
         return False
     position = leader.commit_position
     if archiving is not None:

@@ -287,7 +287,16 @@ class FollowerRejoiner:
     def __init__(self, replicator: Replicator) -> None:
         self._replicator = replicator
         self._log_missing_since: dict[Member, float] = {}
+        self._refusing: set[str] = set()
         self._review_timer = _MembershipReviewTimer(replicator)
+
+    def can_repair(self, leader: Leader) -> bool:
+        """Return whether a rejoin or a replacement is due and can proceed, so that the primary should stay awake."""
+        if (replacement := leader.pending_member_replacement) is not None:
+            return leader.is_new_follower_progressing(replacement[1], boottime())
+        return leader.is_changing_members or any(
+            peer.has_no_log and peer.id not in self._refusing for peer in leader.peers.values()
+        )
 
     async def run(self) -> None:
         """Periodically rejoin a follower that has lost its log, until cancelled."""
@@ -299,7 +308,7 @@ class FollowerRejoiner:
                 in_progress = leader.pending_member_replacement and leader.is_new_follower_progressing(
                     leader.pending_member_replacement[1], boottime()
                 )
-                if lost is not None and not in_progress:
+                if lost and not in_progress and leader.voters.has_responsive_quorum(boottime()):
                     await self._rejoin_member(leader, lost)
 
     def _member_to_rejoin(self, leader: Leader) -> Member | None:
@@ -321,9 +330,13 @@ class FollowerRejoiner:
         try:
             reply = await self._replicator.send_request(lost, m.CreateLogRequest(leader.database_id))
         except Error:
-            return
+            reply = None
         if isinstance(reply, m.CreateLogReply):
+            self._refusing.discard(follower_peer_id(lost))
             self._replicator.replace_member(lost, Member(lost.follower, reply.incarnation))
+        else:
+            self._refusing.add(follower_peer_id(lost))
+            self._log_missing_since[lost] = boottime()  # another member gets its turn
 
 
 def _describe_no_spare_follower(follower: str) -> str:

@@ -110,6 +110,12 @@ class StartupRequestGate:
         self._rejects_queries_until = boottime() + limits.RESTART_AFTER_QUIESCE_SECONDS
         return True
 
+    def reject_queries_until(self, time: float) -> None:
+        """Set the `boottime` at which a drained primary serves again."""
+        self._rejects_queries_until = time
+        if self._dispatcher is not None:
+            self._dispatcher.rejects_queries_until = time
+
     def submit(
         self, query: Query, waited: float, caller: Connection | None
     ) -> DeferredReply[Answer | Failure]:

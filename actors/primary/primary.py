@@ -25,6 +25,7 @@ from raylite.actors.features.live.watchers import LongPollServer
 from raylite.actors.features.usage.meter import UsageMeter
 from raylite.actors.features.vectors.indexing import VectorIndexScheduler
 from raylite.actors.hosting import SharedProcessResources
+from raylite.actors.primary.adoption_check import AdoptionCheck
 from raylite.actors.primary.archiving import ArchiveManager
 from raylite.actors.primary.committed_log import CommittedLog
 from raylite.actors.primary.dispatcher import QueryDispatcher
@@ -40,8 +41,12 @@ from raylite.actors.primary.replica_file import recover_own_or_replica_file
 from raylite.actors.primary.replicator import Replicator
 from raylite.actors.primary.resolution import LogConflictResolver
 from raylite.actors.primary.restore_check import PeriodicRestoreCheck
-from raylite.actors.primary.startup import create_primary_state_machine, recover_and_open_database_file
-from raylite.actors.primary.status import primary_status
+from raylite.actors.primary.startup import (
+    create_primary_state_machine,
+    lock_directory,
+    recover_and_open_database_file,
+)
+from raylite.actors.primary.status import primary_status, primary_trouble
 from raylite.actors.primary.time_travel import TimeTravel
 from raylite.actors.scheduler.cursors import CursorManager
 from raylite.actors.scheduler.workers import DatabaseWorkerThreads
@@ -65,6 +70,7 @@ from raylite.protocol.errors import Error, NoQuorum, NotPrimary, Unreachable
 from raylite.protocol.features.calls import Call
 from raylite.protocol.features.transfer import TransferRequest
 from raylite.protocol.features.usage import ReportId, UsageReport
+from raylite.protocol.health import Trouble
 from raylite.protocol.jurisdictions import id_suffix_of, with_id_suffix
 from raylite.protocol.query import Answer, Failure, LongPollOptions, Query, SpeculativeQuery
 from raylite.protocol.quorum import Members
@@ -127,6 +133,9 @@ class Primary(ActorService):
         self._index_scheduler: VectorIndexScheduler | None = None
         self._follower_replacer: FollowerReplacer | None = None
         self._restore_check: PeriodicRestoreCheck | None = None
+        self._adoption_check: AdoptionCheck | None = None
+        self._has_adopted_file = False
+        self._follower_rejoiner: FollowerRejoiner | None = None
         self.live_query_server: LongPollServer | None = None
         self.idle_timer = IdleTimer()
         self._opened_at = 0.0
@@ -291,6 +300,7 @@ class Primary(ActorService):
                 self._corruption_message,
                 self._follower_replacer.problem_message if self._follower_replacer else "",
                 self._restore_check.problem_message if self._restore_check else "",
+                self._adoption_check.problem_message if self._adoption_check else "",
             ],
             self.idle_timer.idle_seconds,
             self.query_responder.overall_query_statistics,
@@ -301,6 +311,20 @@ class Primary(ActorService):
             under_way=len(self.queries_in_progress()),
             progress=operations.describe(self.config.database_id),
         )
+
+    async def trouble(self) -> Trouble | None:
+        """Return why this primary cannot serve, or None if it can, or has stopped on purpose."""
+        if self.is_fenced:
+            return None
+        return primary_trouble(
+            self.replicator.state_machine if self.replicator else None,
+            self._startup_gate.database_open_error,
+            self._file.engine.last_disk_failure if self._file else (0.0, ""),
+        )
+
+    async def is_checking_adopted_file(self) -> bool:
+        """Return whether a move to another node would abandon an `AdoptionCheck` or its finding."""
+        return self._adoption_check is not None and not self._adoption_check.is_over
 
     def _database_bytes(self) -> int:
         return self._file.engine.last_known_database_bytes if self._file else 0
@@ -500,7 +524,8 @@ class Primary(ActorService):
         if self._restore_check is not None:
             with contextlib.suppress(Error):  # if the result cannot be stored, the check is repeated soon
                 await self._restore_check.record_result(found)
-        return found
+        earlier = self._adoption_check.acknowledge() if self._adoption_check else ()
+        return msgspec.structs.replace(found, problems=(*found.problems, *earlier))
 
     # Lifecycle
 
@@ -510,9 +535,10 @@ class Primary(ActorService):
             self._limits_fetched.set()
         else:
             self.spawn(self._fetch_limits())
-        self._directory = await DatabaseDirectory.lock_or_create_fallback_dir_async(
+        self._directory = await lock_directory(
             self.data_subdirectory(config.directory),
             max(config.directory_lock_wait_seconds, self.settings.config.lease_seconds),
+            self._startup_gate.on_open_failed,
         )
         if self.is_fenced:  # a takeover would fence the rightful primary
             return
@@ -589,6 +615,7 @@ class Primary(ActorService):
             self._directory,
             database_id,
             position,
+            self._on_file_adopted,
             hosted=self.runs_in_host_actor,
         )
         generation, self._file = await recover_and_open_database_file(
@@ -598,6 +625,9 @@ class Primary(ActorService):
             self._workers,
             self._startup_gate.on_open_failed,
         )
+        adopted = None
+        if self._has_adopted_file and self.settings.cold:
+            adopted, _ = await self._workers.run(self._file.snapshot)
         await self._limits_fetched.wait()
         if self.is_fenced:
             return
@@ -612,7 +642,13 @@ class Primary(ActorService):
                 self._log_timestamp_us,
                 defer=self.runs_in_host_actor,
                 replacement_error=self._replacement_error,
+                on_compaction=self._checkpoint_through,
             )
+            self._adoption_check = AdoptionCheck(
+                self.archive_manager, self._directory.path / "adopted", self._startup_gate.report_corruption
+            )
+            if adopted or not self._adoption_check.is_over:
+                self.spawn(self._adoption_check.run(adopted, position))
         report_corruption = partial(self._handle_corruption, generation)
         config = self.settings.config
         self._calls = FunctionCallJobFactory(
@@ -654,13 +690,22 @@ class Primary(ActorService):
         self._start_background_tasks(self.replicator, self._directory)
         await self.on_database_opened()
 
+    def _on_file_adopted(self) -> None:
+        self._has_adopted_file = True
+
+    def _checkpoint_through(self, compacted: Bookmark) -> None:
+        """Keep the file within reach of the followers' logs, because the next primary here discards the WAL."""
+        if self._dispatcher and self._generation and self._generation.applied_position < compacted:
+            self._dispatcher.checkpointer.request()
+
     def _start_background_tasks(self, replicator: Replicator, directory: DatabaseDirectory) -> None:
         """Start the tasks that repair followers, keep a spare worker process, upload the log and check restores."""
         registered = self.config.members if self.runs_in_host_actor else None
         self._follower_replacer = FollowerReplacer(
             replicator, self.registry_client(), self.request_over_new_connection, registered
         )
-        self.spawn(FollowerRejoiner(replicator).run())
+        self._follower_rejoiner = FollowerRejoiner(replicator)
+        self.spawn(self._follower_rejoiner.run())
         self.spawn(self._follower_replacer.run())
         if not self.runs_in_host_actor:
             self.spawn(self.environment.ensure_idle_ray_worker(self.data_subdirectory("spare")))
@@ -749,7 +794,10 @@ class Primary(ActorService):
         if self._dispatcher is not None and self._file is not None:
             await checkpoint_before_hibernation(self._dispatcher.writer, self._file, leader.commit_position)
         if (
-            not await upload_log_and_check_quiescent(leader, self.archive_manager)
+            self._follower_rejoiner is None
+            or self._follower_rejoiner.can_repair(leader)
+            or (self._adoption_check is not None and self._adoption_check.holds_snapshot)
+            or not await upload_log_and_check_quiescent(leader, self.archive_manager)
             or self.idle_timer.idle_seconds < idle_seconds
         ):
             return None
@@ -836,6 +884,19 @@ class Primary(ActorService):
         if is_drained := await self._startup_gate.drain_queries(seconds, force):
             log.write_detail(log.event_of(self.name, "moving", "ready for the next primary to take over"))
         return is_drained
+
+    async def describe(self) -> dict[str, object]:
+        return {"name": self.name, "primaries": [self.name]}
+
+    async def drain(self, seconds: float, force: bool, hold_seconds: float) -> list[str]:
+        until = boottime() + hold_seconds
+        if not await self.drain_queries(seconds, force):
+            return [self.name]
+        self._startup_gate.reject_queries_until(until)
+        return []
+
+    async def resume(self) -> None:
+        self._startup_gate.reject_queries_until(0.0)
 
     def fence(self) -> None:
         """Stop serving and replicating at once. See `ActorService.fence`."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Final
@@ -45,6 +46,7 @@ async def recover_own_or_replica_file(
     directory: DatabaseDirectory,
     database_id: str,
     position: Bookmark,
+    on_adopted: Callable[[], None],
     *,
     hosted: bool,
 ) -> DatabaseFileGeneration:
@@ -81,6 +83,7 @@ async def recover_own_or_replica_file(
                 await threads.await_thread_result(asyncio.gather(recovery, return_exceptions=True))
         if replica is not None:
             await threads.run_in_thread(DatabaseFileGeneration.move_file, replica, directory, database_id)
+            on_adopted()
     finally:
         if replica is not None:
             replica.unlock()

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable
 from functools import partial
+from pathlib import Path
 
 import msgspec
 
@@ -15,12 +16,15 @@ from raylite.actors.core.primary import PrimaryStateMachine
 from raylite.actors.core.sending import DEFAULT_FLOW_LIMITS
 from raylite.actors.scheduler.workers import DatabaseWorkerThreads
 from raylite.actors.storage.directory import DatabaseDirectory
+from raylite.actors.storage.files import is_disk_full
 from raylite.actors.storage.generation import DatabaseFileGeneration
 from raylite.actors.writer.file import PrimaryDatabaseFile
 from raylite.protocol import limits
 from raylite.protocol.errors import Corrupt, Error, StorageFull, Unreachable
 from raylite.protocol.system import PrimaryConfig, Settings
 from raylite.runtime.platform import machine, threads
+
+OpenFailureCallback = Callable[[StorageFull | Unreachable], None]
 
 
 def are_followers_equally_near(settings: Settings) -> bool:
@@ -59,12 +63,29 @@ def create_primary_state_machine(
     return core
 
 
+async def lock_directory(path: Path, seconds: float, failed: OpenFailureCallback) -> DatabaseDirectory:
+    """Lock the primary's directory, retrying while the disk is full or failing. A restart would not help."""
+    while True:
+        try:
+            return await DatabaseDirectory.lock_or_create_fallback_dir_async(path, seconds)
+        except StorageFull as error:
+            failed(error)
+        except OSError as error:
+            failed(_disk_error(error))
+        await asyncio.sleep(limits.DISK_FULL_RETRY_SECONDS)
+
+
+def _disk_error(error: OSError) -> StorageFull | Unreachable:
+    kind = StorageFull if is_disk_full(error) else Unreachable
+    return kind("the primary's disk", machine.describe_exception(error))
+
+
 async def recover_and_open_database_file(
     actor: str,
     replay: Callable[[], Awaitable[DatabaseFileGeneration]],
     connect: Callable[[DatabaseFileGeneration], PrimaryDatabaseFile],
     workers: DatabaseWorkerThreads,
-    failed: Callable[[StorageFull | Unreachable], None],
+    failed: OpenFailureCallback,
 ) -> tuple[DatabaseFileGeneration, PrimaryDatabaseFile]:
     """Bring the primary's database file up to date with the log and open it, retrying until that succeeds.
 
@@ -83,6 +104,8 @@ async def recover_and_open_database_file(
             return generation, await threads.await_thread_result(opening, discard=PrimaryDatabaseFile.close)
         except (StorageFull, Unreachable) as error:
             failed(error)
+        except OSError as error:
+            failed(_disk_error(error))
         except Error as error:  # cold storage denies access, belongs to another system or is corrupt
             if isinstance(error, Corrupt) and generation is not None:
                 generation.invalidate()  # the replay succeeded, so the local file is corrupt

@@ -1,15 +1,40 @@
-"""Describes a primary's state and problems for `raylite status`."""
+"""Describes a primary's state and problems, for `raylite status` and for the registry's failovers."""
 
 from __future__ import annotations
 
 import os
 from collections.abc import Sequence
+from typing import Final
 
 from raylite.actors.cold.upload_schedule import UploadState
-from raylite.actors.core.primary import PrimaryStateMachine
+from raylite.actors.core.primary import PrimaryPhase, PrimaryStateMachine
+from raylite.protocol.errors import Error
+from raylite.protocol.health import Fault, Trouble
 from raylite.protocol.quorum import majority
 from raylite.protocol.status import PRIMARY_BLOCKED_STATE, ActorStatus, Work
 from raylite.runtime.platform.machine import boottime
+
+_DISK_FAILURE_SECONDS: Final = 5.0
+"""Time for which one failed write counts. Clients that retry renew it."""
+
+
+def primary_trouble(
+    core: PrimaryStateMachine | None, open_error: Error | None, disk_failure: tuple[float, str]
+) -> Trouble | None:
+    """Return why a primary cannot serve, or None. `disk_failure` is the time and text of its last failed write."""
+    now = boottime()
+    if core is not None:
+        takeover = core.takeover
+        if core.leader is None and (takeover.awaited_absent_members or takeover.followers_with_diverged_log):
+            return Trouble(Fault.BLOCKED)
+        if core.leader is not None and not core.leader.voters.has_quorum_with_disk_space(now):
+            return Trouble(Fault.NO_QUORUM)
+    if open_error is not None:
+        return Trouble(Fault.CANNOT_OPEN, open_error.summary)
+    if core is None or core.phase is not PrimaryPhase.OPEN:
+        return Trouble(Fault.OPENING)
+    failed_at, text = disk_failure
+    return Trouble(Fault.CANNOT_WRITE, text) if text and now - failed_at < _DISK_FAILURE_SECONDS else None
 
 
 def primary_status(

@@ -1,4 +1,4 @@
-"""Keeps the file in an unused primary directory up to date, so that a primary can open it without cold storage."""
+"""Checks and updates the file in an unused primary directory, so that a primary can open it without cold storage."""
 
 from __future__ import annotations
 
@@ -10,15 +10,18 @@ from pathlib import Path
 from typing import Final
 
 from raylite.actors.primary.replay import DetachedLogReplayer, recover_database_file
+from raylite.actors.service.service import ActorService
 from raylite.actors.storage.directory import DatabaseDirectory
+from raylite.actors.storage.disk_probe import DiskProbe
 from raylite.actors.storage.files import translate_disk_full
 from raylite.actors.storage.generation import read_current_metadata
 from raylite.protocol import limits
-from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
 from raylite.protocol.errors import Error, Unreachable
+from raylite.protocol.health import Readiness
 from raylite.protocol.quorum import Member, Members, is_quorum
 from raylite.protocol.replication import messages as m
-from raylite.protocol.system import Settings
+from raylite.protocol.system import PrimaryConfig, Settings
 from raylite.runtime.platform import threads
 from raylite.runtime.platform.machine import boottime, describe_exception
 from raylite.runtime.stream.codec import WireMessage
@@ -26,7 +29,7 @@ from raylite.runtime.stream.codec import WireMessage
 _COMMIT_WAIT_SECONDS: Final = 1.0
 """Time for the followers to learn that their last entry is committed. The primary's next message tells them."""
 _COMMIT_POLL_SECONDS: Final = 0.1
-_FAILURE: Final = "cannot update the standby's database file"
+_FAILURE: Final = "cannot update the catalogue's file"
 
 AskFollower = Callable[[str, WireMessage], Awaitable[object]]
 """Sends a request to the named follower, and returns the decoded reply or raises an `Error`."""
@@ -68,6 +71,28 @@ async def update_primary_file(
         raise Unreachable(_FAILURE, describe_exception(error, str(path))) from error
 
 
+async def check_readiness(service: ActorService, disk: DiskProbe, config: PrimaryConfig) -> Readiness:
+    """Return whether a primary on a service's node could write, and would find a quorum and a usable file."""
+
+    async def ask(follower: str, request: WireMessage) -> object:
+        reply = await service.request_over_new_connection(follower, request)
+        return None if isinstance(reply, m.LogStatusReply) and not reply.has_disk_space else reply
+
+    if await disk.problem():
+        return Readiness.UNFIT
+    database_id, members = config.database_id, config.members
+    path = service.data_subdirectory(config.directory)
+    records = (read_current_metadata(one, database_id) for one in (path, *path.parent.glob("replica-*")))
+    newest = max((one.applied_position for one in records if one), default=empty_log_bookmark(database_id))
+    try:
+        logs = await _inspect_quorum(database_id, members, ask)
+        sources = [Member(name, one.incarnation) for name, one in logs.items()]
+        reply = await _read_log(database_id, sources, ask, newest, 1)
+    except Unreachable:
+        return Readiness.UNFIT
+    return Readiness.HAS_FILE if isinstance(reply, m.ReadChunksReply) else Readiness.NEEDS_DOWNLOAD
+
+
 async def _find_commit_position(
     database_id: str, members: Members, ask: AskFollower
 ) -> tuple[Bookmark, list[Member]]:
@@ -102,14 +127,14 @@ async def _inspect_quorum(
 
 
 async def _read_log(
-    database_id: str, sources: list[Member], ask: AskFollower, after: Bookmark
+    database_id: str, sources: list[Member], ask: AskFollower, after: Bookmark, max_bytes: int = 0
 ) -> m.ReadChunksReply | m.PositionNotFound:
     def has_chunks(replies: Mapping[str, object]) -> bool:
         return any(isinstance(one, m.ReadChunksReply) for one in replies.values())
 
     requests = {
         one.follower: m.ReadChunksRequest(
-            database_id, one.incarnation, after, limits.FOLLOWER_LOG_BYTES_PER_READ
+            database_id, one.incarnation, after, max_bytes or limits.FOLLOWER_LOG_BYTES_PER_READ
         )
         for one in sources
     }

@@ -57,7 +57,7 @@ class PeriodicChecks:
         self._data_remover.may_have_databases_to_drop = True
         self._data_removal_wakeup.set()
 
-    async def run_node_checks(self) -> None:
+    async def run_node_checks(self, on_checked: Callable[[], None]) -> None:
         """Keep the followers running until cancelled, even without a quorum.
 
         Once the catalogue is open, also check the routing actor and add replicas in new regions.
@@ -77,9 +77,12 @@ class PeriodicChecks:
         while True:
             self._node_check_wakeup.clear()
             await self._node_monitor.check_nodes_and_start_followers()
+            on_checked()
             if self._is_catalogue_open:
                 if checking is None or checking.done():
-                    checking = self._spawn_task(self._publisher.check_routing_actor())
+                    checking = self._spawn_task(
+                        self._publisher.check_routing_actor(self._databases.catalogue.check_lease)
+                    )
                 if extending is None or extending.done():
                     extending = self._spawn_task(extend())
             with contextlib.suppress(TimeoutError):

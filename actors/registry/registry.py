@@ -23,12 +23,14 @@ from raylite.actors.registry.catalogue.tokens import TokenStore
 from raylite.actors.registry.draining.draining import DrainCoordinator
 from raylite.actors.registry.draining.evacuation import NodeEvacuator
 from raylite.actors.registry.failover.failover import Failover
+from raylite.actors.registry.failover.own_health import OwnHealth
 from raylite.actors.registry.failover.spreading import GuestSpreader
 from raylite.actors.registry.failover.standby_keeper import StandbyKeeper
 from raylite.actors.registry.followers.bootstrap import LogBootstrapper
 from raylite.actors.registry.followers.calls import FollowerClient
 from raylite.actors.registry.followers.rebuilding import DatabaseRebuilder
 from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
+from raylite.actors.registry.followers.vacancies import Vacancies
 from raylite.actors.registry.lifecycle.deletion import DatabaseDeleter
 from raylite.actors.registry.lifecycle.gateways import GatewayKeeper
 from raylite.actors.registry.lifecycle.hibernation import Hibernator
@@ -53,7 +55,10 @@ from raylite.actors.registry.supervision.liveness import FailureDetector
 from raylite.actors.registry.supervision.node_watch import NodeWatch
 from raylite.actors.registry.supervision.supervisor import ActorSupervisor
 from raylite.actors.registry.usage.collector import UsageCollector
+from raylite.actors.registry.work_queue import WorkQueue
 from raylite.actors.service.metrics import MetricSample
+from raylite.policies.backoff import Backoff
+from raylite.policies.failover import NodeState, PrimaryReport
 from raylite.policies.placement import location
 from raylite.policies.placement.followers import choose_primary_region
 from raylite.policies.placement.location import ANYWHERE, LocationRequest
@@ -146,9 +151,11 @@ class Registry:
         self._cluster = cluster
         self._was_never_rebuilt = rebuilt is None
         spawn = catalogue_primary.spawn
+        self._queue = queue = WorkQueue(spawn)
         self._catalogue = catalogue = Catalogue(self._catalogue_id, catalogue_primary.execute)
         self._token_store = TokenStore(catalogue)
         self._backups = BackupLog(catalogue.run_statement, settings)
+        self._vacancies = Vacancies(catalogue)
         self._versions = MessageVersionCounter()
         self._databases = databases = DatabaseEntryStore(catalogue, self._on_catalogue_write_in_doubt)
         self._awake = databases.awake_databases
@@ -156,18 +163,28 @@ class Registry:
         self._node_monitor = surveyor = FollowerNodeMonitor(cluster, sites, settings.simulated_region_names)
         # A takeover waits out the previous primary's lease. Allow time for a second attempt.
         open_seconds = limits.ACTOR_START_TIMEOUT_SECONDS + 2 * lease_seconds_above_default(settings.config)
-        detector = FailureDetector(cluster, lambda: surveyor.follower_locations, open_seconds)
+        self._detector = detector = FailureDetector(
+            cluster, lambda: surveyor.follower_locations, open_seconds
+        )
         self._publisher = RoutePublisher(
             self._awake, cluster, self._versions, detector, environment.actor_client.standby
         )
         self._inherited_view: ClusterView | None
         self._inherited_view, watch = inherited or (
             None,
-            NodeWatch(cluster, self._probes_by_node, settings.config.lease_seconds),
+            NodeWatch(
+                cluster,
+                self._probes_by_node,
+                lambda: catalogue_primary.members,
+                settings.config.lease_seconds,
+            ),
         )
         self._locations = locations = ActorLocations(cluster, surveyor, self._awake, watch)
         self._follower_client = followers = FollowerClient(
-            catalogue_primary.request_over_new_connection, catalogue_primary.dial, self._catalogue_id
+            catalogue_primary.request_over_new_connection,
+            catalogue_primary.dial,
+            self._catalogue_id,
+            watch.is_on_silent_node,
         )
         self._bootstrapper = bootstrapper = LogBootstrapper(
             followers,
@@ -175,6 +192,7 @@ class Registry:
             settings.regions,
             watch.has_failed,
             lambda: member_follower_names(catalogue_primary.members),
+            self._vacancies,
         )
         self._rebuilder = DatabaseRebuilder(
             catalogue, settings, self._catalogue_id, rebuilt, followers.send_request
@@ -187,7 +205,6 @@ class Registry:
             databases,
             self._versions,
             surveyor,
-            followers,
             detector,
             locations,
             settings,
@@ -206,7 +223,7 @@ class Registry:
             self._rebuilder,
             self._publisher,
             settings.config,
-            spawn,
+            queue,
             self._usage_collector.collect_last_reports,
         )
 
@@ -226,7 +243,7 @@ class Registry:
             spawn,
             self._log_audit.record_database_follower_set,
         )
-        self._membership_repair = MembershipRepair(cluster, bootstrapper, spawn)
+        self._membership_repair = MembershipRepair(databases, cluster, bootstrapper, self._vacancies, queue)
         self._follower_reconciler = FollowerReconciler(
             catalogue_primary,
             databases,
@@ -237,15 +254,16 @@ class Registry:
             self._log_audit,
             cluster,
         )
-        moves = DatabaseMover(databases, reconciler, hosts, locations, cluster, surveyor, settings.regions)
+        moves = DatabaseMover(databases, reconciler, hosts, locations, cluster, surveyor)
         self._relocator = Relocator(
-            databases, moves, self._waker, bootstrapper, cluster, settings.regions, spawn
+            databases, moves, hosts, self._waker, bootstrapper, cluster, settings.regions, queue
         )
-        self._balancer = PlacementBalancer(databases, moves, cluster, surveyor, settings.config, spawn)
+        self._balancer = PlacementBalancer(databases, moves, hosts, cluster, surveyor, settings.config, queue)
         self._failover = Failover(
-            databases, locations, hosts, reconciler, moves, self._balancer, self._publisher, spawn
+            databases, locations, hosts, reconciler, moves, self._balancer, self._publisher, cluster, queue
         )
-        self._spreader = GuestSpreader(databases, locations, hosts, moves)
+        self._spreader = GuestSpreader(databases, locations, hosts, moves, queue)
+        self._own_health = OwnHealth(catalogue_primary, cluster, locations, queue)
         self._standby_keeper = StandbyKeeper(catalogue_primary, cluster, locations, rebuilt)
         supervision = ActorSupervisor(
             cluster,
@@ -274,7 +292,7 @@ class Registry:
             is_foreign=catalogue_primary.has_conflicting_archive,
         )
         self._overview_builder = ClusterOverviewBuilder(
-            databases, surveyor, followers, self._log_audit, catalogue_primary.dial
+            databases, surveyor, followers, self._log_audit, followers.dial
         )
 
         self._is_catalogue_open = False
@@ -296,8 +314,9 @@ class Registry:
                 self._publisher,
                 cluster,
                 settings,
-                spawn,
-                self._balancer.promote_later,
+                queue,
+                self._balancer,
+                reconciler,
             ),
             self._follower_reconciler,
             self._log_audit,
@@ -305,7 +324,10 @@ class Registry:
             settings,
             self._periodic_checks.request_node_check,
         )
-        spawn(self._periodic_checks.run_node_checks())
+        self._dead_nodes = queue.lane(
+            "Ray's dead nodes could not be removed", self._remove_dead_nodes, 1, Backoff(3.0, 3.0)
+        )
+        spawn(self._periodic_checks.run_node_checks(self._on_nodes_checked))
 
     def __repr__(self) -> str:
         return repr(self.catalogue_primary)
@@ -358,9 +380,9 @@ class Registry:
             self._locations.nodes |= view.nodes_by_actor
             displaced = view.displaced
         elif not self._settings.simulated_region_names:
+            self.catalogue_primary.spawn(self._own_health.run(lambda: self._standby_keeper.trouble))
             displaced = await self._standby_keeper.take_over()
-        for name in displaced:
-            self._balancer.promote_later(name)
+        self._balancer.displaced |= dict.fromkeys(displaced, 0.0)
 
     async def _open_catalogue(self) -> None:
         while True:
@@ -368,6 +390,7 @@ class Registry:
                 await self._catalogue.migrate()
                 await self._rebuilder.record_system_rebuild()
                 await self._databases.load_awake_databases()
+                await self._vacancies.load()
                 self.catalogue_primary.backup_time_us = await self._backups.covered_until_us()
                 moving = await self._catalogue.moving_database_names()
                 break
@@ -389,9 +412,12 @@ class Registry:
         self._periodic_checks.on_catalogue_open()
         for name in moving:
             self._relocator.schedule(name)
+        for name in [*self._balancer.displaced]:
+            self._balancer.promote_later(name)
+        for name in self._awake.entries_by_name:  # the system's placement may have changed
+            self._balancer.schedule_placement_check(name)
         for task in (
             self._publisher.run(),
-            self._balancer.run(),
             self._periodic_checks.run_follower_data_removal(self.catalogue_primary.quorum_unix_time_us),
             self._cold_remover.run(),
             self._log_audit.run(),
@@ -404,8 +430,15 @@ class Registry:
             self._start_failover_tasks()
 
     def _start_failover_tasks(self) -> None:
-        tasks = [self._failover.run(), self._locations.run(), self._spreader.run()]
-        if not self._inherited_view:
+        tasks = [
+            self._failover.run(),
+            self._failover.poll_dedicated_primaries(),
+            self._locations.run(),
+            self._spreader.run(),
+        ]
+        if self._inherited_view:
+            tasks.append(self._standby_keeper.replace_failed_registry(self._detector))
+        else:
             standby = self.catalogue_primary.environment.actor_client.standby
             tasks += [self._locations.watch.run(), self._standby_keeper.run(), standby.follow()]
         for task in tasks:
@@ -425,14 +458,30 @@ class Registry:
         return (
             *filter(None, own),
             *self._node_monitor.problem_messages,
-            *self._reconciler.problem_messages,
-            *self._relocator.problem_messages,
+            *self._locations.watch.problem_messages,
+            *self._queue.problem_messages,
             *(
                 f"the databases that must stay in {', '.join(regions)} have no usable node there"
                 for regions in sorted({one.allowed_regions for one in self._awake.entries_by_name.values()})
                 if not self._node_monitor.has_node_in(regions)
             ),
         )
+
+    def _on_nodes_checked(self) -> None:
+        monitor, watch = self._node_monitor, self._locations.watch
+        self._membership_repair.set_working_followers(
+            site.follower
+            for site in monitor.follower_locations
+            if site.node in monitor.last_live_nodes and not watch.has_failed(site.node)
+        )
+        if len(monitor.last_live_nodes) > 1:
+            self._dead_nodes.add("")
+
+    async def _remove_dead_nodes(self, _: str) -> None:
+        heard = [node for node, state in self._locations.watch.states.items() if state is not NodeState.LOST]
+        has_quorum = await self.catalogue_primary.has_lease()
+        if await self._cluster.remove_dead_nodes(heard if has_quorum else (), has_quorum=has_quorum):
+            self._periodic_checks.request_node_check()
 
     def _on_catalogue_write_in_doubt(self, name: str) -> None:
         self._reconciler.schedule_reconcile(name)
@@ -481,6 +530,23 @@ class Registry:
             dict(self._locations.nodes),
             self._probes_by_node(),
             tuple(self._balancer.displaced),
+        )
+
+    async def view_and_health(self) -> tuple[ClusterView | None, PrimaryReport]:
+        return await self.cluster_view(), self._own_health.report
+
+    async def storage_endpoints(self) -> tuple[Members, list[tuple[Endpoint, list[str]]]] | None:
+        """Return the catalogue's members, and a follower's endpoint and the actors of each watched node.
+
+        Return None if this registry may know too few of them.
+        """
+        watch = self._locations.watch
+        probes = self._probes_by_node()
+        nodes = [(endpoint, probes[node]) for node, endpoint in watch.endpoints.items() if node in probes]
+        return (
+            (self.catalogue_primary.members, nodes)
+            if self._is_catalogue_open and (watch.has_quorum or len(probes) == 1)
+            else None
         )
 
     async def finish_changes(self) -> None:

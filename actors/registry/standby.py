@@ -14,7 +14,7 @@ from typing import Any, Final
 import msgspec
 
 from raylite.actors.host.guest import HostedActorEnvironment
-from raylite.actors.primary.warm_file import update_primary_file
+from raylite.actors.primary.warm_file import check_readiness, update_primary_file
 from raylite.actors.registry.registry import Registry
 from raylite.actors.registry.supervision.node_watch import NodeWatch
 from raylite.actors.registry.supervision.supervisor import (
@@ -23,8 +23,11 @@ from raylite.actors.registry.supervision.supervisor import (
 )
 from raylite.actors.routing.routing import Routing
 from raylite.actors.service.service import ActorService
+from raylite.actors.storage.disk_probe import DiskProbe
+from raylite.policies.failover import Candidate, NodeState, PrimaryReport, decide_failover
 from raylite.protocol import limits
 from raylite.protocol.errors import Error, Unreachable
+from raylite.protocol.health import Readiness
 from raylite.protocol.hosting import ActorNotHostedReply, is_primary_or_replica
 from raylite.protocol.quorum import Member
 from raylite.protocol.rebuilt import RecoveryPoint
@@ -47,6 +50,9 @@ from raylite.runtime.stream.handshake import Endpoint
 _POLL_SECONDS: Final = 0.75
 _SILENCE_SECONDS: Final = 1.75
 """Time since an actor's last response after which the standby may take over."""
+_POLLS_BEFORE_TAKEOVER: Final = 2
+"""One report can be stale, for example when followers have just returned."""
+_NO_QUORUM_SECONDS: Final = 10.0
 _FILE_UPDATE_SECONDS: Final = 3.0
 """Shortest interval between updates of the catalogue's file. Followers keep uploaded entries for much longer."""
 _ENDPOINT_REFRESH_SECONDS: Final = 10.0
@@ -54,7 +60,7 @@ _TABLE_REQUEST_SECONDS: Final = 0.05
 
 
 class Standby(ActorService):
-    """Runs a `Registry` once the registry's lease has expired, and a `Routing` while the routing actor is silent.
+    """Runs a `Registry` while the registry cannot serve, and a `Routing` while the routing actor is silent.
 
     Safety does not depend on these decisions. The catalogue's epochs fence one of two registries.
     """
@@ -73,6 +79,8 @@ class Standby(ActorService):
         self._cluster = cluster
         self._view: ClusterView | None = None
         self._has_file = False
+        self._disk = DiskProbe(self.data_subdirectory(""))
+        self._polls_against_registry = 0
         self._policy = b""
         self._responded_at: dict[str, float] = {}
         self._guests: dict[str, Registry | Routing] = {}
@@ -82,7 +90,10 @@ class Standby(ActorService):
         self._notice = StandbyNotice(token_hex(8))
         self._notice_changed = asyncio.Event()
         self._node_watch = NodeWatch(
-            cluster, lambda: self._view.probes_by_node if self._view else {}, settings.config.lease_seconds
+            cluster,
+            lambda: self._view.probes_by_node if self._view else {},
+            lambda: self._current_config().members,
+            settings.config.lease_seconds,
         )
         for work in (
             self._poll_registry(),
@@ -146,10 +157,26 @@ class Standby(ActorService):
         )
         while True:
             with contextlib.suppress(Error):
-                self._view = await registry.cluster_view() or self._view
+                view, report = await registry.view_and_health()
+                self._view = view or self._view
                 self._responded_at[REGISTRY_ACTOR_NAME] = boottime()
+                is_better = REGISTRY_ACTOR_NAME not in self._guests and await self._would_do_better(report)
+                self._polls_against_registry = self._polls_against_registry + 1 if is_better else 0
             self._view = await self.view_while_serving() or self._view
             await asyncio.sleep(_POLL_SECONDS)
+
+    def _current_config(self) -> PrimaryConfig:
+        members = self._view.catalogue_members if self._view else self._config.members
+        return msgspec.structs.replace(self._config, members=members)
+
+    async def _would_do_better(self, report: PrimaryReport) -> bool:
+        lease_seconds = self.settings.config.lease_seconds
+        if not decide_failover(report, (), lease_seconds):
+            return False
+        readiness = await check_readiness(self, self._disk, self._current_config())
+        own = [Candidate(self.name, readiness)] if readiness is Readiness.HAS_FILE else []
+        decision = decide_failover(report, own, lease_seconds)
+        return bool(decision and decision.successor)
 
     async def _poll_routing(self) -> None:
         routing = self._cluster.actor_proxy(
@@ -214,7 +241,17 @@ class Standby(ActorService):
         while (seconds := self._seconds_until_silent(actor)) > 0:  # noqa: ASYNC110 - each response moves the deadline
             await asyncio.sleep(max(seconds, 0.01))
 
-    async def _wait_for_expired_lease(self) -> ClusterView:
+    def _is_registry_lost(self, view: ClusterView) -> bool:
+        """Such a registry may still renew its lease at a minority, and the expiry can then never be shown."""
+        watch = self._node_watch
+        is_lost = watch.states.get(view.nodes_by_actor.get(REGISTRY_ACTOR_NAME, "")) is NodeState.LOST
+        return (
+            is_lost
+            and watch.has_quorum
+            and self._seconds_until_silent(REGISTRY_ACTOR_NAME) < -watch.lease_seconds
+        )
+
+    async def _wait_for_failed_registry(self) -> ClusterView:
         request = m.LogStatusRequest(self._config.database_id)
         seconds = self.settings.config.lease_seconds + FOLLOWER_PROBE_TIMEOUT_SECONDS
 
@@ -225,27 +262,33 @@ class Standby(ActorService):
                 return await self.request_over_new_connection(member.follower, request)
             return status
 
+        self._polls_against_registry = 0
         while True:
-            await self._wait_for_silence(REGISTRY_ACTOR_NAME)
-            if (
+            if self._view and (
+                self._polls_against_registry >= _POLLS_BEFORE_TAKEOVER or self._is_registry_lost(self._view)
+            ):
+                return self._view
+            if (left := self._seconds_until_silent(REGISTRY_ACTOR_NAME)) <= 0 and (
                 self._view
                 and await has_primary_lease_expired(self._view.catalogue_members, status_after_lease, seconds)
                 and self._seconds_until_silent(REGISTRY_ACTOR_NAME) <= 0
             ):
                 return self._view
-            await asyncio.sleep(limits.RETRY_DELAY_SECONDS)
+            await asyncio.sleep(
+                min(left + 0.001, limits.RETRY_DELAY_SECONDS) if left > 0 else limits.RETRY_DELAY_SECONDS
+            )
 
     # Standing in
 
     async def _stand_by_for_registry(self) -> None:
         while True:
             updating = self.spawn(self._keep_file_current())
-            view = await self._wait_for_expired_lease()
+            view = await self._wait_for_failed_registry()
             updating.cancel()
             self._release_registry = asyncio.Event()
             self._registry_released.clear()
             registry = Registry(
-                msgspec.structs.replace(self._config, members=view.catalogue_members),
+                self._current_config(),
                 self.settings,
                 HostedActorEnvironment(
                     self.environment, partial(self._on_registry_ended, self._release_registry)
@@ -256,10 +299,20 @@ class Standby(ActorService):
                 inherited=(view, self._node_watch),
             )
             self._add_guest(REGISTRY_ACTOR_NAME, registry)
+            watching = self.spawn(self._release_without_quorum())
             await self._release_registry.wait()
+            watching.cancel()
             await self._stop_guest(REGISTRY_ACTOR_NAME)
             self._responded_at[REGISTRY_ACTOR_NAME] = boottime()
             self._registry_released.set()
+
+    async def _release_without_quorum(self) -> None:
+        """A lease that is renewed at a minority would keep the majority from replacing the registry actor."""
+        polls = 0
+        while polls * _POLL_SECONDS < _NO_QUORUM_SECONDS:
+            await asyncio.sleep(_POLL_SECONDS)
+            polls = 0 if self._node_watch.has_quorum else polls + 1
+        self._release_registry.set()
 
     def _on_registry_ended(self, release: asyncio.Event, error: BaseException | None) -> None:
         if error is not None:
@@ -322,7 +375,4 @@ class _RoutingEnvironment:
         return self._policy
 
     async def store_routing_policy(self, policy: bytes) -> None:
-        raise Unreachable(actor_display_name(ROUTING_ACTOR_NAME), "the actor is restarting")
-
-    async def replace_registry(self, node: str) -> None:
         raise Unreachable(actor_display_name(ROUTING_ACTOR_NAME), "the actor is restarting")

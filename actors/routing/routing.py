@@ -90,13 +90,6 @@ class Routing:
         self._pickled_policy = policy
         self._subscriptions.notify_all_subscribers(policy=True)
 
-    async def replace_registry(self, node: str) -> None:
-        """Move the registry actor off a draining node.
-
-        The registry cannot move itself, because it must end before its replacement can take its actor name.
-        """
-        await self._actor_environment.replace_registry(node)
-
     async def pid(self) -> int:
         """Return the id of the actor's process."""
         return os.getpid()

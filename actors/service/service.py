@@ -116,6 +116,23 @@ class ActorService:
     async def wait_until_started(self) -> None:
         """Return when the actor accepts calls."""
 
+    # Later releases make the next three calls in an upgrade. Keep their names, their arguments and their results, which
+    # have only built-in types (docs/internals/upgrades.md).
+
+    async def describe(self) -> dict[str, object]:
+        """Return the actor's `name`, and the names of the `primaries` that it runs."""
+        return {"name": self.name, "primaries": []}
+
+    async def drain(self, seconds: float, force: bool, hold_seconds: float) -> list[str]:
+        """Have the primaries turn queries away, and return those whose work has not ended within `seconds`.
+
+        The others serve again `hold_seconds` after this call began. See `QueryDispatcher.drain_queries` for `force`.
+        """
+        return []
+
+    async def resume(self) -> None:
+        """Undo `drain`."""
+
     async def endpoint(self) -> Endpoint:
         """Return where the actor listens. A hosted primary or replica has the address of its host actor."""
         own = (await asyncio.shield(self._socket_server_task)).endpoint

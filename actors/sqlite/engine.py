@@ -46,7 +46,7 @@ from raylite.actors.sqlite.d1_metadata import D1MetadataTracker
 from raylite.actors.sqlite.deadline import QueryDeadline
 from raylite.actors.sqlite.describe import register_describe_function
 from raylite.actors.sqlite.digest import digest_database_pages
-from raylite.actors.sqlite.errors import QUERY_ERRORS, translate_error
+from raylite.actors.sqlite.errors import QUERY_ERRORS, disk_failure_error, translate_error
 from raylite.actors.sqlite.execution import ExecutionResult, GroupCommitRolledBack
 from raylite.actors.sqlite.extension import EngineExtension
 from raylite.actors.sqlite.functions import register_sql_functions
@@ -98,6 +98,7 @@ from raylite.protocol.query import Dialect, Mode, Query, Statement
 from raylite.protocol.sql.splitting import statement_spans
 from raylite.protocol.sql.tokens import first_word, quote_identifier
 from raylite.protocol.sql.validation import params_fit_statement_cache, validate_query
+from raylite.runtime.platform.machine import boottime
 from raylite.runtime.platform.signals import reraise_if_from_signal_handler
 
 _ERRORS_FORWARDED_TO_PRIMARY: Final = (StatementError, NotAllowed, Unreachable)
@@ -152,6 +153,7 @@ class Engine:
     ) -> None:
         """Open the connection. Callers use `open_writer` or one of the `*_reader` class methods."""
         self.path = path
+        self.last_disk_failure = 0.0, ""
         self._is_read_only = reader
         self._are_query_errors_final = errors_are_final
         self._is_reader_on_primary = on_primary
@@ -883,8 +885,9 @@ class Engine:
 
     def _roll_back_and_raise(self, caught: Exception) -> NoReturn:
         self.running_query = None
+        failure = self._explain_disk_failure(caught)
         self.roll_back()
-        raise translate_error(caught, self.path) from caught
+        raise failure or translate_error(caught, self.path) from caught
 
     # Running a query
 
@@ -1257,7 +1260,14 @@ class Engine:
         for extension in self._extensions:
             if (error := extension.explain_error(caught)) is not None:
                 return error
-        return None
+        return self._explain_disk_failure(caught)
+
+    def _explain_disk_failure(self, caught: Exception) -> Error | None:
+        if not isinstance(caught, apsw.IOError):
+            return None
+        if (error := disk_failure_error(caught, self.connection.system_errno, self.path)) is not None:
+            self.last_disk_failure = boottime(), error.summary
+        return error
 
     def _is_next_statement_compile_error(self, caught: Exception) -> bool:
         """Return whether the error came from compiling the script's next statement, by compiling it again."""

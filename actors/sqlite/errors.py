@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from typing import Final
 
 import apsw
@@ -19,6 +20,7 @@ from raylite.protocol.errors import (
     Unreachable,
 )
 from raylite.protocol.wording import shorten
+from raylite.runtime.platform.transfer_files import NO_SPACE_ERRNOS
 
 _DATABASE_CORRUPTION_ERRORS: Final = (apsw.CorruptError, apsw.NotADBError)
 _DISK_READ_ERROR_CODES: Final = frozenset(
@@ -76,6 +78,13 @@ def _translate_sqlite_error(error: apsw.Error, path: str) -> Error:
             f"{limits.VALUE_BYTES:,} per value, or less per value in a result with many columns"
         )
     return StatementError(message, code, error_offset(error))
+
+
+def disk_failure_error(error: apsw.IOError, errno: int, path: str) -> Unreachable | None:
+    """Return the error for a write that failed although there is space. Clients retry it, since the primary moves."""
+    if not errno or errno in NO_SPACE_ERRNOS or sqlite_extended_result_code(error) in _DISK_READ_ERROR_CODES:
+        return None
+    return Unreachable(f"the disk of {path} cannot be written", os.strerror(errno))
 
 
 def sqlite_extended_result_code(error: apsw.Error) -> int:

@@ -38,7 +38,7 @@ class Checkpointer:
         self._has_long_reads = has_long_reads
         self._leader_state = leader
         self._spawn_task = spawn
-        self._is_running = False
+        self._is_running = self._is_requested = False
 
     def wal_limit_error(self) -> StorageFull | Overloaded | None:
         """Return the error for writes while the WAL is too large and awaits a checkpoint, or None."""
@@ -54,15 +54,23 @@ class Checkpointer:
         )
         return self.disk_full_error or Overloaded(what, bound)
 
+    def request(self) -> None:
+        """Have one checkpoint run soon, however small the WAL is."""
+        self._is_requested = True
+        self.start_if_due()
+
     def start_if_due(self) -> None:
         """Make a checkpoint the writer's next job, if the WAL is large and no entry waits for a quorum."""
-        if self._file.wal_bytes < limits.WAL_CHECKPOINT_BYTES or self._is_running:
+        if (
+            self._file.wal_bytes < limits.WAL_CHECKPOINT_BYTES and not self._is_requested
+        ) or self._is_running:
             return
         if (
             not self._leader_state.commit_index.uncommitted_chunk_count
             and self._writer.state is not WriterState.CLOSED
         ):
             self._is_running = True
+            self._is_requested = False
             committed = self._leader_state.commit_position
             self._spawn_task(
                 self._await_checkpoint(

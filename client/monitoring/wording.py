@@ -7,8 +7,9 @@ from typing import Final
 
 from rich.filesize import decimal
 
+from raylite.protocol import limits
 from raylite.protocol.database_limits import DatabaseLimits
-from raylite.protocol.head import HeadStatus
+from raylite.protocol.head import HEALTH_CHECK_ADVICE, HeadStatus
 from raylite.protocol.restarts import Restart, RestartCause
 from raylite.protocol.status import ActorStatus
 from raylite.protocol.wording import count_with_noun
@@ -95,6 +96,11 @@ def describe_head_node_loss(head: HeadStatus | None, tolerated_nodes: int) -> li
         ]
     if not tolerated_nodes and any(one.startswith("follower:") for one in head.actors):
         lines[0] += " A database can lose its quorum with the head's followers, and then stops at once."
+    if 0 < head.node_timeout_seconds <= limits.SILENT_NODE_SECONDS:
+        lines.append(
+            f"Warning: Ray ends a node that its head cannot reach for {_format_duration(head.node_timeout_seconds)}, "
+            f"so a partition can stop every database. Start the head with {HEALTH_CHECK_ADVICE}."
+        )
     # Other copies take over from a follower or replica.
     if stopping := [one for one in head.actors if not one.startswith(("follower:", "replica:"))]:
         more = (

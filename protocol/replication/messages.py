@@ -38,9 +38,12 @@ class CreateLogRequest(Message, frozen=True):
     Attributes:
         incarnation_to_replace: An incarnation to replace. Its log is obsolete, because the database was rebuilt without
             it.
+        reserved_incarnation: The id that the new log must have, which no follower has ever had. The request then
+            replaces only an empty log of `incarnation_to_replace`, and so takes effect on one disk at most.
     """
 
     incarnation_to_replace: str = ""
+    reserved_incarnation: str = ""
 
 
 class BootstrapLogRequest(Message, frozen=True):
@@ -358,12 +361,14 @@ class LogStatusReply(Message, frozen=True):
     commit_position: Bookmark
     members: Members
     lease_seconds_left: float
+    has_disk_space: bool = True
 
 
 class FindMissingLogsReply(Message, frozen=True):
     """The ids of the databases in a `FindMissingLogsRequest` whose logs the follower does not have."""
 
     database_ids: tuple[str, ...]
+    has_disk_space: bool = True
 
 
 class ReplicaLogDiverged(Message, frozen=True):

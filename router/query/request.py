@@ -339,7 +339,7 @@ class QueryRequest(abc.ABC):
         seconds = RETRY_BACKOFF.delay_seconds(failures, machine.current_machine.random())
         if self._seconds_left() <= seconds:
             raise self._no_time_to_retry_error()
-        if isinstance(self._last_error, _ERRORS_REPORTED_AS_TIMEOUT):
+        if isinstance(self._last_error, (*_ERRORS_REPORTED_AS_TIMEOUT, NoQuorum)):
             # The database may have hibernated or moved.
             self._was_unreachable = True
             await self._routing_state.route_directory.wait_for_route_change(

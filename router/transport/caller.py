@@ -24,6 +24,7 @@ from raylite.runtime.ports.peers import PeerActorClient
 from raylite.runtime.ports.rpc import is_actor_not_running_error, route_calls_through_host
 from raylite.runtime.stream.codec import WireMessage, decode_wire_message, encode_wire_message
 from raylite.runtime.stream.connection import Connection
+from raylite.runtime.stream.handshake import Endpoint
 
 USED_AFTER_FORK_ERROR_ARGS = (
     "using raylite in a child process forked from an already connected process",
@@ -124,6 +125,9 @@ class ClientTransport:
     async def connection(self, actor: str) -> Connection:
         """Return the connection to an actor, and dial it if necessary."""
         return await self._connection_pool.get_or_dial(actor)
+
+    async def connection_at(self, endpoint: Endpoint) -> Connection:
+        return await self._connection_pool.get_or_dial_at(endpoint)
 
     def cached_route(self, name: str) -> DatabaseRoute | None:
         """Return the cached route, or None if it must be fetched.

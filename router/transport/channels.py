@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
+from collections.abc import Iterator
 from typing import Final
 
 from raylite.protocol import limits
@@ -27,6 +28,7 @@ class HostedActorConnection(Connection):
     It tracks its open transactions, exports and imports, because closing the connection would end them.
     """
 
+    host_actor = ""
     _last_query_at: dict[bytes, float] | None = None
     """When each open transaction sent its latest query."""
     _last_request_at: float | None = None
@@ -79,6 +81,9 @@ class MultiplexedChannelCache:
 
     def __len__(self) -> int:
         return len(self._open_channels)
+
+    def __iter__(self) -> Iterator[Connection]:
+        return (connection for connection, _ in self._open_channels.values())
 
     def get(self, actor: str) -> Connection | None:
         """Return the open channel to a hosted primary or replica, if any."""

@@ -29,6 +29,8 @@ from raylite.runtime.stream.socket_pool import MultiplexedSocketPool
 
 _DEPARTED_PING_SECONDS: Final = 0.2
 """Time in which an actor that has reportedly left must respond to keep its connection."""
+_DEPARTED_CLOSE_SECONDS: Final = 1.0
+"""Time that it then has to close the connection itself, which tells the client which requests never ran."""
 
 
 class ConnectionPool:
@@ -100,6 +102,15 @@ class ConnectionPool:
             dial.add_done_callback(partial(self._on_dial_done, actor))
         return await asyncio.shield(dial)
 
+    async def get_or_dial_at(self, endpoint: Endpoint) -> Connection:
+        """Try a known endpoint before the actor's name, because Ray's calls resume late after a partition."""
+        try:
+            return self.get_if_open(endpoint.actor) or await self._connect_over_unshared_socket(
+                endpoint.actor, endpoint
+            )
+        except Error:
+            return await self.get_or_dial(endpoint.actor)
+
     def _on_dial_done(self, actor: str, dial: asyncio.Task[Connection]) -> None:
         if self._dial_tasks.get(actor) is dial:
             del self._dial_tasks[actor]
@@ -107,7 +118,10 @@ class ConnectionPool:
             dial.exception()  # retrieve it, because every waiter may have timed out
 
     def drop_if_silent(self, actor: str) -> None:
-        """Stop waiting for an actor that has moved. A machine that loses power closes no connection."""
+        """Stop waiting for an actor that has moved.
+
+        A machine that loses power closes no connection. Nor does a primary that is cut off from the registry.
+        """
 
         async def check(connection: Connection) -> None:
             try:
@@ -116,6 +130,10 @@ class ConnectionPool:
                 connection.close("the actor does not respond, and has moved")
             except Error:
                 return  # the actor is closing the connection in an orderly way
+            await asyncio.sleep(_DEPARTED_CLOSE_SECONDS)
+            host = connection.host_actor if isinstance(connection, HostedActorConnection) else ""
+            if host != self._actor_client.cached_host_of_actor(actor):
+                connection.close("the actor has moved")
 
         if (deadline := self._dial_deadlines.pop(actor, None)) is not None:
             deadline.reschedule(0)
@@ -123,6 +141,17 @@ class ConnectionPool:
             task = asyncio.create_task(check(connection))
             self._ping_tasks.add(task)
             task.add_done_callback(self._ping_tasks.discard)
+
+    async def close_silent_connections(self, seconds: float) -> None:
+        """Ping every actor, and close the connections of those that do not respond in time."""
+
+        async def check(connection: Connection) -> None:
+            try:
+                await connection.ping(seconds)
+            except NoReply:
+                connection.close("the actor does not respond")
+
+        await asyncio.gather(*map(check, (*self._unshared.values(), *self._channels)), return_exceptions=True)
 
     async def _dial(self, actor: str) -> Connection:
         try:
@@ -136,22 +165,23 @@ class ConnectionPool:
     async def _connect(self, actor: str) -> Connection:
         if host := self._actor_client.cached_host_of_actor(actor):
             return await self._open_channel_on_shared_socket(
-                actor, await self._host_actor_socket_pool.socket_to_process(host)
+                actor, host, await self._host_actor_socket_pool.socket_to_process(host)
             )
         endpoint = await self._actor_client.endpoint(actor)
         if endpoint.host_actor:
             return await self._open_channel_on_shared_socket(
-                actor, await self._host_actor_socket_pool.socket_to_endpoint(endpoint)
+                actor, endpoint.host_actor, await self._host_actor_socket_pool.socket_to_endpoint(endpoint)
             )
         return await self._connect_over_unshared_socket(actor, endpoint)
 
     async def _open_channel_on_shared_socket(
-        self, actor: str, shared_socket: MultiplexedSocket
+        self, actor: str, host: str, shared_socket: MultiplexedSocket
     ) -> Connection:
         # After a refusal the caller refreshes its route, and with it the host. Asking the registry here instead
         # would cost one call for each guest of a host that has restarted.
         connection = await shared_socket.open_channel(actor, self._local_actor, HostedActorConnection)
         self._channels.add(actor, connection)
+        connection.host_actor = host
         return connection
 
     async def _connect_over_unshared_socket(self, actor: str, endpoint: Endpoint) -> Connection:

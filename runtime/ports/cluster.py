@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Protocol, TypeVar
 
@@ -116,6 +116,15 @@ class Cluster(Protocol):
     async def replace_routing_actor(self) -> None:
         """Kill the routing actor and start another, on another node if there is one."""
 
+    async def move_registry(self, helper: str, source: str, node: str = "") -> None:
+        """Have the actor `helper` kill the registry if it runs on `source`, and start one on `node` or any other.
+
+        The registry cannot do that itself, because it must end before its replacement can take its name.
+        """
+
+    async def remove_dead_nodes(self, alive: Collection[str], *, has_quorum: bool) -> bool:
+        """Have Ray give up the nodes that `policies.dead_nodes` finds dead, except `alive`. Return whether any was."""
+
     async def live_nodes(self) -> list[Node]:
         """Return the live nodes."""
 
@@ -209,12 +218,6 @@ class RoutingActorEnvironment(Protocol):
     @property
     def actor_client(self) -> PeerActorClient:
         """The object through which this actor finds and calls the others."""
-
-    async def replace_registry(self, node: str) -> None:
-        """If the registry runs on `node`, kill it and start another, on a different node if possible.
-
-        Raises `Unreachable` if the cluster does not respond.
-        """
 
     async def store_routing_policy(self, policy: bytes) -> None:
         """Store a pickled routing policy, so that it survives a restart of the routing actor.

@@ -13,6 +13,7 @@ from raylite.protocol.status import ActorStatus
 from raylite.protocol.system import FollowerLocation, Node, PrimaryConfig, replica_actor_name
 from raylite.runtime.platform.progress import EventLoopHealth
 from raylite.runtime.ports.cluster import ActorProcessState, DiskScanResult
+from raylite.runtime.ports.rpc import ACTOR_NOT_RUNNING_REASON
 
 
 class FakeActor:
@@ -36,10 +37,10 @@ class FakeActor:
         is_stalled = not (self._cluster.is_progressing or self._cluster.state)
         return EventLoopHealth(is_stalled, self._cluster.cpu_share * asyncio.get_running_loop().time())
 
-    async def has_disk_space(self):
-        raise Unreachable(self._name, "the fake has no nodes to watch")
+    async def node_health(self):
+        raise Unreachable(self._name, ACTOR_NOT_RUNNING_REASON)
 
-    endpoint = view_while_serving = has_disk_space
+    endpoint = view_while_serving = hand_back = trouble = node_health
 
     async def pid(self) -> int:
         return 1
@@ -122,6 +123,9 @@ class FakeCluster:
 
     async def replace_routing_actor(self) -> None:
         self.done.append(("replace routing",))
+
+    async def remove_dead_nodes(self, alive, *, has_quorum):
+        return False
 
     async def live_nodes(self) -> list[Node]:
         return list(self.alive)

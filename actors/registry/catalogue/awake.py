@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+from collections import Counter
 from collections.abc import Generator
 
 from raylite.protocol.catalogue import DatabaseEntry, DatabaseState
@@ -33,7 +34,7 @@ class AwakeDatabases:
         self.hosted_database_count = 0
         self._names_by_id: dict[str, str] = {}
         self._actor_names_by_host: dict[str, dict[str, None]] = {}
-        self._reserved_hosts: dict[str, str] = {}
+        self._reserved_slots: Counter[str] = Counter()
 
     def update_entry(self, name: str, entry: DatabaseEntry | None) -> None:
         """Update the in-memory copy of a database's catalogue entry. None, or a hibernating entry, removes the copy."""
@@ -83,20 +84,20 @@ class AwakeDatabases:
         If `host` is "", count the databases that have or have reserved dedicated actors instead.
         """
         placed = self._actor_names_by_host.get(host, {}) if host else self.databases_with_own_processes
-        return len(placed) + sum(one == host for one in self._reserved_hosts.values())
+        return len(placed) + self._reserved_slots[host]
 
     @contextlib.contextmanager
-    def reserve_host_actor_slot(self, actor: str, host: str) -> Generator[None]:
+    def reserve_host_actor_slot(self, host: str) -> Generator[None]:
         """Reserve a slot in a host actor for a primary or replica, for the duration of the `with` block.
 
         The caller commits the placement inside the block. If `host` is "", the reservation counts toward the
         limit on databases with dedicated actors.
         """
-        self._reserved_hosts[actor] = host
+        self._reserved_slots[host] += 1
         try:
             yield
         finally:
-            del self._reserved_hosts[actor]
+            self._reserved_slots[host] -= 1
 
 
 def primary_config(entry: DatabaseEntry, lock_seconds: float = 0.0) -> PrimaryConfig:

@@ -110,6 +110,9 @@ class CataloguePrimary(Primary):
         """Return the current Unix time in microseconds, according to the clocks of a majority of followers."""
         return self._log_timestamp_us()
 
+    async def has_lease(self) -> bool:
+        return self.replicator is not None and await self.replicator.has_lease()
+
     def has_quorum(self) -> bool:
         """Return whether a quorum of the catalogue's followers responds. Assume so unless known otherwise."""
         leader = self._leader_state()

@@ -251,7 +251,7 @@ class DrainCoordinator:
             return "the registry is still looking for followers"
         if not status.done and not can_leave:
             return _NO_OTHER_NODE_MESSAGE
-        problems = [self._evacuator.move_errors_by_actor.get(actor, "") for actor in status.actors]
+        problems = map(self._evacuator.problem_of, status.actors)
         return next(
             filter(None, problems), self._follower_reconciler.last_error_message if status.databases else ""
         )

@@ -1,1 +1,1 @@
-"""Moves databases off lost nodes and full disks, spreads them again, and keeps the registry's standby running."""
+"""Moves databases that cannot serve, spreads them again, and keeps the registry and its standby working."""

@@ -1,35 +1,47 @@
-"""Reopens the databases of a lost node, or of a full disk, in hosts that already run (docs/internals/failover.md)."""
+"""Collects the reports for `decide_failover`, and has its decisions carried out (docs/internals/failover.md)."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable
+from collections.abc import Mapping
 from typing import Final
 
+from raylite.actors.primary.primary import Primary
+from raylite.actors.registry.catalogue.awake import primary_config
 from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
 from raylite.actors.registry.placement.balancer import PlacementBalancer
 from raylite.actors.registry.placement.hosts import HostPool
 from raylite.actors.registry.placement.locations import ActorLocations
-from raylite.actors.registry.placement.moves import DatabaseMover
+from raylite.actors.registry.placement.moves import DatabaseMover, Destination
 from raylite.actors.registry.placement.reconciler import DatabaseActorReconciler
 from raylite.actors.registry.placement.route_publisher import RoutePublisher
-from raylite.actors.service.service import SpawnTaskCallback
+from raylite.actors.registry.work_queue import WorkQueue
+from raylite.policies.backoff import Backoff
+from raylite.policies.failover import (
+    PATIENCE_SECONDS,
+    Decision,
+    NodeState,
+    PrimaryReport,
+    Urgency,
+    decide_failover,
+)
+from raylite.protocol import limits
 from raylite.protocol.catalogue import DatabaseEntry
-from raylite.protocol.errors import Error
+from raylite.protocol.errors import Error, Unreachable
+from raylite.protocol.health import Fault, Readiness, Trouble
 from raylite.protocol.hosting import is_primary_or_replica
 from raylite.protocol.system import database_of_actor, primary_actor_name
 from raylite.runtime.platform import log
+from raylite.runtime.platform.machine import boottime
+from raylite.runtime.ports.cluster import Cluster
 
 _CHECK_SECONDS: Final = 0.5
 _MAX_CONCURRENT_FAILOVERS: Final = 256
 
 
 class Failover:
-    """Moves primaries and hosted replicas off the nodes that cannot serve them. No move waits for Ray's head.
-
-    A database that fits into no running host stays where it is, and supervision restarts its process elsewhere.
-    """
+    """Moves the primaries that cannot serve into hosts that already run. No move waits for Ray's head."""
 
     def __init__(
         self,
@@ -40,86 +52,142 @@ class Failover:
         mover: DatabaseMover,
         balancer: PlacementBalancer,
         publisher: RoutePublisher,
-        spawn: SpawnTaskCallback,
+        cluster: Cluster,
+        queue: WorkQueue,
     ) -> None:
         self._databases = databases
         self._locations = locations
+        self._watch = locations.watch
         self._hosts = hosts
         self._reconciler = reconciler
         self._mover = mover
         self._balancer = balancer
         self._publisher = publisher
-        self._spawn_task = spawn
-        self._in_progress: set[str] = set()
-        self._slots = asyncio.Semaphore(_MAX_CONCURRENT_FAILOVERS)
+        self._cluster = cluster
+        self._dedicated_troubles: dict[str, Trouble] = {}
+        self._failing_since: dict[tuple[str, str], float] = {}
+        failure, limit = "database {!r} could not fail over", _MAX_CONCURRENT_FAILOVERS
+        self._lanes = {
+            Urgency.LOST: queue.lane(failure, self._leave_lost_node, limit, Backoff(0.25, 2.0)),
+            Urgency.FAULT: queue.lane(failure, self._leave_faulty_node, limit, Backoff(0.5, 10.0)),
+        }
+        self._replicas = queue.lane(
+            "{} could not leave its node", self._move_replica, limit, Backoff(0.5, 10.0)
+        )
+        self._dead_hosts = queue.lane("{} could not be stopped", hosts.stop_if_empty, 4, Backoff(1.0, 10.0))
 
     async def run(self) -> None:
-        """Keep a host on each node, and react to the nodes' states, until cancelled."""
-        watch = self._locations.watch
+        """Keep a host on each node, and react to the reports, until cancelled."""
         await self._hosts.wait_for_first_reports(_CHECK_SECONDS)
         while True:
-            watch.changed.clear()
-            self._leave_failed_nodes()
+            self._watch.changed.clear()
+            self._check()
             try:
                 async with asyncio.timeout(_CHECK_SECONDS):
-                    await watch.changed.wait()
+                    await self._watch.changed.wait()
             except TimeoutError:  # the states have settled
                 with contextlib.suppress(Error):
                     await self._hosts.start_missing_hosts()
 
-    def _has_failed(self, process: str) -> bool:
-        return self._locations.is_lost(process) or self._locations.must_leave_full_disk(process)
+    async def poll_dedicated_primaries(self) -> None:
+        """Ask them what a host reports for its guests, until cancelled."""
+        seconds = limits.LIVENESS_CHECK_TIMEOUT_SECONDS
+        while True:
+            await asyncio.sleep(PATIENCE_SECONDS)
+            names = self._databases.awake_databases.databases_with_own_processes if self._watch.states else ()
+            actors = [*map(primary_actor_name, names)]
+            calls = (self._cluster.actor_proxy(Primary, one, seconds=seconds).trouble() for one in actors)
+            found = zip(actors, await asyncio.gather(*calls, return_exceptions=True), strict=True)
+            self._dedicated_troubles = {actor: one for actor, one in found if isinstance(one, Trouble)}
 
-    def _leave_failed_nodes(self) -> None:
-        dedicated = [
-            one for one in self._locations.nodes if is_primary_or_replica(one) and self._has_failed(one)
-        ]
-        self._publisher.set_failed_replicas(frozenset(one for one in dedicated if one.startswith("replica:")))
-        actors = [one for one in dedicated if one.startswith("primary:")]
-        for host in filter(self._has_failed, self._hosts.host_names):
-            guests = self._databases.awake_databases.actors_assigned_to_host(host)
-            actors += guests
-            if not guests and self._locations.is_lost(host):
-                self._start_once(self._hosts.stop_empty_host, host)
-        for actor in sorted(actors):  # primaries first
-            self._start_once(self._fail_over, database_of_actor(actor))
+    def _check(self) -> None:
+        since, self._failing_since = self._failing_since, {}
+        if not self._watch.has_quorum:
+            return
+        failed = [*filter(self._locations.has_failed, self._locations.nodes)]
+        self._publisher.set_failed_replicas(frozenset(one for one in failed if one.startswith("replica:")))
+        suspects = {(one, one) for one in (*failed, *self._dedicated_troubles) if is_primary_or_replica(one)}
+        for host in self._hosts.host_names:
+            guests = self._databases.awake_databases.actors_assigned_to_host(host) if host in failed else ()
+            suspects.update((one, host) for one in (*guests, *self._hosts[host].troubles))
+            if not guests and self._locations.is_dead(host):  # on a silent node, it may return with its files
+                self._dead_hosts.add(host)
+        for actor, process in sorted(suspects):  # primaries first
+            self._failing_since[actor, process] = since.get((actor, process), boottime())
+            entry = self._databases.find_active_database(database_of_actor(actor))
+            if actor.startswith("replica:"):
+                self._replicas.add(actor)
+            elif entry and (decision := self._decide(entry, {})):
+                self._lanes[decision.urgency].add(entry.name)
 
-    def _start_once(self, work: Callable[[str], Awaitable[None]], name: str) -> None:
-        async def attempt() -> None:
-            with contextlib.suppress(Error):  # the next check tries again
-                await work(name)
-            self._in_progress.remove(name)
+    def _trouble(self, entry: DatabaseEntry) -> Trouble | None:
+        host = entry.primary_host_actor
+        return (self._hosts[host].troubles if host else self._dedicated_troubles).get(
+            primary_actor_name(entry.name)
+        )
 
-        if name not in self._in_progress:
-            self._in_progress.add(name)
-            self._spawn_task(attempt())
+    def _decide(self, entry: DatabaseEntry, readiness: Mapping[str, Readiness] | None) -> Decision | None:
+        """Decide among the nodes in `readiness`. With None, assume that the nodes of the replicas have the file."""
+        actor, process = primary_actor_name(entry.name), entry.primary_process
+        if (since := self._failing_since.get((actor, process))) is None:
+            return None
+        report = PrimaryReport(
+            self._locations.report_of(process),
+            self._trouble(entry),
+            boottime() - since,
+            (readiness or {}).get(self._locations.node_of(entry, actor), Readiness.UNFIT),
+            self._watch.can_commit(primary_config(entry).members),
+        )
+        return decide_failover(report, self._hosts.candidates(entry, readiness), self._watch.lease_seconds)
 
-    async def _fail_over(self, name: str) -> None:
-        async with self._databases.lock_database_name(name), self._slots:
-            entry = self._databases.find_active_database(name)
-            if entry is None or not (host := self._hosts.choose_successor(entry)):
-                return
-            kept = {actor: one for actor, one in entry.hosts_by_actor.items() if not self._has_failed(one)}
-            if self._has_failed(entry.primary_host_actor or primary_actor_name(name)):
-                await self._move_primary(entry, host, kept)
-            elif kept != entry.hosts_by_actor:
-                await self._databases.commit_entry(entry.with_host_actor_assignments(kept))
-                await self._reconciler.reconcile_without_new_replicas(name)
+    async def _leave_lost_node(self, name: str) -> bool:
+        entry = self._databases.find_active_database(name)
+        decision = entry and self._decide(entry, None)
+        return not (entry and decision and decision.urgency is Urgency.LOST) or await self._fail_over(
+            entry, decision
+        )
 
-    async def _move_primary(self, entry: DatabaseEntry, host: str, replicas: dict[str, str]) -> None:
+    async def _leave_faulty_node(self, name: str) -> bool:
+        entry = self._databases.find_active_database(name)
+        if not (entry and self._decide(entry, {})):
+            return True
+        nodes = [node.id for node in await self._locations.healthy_nodes()]
+        found = await asyncio.gather(
+            *(self._hosts.ask_readiness(one, primary_config(entry)) for one in nodes)
+        )
+        decision = self._decide(entry, dict(zip(nodes, found, strict=True)))
+        return not (decision and decision.urgency is Urgency.FAULT) or await self._fail_over(entry, decision)
+
+    async def _fail_over(self, entry: DatabaseEntry, decision: Decision) -> bool:
         actor = primary_actor_name(entry.name)
-        # The replica on the new node closes, so that the primary can take its file.
-        node = self._hosts[host].node
-        kept = {replica: one for replica, one in replicas.items() if self._hosts[one].node != node}
-        with self._databases.awake_databases.reserve_host_actor_slot(actor, host):
-            is_lost = self._locations.is_lost(entry.primary_host_actor or actor)
-            if not is_lost:
-                await self._mover.check_primary_may_leave(entry)
-                await self._mover.drain_primary_with_retries(entry, 0.0)
-            await self._databases.commit_entry(entry.with_host_actor_assignments(kept | {actor: host}))
-        reason = "its node is lost" if is_lost else "its node's disk is full"
-        log.write_log_event(log.event_of(actor, "failover", f"to {host}, because {reason}"))
-        self._reconciler.abandon_dedicated_actors(entry.name)  # an interrupted promotion has left one too
+        if decision.successor is None:
+            if self._trouble(entry) == Trouble(Fault.OPENING):
+                return False
+            raise Unreachable(actor, f"{decision.reason}, and no host on another node could serve it")
+        host = decision.successor.host
+        if self._trouble(entry):
+            self._locations.record_failure(self._locations.node_of(entry, actor), entry.name)
+        with self._balancer.displacing(entry):
+            has_moved = await self._mover.move(
+                entry, actor, Destination(host), decision.urgency, lambda now: bool(self._decide(now, {}))
+            )
+        if has_moved:
+            log.write_log_event(log.event_of(actor, "failover", f"to {host}, because {decision.reason}"))
+        return has_moved
+
+    async def _move_replica(self, actor: str) -> None:
+        """Take a replica off a failed node. A hosted one closes, and starts again elsewhere when it is needed."""
+        entry = self._databases.find_active_database(name := database_of_actor(actor))
+        if entry is None or not self._watch.can_commit(primary_config(entry).members):
+            return
         if not entry.primary_host_actor:
-            self._balancer.promote_later(entry.name)
-        await self._reconciler.reconcile_without_new_replicas(entry.name)
+            # Supervision replaces a silent one.
+            if self._locations.state_of(actor) is NodeState.CANNOT_WRITE:
+                await self._mover.move(
+                    entry, actor, Destination(), Urgency.PLANNED, lambda _: self._locations.has_failed(actor)
+                )
+            return
+        async with self._databases.lock_database_name(name):
+            entry = self._databases.find_active_database(name)
+            if entry and self._locations.has_failed(entry.hosts_by_actor.get(actor, "")):
+                await self._reconciler.close_hosted_replica(entry, actor)

@@ -9,15 +9,19 @@ from typing import Protocol
 from raylite.actors.primary.warm_file import update_primary_file
 from raylite.actors.registry.catalogue.primary import CataloguePrimary
 from raylite.actors.registry.placement.locations import ActorLocations
-from raylite.actors.routing.routing import Routing
+from raylite.actors.registry.supervision import restarts
+from raylite.actors.registry.supervision.liveness import FailureDetector
+from raylite.actors.service.service import ActorService
 from raylite.protocol import limits
-from raylite.protocol.errors import Error
+from raylite.protocol.errors import Error, Unreachable
+from raylite.protocol.health import Fault, Trouble
+from raylite.protocol.quorum import Members
 from raylite.protocol.rebuilt import RecoveryPoint
 from raylite.protocol.standby import ClusterView
 from raylite.protocol.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME, STANDBY_ACTOR_NAME
-from raylite.runtime.platform import log
 from raylite.runtime.platform.machine import boottime
 from raylite.runtime.ports.cluster import ActorProcessState, Cluster
+from raylite.runtime.ports.rpc import is_actor_not_running_error
 
 
 class StandbyMethods(Protocol):
@@ -48,6 +52,8 @@ class StandbyKeeper:
             StandbyMethods, STANDBY_ACTOR_NAME, seconds=limits.ACTOR_STATUS_TIMEOUT_SECONDS
         )
         self._ready_at = self._responded_at = boottime()
+        self.trouble: Trouble | None = None
+        """Why this registry does not take over from the standby yet."""
 
     @property
     def problem(self) -> str:
@@ -59,39 +65,60 @@ class StandbyKeeper:
     async def take_over(self) -> tuple[str, ...]:
         """Have the standby release the catalogue, if it has it. Return `ClusterView.displaced`.
 
-        A standby that serves is left alone until this node has the catalogue's file, which may need cold storage.
+        A standby that may be serving is left alone until this node has the catalogue's file.
         """
         catalogue = self._catalogue
-        path = catalogue.data_subdirectory(catalogue.config.directory)
+        while members := await self._members_if_standby_may_serve():
+            try:
+                await update_primary_file(
+                    catalogue.settings,
+                    catalogue.config.database_id,
+                    catalogue.data_subdirectory(catalogue.config.directory),
+                    members,
+                    catalogue.request_over_new_connection,
+                )
+                break
+            except Error as error:
+                self.trouble = Trouble(Fault.CANNOT_OPEN, error.summary)
+            await asyncio.sleep(limits.COLD_STORAGE_FIRST_RETRY_SECONDS)
+        self.trouble = None
         try:
-            while view := await self._standby.view_while_serving():
-                own, other = [
-                    await self._cluster.actor_process_state(one)
-                    for one in (REGISTRY_ACTOR_NAME, STANDBY_ACTOR_NAME)
-                ]
-                if own.node == other.node:  # the standby has locked this very file
-                    break
-                with contextlib.suppress(Error):
-                    await update_primary_file(
-                        catalogue.settings,
-                        catalogue.config.database_id,
-                        path,
-                        view.catalogue_members,
-                        catalogue.request_over_new_connection,
-                    )
-                    break
-                await asyncio.sleep(limits.COLD_STORAGE_FIRST_RETRY_SECONDS)
-            return await self._cluster.actor_proxy(StandbyMethods, STANDBY_ACTOR_NAME).hand_back()
+            return await self._standby.hand_back()
         except Error:  # there is no standby, or the takeover will fence it
             return ()
 
+    async def _members_if_standby_may_serve(self) -> Members | None:
+        try:
+            if (view := await self._standby.view_while_serving()) is None:
+                return None
+            own, other = [
+                await self._cluster.actor_process_state(one)
+                for one in (REGISTRY_ACTOR_NAME, STANDBY_ACTOR_NAME)
+            ]
+        except Error as error:
+            is_absent = isinstance(error, Unreachable) and is_actor_not_running_error(error)
+            return None if is_absent else self._catalogue.members
+        # On the same node, the standby has locked this very file.
+        return None if own.node == other.node else view.catalogue_members
+
     async def run(self) -> None:
-        """Start and move the standby, and move the registry off a full disk, until cancelled."""
+        """Start and move the standby until cancelled."""
         self._ready_at = self._responded_at = boottime()
         while True:
             await asyncio.sleep(limits.NODE_DRAIN_POLL_INTERVAL_SECONDS)
             with contextlib.suppress(Error):
                 await self._check()
+
+    async def replace_failed_registry(self, detector: FailureDetector) -> None:
+        """Run in the standby's registry, whose lease keeps callers from replacing the silent registry actor."""
+        actor = self._cluster.actor_proxy(ActorService, REGISTRY_ACTOR_NAME)
+        while True:
+            await asyncio.sleep(limits.REGISTRY_MAINTENANCE_INTERVAL_SECONDS)
+            with contextlib.suppress(Error):
+                failure = await detector.wait_for_failure_or_recovery(REGISTRY_ACTOR_NAME, actor.status)
+                if failure and failure.process_state.node and await self._catalogue.has_lease():
+                    await self._cluster.move_registry(STANDBY_ACTOR_NAME, failure.process_state.node)
+                    restarts.report_actor_restart(REGISTRY_ACTOR_NAME, failure.cause)
 
     async def _check(self) -> None:
         nodes = await self._locations.healthy_nodes()
@@ -101,11 +128,6 @@ class StandbyKeeper:
         if not costs:
             self._ready_at = self._responded_at = boottime()
             return
-        if self._locations.must_leave_full_disk(REGISTRY_ACTOR_NAME):
-            log.write_log_event(
-                log.LogEvent("state", f"moving the registry off the full disk of node {own[:8]}")
-            )
-            await self._cluster.actor_proxy(Routing, ROUTING_ACTOR_NAME).replace_registry(own)
         with contextlib.suppress(Error):
             if await self._standby.is_ready():
                 self._ready_at = boottime()
@@ -123,7 +145,7 @@ class StandbyKeeper:
 
     async def _replace(self, node: str) -> None:
         # A registry that has been replaced must not kill the standby that replaced it.
-        if self._catalogue.replicator and await self._catalogue.replicator.has_lease():
+        if await self._catalogue.has_lease():
             await self._cluster.kill_actor(STANDBY_ACTOR_NAME)
             await self._cluster.start_standby(self._catalogue.config, self._rebuilt, node)
             self._responded_at = boottime()

@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 
 from raylite.actors.cold.fork import fork_start_position
 from raylite.actors.cold.recovery import log_start_after_recovery
 from raylite.actors.registry.followers.calls import FollowerClient
 from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
+from raylite.actors.registry.followers.vacancies import Vacancies
 from raylite.policies.placement.followers import choose_followers
 from raylite.policies.placement.location import follower_regions
 from raylite.protocol import limits
@@ -34,7 +36,7 @@ class LogBootstrapper:
     Each follower first joins the database as a member, and then creates the log. Both steps are idempotent.
 
     Args:
-        has_node_failed: Returns whether a node is lost or has a full disk, before Ray knows.
+        has_node_failed: Returns whether a node is silent or cannot write, before Ray knows.
         catalogue_followers: Returns the catalogue's members. Those that are absent are expected to return.
     """
 
@@ -45,7 +47,9 @@ class LogBootstrapper:
         regions: Regions,
         has_node_failed: Callable[[str], bool],
         catalogue_followers: Callable[[], Iterable[str]],
+        vacancies: Vacancies,
     ) -> None:
+        self._vacancies = vacancies
         self._has_node_failed = has_node_failed
         self._catalogue_followers = catalogue_followers
         self._follower_client = followers
@@ -70,14 +74,15 @@ class LogBootstrapper:
     async def create_initial_membership(self, entry: DatabaseEntry) -> Members:
         """Choose five followers for a database, and ask each to join it as a member.
 
-        An unresponsive follower is replaced by another. If there is no other, it becomes a member with an incarnation
-        that it does not have. It then has no vote, and is refilled or replaced like a follower that has lost its disk.
+        An unresponsive follower is replaced by another. If there is no other, it becomes a member with a reserved
+        incarnation (see `Vacancies`).
 
         Raises:
-            Unreachable: Too few followers can join. A new database needs a quorum. A recovered one needs all five,
-                because an absent follower may still have its old log.
+            Unreachable: Too few followers can join. A new database needs a quorum. One that was recovered in a running
+                system needs all five, because an absent follower may still have its old log.
         """
-        needed = limits.FOLLOWERS if entry.last_cold_storage_recovery else majority(limits.FOLLOWERS)
+        recovery = entry.last_cold_storage_recovery
+        needed = limits.FOLLOWERS if recovery and recovery.former else majority(limits.FOLLOWERS)
         within = await self.follower_regions(entry)
         present = await self.candidate_followers(entry, cached=True)
         silent = {site.follower for site in present if self._has_node_failed(site.node)}
@@ -91,8 +96,9 @@ class LogBootstrapper:
             required = max(needed, limits.FOLLOWERS - len(absent))
             has_asked_all = len(chosen) == len(left)
             if len(members) >= (required if has_asked_all else limits.FOLLOWERS):
-                members += [Member(one, token_hex(8)) for one in absent[: limits.FOLLOWERS - len(members)]]
-                return Members(tuple(members))
+                if vacant := [Member(one, token_hex(8)) for one in absent[: limits.FOLLOWERS - len(members)]]:
+                    await self._vacancies.reserve(entry, vacant)
+                return Members((*members, *vacant))
             if self._node_monitor.draining_node_ids:
                 await self._node_monitor.start_spare_followers()
             present = await self.candidate_followers(entry)
@@ -106,6 +112,18 @@ class LogBootstrapper:
                     "Run `raylite status` on a cluster node to find followers that are "
                     "down or have a full disk, then try again.",
                 )
+
+    async def fill_vacancy(self, entry: DatabaseEntry | None, member: Member) -> None:
+        """Give a follower its reserved incarnation, or drop the reservation if the database no longer needs it."""
+        if entry is None or entry.members is None or member not in entry.members.current:
+            await self._vacancies.take(member)
+            return
+        call = partial(self._follower_client.call_on_shared_connection, member.follower)
+        empty = await call(m.CreateLogRequest(entry.database_id))
+        if await self._vacancies.take(member) and isinstance(empty, m.CreateLogReply):
+            await call(m.CreateLogRequest(entry.database_id, empty.incarnation, member.incarnation))
+            base = log_start_after_fork_or_recovery(entry, entry.members)
+            await call(m.BootstrapLogRequest(entry.database_id, member.incarnation, entry.members, base))
 
     async def _send_join_requests(self, entry: DatabaseEntry, chosen: Sequence[str]) -> list[Member]:
         former = (

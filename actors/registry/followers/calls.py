@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 
 from raylite.actors.registry.supervision.supervisor import FOLLOWER_PROBE_TIMEOUT_SECONDS
 from raylite.protocol import limits
-from raylite.protocol.errors import Error
+from raylite.protocol.errors import Error, Unreachable
 from raylite.protocol.quorum import Member
 from raylite.protocol.replication import messages as m
 from raylite.runtime.stream.codec import WireMessage
@@ -24,7 +24,14 @@ ConnectToActor = Callable[[str], Coroutine[object, object, Connection]]
 class FollowerClient:
     """Sends requests to followers by name. `catalogue_id` is the id of the catalogue's database."""
 
-    def __init__(self, ask: SendRequest, dial: ConnectToActor, catalogue_id: str) -> None:
+    def __init__(
+        self,
+        ask: SendRequest,
+        dial: ConnectToActor,
+        catalogue_id: str,
+        is_lost: Callable[[str], bool] = lambda _: False,
+    ) -> None:
+        self._is_lost = is_lost
         self._send_request = ask
         self._connect_to_follower = dial
         self._catalogue_id = catalogue_id
@@ -64,7 +71,16 @@ class FollowerClient:
         | m.ReadChunksRequest,
     ) -> object:
         """Send a request to the named follower and return its response. Raises an `Error` if the call fails."""
+        self._check_not_lost(follower)
         return await self._send_request(follower, message)
+
+    async def dial(self, follower: str) -> Connection:
+        self._check_not_lost(follower)
+        return await self._connect_to_follower(follower)
+
+    def _check_not_lost(self, follower: str) -> None:
+        if self._is_lost(follower):  # Ray lists its node for minutes, and each call would time out
+            raise Unreachable(follower, "its node does not respond")
 
     async def fetch_log_status(self, database_id: str, member: Member) -> object:
         """Return the state of a database's log on one follower. Raises an `Error` if the call fails."""

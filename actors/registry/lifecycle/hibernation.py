@@ -181,9 +181,7 @@ class Hibernator:
     async def _close_replica(self, entry: DatabaseEntry, actor: str) -> bool:
         async with self._databases.lock_and_get_current_entry(entry) as now:
             if actor in now.hosts_by_actor:
-                others = {name: host for name, host in now.hosts_by_actor.items() if name != actor}
-                await self._databases.commit_entry(now.with_host_actor_assignments(others))
-                await self._reconciler.reconcile(entry.name)
+                await self._reconciler.close_hosted_replica(now, actor)
         return True
 
     async def _fetch_idle_seconds(self, actor: str, host: str) -> float:

@@ -6,7 +6,6 @@ registry continues a move, and a later request redirects it.
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 from typing import Final
 
@@ -16,21 +15,22 @@ from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
 from raylite.actors.registry.followers.bootstrap import LogBootstrapper
 from raylite.actors.registry.lifecycle.waking import DatabaseWaker
-from raylite.actors.registry.placement.moves import DatabaseMover
-from raylite.actors.service.service import SpawnTaskCallback
+from raylite.actors.registry.placement.hosts import HostPool
+from raylite.actors.registry.placement.moves import DatabaseMover, Destination
+from raylite.actors.registry.work_queue import WorkQueue
 from raylite.policies.backoff import Backoff
+from raylite.policies.failover import Urgency
 from raylite.policies.placement.location import plan_follower_swaps
 from raylite.protocol import limits
 from raylite.protocol.catalogue import DatabaseEntry
-from raylite.protocol.errors import DatabaseNotFound, Error, Unreachable
+from raylite.protocol.errors import DatabaseNotFound, Unreachable
+from raylite.protocol.hosting import HostGroup
 from raylite.protocol.regions import Regions
 from raylite.protocol.system import primary_actor_name
-from raylite.runtime.platform import machine
 from raylite.runtime.ports.cluster import Cluster
 
 _RETRY_BACKOFF: Final = Backoff(1.0, 15.0)
 _MAX_CONCURRENT_MOVES: Final = 8
-_MAX_LISTED_PROBLEMS: Final = 10
 
 
 class Relocator:
@@ -40,11 +40,12 @@ class Relocator:
         self,
         databases: DatabaseEntryStore,
         mover: DatabaseMover,
+        hosts: HostPool,
         waker: DatabaseWaker,
         bootstrapper: LogBootstrapper,
         cluster: Cluster,
         regions: Regions,
-        spawn: SpawnTaskCallback,
+        queue: WorkQueue,
     ) -> None:
         self._databases = databases
         self._mover = mover
@@ -52,56 +53,61 @@ class Relocator:
         self._bootstrapper = bootstrapper
         self._cluster = cluster
         self._regions = regions
-        self._spawn_task = spawn
+        self._hosts = hosts
         self._step_by_name: dict[str, str] = {}
-        self._problem_by_name: dict[str, str] = {}
-        self._slots = asyncio.Semaphore(_MAX_CONCURRENT_MOVES)
-
-    @property
-    def problem_messages(self) -> list[str]:
-        """Why the last attempts of moves failed."""
-        failed = [*self._problem_by_name.items()][:_MAX_LISTED_PROBLEMS]
-        return [f"the move of database {name!r} cannot proceed: {reason}" for name, reason in failed]
+        self._lane = queue.lane(
+            "the move of database {!r} cannot proceed", self._run, _MAX_CONCURRENT_MOVES, _RETRY_BACKOFF
+        )
 
     def step_and_problem(self, name: str) -> tuple[str, str]:
         """Return what a database's move is doing, and why its last attempt failed. Either may be ""."""
-        return self._step_by_name.get(name, ""), self._problem_by_name.get(name, "")
+        return self._step_by_name.get(name, ""), self._lane.errors.get(name, "")
 
     def schedule(self, name: str) -> None:
         """Start or continue a database's move, if its entry asks for one."""
-        if name not in self._step_by_name:
-            self._step_by_name[name] = "waiting for other moves"
-            self._spawn_task(self._run(name))
+        self._step_by_name.setdefault(name, "waiting for other moves")
+        self._lane.add(name)
 
     async def _run(self, name: str) -> None:
-        failures = 0
-        while True:
-            try:
-                # The lock keeps a new request from slipping past the return.
-                async with self._databases.lock_database_name(name):
-                    entry = await self._databases.catalogue.find_by_name(name)
-                    if entry is None or not entry.moving_to:
-                        del self._step_by_name[name]
-                        self._problem_by_name.pop(name, None)
-                        return
-                async with self._slots:
-                    with contextlib.suppress(DatabaseNotFound):
-                        await self._attempt(await self._waker.wake(name, briefly=True))
-            except Error as error:
-                self._problem_by_name[name] = error.summary
-                await asyncio.sleep(_RETRY_BACKOFF.delay_seconds(failures, machine.current_machine.random()))
-                failures += 1
+        async with self._databases.lock_database_name(name):
+            entry = await self._databases.catalogue.find_by_name(name)
+        if entry is None or not entry.moving_to:
+            self._step_by_name.pop(name, None)
+            return
+        with contextlib.suppress(DatabaseNotFound):
+            await self._attempt(await self._waker.wake(name, briefly=True))
+        self._lane.add(name)
 
     async def _attempt(self, entry: DatabaseEntry) -> None:
         if not entry.moving_to:
             return
         await self._move_followers(entry)
         self._step_by_name[entry.name] = f"copying the database to {entry.moving_to}"
-        await self._mover.move_primary_to_region(entry)
+        has_arrived = await self._has_arrived(entry) or await self._move_primary(entry)
         async with self._databases.lock_and_get_current_entry(entry) as current:
             is_same_request = (current.moving_to, current.durability) == (entry.moving_to, entry.durability)
-            if is_same_request and current.region == current.moving_to:
-                await self._databases.commit_entry(msgspec.structs.replace(current, moving_to=""))
+            if is_same_request and (has_arrived or current.is_hibernating):
+                await self._databases.commit_entry(
+                    msgspec.structs.replace(current, region=entry.moving_to, moving_to="")
+                )
+
+    async def _has_arrived(self, entry: DatabaseEntry) -> bool:
+        """A dedicated primary runs outside its recorded region after a failover or an interrupted move."""
+        if entry.region != entry.moving_to or entry.primary_host_actor:
+            return entry.region == entry.moving_to
+        status = await self._cluster.actor_proxy(Primary, entry.primary_process).status()
+        node = (await self._cluster.actor_process_state(entry.primary_process)).node
+        sites = await self._bootstrapper.candidate_followers(entry)
+        return any(site.node == node and site.region == status.region == entry.region for site in sites)
+
+    async def _move_primary(self, entry: DatabaseEntry) -> bool:
+        actor, region = primary_actor_name(entry.name), entry.moving_to
+        node = (await self._hosts.choose_follower_near(region, (region,))).node
+        group = HostGroup(region, entry.allowed_regions)
+        to = Destination(
+            entry.primary_host_actor and await self._hosts.choose_host(actor, group), node, region
+        )
+        return await self._mover.move(entry, actor, to, Urgency.PLANNED, lambda now: now.moving_to == region)
 
     async def _move_followers(self, entry: DatabaseEntry) -> None:
         actor = primary_actor_name(entry.name)
@@ -116,5 +122,5 @@ class Relocator:
         for leaving, joining in plan_follower_swaps(entry, members, candidates, self._regions):
             self._step_by_name[entry.name] = f"replacing {leaving} with {joining}"
             await primary.replace_follower(leaving, joining)
-            self._problem_by_name.pop(entry.name, None)
+            self._lane.errors.pop(entry.name, None)
         await primary.report_membership()

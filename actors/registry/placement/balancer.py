@@ -4,183 +4,196 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable
+from collections.abc import Generator
 from typing import Final
+
+import msgspec
 
 from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
 from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
 from raylite.actors.registry.placement.host_supervisor import HostSupervisor
-from raylite.actors.registry.placement.moves import DatabaseMover
-from raylite.actors.service.service import ActorService, SpawnTaskCallback
+from raylite.actors.registry.placement.hosts import HostPool
+from raylite.actors.registry.placement.moves import DatabaseMover, Destination
+from raylite.actors.registry.work_queue import WorkQueue
+from raylite.actors.service.service import ActorService
+from raylite.policies.backoff import Backoff
+from raylite.policies.failover import Urgency
 from raylite.policies.placement import promotion
 from raylite.policies.placement.hosts import effective_placement_mode, max_databases_with_own_actors
 from raylite.protocol import limits
 from raylite.protocol.catalogue import DatabaseEntry
 from raylite.protocol.config import Config
 from raylite.protocol.errors import Error
-from raylite.protocol.hosting import HostActorLoadReport, PlacementMode
+from raylite.protocol.hosting import HostActorLoadReport, HostGroup, PlacementMode
+from raylite.protocol.system import database_of_actor, primary_actor_name
 from raylite.runtime.platform import log
 from raylite.runtime.platform.machine import boottime
 from raylite.runtime.ports.cluster import Cluster
 
 _MOVE_RETRY_SECONDS: Final = 15.0
-"""Time before a failed move of a database is tried again. Each attempt pauses the database's queries."""
+"""Longest time before a failed move of a database is tried again. Each attempt pauses the database's queries."""
 _QUERY_RATE_SAMPLE_SECONDS: Final = 10.0
 """Period over which the load of the dedicated databases is measured, while a busy hosted database waits for a dedicated
 slot.
 """
 _MAX_CONCURRENT_LOAD_SAMPLES: Final = 16
-_PENDING_CHECK_SECONDS: Final = 1.0
+_HOST_EVACUATION_TIMEOUT_SECONDS: Final = 30.0
+"""Time allowed for moving hosted actors out of a host that is being replaced. Those left restart with the host."""
 
 
 class PlacementBalancer:
     """Moves databases between shared host actors and dedicated actors, one at a time.
 
-    Databases whose placement violates their `PlacementMode` move first. Then the busiest databases in host
-    actors get dedicated actors.
+    Each database's `PlacementMode` decides where it runs. In automatic mode, its query rate decides.
     """
 
     def __init__(
         self,
         databases: DatabaseEntryStore,
         moves: DatabaseMover,
+        hosts: HostPool,
         cluster: Cluster,
         surveyor: FollowerNodeMonitor,
         config: Config,
-        spawn: SpawnTaskCallback,
+        queue: WorkQueue,
     ) -> None:
         self._databases = databases
         self._mover = moves
         self._cluster = cluster
         self._node_monitor = surveyor
         self._config = config
-        self._spawn_task = spawn
+        self._hosts = hosts
         self._busy_tracker = promotion.BusyDatabaseTracker()
-        self._pending_checks: dict[str, None] = {}
-        self._retry_times: dict[str, float] = {}
         self._cooldown_ends: dict[str, float] = {}
-        self._requested = asyncio.Event()
-        self.displaced: dict[str, None] = {}
-        """The databases that lost their dedicated actors with a node, and wait to get new ones."""
+        backoff = Backoff(_MOVE_RETRY_SECONDS, _MOVE_RETRY_SECONDS)
+        self._lane = queue.lane("database {!r} could not change its placement", self._place, 1, backoff)
+        self._stuck_hosts = queue.lane(
+            "{} could not be replaced", self._replace_stuck_host, 4, Backoff(1.0, 10.0)
+        )
+        self.displaced: dict[str, float] = {}
+        """The databases that lost their dedicated actors with a node, each with the time at which it gets new ones."""
 
     def promote_later(self, name: str) -> None:
         """Give a database its dedicated actors back, once the failover or drain no longer needs the CPUs."""
-        self.displaced[name] = None
-        self._retry_times[name] = boottime() + _MOVE_RETRY_SECONDS
-        self.schedule_placement_check(name)
+        self.displaced[name] = boottime() + _MOVE_RETRY_SECONDS / 2
+        self._lane.add(name)
+
+    @contextlib.contextmanager
+    def displacing(self, entry: DatabaseEntry) -> Generator[None]:
+        """Call `promote_later` for a dedicated database after the block, which may have moved it even if it raises."""
+        try:
+            yield
+        finally:
+            if not entry.primary_host_actor:
+                self.promote_later(entry.name)
 
     def schedule_placement_check(self, name: str) -> None:
         """Schedule a check that moves a database if it does not run as its `PlacementMode` requires."""
-        self._pending_checks[name] = None
-        self._requested.set()
+        self._lane.add(name)
 
     def on_host_report(self, host: HostSupervisor, report: HostActorLoadReport) -> None:
-        """Record the query rates that a host actor reports.
-
-        Start to replace the host actor if one of its primaries or replicas cannot be stopped.
-        """
-        self._busy_tracker.record_query_rates(report.busiest_actor_query_rates, boottime())
-        if self._busy_tracker.persistently_busy_databases(boottime()):
-            self._requested.set()
-        if report.actors_stuck_stopping and not host.has_unstoppable_actor:
-            host.has_unstoppable_actor = True
-            self._spawn_task(self._replace_stuck_host(host, report.actors_stuck_stopping))
-
-    async def run(self) -> None:
-        """Move databases between shared host actors and actors of their own, until cancelled.
-
-        Each database's `PlacementMode` decides where it runs. In automatic mode, its query rate decides.
-        """
-        # The system's placement may have changed.
-        self._pending_checks |= dict.fromkeys(self._databases.awake_databases.entries_by_name)
-        while True:
-            self._requested.clear()
-            now = boottime()
-            self._retry_times = {name: at for name, at in self._retry_times.items() if at > now}
-            self._cooldown_ends = {name: at for name, at in self._cooldown_ends.items() if at > now}
-            for name in [*self._pending_checks]:
-                if name not in self._retry_times:
-                    await self._move_to_match_placement_mode(name)
-            with contextlib.suppress(Error):
-                await self._move_busiest_database_to_own_processes()
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_PENDING_CHECK_SECONDS if self._pending_checks else None):
-                    await self._requested.wait()
-
-    async def _replace_stuck_host(self, host: HostSupervisor, stuck: tuple[str, ...]) -> None:
-        log.write_log_event(
-            log.LogEvent("state", f"replacing {host.name}, because {', '.join(stuck)} cannot be stopped")
-        )
-        with contextlib.suppress(Error):  # the next report starts another attempt
-            await self._mover.evacuate_and_replace_host(host, stuck)
-        host.has_unstoppable_actor = False
-
-    async def _move_to_match_placement_mode(self, name: str) -> None:
-        del self._pending_checks[name]
-        entry = self._databases.awake_databases.entries_by_name.get(name)
-        mode = self._effective_placement_mode(entry) if entry else None
-        if mode is PlacementMode.AUTO and name in self.displaced:
-            mode = PlacementMode.DEDICATED
-        if entry is None or mode is not (
-            PlacementMode.DEDICATED if entry.primary_host_actor else PlacementMode.SHARED
-        ):
-            self.displaced.pop(name, None)
-            return
-        await self._move_database(
-            name,
-            self._mover.move_to_dedicated_actors
-            if entry.primary_host_actor
-            else self._mover.move_to_shared_host,
-        )
-        self._pending_checks[name] = None  # the move may have failed, or the placement may have changed again
-
-    async def _move_busiest_database_to_own_processes(self) -> None:
-        awake = self._databases.awake_databases
-        for name, rate in self._busy_tracker.persistently_busy_databases(boottime()):
+        """Promote the busiest guest if that is due, and replace a host that cannot stop a guest."""
+        now = boottime()
+        self._busy_tracker.record_query_rates(report.busiest_actor_query_rates, now)
+        self._cooldown_ends = {name: at for name, at in self._cooldown_ends.items() if at > now}
+        for name, _ in () if self._lane.is_busy else self._busy_tracker.persistently_busy_databases(now):
             entry = self._databases.find_active_database(name)
-            if entry is None or not entry.primary_host_actor or not self._may_move_database(entry):
-                continue
-            slots = max_databases_with_own_actors(
-                self._config, len(await self._node_monitor.nodes_eligible_for_actors(cached=True))
-            )
-            if awake.used_and_reserved_slot_count("") >= slots:
-                displaced_name = promotion.database_to_move_to_shared_host(
-                    await self._measure_query_rates_of_own_process_databases(), rate
-                )
-                is_still_busy = name in dict(self._busy_tracker.persistently_busy_databases(boottime()))
-                if not (
-                    displaced_name
-                    and is_still_busy
-                    and await self._move_database(
-                        displaced_name, self._mover.move_to_shared_host, for_load=True
-                    )
-                ):
-                    return
-            if awake.used_and_reserved_slot_count("") < slots:
-                await self._move_database(name, self._mover.move_to_dedicated_actors, for_load=True)
-            return
+            if entry and entry.primary_host_actor and self._may_move_database(entry):
+                self._lane.add(name)
+                break
+        if report.actors_stuck_stopping and not host.stuck_actors:
+            host.stuck_actors = report.actors_stuck_stopping
+            self._stuck_hosts.add(host.name)
 
-    async def _move_database(
-        self, name: str, move: Callable[[str], Awaitable[bool]], *, for_load: bool = False
-    ) -> bool:
-        entry = self._databases.find_active_database(name)
-        if for_load and (entry is None or not self._may_move_database(entry)):
+    async def _place(self, name: str) -> bool:
+        if self.displaced.get(name, 0.0) > boottime():
             return False
-        with contextlib.suppress(Error):
-            await (
-                self._cluster.live_nodes()
-            )  # without the head, the move would hold the lock that a failover needs
-            if await move(name):
-                self._cooldown_ends[name] = boottime() + promotion.DATABASE_MOVE_COOLDOWN_SECONDS
-                return True
-        self._retry_times[name] = boottime() + _MOVE_RETRY_SECONDS
-        return False
+        if entry := self._databases.awake_databases.entries_by_name.get(name):
+            mode = self._effective_placement_mode(entry)
+            if mode is PlacementMode.AUTO and entry.primary_host_actor:
+                if not (name in self.displaced or await self._make_room_if_busy(name)):
+                    return True
+                mode = PlacementMode.DEDICATED
+            other = PlacementMode.DEDICATED if entry.primary_host_actor else PlacementMode.SHARED
+            if mode is other and not await self._switch(entry):
+                return False
+        self.displaced.pop(name, None)
+        return True
+
+    async def _make_room_if_busy(self, name: str) -> bool:
+        """Return whether a hosted database has earned a dedicated slot. Demote a much quieter one if none is free."""
+
+        def rate() -> float:
+            return dict(self._busy_tracker.persistently_busy_databases(boottime())).get(name, 0.0)
+
+        if not rate() or name in self._cooldown_ends:
+            return False
+        awake = self._databases.awake_databases
+        nodes = await self._node_monitor.nodes_eligible_for_actors(cached=True)
+        slots = max_databases_with_own_actors(self._config, len(nodes))
+        if awake.used_and_reserved_slot_count("") >= slots:
+            rates = await self._measure_query_rates_of_own_process_databases()
+            quiet = self._databases.find_active_database(
+                promotion.database_to_move_to_shared_host(rates, rate())
+            )
+            if rate() and quiet and not quiet.primary_host_actor and self._may_move_database(quiet):
+                # If it refuses, the next attempt tries another.
+                self._cooldown_ends[quiet.name] = boottime() + 2 * _MOVE_RETRY_SECONDS
+                await self._switch(quiet)
+        return awake.used_and_reserved_slot_count("") < slots
+
+    async def _switch(self, entry: DatabaseEntry) -> bool:
+        """Move a hosted database to dedicated actors, or the reverse, on the same node if possible."""
+        actor = primary_actor_name(entry.name)
+        # Without the head, this fails before the move holds the lock that a failover needs.
+        to = Destination(node=(await self._cluster.actor_process_state(entry.primary_process)).node)
+        if not entry.primary_host_actor:
+            group = HostGroup(entry.region, entry.allowed_regions)
+            to = Destination(await self._hosts.choose_host(actor, group, to.node))
+        elif (host := self._hosts[entry.primary_host_actor]).is_about_to_stop or host.region != entry.region:
+            return False
+        has_moved = await self._mover.move(
+            entry, actor, to, Urgency.OPTIONAL, lambda now: now.placement_mode == entry.placement_mode
+        )
+        if has_moved:
+            self._cooldown_ends[entry.name] = boottime() + promotion.DATABASE_MOVE_COOLDOWN_SECONDS
+        return has_moved
+
+    async def _replace_stuck_host(self, name: str) -> None:
+        """Give the stuck guests' databases dedicated actors, move the other guests out, and replace the host."""
+        if name not in self._hosts.host_names:
+            return
+        host = self._hosts[name]
+        text = f"replacing {name}, because {', '.join(host.stuck_actors)} cannot be stopped"
+        log.write_log_event(log.LogEvent("state", text))
+        for database in dict.fromkeys(map(database_of_actor, host.stuck_actors)):
+            with contextlib.suppress(Error):  # the host must go in any case
+                await self._pin_to_dedicated_actors(database, host.stuck_actors)
+        with contextlib.suppress(TimeoutError, Error):
+            async with asyncio.timeout(_HOST_EVACUATION_TIMEOUT_SECONDS):
+                if await self._hosts.has_room_on_another_host(host):
+                    await self._mover.move_guests(host, host.node)
+        await host.replace_host()
+        host.stuck_actors = ()
+
+    async def _pin_to_dedicated_actors(self, name: str, stuck: tuple[str, ...]) -> None:
+        async with self._databases.lock_database_name(name):
+            entry = await self._databases.commit_entry(
+                msgspec.structs.replace(
+                    await self._databases.get(name), placement_mode=PlacementMode.DEDICATED.value
+                )
+            )
+        self.promote_later(name)
+        if host := entry.primary_host_actor:
+            actor = primary_actor_name(name)
+            urgency = Urgency.LOST if actor in stuck else Urgency.FAULT
+            await self._mover.move(entry, actor, Destination(node=self._hosts[host].node), urgency)
 
     def _effective_placement_mode(self, entry: DatabaseEntry) -> PlacementMode:
         return effective_placement_mode(entry.placement_mode, self._config)
 
     def _may_move_database(self, entry: DatabaseEntry) -> bool:
-        is_cooling_down = entry.name in self._cooldown_ends or entry.name in self._retry_times
+        is_cooling_down = entry.name in self._cooldown_ends or entry.name in self._lane.pending
         return self._effective_placement_mode(entry) is PlacementMode.AUTO and not is_cooling_down
 
     async def _measure_query_rates_of_own_process_databases(self) -> dict[str, float]:

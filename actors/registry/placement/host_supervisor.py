@@ -10,23 +10,23 @@ from typing import Final
 
 from raylite.actors.host.host import Host
 from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
-from raylite.actors.registry.followers.calls import FollowerClient
 from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
 from raylite.actors.registry.placement.locations import ActorLocations
 from raylite.actors.registry.placement.versions import MessageVersionCounter
 from raylite.actors.registry.supervision import restarts
 from raylite.actors.registry.supervision.liveness import FailureDetector
 from raylite.actors.service.service import SpawnTaskCallback
+from raylite.policies.failover import NodeState
 from raylite.policies.placement.hosts import HostActorOccupancy
 from raylite.protocol import limits
 from raylite.protocol.errors import Error
+from raylite.protocol.health import Trouble
 from raylite.protocol.hosting import (
     HostActorAssignments,
     HostActorLoadReport,
     HostGroup,
     PrimaryOrReplicaConfig,
 )
-from raylite.protocol.quorum import majority
 from raylite.protocol.restarts import RestartCause
 from raylite.runtime.platform import log
 from raylite.runtime.platform.machine import boottime
@@ -45,13 +45,6 @@ Polls add load, so they then slow to one a second.
 """
 _ACTOR_ASSIGNMENT_TIMEOUT_SECONDS: Final = 1.0
 """Time to wait for a host to start or stop its guests as assigned. A slower host applies the change later."""
-_PARTITIONED_HOST_GRACE_SECONDS: Final = 5.0
-"""Time for which a host may fail to reach a quorum of followers before it is moved to another node.
-
-Only followers that the registry can reach count.
-"""
-_MIN_HOST_RELOCATION_INTERVAL_SECONDS: Final = 30.0
-"""Minimum time between two moves of a host that cannot reach its followers, because the next node may be no better."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,7 +61,6 @@ class HostSupervisorDependencies:
     databases: DatabaseEntryStore
     message_version_counter: MessageVersionCounter
     follower_node_monitor: FollowerNodeMonitor
-    follower_client: FollowerClient
     failure_detector: FailureDetector
     locations: ActorLocations
     spawn_task: SpawnTaskCallback
@@ -86,7 +78,8 @@ class HostSupervisor:
         is_retiring: Whether the host actor is empty and about to be killed.
         max_hosted_actors: How many guests fit according to the last report, or 0 before the first.
         busiest_actor_query_rates: The busiest guests in the last report, with their queries per second.
-        has_unstoppable_actor: Whether the process is about to be replaced, because a guest cannot be stopped.
+        troubles: The primaries that could not serve at the last report.
+        stuck_actors: The guests that cannot be stopped, for which the process is about to be replaced.
         has_applied_full_assignments: Whether the host actor has applied a complete list of its guests from
             this registry.
     """
@@ -101,16 +94,15 @@ class HostSupervisor:
         self.node = node
         self.is_retiring = False
         self.max_hosted_actors = 0
-        self.has_unstoppable_actor = False
+        self.stuck_actors: tuple[str, ...] = ()
         self.has_applied_full_assignments = False
         self.busiest_actor_query_rates: tuple[tuple[str, float], ...] = ()
+        self.troubles: dict[str, Trouble] = {}
         self._cluster = context.cluster
         self._awake = context.databases.awake_databases
         self._is_responding = self._is_synced = False
         self._sync_request_id = 0
         self._sync_needed = asyncio.Event()
-        self._cut_off_since: float | None = None
-        self._next_relocation_at = 0.0
         self._replacement_lock = asyncio.Lock()
         self._may_have_moved = asyncio.Event()
         self._stop_event = asyncio.Event()
@@ -141,7 +133,11 @@ class HostSupervisor:
     @property
     def is_about_to_stop(self) -> bool:
         """Whether the host process is about to end, and so takes no new primaries or replicas."""
-        return self.has_unstoppable_actor or self.is_draining or self.is_lost or self.is_retiring
+        return bool(self.stuck_actors) or self.is_draining or self.is_lost or self.is_retiring
+
+    @property
+    def is_available(self) -> bool:
+        return self._is_responding and self._is_synced and not self.is_about_to_stop
 
     async def _run(self) -> None:
         async with asyncio.TaskGroup() as group:
@@ -166,12 +162,11 @@ class HostSupervisor:
 
         The capacity is given as 0 while the host actor is unavailable for new ones.
         """
-        is_available = self._is_responding and self._is_synced and not self.is_about_to_stop
         return HostActorOccupancy(
             self.name,
             self.node,
             self._awake.used_and_reserved_slot_count(self.name),
-            self.max_hosted_actors if is_available else 0,
+            self.max_hosted_actors if self.is_available else 0,
         )
 
     # Assignments
@@ -256,11 +251,6 @@ class HostSupervisor:
             node, avoid = ("", self.node) if elsewhere else (self.node, "")
             await self._cluster.start_host(self.name, self.region, node, avoid, strictly=elsewhere)
 
-    async def _replace_after_failure(self, cause: RestartCause) -> None:
-        await self.replace_host(elsewhere=cause is RestartCause.NODE_LOST)
-        restarts.report_actor_restart(self.name, cause)
-        self._dependencies.failure_detector.record_actor_replacement(self.name)
-
     async def _start_and_locate(self) -> None:
         """Make the requests that need Ray's head, for which reports and assignments must not wait."""
         if not self._start_requested.is_set():
@@ -282,12 +272,11 @@ class HostSupervisor:
             self._handle_load_report(report)
             if is_back or report.full_list_request_id:
                 self._may_have_moved.set()
-            with contextlib.suppress(Error):
-                await self._relocate_if_partitioned(report)
 
     def _handle_load_report(self, report: HostActorLoadReport) -> None:
         self.max_hosted_actors = report.max_hosted_actors
         self.busiest_actor_query_rates = report.busiest_actor_query_rates
+        self.troubles = report.troubles
         self._is_responding = True
         if report.full_list_request_id:
             self._sync_request_id = report.full_list_request_id
@@ -343,39 +332,13 @@ class HostSupervisor:
         if failure.cause is RestartCause.CRASH:  # no actor has the name
             async with self._replacement_lock:
                 await self._cluster.start_host(self.name, self.region, self.node)
-        else:
+        elif not failure.is_node_lost or self._has_stranded_guests():
             log.write_log_event(log.LogEvent("state", f"replacing {self.name}, which does not respond"))
-            await self._replace_after_failure(failure.cause)
+            await self.replace_host(elsewhere=failure.is_node_lost)
+            restarts.report_actor_restart(self.name, failure.cause)
+            self._dependencies.failure_detector.record_actor_replacement(self.name)
 
-    async def _relocate_if_partitioned(self, report: HostActorLoadReport) -> None:
-        """Move the host actor to another node if it cannot reach followers that the registry can reach."""
-        quorum = majority(limits.FOLLOWERS)
-        now = boottime()
-        if len(report.unresponsive_followers) < quorum or now < self._next_relocation_at:
-            self._cut_off_since = None
-            return
-        has_other_node = (
-            len(await self._dependencies.follower_node_monitor.nodes_eligible_for_actors(cached=True)) > 1
-        )
-        if (
-            not has_other_node
-            or len(
-                await self._dependencies.follower_client.find_responsive_followers(
-                    report.unresponsive_followers
-                )
-            )
-            < quorum
-        ):
-            self._cut_off_since = None
-        elif self._cut_off_since is None:
-            self._cut_off_since = now
-        elif now - self._cut_off_since >= _PARTITIONED_HOST_GRACE_SECONDS:
-            self._next_relocation_at = (
-                now
-                + _MIN_HOST_RELOCATION_INTERVAL_SECONDS
-                * self._dependencies.failure_detector.failure_timeout_multiplier(self.name)
-            )
-            log.write_log_event(
-                log.LogEvent("state", f"moving {self.name}, which cannot reach its followers")
-            )
-            await self._replace_after_failure(RestartCause.NODE_LOST)
+    def _has_stranded_guests(self) -> bool:
+        """Return whether the node is lost, and the failover has found no room for some guests."""
+        is_lost = self._dependencies.locations.state_of(self.name) is NodeState.LOST
+        return is_lost and bool(self._awake.actors_assigned_to_host(self.name))

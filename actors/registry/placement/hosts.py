@@ -6,19 +6,19 @@ import asyncio
 import contextlib
 import math
 from collections import Counter
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from itertools import count
 from typing import Final
 
+from raylite.actors.host.host import Host
 from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
-from raylite.actors.registry.followers.calls import FollowerClient
 from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
 from raylite.actors.registry.placement.host_supervisor import HostSupervisor, HostSupervisorDependencies
 from raylite.actors.registry.placement.locations import ActorLocations
 from raylite.actors.registry.placement.versions import MessageVersionCounter
 from raylite.actors.registry.supervision.liveness import FailureDetector
-from raylite.actors.registry.supervision.node_watch import NodeState
 from raylite.actors.service.service import SpawnTaskCallback
+from raylite.policies.failover import Candidate, NodeState
 from raylite.policies.placement.hosts import (
     HostActorOccupancy,
     choose_host_actor,
@@ -26,18 +26,23 @@ from raylite.policies.placement.hosts import (
     choose_node_for_host_actor,
     needs_another_host_actor,
 )
+from raylite.policies.placement.location import choose_follower_near, sites_in
 from raylite.protocol import limits
 from raylite.protocol.catalogue import DatabaseEntry
 from raylite.protocol.errors import Error, Overloaded, Unreachable
+from raylite.protocol.health import Readiness
 from raylite.protocol.hosting import HOST_ACTOR_NAME_PREFIX, HostActorLoadReport, HostGroup
 from raylite.protocol.lru import BoundedStringKeyCache
 from raylite.protocol.system import (
+    FollowerLocation,
     Node,
+    PrimaryConfig,
     Settings,
     database_of_actor,
     parse_follower_number,
     primary_actor_name,
 )
+from raylite.runtime.platform import machine
 from raylite.runtime.platform.machine import boottime
 from raylite.runtime.ports.cluster import Cluster
 
@@ -61,7 +66,6 @@ class HostPool:
         databases: DatabaseEntryStore,
         versions: MessageVersionCounter,
         surveyor: FollowerNodeMonitor,
-        followers: FollowerClient,
         detector: FailureDetector,
         locations: ActorLocations,
         settings: Settings,
@@ -76,7 +80,6 @@ class HostPool:
             databases,
             versions,
             surveyor,
-            followers,
             detector,
             locations,
             spawn,
@@ -173,26 +176,28 @@ class HostPool:
         """Return the hosts that a restart has put outside their region, or on a node with too many, emptiest first."""
         regions = {node.id: node.region for node in await self._locations.healthy_nodes()}
         counts: Counter[tuple[HostGroup, str]] = Counter()
+        guests = self._awake.used_and_reserved_slot_count
         found = []
-        for host in self._supervisors.values():
+        for host in sorted(self._supervisors.values(), key=lambda one: not guests(one.name)):
             counts[host.group, host.node] += 1
-            is_extra = counts[host.group, host.node] > self._settings.config.hosts_per_node
+            others = [
+                one for one in self._host_occupancies(host.group) if one.name != host.name and one.has_room
+            ]
+            is_needed = guests(host.name) or needs_another_host_actor(others, for_primary=True)
+            allowed = self._settings.config.hosts_per_node if is_needed else 1
+            is_extra = counts[host.group, host.node] > allowed
             if (
                 host.node in regions
                 and host.region in regions.values()
                 and (is_extra or regions[host.node] != host.region)
             ):
                 found.append(host.name)
-        return sorted(found, key=self._awake.used_and_reserved_slot_count)
+        return sorted(found, key=guests)
 
-    async def stop_empty_host(self, name: str) -> None:
-        """Stop an empty host actor, and do not start a replacement.
-
-        Raises an `Error` if it still has primaries or replicas, or cannot be killed.
-        """
-        if guests := self._awake.used_and_reserved_slot_count(name):
-            raise Unreachable(name, f"the host still has {guests:,} guests")
-        if (host := self._supervisors.get(name)) is None or host.is_retiring:
+    async def stop_if_empty(self, name: str) -> None:
+        """Stop a host actor unless it has guests, and do not start a replacement."""
+        host = self._supervisors.get(name)
+        if host is None or host.is_retiring or self._awake.used_and_reserved_slot_count(name):
             return
         host.is_retiring = True
         try:
@@ -217,15 +222,11 @@ class HostPool:
             self._last_node_by_closed_actor.put(actor, supervisor.node)
         self.notify_slot_waiters()
 
-    @contextlib.asynccontextmanager
-    async def reserve_host_actor_slot(
-        self, actor: str, group: HostGroup, node: str = ""
-    ) -> AsyncGenerator[str]:
-        """Reserve a slot in a host actor for a primary or replica, and yield the host actor's name.
+    async def choose_host(self, actor: str, group: HostGroup, node: str = "") -> str:
+        """Return a host with room for a primary or replica. The caller reserves the slot before it awaits anything.
 
-        The caller commits the placement inside the `with` block. A host actor on `node` is preferred or,
-        without a `node`, one on the node where the primary or replica last ran. A node with a full disk, or with
-        another copy of the database, is the last choice.
+        A host on `node` is preferred or, without a `node`, one on the node where the actor last ran. A node that
+        cannot write, is suspect, or has another copy of the database is the last choice.
 
         Raises:
             Overloaded: The region's host actors are full of databases that are in use.
@@ -247,10 +248,18 @@ class HostPool:
                 if node
                 else choose_host_for_waking_database(loads, last_node)
             ):
-                break
+                return host
             await self._wait_for_free_host_slot(actor, group, boottime() - began)
-        with self._awake.reserve_host_actor_slot(actor, host):
-            yield host
+
+    async def choose_follower_near(self, region: str, within: Sequence[str] = ()) -> FollowerLocation:
+        """Return a follower on the node where an actor that is no guest should run."""
+        sites = sites_in(
+            await self._dependencies.follower_node_monitor.available_follower_locations(), within
+        )
+        sites = [one for one in sites if not self._locations.watch.has_failed(one.node)] or sites
+        return choose_follower_near(
+            sites, region, within, self._settings.regions, machine.current_machine.random()
+        )
 
     def _nodes_of_other_copies(self, actor: str) -> set[str]:
         entry = self._awake.entries_by_name.get(database_of_actor(actor))
@@ -264,7 +273,11 @@ class HostPool:
 
     def _best_candidates(self, loads: list[HostActorOccupancy], avoid: set[str]) -> list[HostActorOccupancy]:
         costs = {
-            one: (self._locations.state_of(one.name) is NodeState.FULL, one.node in avoid)
+            one: (
+                self._locations.has_failed(one.name),
+                one.node in self._locations.failures,
+                one.node in avoid,
+            )
             for one in loads
             if one.has_room
         }
@@ -275,31 +288,48 @@ class HostPool:
         return (
             host in self._supervisors
             and self[host].actor_count_and_capacity.has_room
-            and self._locations.state_of(host) is NodeState.UP
+            and self._locations.watch.states.get(self[host].node) is NodeState.UP
         )
 
-    def choose_successor(self, entry: DatabaseEntry) -> str:
-        """Return the running host that should take over a database's primary, or "" if none has room.
+    def candidates(self, entry: DatabaseEntry, readiness: Mapping[str, Readiness] | None) -> list[Candidate]:
+        """Return the running hosts that could take over a primary, on the other nodes that `readiness` names.
 
-        The nearest region comes first, and within it the node of a replica, which has the database's file.
+        With None, all healthy nodes count, and those of the database's replicas are assumed to have its file.
         """
-        with_file = self._nodes_of_other_copies(primary_actor_name(entry.name))
-
-        def cost(host: HostSupervisor) -> tuple[bool, float, bool, int]:
-            distance = self._settings.regions.distance_km(entry.region, host.region)
-            return (
-                host.region != entry.region,
-                math.inf if distance is None else distance,
-                host.node not in with_file,
-                self._awake.used_and_reserved_slot_count(host.name),
+        actor = primary_actor_name(entry.name)
+        if readiness is None:
+            readiness = dict.fromkeys(self._locations.watch.states, Readiness.NEEDS_DOWNLOAD)
+            readiness |= dict.fromkeys(self._nodes_of_other_copies(actor), Readiness.HAS_FILE)
+        distance_km = self._settings.regions.distance_km
+        return [
+            Candidate(
+                name,
+                readiness[host.node],
+                self._locations.failures.get(host.node, {}).get(entry.name, 0.0),
+                -1 if host.region == entry.region else distance_km(entry.region, host.region) or math.inf,
+                host.node in self._locations.failures,
+                self._awake.used_and_reserved_slot_count(name),
             )
-
-        hosts = [
-            host
-            for host in self._supervisors.values()
-            if host.group.allowed_regions == entry.allowed_regions and self.has_room_in(host.name)
+            for name, host in self._supervisors.items()
+            if host.node in readiness
+            and host.node != self._locations.node_of(entry, actor)
+            and host.group.allowed_regions == entry.allowed_regions
+            and self.has_room_in(name)
         ]
-        return min(hosts, key=cost).name if hosts else ""
+
+    async def ask_readiness(
+        self, node: str, config: PrimaryConfig, default: Readiness = Readiness.UNFIT
+    ) -> Readiness:
+        """Ask a host how well its node could run a primary. Return `default` if no host there responds."""
+        for host in self._supervisors.values():
+            if (host.node, host.group.allowed_regions) == (
+                node,
+                config.allowed_regions,
+            ) and host.is_available:
+                with contextlib.suppress(Error):
+                    return await self._dependencies.cluster.actor_proxy(Host, host.name).readiness(config)
+                break
+        return default
 
     async def has_room_on_another_host(self, host: HostSupervisor) -> bool:
         """Return whether another host actor in the same region has a free slot, or a new one can be started."""
@@ -318,20 +348,22 @@ class HostPool:
             else await self._dependencies.follower_node_monitor.nodes_eligible_for_actors(cached=True)
         )
         states = self._locations.watch.states
-        return [one for one in nodes if one.region == region and states.get(one.id) is not NodeState.LOST]
+        return [
+            one for one in nodes if one.region == region and not states.get(one.id, NodeState.UP).is_silent
+        ]
 
     def _choose_node_for_new_host(self, group: HostGroup, nodes: list[Node]) -> str | None:
         ids = [one.id for one in nodes]
         head = next((one.id for one in nodes if one.head), "")
-        staying = [
-            one
-            for one in self._host_occupancies(group)
-            if not (self[one.name].is_draining or self[one.name].is_lost)
-        ]
+        staying = [one for one in self._host_occupancies(group) if not self[one.name].is_draining]
         return choose_node_for_host_actor(staying, ids, self._settings.config.hosts_per_node, head)
 
     def _host_occupancies(self, group: HostGroup) -> list[HostActorOccupancy]:
-        return [one.actor_count_and_capacity for one in self._supervisors.values() if one.group == group]
+        return [
+            one.actor_count_and_capacity
+            for one in self._supervisors.values()
+            if one.group == group and not one.is_lost
+        ]
 
     def _start_host(self, group: HostGroup, nodes: list[Node]) -> None:
         node = self._choose_node_for_new_host(group, nodes)

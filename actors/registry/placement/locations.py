@@ -4,22 +4,27 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable
+import math
+from collections.abc import Awaitable, Generator
 from typing import Final, TypeVar
 
 from raylite.actors.registry.catalogue.awake import AwakeDatabases
 from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
-from raylite.actors.registry.supervision.node_watch import NodeState, NodeWatch
+from raylite.actors.registry.supervision.node_watch import NodeWatch
+from raylite.policies.failover import NodeReport, NodeState
 from raylite.protocol.catalogue import DatabaseEntry
 from raylite.protocol.errors import Error, Unreachable
 from raylite.protocol.hosting import is_primary_or_replica
 from raylite.protocol.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME, Node
+from raylite.runtime.platform.machine import boottime
 from raylite.runtime.ports.cluster import Cluster
 
 ResultT = TypeVar("ResultT")
 
 _LOSS_CHECK_SECONDS: Final = 0.1
 _REFRESH_SECONDS: Final = 1.0
+_SUSPECT_SECONDS: Final = 60.0
+"""Time for which a node on which a primary has failed is the last choice for others."""
 _RECHECKS_PER_REFRESH: Final = 2
 """How many known locations are checked at a time, in turn. An actor can restart on another node."""
 
@@ -31,6 +36,7 @@ class ActorLocations:
 
     Attributes:
         nodes: The node of each actor. The supervisors of the hosts maintain their own entries.
+        failures: For each suspect node, the databases that have recently failed there, with the times.
     """
 
     def __init__(
@@ -41,20 +47,41 @@ class ActorLocations:
         self._awake = awake
         self.watch = watch
         self.nodes: dict[str, str] = {}
+        self.failures: dict[str, dict[str, float]] = {}
 
     def node_of(self, entry: DatabaseEntry, actor: str) -> str:
         """Return the node of a database's primary or replica, or "" if it is not known."""
         return self.nodes.get(entry.hosts_by_actor.get(actor, actor), "")
 
-    def state_of(self, process: str) -> NodeState | None:
-        """Return the state of the node of an actor that has its own process."""
+    def record_failure(self, node: str, database: str) -> None:
+        self.failures.setdefault(node, {})[database] = boottime()
+
+    @contextlib.contextmanager
+    def blame(self, node: str, database: str) -> Generator[None]:
+        """Record a failure if the block raises an `Error`, so that the next attempt prefers another node."""
+        try:
+            yield
+        except Error:
+            self.record_failure(node, database)
+            raise
+
+    def is_dead(self, process: str) -> bool:
+        """Return whether Ray no longer lists the node of an actor, so that it cannot return."""
         node = self.nodes.get(process, "")
-        if node and self.watch.states and node not in self._monitor.last_live_nodes:
-            return NodeState.LOST
-        return self.watch.states.get(node)
+        return bool(node and self.watch.states) and node not in self._monitor.last_live_nodes
+
+    def report_of(self, process: str) -> NodeReport:
+        found = self.watch.reports.get(self.nodes.get(process, ""), NodeReport())
+        return NodeReport(math.inf) if self.is_dead(process) else found
+
+    def state_of(self, process: str) -> NodeState:
+        return self.report_of(process).state(self.watch.lease_seconds)
 
     def is_lost(self, process: str) -> bool:
-        return self.state_of(process) is NodeState.LOST
+        return self.state_of(process).is_silent
+
+    def has_failed(self, process: str) -> bool:
+        return self.state_of(process) is not NodeState.UP
 
     async def unless_lost(self, process: str, call: Awaitable[ResultT]) -> ResultT:
         """Await a call, but raise `Unreachable` once the node of `process` is lost.
@@ -69,10 +96,6 @@ class ActorLocations:
             return task.result()
         finally:
             task.cancel()
-
-    def must_leave_full_disk(self, process: str) -> bool:
-        """Return whether an actor's disk is full while most nodes are healthy. Otherwise writes have no quorum."""
-        return self.state_of(process) is NodeState.FULL and self.watch.has_healthy_majority
 
     async def healthy_nodes(self) -> list[Node]:
         """Return the storage nodes that can take actors. The list is empty in a system of one node."""
@@ -93,6 +116,8 @@ class ActorLocations:
     async def run(self) -> None:
         """Keep the locations current while the system has several nodes, until cancelled."""
         while True:
+            oldest = boottime() - _SUSPECT_SECONDS
+            self.failures = {node: at for node, at in self.failures.items() if max(at.values()) > oldest}
             if self.watch.states:
                 with contextlib.suppress(Error):
                     await self._refresh()

@@ -24,7 +24,8 @@ from raylite.actors.registry.placement.hosts import HostPool
 from raylite.actors.registry.placement.locations import ActorLocations
 from raylite.actors.registry.placement.route_publisher import RoutePublisher
 from raylite.actors.registry.placement.start_queue import CONCURRENT_STARTS_PER_NODE, ActorStartQueue
-from raylite.actors.service.service import ActorService, SpawnTaskCallback
+from raylite.actors.registry.work_queue import WorkQueue
+from raylite.actors.service.service import ActorService
 from raylite.policies.backoff import Backoff
 from raylite.policies.placement import hosts as host_placement
 from raylite.policies.placement.hosts import effective_placement_mode
@@ -37,11 +38,10 @@ from raylite.protocol.errors import Error, Unreachable
 from raylite.protocol.hosting import HostGroup, PlacementMode
 from raylite.protocol.rebuilt import UNREAD_RECOVERY_POINT
 from raylite.protocol.system import database_of_actor, primary_actor_name, replica_actor_name
-from raylite.runtime.platform import machine
+from raylite.runtime.platform import log
 from raylite.runtime.ports.cluster import Cluster
 
 _RECONCILE_RETRY_BACKOFF: Final = Backoff(0.2, 2 * limits.REGISTRY_MAINTENANCE_INTERVAL_SECONDS)
-_MAX_LISTED_PROBLEMS: Final = 10
 
 
 @dataclass(eq=False, slots=True)
@@ -74,7 +74,7 @@ class DatabaseActorReconciler:
         rebuilding: DatabaseRebuilder,
         route_publisher: RoutePublisher,
         config: Config,
-        spawn: SpawnTaskCallback,
+        queue: WorkQueue,
         before_kill: Callable[[str], Awaitable[None]],
     ) -> None:
         self._before_kill = before_kill
@@ -83,37 +83,26 @@ class DatabaseActorReconciler:
         self._cluster = cluster
         self._host_pool = hosts
         self._locations = locations
-        self._abandoned: set[str] = set()
         self._node_monitor = surveyor
         self._bootstrapper = bootstrapper
         self._rebuilder = rebuilding
         self._publisher = route_publisher
         self._config = config
-        self._spawn_task = spawn
+        self._spawn_task = queue.spawn
         self._tracked_actors: dict[str, list[TrackedDatabaseActor]] = {}
-        self._needs_reconcile: dict[str, bool] = {}
-        self._errors: dict[str, str] = {}
         self.node_with_cloned_file: dict[str, str] = {}
         """By database id, the node on which a new fork's primary should start."""
-        self._slots = asyncio.Semaphore(limits.MAX_DATABASES_RECONCILED_AT_ONCE)
-        self._start_queue = ActorStartQueue(cluster, self.schedule_reconcile, spawn)
-
-    @property
-    def problem_messages(self) -> tuple[str, ...]:
-        """Messages about the databases whose actors could not be made to match the catalogue, with the reasons."""
-        found = [f"database {name!r} could not start: {why}" for name, why in self._errors.items()]
-        hidden = len(found) - _MAX_LISTED_PROBLEMS
-        return (
-            *found[:_MAX_LISTED_PROBLEMS],
-            *([f"{hidden:,} more databases could not start"] if hidden > 0 else ()),
-        )
+        limit, backoff = limits.MAX_DATABASES_RECONCILED_AT_ONCE, _RECONCILE_RETRY_BACKOFF
+        self._lane = queue.lane("database {!r} could not start", self._lock_and_reconcile, limit, backoff)
+        self._abandoned = queue.lane("{} could not be stopped", self._kill_abandoned_actor, limit, backoff)
+        self._start_queue = ActorStartQueue(cluster, self.schedule_reconcile, queue.spawn)
 
     async def adopt_running_actors(self) -> None:
         """Record and reconcile the actors left by an earlier registry, which may have died at any step."""
         running = dict.fromkeys(await self._cluster.own_process_database_actor_names())
         await self._host_pool.locate_running_hosts()
         await self._track_wanted_actors(running.__contains__)
-        self._stop_unless_wanted(running)
+        self.stop_unless_wanted(running)
         self._spawn_task(self._avoid_starting_replicas(running))
 
     async def _avoid_starting_replicas(self, actors: Iterable[str]) -> None:
@@ -131,7 +120,7 @@ class DatabaseActorReconciler:
         async def find_others() -> None:
             while True:
                 with contextlib.suppress(Error):
-                    return self._stop_unless_wanted(await self._cluster.own_process_database_actor_names())
+                    return self.stop_unless_wanted(await self._cluster.own_process_database_actor_names())
                 await asyncio.sleep(limits.REGISTRY_MAINTENANCE_INTERVAL_SECONDS)
 
         await self._track_wanted_actors(lambda _: True)
@@ -151,7 +140,7 @@ class DatabaseActorReconciler:
             ):
                 self.schedule_reconcile(name)
 
-    def _stop_unless_wanted(self, running: Iterable[str]) -> None:
+    def stop_unless_wanted(self, running: Iterable[str]) -> None:
         for actor in running:
             self.mark_actors_possibly_running(database_of_actor(actor), (actor,))
             self.schedule_reconcile(database_of_actor(actor))
@@ -194,26 +183,11 @@ class DatabaseActorReconciler:
 
     def schedule_reconcile(self, name: str) -> None:
         """Reconcile a database in the background, and retry until that succeeds."""
-        if name not in self._needs_reconcile:
-            self._spawn_task(self._reconcile_with_retries(name))
-        self._needs_reconcile[name] = True
+        self._lane.add(name)
 
-    async def _reconcile_with_retries(self, name: str) -> None:
-        attempt = 0
-        while self._needs_reconcile[name]:
-            self._needs_reconcile[name] = False
-            try:
-                async with self._slots, self._databases.lock_database_name(name):
-                    await self.reconcile(name)
-            except Error as error:
-                self._errors[name] = error.summary
-                self._needs_reconcile[name] = True
-                await asyncio.sleep(
-                    _RECONCILE_RETRY_BACKOFF.delay_seconds(attempt, machine.current_machine.random())
-                )
-                attempt += 1
-        del self._needs_reconcile[name]
-        self._errors.pop(name, None)
+    async def _lock_and_reconcile(self, name: str) -> None:
+        async with self._databases.lock_database_name(name):
+            await self.reconcile(name)
 
     # The caller of each of the following methods holds the database's lock.
 
@@ -222,7 +196,7 @@ class DatabaseActorReconciler:
         instances = self._tracked_actors.setdefault(name, [])
         known = {
             instance.actor_name for instance in instances if not instance.host_actor_name
-        } | self._abandoned
+        } | self._abandoned.pending.keys()
         instances += [TrackedDatabaseActor(actor, "", "") for actor in actors if actor not in known]
 
     def restart_database_actors(self, name: str) -> None:
@@ -236,20 +210,13 @@ class DatabaseActorReconciler:
         instances = self._tracked_actors.get(name, [])
         for instance in [one for one in instances if not one.host_actor_name]:
             instances.remove(instance)
-            if instance.actor_name not in self._abandoned:
-                self._abandoned.add(instance.actor_name)
-                self._spawn_task(self._kill_abandoned_actor(instance))
+            self._abandoned.add(instance.actor_name)
 
-    async def _kill_abandoned_actor(self, instance: TrackedDatabaseActor) -> None:
+    async def _kill_abandoned_actor(self, actor: str) -> None:
         """Stop the actor first. A replica that cannot be killed yet would keep its file and its clients."""
-        while True:
-            with contextlib.suppress(Error):
-                await self._databases.catalogue.check_lease()
-                await self._stop_actor(instance, gracefully=True)
-                break
-            await asyncio.sleep(limits.REGISTRY_MAINTENANCE_INTERVAL_SECONDS)
-        self._abandoned.remove(instance.actor_name)
-        self.schedule_reconcile(database_of_actor(instance.actor_name))
+        await self._databases.catalogue.check_lease()
+        await self._stop_actor(TrackedDatabaseActor(actor, "", ""), gracefully=True)
+        self.schedule_reconcile(database_of_actor(actor))
 
     async def start_standby_primary(self, entry: DatabaseEntry, node: str) -> None:
         """Start a primary in its own process, to take over from the database's primary in a host actor.
@@ -257,14 +224,19 @@ class DatabaseActorReconciler:
         It waits until the old primary unlocks the database's directory. The next `reconcile` keeps it if the
         catalogue has recorded the move, and otherwise stops it.
         """
+        await self.reconcile(entry.name, replicas=False)  # an earlier standby must be gone
         instance = TrackedDatabaseActor(primary_actor_name(entry.name), "", entry.database_id)
-        if entry.name in map(database_of_actor, self._abandoned):
+        if entry.name in map(database_of_actor, self._abandoned.pending):
             raise Unreachable(instance.actor_name, "the previous processes have not been stopped yet")
         self._tracked_actors.setdefault(entry.name, []).append(instance)
         await self._cluster.start_primary(
             primary_config(entry, 2 * limits.ACTOR_START_TIMEOUT_SECONDS), node=node
         )
         instance.is_started = True
+        standby = self._cluster.actor_proxy(
+            Primary, instance.actor_name, seconds=limits.ACTOR_START_TIMEOUT_SECONDS
+        )
+        await self._locations.unless_lost(entry.primary_host_actor, standby.status())
 
     def avoid_until_started(self, replica: str) -> None:
         """Have clients read elsewhere until a dedicated replica's next process has started."""
@@ -287,6 +259,7 @@ class DatabaseActorReconciler:
         except BaseException:
             self.restart_database_actors(entry.name)
             raise
+        log.write_log_event(log.event_of(actor, "moved", f"off node {avoid[:8]}"))
 
     async def ensure_recovery_point(self, entry: DatabaseEntry) -> DatabaseEntry:
         """Record where the archive of a recovered system's database ends, unless that is known. Return its entry."""
@@ -328,16 +301,14 @@ class DatabaseActorReconciler:
         regions = await self._node_monitor.regions(cached=True)
         actor = primary_actor_name(entry.name)
         entry = entry_with_added_replica_regions(entry, regions).with_state(DatabaseState.ACTIVE)
-        if await self._should_wake_in_dedicated_actors(entry, len(nodes), briefly=briefly):
-            with self._awake.reserve_host_actor_slot(actor, ""):
-                yield entry
-        else:
-            async with self._host_pool.reserve_host_actor_slot(
-                actor,
-                HostGroup(entry.region, entry.allowed_regions),
-                self.node_with_cloned_file.get(entry.database_id, ""),
-            ) as host:
-                yield entry.with_host_actor_assignments({actor: host})
+        host = ""
+        if not await self._should_wake_in_dedicated_actors(entry, len(nodes), briefly=briefly):
+            node = self.node_with_cloned_file.get(entry.database_id, "")
+            host = await self._host_pool.choose_host(
+                actor, HostGroup(entry.region, entry.allowed_regions), node
+            )
+        with self._awake.reserve_host_actor_slot(host):
+            yield entry.with_host_actor_assignments({actor: host} if host else {})
 
     async def _should_wake_in_dedicated_actors(
         self, entry: DatabaseEntry, nodes: int, *, briefly: bool
@@ -394,9 +365,8 @@ class DatabaseActorReconciler:
     async def start_hosted_replica(self, entry: DatabaseEntry, region: str) -> DatabaseEntry:
         """Start a database's replica in a host actor of `region`, and return the updated catalogue entry."""
         actor = replica_actor_name(entry.name, region)
-        async with self._host_pool.reserve_host_actor_slot(
-            actor, HostGroup(region, entry.allowed_regions)
-        ) as host:
+        host = await self._host_pool.choose_host(actor, HostGroup(region, entry.allowed_regions))
+        with self._awake.reserve_host_actor_slot(host):
             entry = await self._databases.commit_entry(
                 entry.with_host_actor_assignments(entry.hosts_by_actor | {actor: host})
             )
@@ -405,6 +375,11 @@ class DatabaseActorReconciler:
         finally:
             self._publisher.mark_route_changed(entry.name)
         return entry
+
+    async def close_hosted_replica(self, entry: DatabaseEntry, actor: str) -> None:
+        others = {name: host for name, host in entry.hosts_by_actor.items() if name != actor}
+        await self._databases.commit_entry(entry.with_host_actor_assignments(others))
+        await self.reconcile_without_new_replicas(entry.name)
 
     async def _send_limits(self, entry: DatabaseEntry) -> None:
         """Send a database's limits to its primary, unless the primary is known to have them."""
@@ -459,7 +434,9 @@ class DatabaseActorReconciler:
             max(CONCURRENT_STARTS_PER_NODE, node.cpus)
             for node in await self._node_monitor.nodes_eligible_for_actors(cached=True)
         )
-        if actor in self._abandoned or not self._start_queue.try_acquire_start_slot(actor, max_starts):
+        if actor in self._abandoned.pending or not self._start_queue.try_acquire_start_slot(
+            actor, max_starts
+        ):
             return False
         try:
             if actor == primary_actor_name(entry.name):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections.abc import Awaitable, Callable
 from typing import Final
 
 from raylite.actors.registry.catalogue.awake import AwakeDatabases
@@ -129,7 +130,7 @@ class RoutePublisher:
                     await self._cluster.publish_routing_table(table)
             self._delivered_version = table.version
 
-    async def check_routing_actor(self) -> None:
+    async def check_routing_actor(self, check_lease: Callable[[], Awaitable[None]]) -> None:
         """Resend the routing table if the routing actor's is out of date, and replace that actor if it hangs.
 
         Never raises.
@@ -145,6 +146,7 @@ class RoutePublisher:
             if failure := await self._failure_detector.wait_for_failure_or_recovery(
                 ROUTING_ACTOR_NAME, self._cluster.actor_proxy(Routing, ROUTING_ACTOR_NAME).pid
             ):
+                await check_lease()  # it may be the registry that is cut off
                 await self._cluster.replace_routing_actor()
                 restarts.report_actor_restart(ROUTING_ACTOR_NAME, failure.cause)
                 self._failure_detector.record_actor_replacement(ROUTING_ACTOR_NAME)

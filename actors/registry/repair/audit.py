@@ -11,7 +11,7 @@ from typing import Final
 from raylite.protocol import limits
 from raylite.protocol.catalogue import DatabaseEntry
 from raylite.protocol.errors import Error
-from raylite.protocol.quorum import Members
+from raylite.protocol.quorum import Members, majority
 from raylite.protocol.replication import messages as m
 from raylite.runtime.platform.machine import boottime
 
@@ -186,7 +186,15 @@ class FollowerLogAudit:
         before all repairs had started. The next call then checks the same page.
         """
         entries = await self._fetch_catalogue_page(self._last_name, DATABASES_PER_AUDIT_PAGE)
-        found = await find_missing_logs(self._check_logs, entries)
+        full = set[str]()
+
+        async def ask(follower: str, message: m.FindMissingLogsRequest) -> object:
+            reply = await self._check_logs(follower, message)
+            if isinstance(reply, m.FindMissingLogsReply) and not reply.has_disk_space:
+                full.add(follower)
+            return reply
+
+        found = await find_missing_logs(ask, entries)
         now = self._now_seconds()
         self._record_followers_holding_logs(entries, found)
         responding = {one for one, lost in found.items() if lost is not None}
@@ -203,7 +211,11 @@ class FollowerLogAudit:
         for entry in entries:
             members = member_follower_names(entry.members)
             empty = [one for one in members if entry.database_id in (found[one] or ())]
-            replaceable = [one for one in members if one in gone and present - gone - set(members)]
+            # A database that is woken for a repair which cannot proceed would only take a host's slot.
+            if len(responding.intersection(members).difference(empty)) < majority(len(members)):
+                continue
+            empty = [one for one in empty if one not in full]
+            replaceable = [one for one in members if one in gone and present - gone - full - set(members)]
             if entry.is_hibernating and (
                 empty or replaceable or entry.database_id in self.database_ids_needing_compaction
             ):

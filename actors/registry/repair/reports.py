@@ -81,6 +81,7 @@ class FailureReportHandler:
 
     async def on_replica_unresponsive(self, replica: str) -> bool:
         """Handle a report of a silent replica. Return whether the replica was replaced."""
+        await self._databases.catalogue.check_lease()  # it may be the registry that is cut off
         entry = await self._databases.get(database_of_actor(replica))
         is_started = self._reconciler.has_started_dedicated_actor(replica)
         return is_started and await self._supervisor.replace_replica_if_failed(

@@ -1,4 +1,4 @@
-"""Decides whether an unresponsive actor has failed or is only slow (docs/internals/architecture.md#supervision).
+"""Decides whether an unresponsive actor has failed or is only slow (docs/internals/failover.md#supervision).
 
 One rule applies to every actor: an actor that is starting or making progress is not hung. Silence alone proves nothing
 on a busy machine, where the observer may be the slow one, and where a replacement adds to the load. The evidence

@@ -1,143 +1,182 @@
-"""Finds the nodes that are lost or have a full disk, within a lease and without Ray's head."""
+"""Finds the nodes that are silent or cannot write, within a lease and without Ray's head."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import enum
-from collections.abc import Callable, Mapping, Sequence
+import math
+from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Final
 
 from raylite.actors.follower.follower import Follower
-from raylite.actors.service.service import ActorService
+from raylite.policies.failover import POLL_SECONDS, NodeReport, NodeState, count_silence
 from raylite.protocol import limits
 from raylite.protocol.errors import Error
+from raylite.protocol.quorum import Members, is_quorum
 from raylite.runtime.platform import log
 from raylite.runtime.platform.machine import boottime
 from raylite.runtime.ports.cluster import Cluster
+from raylite.runtime.stream.handshake import Endpoint
 
-_POLL_SECONDS: Final = 0.75
-_FOLLOWER_LATE_SECONDS: Final = 0.25
-"""Time after which the node's other processes are asked too."""
-_WITNESSES: Final = 2
-"""The other nodes that must respond before a node counts as lost. One of them may be the observer's own."""
+_ROUND_SECONDS: Final = 0.25
+"""Time that a node has to respond. Rounds follow each other without a pause while a verdict is pending."""
+_MAX_COUNTED_SECONDS: Final = 2 * _ROUND_SECONDS
+"""The most silence that one round shows. In a longer round, the observer itself may be slow."""
 
 
-class NodeState(enum.StrEnum):
-    """What the last poll showed. A node that has never responded has no state, because it may still be starting."""
-
-    UP = "up"
-    FULL = "out of disk space"
-    LOST = "lost"
+@dataclass(slots=True)
+class _Node:
+    has_responded: bool = False
+    silent_seconds: float = 0.0
+    disk_problem: str = ""
+    endpoint: Endpoint | None = None
+    reached_from: set[str] = field(default_factory=set)
 
 
 class NodeWatch:
-    """Polls a follower on each storage node. A system of one node is not polled.
+    """Polls a follower on each storage node in rounds, and the node's other processes while that follower is late.
 
-    A node is lost if none of its followers and hosts responds, while other nodes respond to later requests. A wrong
-    verdict costs a failover but no data, because epochs fence the old primaries.
+    A system of one node is not polled. A wrong verdict costs no data, because epochs fence the old primaries.
 
     Args:
-        cluster: Calls the actors.
         probes: Returns the followers and then the hosts of each node.
-        lease_seconds: The time within which a loss is noticed. No successor could take over sooner.
+        members: Returns the catalogue's members. The observer has a quorum if their nodes respond.
+
+    Attributes:
+        states: The verdicts. A node that has never responded has none until it counts as lost.
     """
 
     def __init__(
-        self, cluster: Cluster, probes: Callable[[], Mapping[str, Sequence[str]]], lease_seconds: float
+        self,
+        cluster: Cluster,
+        probes: Callable[[], Mapping[str, Sequence[str]]],
+        members: Callable[[], Members],
+        lease_seconds: float,
     ) -> None:
         self._cluster = cluster
-        self._probes = probes
-        self._silence_seconds = lease_seconds - _POLL_SECONDS
+        self._get_probes = probes
+        self._members = members
+        self.lease_seconds = lease_seconds
+        self._probes: Mapping[str, Sequence[str]] = {}
+        self._nodes: dict[str, _Node] = {}
+        self._heard: set[str] = set()
+        self._calls: dict[tuple[str, str], asyncio.Task[None]] = {}
+        self.reports: dict[str, NodeReport] = {}
         self.states: dict[str, NodeState] = {}
+        self.has_quorum = False
         self.changed = asyncio.Event()
-        self._changed_at = 0.0
 
     @property
-    def has_healthy_majority(self) -> bool:
-        """Whether most nodes are up, and were polled since the last change. Disks often fill up together."""
-        is_settled = boottime() - self._changed_at > _POLL_SECONDS + _FOLLOWER_LATE_SECONDS
-        return is_settled and 2 * [*self.states.values()].count(NodeState.UP) > len(self.states)
+    def endpoints(self) -> dict[str, Endpoint]:
+        """Where each node's follower last listened."""
+        return {name: node.endpoint for name, node in self._nodes.items() if node.endpoint}
+
+    @property
+    def problem_messages(self) -> list[str]:
+        return [self._describe(node) for node in self.states if self.has_failed(node)]
+
+    def _describe(self, node: str) -> str:
+        state = self.states[node]
+        return f"node {node[:8]} is {state}" + f": {self.reports[node].disk_problem}" * (
+            state is NodeState.CANNOT_WRITE
+        )
 
     def has_failed(self, node: str) -> bool:
-        return self.states.get(node) in (NodeState.LOST, NodeState.FULL)
+        return self.states.get(node, NodeState.UP) is not NodeState.UP
+
+    def is_on_silent_node(self, actor: str) -> bool:
+        return any(actor in actors and self._is_silent(node) for node, actors in self._probes.items())
+
+    def _is_silent(self, node: str) -> bool:
+        return self._nodes[node].silent_seconds == math.inf
+
+    def can_commit(self, members: Members) -> bool:
+        """Return whether a quorum of these followers is on nodes that may be able to write."""
+        working = NodeState.UP, NodeState.CUT_OFF
+        return self._is_quorum([node for node, state in self.states.items() if state in working], members)
+
+    def _is_quorum(self, nodes: Collection[str], members: Members) -> bool:
+        actors = {actor for node in nodes for actor in self._probes.get(node, ())}
+        return is_quorum(members, (one for one in members.all_members if one.follower in actors))
 
     async def run(self) -> None:
         """Poll the nodes until cancelled."""
-        tasks: dict[str, asyncio.Task[None]] = {}
-        async with asyncio.TaskGroup() as group:
+        try:
             while True:
-                tasks = {node: task for node, task in tasks.items() if not task.done()}
-                for node in self._watched():
-                    if node not in tasks:
-                        tasks[node] = group.create_task(self._watch(node))
-                await asyncio.sleep(_POLL_SECONDS)
-
-    def _watched(self) -> Mapping[str, Sequence[str]]:
-        probes = self._probes()
-        return probes if len(probes) > 1 else {}
-
-    async def _watch(self, node: str) -> None:
-        while actors := self._watched().get(node):
-            state = await self._poll(node, actors)
-            before = self.states.get(node)
-            if state and state is not before and (before or state is not NodeState.LOST):
-                self.states[node] = state
-                self._changed_at = boottime()
-                self.changed.set()
-                if before:
-                    log.write_log_event(log.LogEvent("state", f"node {node[:8]} is {state}"))
-            await asyncio.sleep(_POLL_SECONDS)
-        self.states.pop(node, None)
-
-    async def _poll(self, node: str, actors: Sequence[str]) -> NodeState | None:
-        """Return the node's state, or None if the poll shows nothing new."""
-        verdict: asyncio.Future[NodeState | None] = asyncio.get_running_loop().create_future()
-        seconds = self._silence_seconds + limits.LIVENESS_CHECK_TIMEOUT_SECONDS
-        witnesses: list[str] = []
-
-        def decide(state: NodeState | None) -> None:
-            if not verdict.done():
-                verdict.set_result(state)
-
-        async def ask_follower() -> None:
-            with contextlib.suppress(Error):
-                has_space = await self._cluster.actor_proxy(
-                    Follower, actors[0], seconds=seconds
-                ).has_disk_space()
-                decide(NodeState.UP if has_space else NodeState.FULL)
-
-        async def ask_neighbour(actor: str) -> None:
-            if await self._responds(actor, seconds):
-                decide(NodeState.UP if self.states.get(node) is NodeState.LOST else None)
-
-        async def ask_witness(actor: str, needed: int) -> None:
-            if await self._responds(actor, seconds):
-                witnesses.append(actor)
-                if len(witnesses) >= needed:
-                    decide(NodeState.LOST)
-
-        tasks = [asyncio.create_task(ask_follower())]
-        try:
-            await asyncio.wait([verdict], timeout=_FOLLOWER_LATE_SECONDS)
-            if not verdict.done():
-                tasks += [asyncio.create_task(ask_neighbour(actor)) for actor in actors[1:]]
-                await asyncio.wait([verdict], timeout=self._silence_seconds - _FOLLOWER_LATE_SECONDS)
-            # Without a second process, the silence of a follower that restarts would look the same.
-            if not verdict.done() and len(actors) > 1 and self.states.get(node) is not NodeState.LOST:
-                others = [found[0] for other, found in self._probes().items() if other != node]
-                tasks += [
-                    asyncio.create_task(ask_witness(one, min(_WITNESSES, len(others)))) for one in others
-                ]
-                await asyncio.wait([verdict], timeout=limits.LIVENESS_CHECK_TIMEOUT_SECONDS)
-            return verdict.result() if verdict.done() else None
+                probes = self._get_probes()
+                self._probes = probes if len(probes) > 1 else {}
+                self._nodes = {name: self._nodes.get(name) or _Node() for name in self._probes}
+                if self._nodes:
+                    await self._poll()
+                self._judge()
+                if self.has_quorum and any(
+                    node not in self._heard and not self._is_silent(node) for node in self._probes
+                ):
+                    continue
+                await asyncio.sleep(POLL_SECONDS - _ROUND_SECONDS * bool(self._nodes))
         finally:
-            for task in tasks:
-                task.cancel()
+            for call in self._calls.values():
+                call.cancel()
 
-    async def _responds(self, actor: str, seconds: float) -> bool:
-        try:
-            await self._cluster.actor_proxy(ActorService, actor, seconds=seconds).endpoint()
-        except Error:
-            return False
-        return True
+    async def _poll(self) -> None:
+        for name, node in self._nodes.items():
+            actors = self._probes[name]
+            for actor in actors[:1] if actors[0] in self._heard else actors:
+                self._call_once((name, actor), self._ask(name, node, actor))
+            if node.endpoint and node.silent_seconds > 0:
+                for other in (one for one in self._probes if one in self._heard):
+                    self._call_once((name, other), self._ask_witness(node, node.endpoint, other))
+        began = boottime()
+        self._heard.clear()
+        for _ in range(round(limits.PEER_UNRESPONSIVE_SECONDS / _ROUND_SECONDS)):
+            await asyncio.sleep(_ROUND_SECONDS)
+            if has_quorum := self._is_quorum(self._heard, self._members()):
+                break
+        self.has_quorum = has_quorum
+        seconds = min(boottime() - began, _MAX_COUNTED_SECONDS) if has_quorum else boottime() - began
+        for name, node in self._nodes.items():
+            if name not in self._heard and not self._is_silent(name):
+                node.silent_seconds = count_silence(node.silent_seconds, seconds, has_quorum=has_quorum)
+
+    def _call_once(self, key: tuple[str, str], call: Coroutine[object, object, None]) -> None:
+        if key in self._calls:
+            call.close()
+        else:
+            self._calls[key] = asyncio.create_task(call)
+            self._calls[key].add_done_callback(lambda _: self._calls.pop(key))
+
+    def _proxy(self, actor: str) -> Follower:
+        return self._cluster.actor_proxy(Follower, actor, seconds=limits.LIVENESS_CHECK_TIMEOUT_SECONDS)
+
+    async def _ask(self, name: str, node: _Node, actor: str) -> None:
+        with contextlib.suppress(Error):
+            problem, endpoint = await self._proxy(actor).node_health()
+            self._heard |= {name, actor}
+            node.has_responded, node.silent_seconds, node.reached_from = True, 0.0, set()
+            if endpoint or problem:  # a host's one byte can fit on a full disk
+                node.disk_problem, node.endpoint = problem, endpoint or node.endpoint
+
+    async def _ask_witness(self, node: _Node, endpoint: Endpoint, witness: str) -> None:
+        with contextlib.suppress(Error):
+            is_reached = await self._proxy(self._probes[witness][0]).can_reach(endpoint)
+            (node.reached_from.add if is_reached else node.reached_from.discard)(witness)
+
+    def _judge(self) -> None:
+        before, self.states, self.reports = self.states, {}, {}
+        for name, node in self._nodes.items():
+            report = self.reports[name] = NodeReport(
+                node.silent_seconds,
+                not node.has_responded or len(self._probes[name]) == 1,
+                self._is_quorum({name, *(node.reached_from & self._heard)}, self._members()),
+                node.disk_problem,
+            )
+            state = report.state(self.lease_seconds)
+            if state.is_silent:  # only a response ends this verdict
+                node.silent_seconds = math.inf
+            if node.has_responded or state is NodeState.LOST:
+                self.states[name] = state
+                if state is not before.get(name, state):
+                    log.write_log_event(log.LogEvent("state", self._describe(name)))
+        if self.states != before:
+            self.changed.set()

@@ -155,12 +155,9 @@ class ActorSupervisor:
         if not await has_no_lease():
             return None
         failure = await self._failure_detector.wait_for_failure_or_recovery(actor, has_opened)
-        if state == _STATE_OVER or (state == _STATE_OPEN and len(await self._cluster.live_nodes()) > 1):
-            # If a primary that responds gets no lease, it has stopped serving or its node cannot reach the followers.
+        if state == _STATE_OVER:  # `Failover` deals with an open primary that gets no lease
             failure = ActorFailure(RestartCause.HUNG, await self._cluster.actor_process_state(actor))
-            await asyncio.sleep(
-                self._primary_lease_seconds * self._failure_detector.failure_timeout_multiplier(actor)
-            )
+            await asyncio.sleep(self._primary_lease_seconds)
         return failure if failure and await has_no_lease() else None
 
 

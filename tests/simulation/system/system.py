@@ -10,11 +10,13 @@ import traceback
 from collections import Counter
 from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
+from itertools import permutations
 from pathlib import Path
 from random import Random
 from typing import Any, TypeVar
 
 import msgspec
+from tests.simulation.system import broken_disks
 from tests.simulation.system.loop import Loop, Process, running
 from tests.simulation.system.machines import Node, Simulated
 from tests.simulation.system.network import Connected
@@ -28,6 +30,8 @@ from raylite.actors.host.host import Host
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.registry import Registry
 from raylite.actors.registry.standby import Standby
+from raylite.actors.registry.supervision.liveness import FailureDetector
+from raylite.actors.registry.supervision.supervisor import detect_registry_failure
 from raylite.actors.replica.replica import Replica
 from raylite.actors.routing.routing import Routing
 from raylite.actors.startup.configs import (
@@ -156,7 +160,8 @@ class System:
         )
         self.members = Members(())
         self.start_seconds = START_SECONDS
-        self.is_head_down = False
+        self.is_head_down = self.do_callers_replace_registry = False
+        self._checking_registry: set[Process] = set()
         self.node_notice_seconds = 0.0
         """How long Ray takes to notice that a node is gone."""
         self._lost_at: dict[str, float] = {}
@@ -224,7 +229,7 @@ class System:
 
         self.begin(name, make, self.nodes[node])
 
-    def start_registry(self, avoid: str = "") -> None:
+    def start_registry(self, avoid: str = "", preferred: str = "") -> None:
         sites = tuple(self.sites)
 
         def make(node: Node, surroundings: SimulatedSurroundings) -> Registry:
@@ -232,7 +237,7 @@ class System:
             cluster = SimulatedCluster(self)
             return Registry(config, self.settings_on(node), surroundings, cluster, sites)
 
-        self.begin(REGISTRY_ACTOR_NAME, make, self.somewhere("", avoid))
+        self.begin(REGISTRY_ACTOR_NAME, make, self.somewhere("", avoid, preferred))
 
     def start_routing(self, avoid: str = "") -> None:
         self.begin(
@@ -294,6 +299,9 @@ class System:
     ) -> Node:
         """A node that is up: in that region if there is one, and not `avoid` if there is another."""
         alive = [node for node in self.nodes.values() if node.up and (not within or node.region in within)]
+        if caller := running.get():  # on Ray, the caller probes the nodes
+            cuts = self.network.cuts
+            alive = [one for one in alive if cuts.isdisjoint(permutations((caller.node, one.name)))] or alive
         if preferred and self.nodes[preferred] in alive and preferred not in self.drains:
             return self.nodes[preferred]
         alive = [node for node in alive if node.name not in self.drains] or alive
@@ -402,6 +410,11 @@ class System:
         self.kill(follower_actor_name(int(name.rpartition("-")[2])))
         self.disks[name] = SyncedDisk(self.loop, self.seed + 7919 * len(self.noted))
 
+    def break_disk(self, name: str) -> None:
+        """Fail every later write to a node's disk. Its processes keep running."""
+        self.disks[name]._step = broken_disks.fail
+        broken_disks.make_read_only(self.directory / name)
+
     def crashed(self, process: Process, error: BaseException) -> None:
         """A process ended itself."""
         what = f"{process.name}: {type(error).__name__}: {error}"
@@ -436,11 +449,43 @@ class System:
         seconds: float = limits.ACTOR_CALL_TIMEOUT_SECONDS,
     ) -> Any:
         """Call an actor's method, with the delays and failures of a Ray call."""
+        timer = None
+        if actor == REGISTRY_ACTOR_NAME and self.do_callers_replace_registry:
+            check = partial(self._replace_registry_if_hung, caller)
+            timer = self.loop.call_later(
+                limits.REGISTRY_RESPONSE_WAIT_SECONDS, lambda: self.loop.create_task(check())
+            )
         try:
             async with asyncio.timeout(seconds):
                 return await self._called(caller, actor, method, arguments)
         except TimeoutError:
             raise Unreachable(actor, f"no answer to {method} within {seconds:g} s") from None
+        finally:
+            if timer:
+                timer.cancel()
+
+    async def _replace_registry_if_hung(self, caller: Process) -> None:
+        """Do what a caller of the registry does on Ray."""
+        registry = self.actors.get(REGISTRY_ACTOR_NAME)
+
+        async def responds() -> object:
+            is_replaced = self.actors.get(REGISTRY_ACTOR_NAME) is not registry
+            return is_replaced or await self.call(caller, REGISTRY_ACTOR_NAME, "status")
+
+        async def inspect(member: Member) -> object:
+            request = encode_wire_message(m.LogStatusRequest(REGISTRY_ID))
+            return decode_wire_message(await self.call(caller, member.follower, "ask", request))
+
+        if caller not in self._checking_registry:
+            self._checking_registry.add(caller)
+            with contextlib.suppress(Error):
+                detector = FailureDetector(SimulatedCluster(self), lambda: self.sites)
+                failure = await detect_registry_failure(detector, responds, self.members, inspect)
+                if failure and self.actors.get(REGISTRY_ACTOR_NAME) is registry:
+                    self.note(f"{caller} replaces the registry on {registry.node.name}")
+                    self.end(REGISTRY_ACTOR_NAME)
+                    self.start_registry(registry.node.name)
+            self._checking_registry.discard(caller)
 
     async def _called(self, caller: Process, name: str, method: str, arguments: Sequence[object]) -> Any:
         await asyncio.sleep(2 * self.network.latency())
@@ -468,6 +513,8 @@ class System:
             await asyncio.sleep(self.loop.random.uniform(0, NOTICE_SECONDS))
             raise Unreachable(name, "no such actor answers (ActorDiedError)")
         await asyncio.sleep(self.network.latency())
+        while (process.node, caller.node) in self.network.cuts:
+            await asyncio.sleep(0.1)
         return task.result()
 
 
@@ -507,12 +554,6 @@ class SimulatedSurroundings:
 
     def crash_and_restart_actor(self, error: BaseException) -> None:
         self._system.crashed(self._process, error)
-
-    async def replace_registry(self, node: str) -> None:
-        registry = self._system.actors[REGISTRY_ACTOR_NAME]
-        if registry.node.name == node:
-            self._system.end(REGISTRY_ACTOR_NAME)
-            self._system.start_registry(node)
 
     async def store_routing_policy(self, policy: bytes) -> None:
         """There is none."""
@@ -617,6 +658,19 @@ class SimulatedCluster:
     async def replace_routing_actor(self) -> None:
         await self.kill_actor(ROUTING_ACTOR_NAME)
         self._system.start_routing()
+
+    async def move_registry(self, helper, source, node=""):
+        system = self._system
+        await self.call_process(helper, "pid" if helper == ROUTING_ACTOR_NAME else "endpoint")
+        await system.reach_head()
+        if system.actors[REGISTRY_ACTOR_NAME].node.name == source:
+            system.note(f"the registry leaves {source}")
+            system.end(REGISTRY_ACTOR_NAME)
+            system.start_registry(source, node)
+
+    async def remove_dead_nodes(self, alive, *, has_quorum):
+        """`node_notice_seconds` stands for this."""
+        return False
 
     async def live_nodes(self) -> list[Named]:
         await self._system.reach_head()

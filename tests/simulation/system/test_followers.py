@@ -78,8 +78,9 @@ def test_follower_that_missed_log_creation_keeps_acknowledged_writes() -> None:
             for one in (nodes[0], nodes[4]):
                 system.power_off(one)
             system.kill(REGISTRY_ACTOR_NAME)
-            async with asyncio.timeout(5 + limits.RESTART_WAIT_SECONDS):
-                assert await rows(database) == [1, 99]
+            with checker("writes resume", TimeoutError):
+                async with asyncio.timeout(5 + limits.RESTART_WAIT_SECONDS):
+                    assert await rows(database) == [1, 99]
 
         await driver.start(use())
 

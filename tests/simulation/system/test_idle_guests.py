@@ -202,7 +202,7 @@ def test_returning_follower_resumes_only_the_databases_that_it_lacks(monkeypatch
         await world.rows("shop", "INSERT INTO t VALUES (1)")
         await world.rest()
         assert world.primary("shop").replicator.is_heartbeat_timer_paused
-        assert (await world.call(HOST, "report", 0.0)).unresponsive_followers == ("follower:4",)
+        assert not (await world.call(HOST, "report", 0.0)).troubles
         assert (await world.call(HOST, "call_guest", "primary:other", "status")).answering == 4
         world.system.power_on("node-4")
         await until(lambda: world.seen)

@@ -299,7 +299,7 @@ def test_node_drain_waits_for_a_running_import(tmp_path):
         load = ImportJob.run
 
         def slowly(*arguments):
-            system.loop.park(4 * limits.DRAIN_TRANSACTION_SECONDS)
+            system.loop.park(5 * limits.DRAIN_TRANSACTION_SECONDS)
             return load(*arguments)
 
         ImportJob.run = slowly
@@ -307,7 +307,7 @@ def test_node_drain_waits_for_a_running_import(tmp_path):
         await asyncio.sleep(1)
         await ask(driver, "start_node_drain", NODE)
         with pytest.raises(DrainIncomplete, match="waits for a running script, import or restore"):
-            await drained(driver, seconds=3 * limits.DRAIN_TRANSACTION_SECONDS)
+            await drained(driver, seconds=4 * limits.DRAIN_TRANSACTION_SECONDS)
         await running
         await drained(driver)
         assert await rows(database) == [1]

@@ -191,20 +191,6 @@ def test_host_that_misses_an_assignment_gets_a_complete_list():
 
 
 @pytest.mark.slow
-def test_host_that_cannot_reach_its_followers_moves_to_another_node():
-    async def use(system, driver):
-        database = await created(driver, "a")
-        actor = system.actors["host:enam:0"]
-        silent = ("follower:0", "follower:1", "follower:2")
-        watch = actor.service._follower_monitor
-        watch.__class__ = type("CutOff", (type(watch),), {"silent_followers": silent})
-        await until(lambda: system.actors.get("host:enam:0") not in (None, actor))
-        assert system.actors["host:enam:0"].node is not actor.node
-        await insert(database, 1)
-
-    used(use, config=SHARED)
-
-
 @pytest.mark.slow
 def test_stuck_guest_is_pinned_and_its_neighbours_leave_before_the_host_is_replaced():
     async def use(system, driver):

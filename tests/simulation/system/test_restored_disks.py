@@ -162,7 +162,9 @@ def test_database_stays_closed_while_a_committed_entry_is_missing(evidence):
     simulate(case)
 
 
-def test_closed_database_is_not_moved_away_from_the_only_evidence():
+@pytest.mark.release(except_first=True)
+@pytest.mark.parametrize("cause", ["demotion", "drain", "reports", "full disk"])
+def test_closed_database_is_not_moved_away_from_the_only_evidence(cause):
     async def case(shop):
         late = await shop.restore_one_disk(evidence="copy")
         node = shop.system.actors[PRIMARY].node.name
@@ -171,7 +173,19 @@ def test_closed_database_is_not_moved_away_from_the_only_evidence():
                 shutil.rmtree(copies)
         for name in [one for one in shop.system.actors if one.startswith("replica:")]:
             shop.system.end(name)
-        for _ in range(4):  # each attempt reports the primary as missing for 30 s
+        await asyncio.sleep(limits.RESTART_WAIT_SECONDS + 5)
+        if cause == "demotion":
+            hosts = shop.system.service(REGISTRY_ACTOR_NAME)._balancer._hosts
+            elsewhere = next(one for one in hosts.host_names if hosts[one].node != node)
+            hosts.choose_host = lambda *_: asyncio.sleep(0, elsewhere)
+            await shop.driver.peers.call(REGISTRY_ACTOR_NAME, "set_placement", "shop", "shared")
+        elif cause == "drain":
+            await shop.driver.peers.call(REGISTRY_ACTOR_NAME, "start_node_drain", node)
+        elif cause == "full disk":
+            shop.system.service(
+                next(one for one in shop.nodes if shop.nodes[one] == node)
+            )._has_disk_space = bool
+        for _ in range(3):  # each attempt reports the primary as missing for 30 s
             with pytest.raises(Error):
                 await rows(shop.db)
         assert "stays closed to prevent data loss" in await shop.problems()

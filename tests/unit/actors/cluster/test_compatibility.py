@@ -13,7 +13,15 @@ import pytest
 from ray.exceptions import RayTaskError
 
 import raylite
-from raylite.actors.cluster import compatibility, local_clusters, nodes, ray_private, scheduling, system
+from raylite.actors.cluster import (
+    compatibility,
+    local_clusters,
+    node_probe,
+    nodes,
+    ray_private,
+    scheduling,
+    system,
+)
 from raylite.actors.registry.registry import Registry
 from raylite.actors.startup.data_directory import DataDirectory, DirectoryContents
 from raylite.cli.lifecycle import cluster
@@ -180,6 +188,7 @@ def second_node_answers(monkeypatch, answer):
         answer,
     ]
     monkeypatch.setattr(nodes, "ray", ray)
+    monkeypatch.setattr(node_probe, "reachable_nodes", set)
     monkeypatch.setattr(nodes, "live_nodes", lambda: [Node(GOOD, "enam"), Node(OTHER, "weur")])
 
 

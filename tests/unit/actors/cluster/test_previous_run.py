@@ -1,6 +1,5 @@
 """A start in a Ray cluster whose GCS has outlived its nodes, or whose nodes are still booting."""
 
-import socket
 from types import SimpleNamespace
 
 import msgspec
@@ -8,7 +7,9 @@ import pytest
 from click.testing import CliRunner
 
 from raylite.actors.cluster import (
+    head_status,
     job_environment,
+    node_probe,
     nodes,
     previous_run,
     ray_actors,
@@ -46,9 +47,9 @@ class ActorsWouldStart(Exception):
 class Cluster:
     """The GCS records a system on the node `old`, which Ray lists as alive. Each sleep runs an item of `later`."""
 
-    def __init__(self, monkeypatch, path, raylet):
-        self.path, self.raylet, self.now = path, raylet, 0.0
-        self.ports, self.disks = {"old": raylet.getsockname()[1], "head": 0}, {}
+    def __init__(self, monkeypatch, path):
+        self.path, self.is_listening, self.now = path, False, 0.0
+        self.ports, self.disks = {"old": 1, "head": 0}, {}
         self.stored, self.later, self.killed = {}, [], []
         clock = SimpleNamespace(monotonic=lambda: self.now, sleep=self._sleep)
         for module, name, value in [
@@ -58,7 +59,10 @@ class Cluster:
             (ray_private, "kv_keys", lambda prefix: [key for key in self.stored if key.startswith(prefix)]),
             (ray_private, "cluster_auth_token", str),
             (nodes.ray, "init", lambda *_, **__: pytest.fail("Ray was started")),
-            (nodes.ray, "nodes", self._records),
+            (node_probe, "_greet", self._greet),
+            (ray_private, "live_raylets", self._raylets),
+            (ray_private, "unregister_node", lambda node, _: self.ports.pop(node)),
+            (head_status, "leaves_nodes_to_raylite", lambda: False),
             (nodes, "own_node_id", lambda: "head"),
             (nodes, "live_nodes", lambda: [Node(one, "enam") for one in self.ports]),
             (nodes, "scan_data_directories", self._scan),
@@ -78,9 +82,16 @@ class Cluster:
         sites = (FollowerLocation("follower:0", "old", "enam"),)
         nodes.store_registry_start_args(RegistryStartArguments(RECORD, MEMBERS, sites, SETTINGS))
 
-    def _records(self):
-        common = {"Alive": True, "NodeManagerAddress": "127.0.0.1"}
-        return [common | {"NodeID": node, "NodeManagerPort": port} for node, port in self.ports.items()]
+    def _raylets(self):
+        return {
+            node: ray_private.Raylet(f"host-{port}", port, at)
+            for at, (node, port) in enumerate(self.ports.items())
+        }
+
+    def _greet(self, address):
+        return (
+            node_probe.Reply.REFUSES if address[1] == 1 and not self.is_listening else node_probe.Reply.GREETS
+        )
 
     def _scan(self, there, *_, **__):
         return {one.id: self.disks.get(one.id, DirectoryContents()) for one in there}
@@ -122,14 +133,12 @@ class Cluster:
 
 @pytest.fixture
 def cluster(monkeypatch, tmp_path):
-    with socket.socket() as raylet:
-        raylet.bind(("127.0.0.1", 0))
-        yield Cluster(monkeypatch, tmp_path, raylet)
+    return Cluster(monkeypatch, tmp_path)
 
 
 def test_system_runs_only_while_a_storage_node_responds(cluster):
     assert system.running_system_settings() is None
-    cluster.raylet.listen()
+    cluster.is_listening = True
     assert system.running_system_settings().system_id == "system"
     cluster.ports["successor"] = cluster.ports["old"]
     assert system.running_system_settings() is None
@@ -138,7 +147,7 @@ def test_system_runs_only_while_a_storage_node_responds(cluster):
 def test_other_release_is_refused_only_while_it_runs(cluster):
     cluster.stored |= EARLIER_RELEASE
     assert nodes.load_registry_start_args() is None
-    cluster.raylet.listen()
+    cluster.is_listening = True
     with pytest.raises(UnsupportedVersion):
         system.running_system_settings()
 
@@ -160,6 +169,13 @@ def test_node_that_only_this_process_cannot_reach_prevents_a_start(cluster):
     cluster.join_with_data()
     cluster.check_refused("still lists")
     assert cluster.killed == []
+
+
+def test_only_a_recovery_removes_most_storage_nodes(cluster, monkeypatch):
+    monkeypatch.setattr(head_status, "leaves_nodes_to_raylite", lambda: True)
+    cluster.check_refused("still lists")
+    previous_run.wait_until_ended(is_lost=True)
+    assert "old" not in cluster.ports
 
 
 def test_no_second_system_starts_while_the_disks_are_away(cluster):

@@ -10,7 +10,7 @@ from unittest import mock
 import msgspec
 import pytest
 
-from raylite.actors.cluster import nodes, ray_actors, ray_private, scheduling, survey
+from raylite.actors.cluster import node_probe, nodes, ray_actors, ray_private, scheduling, survey
 from raylite.actors.cluster.launch import RayCluster
 from raylite.actors.registry.catalogue.awake import primary_or_replica_config
 from raylite.actors.registry.followers.bootstrap import LogBootstrapper
@@ -48,6 +48,10 @@ class Cluster:
         self.alive = {one.id: one for one in alive}
         self.journals, self.broken, self.tasks, self.now = journals or {}, {*broken}, Counter(), 1.0
         monkeypatch.setattr(nodes, "live_nodes", lambda: [*self.alive.values()])
+        self.silent = set()
+        monkeypatch.setattr(
+            node_probe, "reachable_nodes", lambda ids: self.alive.keys() & {*ids} - self.silent
+        )
         monkeypatch.setattr(nodes, "scan_data_directories", self._holdings)
         self.metadata = {}
         self.drain_requests = []
@@ -336,7 +340,7 @@ def test_substitute_and_named_region_take_a_node(monkeypatch):
     calls = mock.Mock(
         find_responsive_followers=mock.AsyncMock(side_effect=[[], ["follower:5"], ["follower:5"]])
     )
-    bootstrapper = LogBootstrapper(calls, cluster.surveyor, Regions(), lambda _: False, tuple)
+    bootstrapper = LogBootstrapper(calls, cluster.surveyor, Regions(), lambda _: False, tuple, None)
     for _ in range(2):
         assert (
             asyncio.run(bootstrapper.choose_replacement_follower("id", "enam", members[1:], members[:1]))
@@ -400,3 +404,10 @@ def test_node_is_read_from_rays_record(labels, resources, traits):
     assert nodes.node_from_ray_record(record) == Node("a", "local", address="10.0.0.1", **traits)
     assert nodes.node_from_ray_record(record, {"a"}).draining
     assert nodes.node_from_ray_record(record, (), {"a"}).autoscaled
+
+
+def test_actor_avoids_a_dead_node_that_ray_still_lists(monkeypatch):
+    cluster = Cluster(monkeypatch, workers(5))
+    assert "w1" in str(scheduling.actor_placement_options(node="w1"))
+    cluster.silent.add("w1")
+    assert "w1" not in str(scheduling.actor_placement_options(node="w1"))

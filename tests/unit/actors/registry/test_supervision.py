@@ -144,7 +144,7 @@ def test_primary_that_does_not_open_is_replaced_after_the_limit():
 
 @pytest.mark.parametrize(
     ("state", "nodes", "is_replaced"),
-    [("open", 5, True), ("open", 1, False), ("over", 1, True), ("blocked", 5, False)],
+    [("open", 5, False), ("open", 1, False), ("over", 1, True), ("blocked", 5, False)],
 )
 def test_primary_that_responds_without_a_lease_is_replaced_only_if_that_can_help(state, nodes, is_replaced):
     world = World()

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 from click.testing import CliRunner
 
-from raylite.actors.cluster import ray_private, system
+from raylite.actors.cluster import nodes, ray_private, system
 from raylite.actors.startup.data_directory import DataDirectory
 from raylite.cli.lifecycle import cluster
 from raylite.cli.lifecycle.settings import parse_setting_overrides
@@ -65,6 +65,7 @@ def test_option_reaches_the_new_system(up, tmp_path, monkeypatch):
     started = {}
     monkeypatch.setattr(ray_private, "kv_get", {}.get)
     monkeypatch.setattr(ray_private, "kv_delete", {}.get)
+    monkeypatch.setattr(nodes, "live_nodes", list)
     monkeypatch.setattr(system, "running_system_settings", lambda: None)
     monkeypatch.setattr(system, "start_system", lambda *_, **options: started.update(options))
     monkeypatch.setattr(

@@ -1,0 +1,102 @@
+"""What liveness.py cannot see: the status during a fault, reserved incarnations, and the calls of an upgrade."""
+
+import asyncio
+
+import pytest
+from tests.simulation.system.helpers import insert, rows, used
+from tests.simulation.system.test_failover import FIVE, fleet, node_of
+from tests.simulation.system.test_placement import ask, created
+
+from raylite.protocol import limits
+from raylite.protocol.errors import Unreachable
+from raylite.protocol.replication import messages as m
+
+
+def plain_nodes(system):
+    taken = {node_of(system, name) for name in ("registry", "standby", "routing")}
+    return [one for one in system.nodes if one not in taken]
+
+
+async def problems(driver):
+    return "\n".join((await ask(driver, "status")).problems)
+
+
+def test_databases_leave_a_read_only_disk_and_the_status_names_it():
+    async def use(system, driver):
+        databases = await fleet(system, driver, 5)
+        system.break_disk(node := plain_nodes(system)[0])
+        async with asyncio.timeout(5):
+            await asyncio.gather(*(insert(one, 1) for one in databases))
+        await asyncio.sleep(2)
+        assert f"node {node} is unable to write" in await problems(driver)
+        assert "Read-only file system" in await problems(driver)
+
+    used(use, **FIVE)
+
+
+@pytest.mark.slow
+def test_status_shows_why_a_failover_is_being_retried():
+    async def use(system, driver):
+        limits.LOG_COMPACTION_DELAY_SECONDS = 1.0
+        await fleet(system, driver, 5)
+        await asyncio.sleep(10)
+        system.bucket.error = Unreachable("the bucket", "a simulated outage")
+        system.disks[plain_nodes(system)[0]].capacity = 0
+        await asyncio.sleep(6)
+        (line,) = (one for one in (await problems(driver)).splitlines() if "could not fail over" in one)
+        assert "a simulated outage" in line
+        system.bucket.error = None
+        await asyncio.sleep(15)
+        assert "could not fail over" not in await problems(driver)
+
+    used(use, **FIVE)
+
+
+@pytest.mark.slow
+def test_second_disk_does_not_get_the_same_reserved_incarnation():
+    async def use(system, driver):
+        await fleet(system, driver, 0)
+        node = plain_nodes(system)[0]
+        (follower,) = (site.follower for site in system.sites if site.node == node)
+        system.network.cut([node], [one for one in system.nodes if one != node])
+        await asyncio.sleep(4)
+        await created(driver, "late")
+        entry = await ask(driver, "lookup", "late")
+        (member,) = (one for one in entry.members.current if one.follower == follower)
+
+        async def incarnation():
+            return (
+                await system.told(driver.peers, follower, m.CreateLogRequest(entry.database_id))
+            ).incarnation
+
+        system.network.heal()
+        await asyncio.sleep(3)
+        assert await incarnation() == member.incarnation
+        system.lose_disk(node)
+        await asyncio.sleep(3)
+        await system.service("registry")._reconciler._bootstrapper.fill_vacancy(entry, member)
+        assert await incarnation() != member.incarnation
+
+    used(use, **FIVE)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("placement", "process"), [("shared", "host:enam:0"), ("dedicated", "primary:a")])
+def test_drained_process_serves_after_resume_or_its_hold(placement, process):
+    async def use(system, driver):
+        database = await created(driver, "a", placement=placement)
+        assert await driver.peers.call(process, "describe") == {"name": process, "primaries": ["primary:a"]}
+        async with database.transaction() as transaction:
+            await insert(transaction, 0)
+            assert await driver.peers.call(process, "drain", 0.5, False, 20.0) == ["primary:a"]
+        for number, hold in (1, 20.0), (2, 4.0):
+            assert await driver.peers.call(process, "drain", 1.0, False, hold) == []
+            write = asyncio.create_task(insert(database, number))
+            await asyncio.sleep(3)
+            assert not write.done()
+            if number == 1:
+                await driver.peers.call(process, "resume")
+            await asyncio.wait_for(write, 3)
+        assert await rows(database) == [0, 1, 2]
+
+    used(use)
