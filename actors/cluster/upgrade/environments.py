@@ -18,6 +18,7 @@ from raylite.actors.cluster.ray_actors import options_pinned_to_node
 from raylite.policies.placement.storage_nodes import nodes_eligible_for_followers
 from raylite.protocol import limits
 from raylite.protocol.errors import Unreachable
+from raylite.protocol.gateways import GATEWAY_SERVICE
 from raylite.protocol.system import Node
 from raylite.protocol.versions import PROTOCOL, RELEASE
 from raylite.runtime.platform.machine import token_hex
@@ -25,7 +26,7 @@ from raylite.runtime.platform.machine import token_hex
 ray: Any = _ray  # Ray leaves parts of its API untyped
 
 ACTOR_MODULES: Final = ("raylite.actors.cluster.ray_calls", "raylite.actors.registry.standby")
-GATEWAY_MODULE: Final = "raylite.gateway.gateway"
+GATEWAY_MODULE: Final = GATEWAY_SERVICE.partition(":")[0]
 _VERSIONS: Final = "raylite {} (protocol {}) with Ray {} on Python {}.{}"
 _PRINT_VERSIONS: Final = (
     "import importlib.metadata, sys, raylite.policies.versions as found;"  # every release knows this name

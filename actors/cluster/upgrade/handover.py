@@ -30,6 +30,7 @@ from raylite.actors.cluster import (
 )
 from raylite.actors.cluster.launch import RayCluster
 from raylite.actors.cluster.upgrade import environments, predecessor
+from raylite.actors.cluster.upgrade.old_actors import OLDEST_PROTOCOL
 from raylite.actors.startup import cold_location
 from raylite.actors.startup.data_directory import DataDirectory
 from raylite.policies.placement.storage_nodes import nodes_eligible_for_followers
@@ -164,7 +165,7 @@ class Handover:
         call = partial(ray_calls.call, seconds=seconds)
         if self.before.routing_policy:
             await call(ROUTING_ACTOR_NAME, "set_policy", self.before.routing_policy)
-        if predecessor.protocol_of(self.before.version) == predecessor.OLDEST_PROTOCOL:
+        if predecessor.protocol_of(self.before.version) == OLDEST_PROTOCOL:
             await self._keep_gateways_of_every_node()
         for name, node in self._actors_on_live_nodes().items():
             if name in self.before.gateways:

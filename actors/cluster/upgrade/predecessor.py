@@ -1,21 +1,14 @@
-"""Inspects and drains the running system, which may be any release from 0.3.0 on.
-
-Its actors cannot unpickle this release's classes, and those of 0.3.0 have no methods for an upgrade. They therefore run
-functions that are pickled by value, refer to nothing in raylite, and return built-in types.
-"""
+"""Inspects and drains the running system, which may be any release from 0.3.0 on."""
 
 from __future__ import annotations
 
 import contextlib
 import re
-import threading
-import time
-from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 import msgspec
 import ray as _ray
-from ray.exceptions import RayError, RayTaskError
+from ray.exceptions import RayError
 
 from raylite.actors.cluster import (
     job_environment,
@@ -24,6 +17,12 @@ from raylite.actors.cluster import (
     ray_actors,
     ray_private,
     upgrade_record,
+)
+from raylite.actors.cluster.upgrade.old_actors import (
+    FIRST_STABLE_PROTOCOL,
+    OLDEST_PROTOCOL,
+    ActorsWithoutStableCalls,
+    OldActors,
 )
 from raylite.actors.cluster.upgrade_record import StartOptions, UpgradeRecord
 from raylite.protocol import limits
@@ -35,11 +34,8 @@ from raylite.protocol.versions import PROTOCOL, RELEASE
 
 ray: Any = _ray  # Ray leaves parts of its API untyped
 
-OLDEST_PROTOCOL: Final = 8
 _RESTART_ADVICE: Final = "Nothing was changed. Run `raylite down`, and then `raylite up`."
 _FORCED_DRAIN_SECONDS: Final = 2.0
-_STOP_SECONDS: Final = 5.0
-"""Time after a drain in which the primaries must be stopped. They then serve again, since the command has died."""
 
 
 class _Plan(msgspec.Struct, frozen=True):
@@ -88,8 +84,13 @@ def describe() -> UpgradeRecord:
     )
 
 
+def _actors() -> OldActors:
+    protocol = protocol_of(nodes.recorded_version())
+    return (OldActors if protocol >= FIRST_STABLE_PROTOCOL else ActorsWithoutStableCalls)(protocol)
+
+
 def _gateway_options(names: list[str]) -> dict[str, GatewayOptions]:
-    found = _run_in(names, lambda actor: msgspec.to_builtins(vars(actor).get("_service", actor).options))
+    found = _actors().gateway_options(names)
     if silent := sorted({*names} - found.keys()):
         raise Unreachable(silent[0], "the gateway does not respond", "Nothing was changed. Try again.")
     return msgspec.convert(found, dict[str, GatewayOptions])
@@ -109,79 +110,19 @@ def drain() -> None:
     Raises:
         Unreachable: A script, an import or a restore is running. The primaries then serve again.
     """
-
-    def primaries(actor: Any) -> list[Any]:
-        guests = getattr(actor.service, "guest_supervisor", None)
-        while True:
-            with contextlib.suppress(RuntimeError):  # the event loop has added or removed a guest meanwhile
-                services = guests.running_guests() if guests else [actor.service]
-                return [one for one in services if one.name.startswith("primary:")]
-
-    def resume(actor: Any) -> None:
-        for parts in map(vars, primaries(actor)):
-            vars(parts["_startup_gate"])["_rejects_queries_until"] = 0.0
-            if dispatcher := parts.get("_dispatcher") or parts.get("_query_dispatcher"):
-                dispatcher.rejects_queries_until = 0.0
-
-    def resume_later(actor: Any, seconds: float) -> list[str]:
-        if hasattr(actor, "drain_expiry"):
-            actor.drain_expiry.cancel()
-        actor.drain_expiry = threading.Timer(seconds, resume, (actor,))
-        actor.drain_expiry.start()
-        return [one.name for one in primaries(actor)]
-
-    def drain_once(seconds: float, force: bool) -> list[str]:
-        calls = {}
-        for process, names in _run_in(processes, resume_later, seconds=seconds + _STOP_SECONDS).items():
-            handle = ray_actors.find_actor_handle(process)
-            for name in names if handle is not None else ():
-                calls[name] = (
-                    handle.drain_queries.remote(seconds, force, **guard)
-                    if name == process
-                    else handle.call_guest.remote(name, "drain_queries", seconds, force, **guard)
-                )
-        return [name for name, result in _gather(calls, seconds + _STOP_SECONDS).items() if result is False]
-
-    protocol = protocol_of(nodes.recorded_version())
-    guard = {"protocol": protocol} if protocol > OLDEST_PROTOCOL else {}
+    actors = _actors()
     names = (
         one for one in ray_actors.list_actor_names("") if one.startswith(("primary:", HOST_ACTOR_NAME_PREFIX))
     )
-    processes = [*_run_in(names, lambda _: None)]  # a silent process must not prolong the pause
+    processes = actors.responding(names)  # a silent process must not prolong the pause
     try:
-        drain_once(limits.DRAIN_TRANSACTION_SECONDS, False)
-        if busy := drain_once(_FORCED_DRAIN_SECONDS, True):
+        actors.drain(processes, limits.DRAIN_TRANSACTION_SECONDS, force=False)
+        if busy := actors.drain(processes, _FORCED_DRAIN_SECONDS, force=True):
             raise Unreachable(
                 f"database {database_of_actor(busy[0])!r}",
                 "a script, an import or a restore is running",
                 "Nothing was changed. Try again when it has finished. See `raylite queries`.",
             )
     except BaseException:
-        _run_in(processes, resume)
+        actors.resume(processes)
         raise
-
-
-def _run_in(actors: Iterable[str], function: Callable[..., object], **arguments: object) -> dict[str, Any]:
-    """Run a function in a thread of each actor. Return the results of the actors that respond, by name."""
-    handles = {name: ray_actors.find_actor_handle(name) for name in actors}
-    # If this release lacks an actor's class, Ray accepts only keyword arguments for its methods.
-    calls = {
-        name: one.__ray_call__.remote(fn=function, **arguments)
-        for name, one in handles.items()
-        if one is not None
-    }
-    return _gather(calls, limits.ACTOR_CALL_TIMEOUT_SECONDS)
-
-
-def _gather(calls: dict[str, Any], seconds: float) -> dict[str, Any]:
-    """Return the results of the calls that are answered in time. Raise an `Error` if a method has raised."""
-    deadline = time.monotonic() + seconds
-    found = {}
-    for name, call in calls.items():
-        try:
-            found[name] = ray.get(call, timeout=max(0.0, deadline - time.monotonic()))
-        except RayTaskError as error:
-            raise ray_actors.to_raylite_error(error, name) from error
-        except RayError:
-            continue
-    return found
