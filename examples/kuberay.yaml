@@ -105,6 +105,8 @@ items:
                   - &data {name: RAYLITE_DATA, value: /data}
                   - &priority {name: RAY_worker_niceness, value: "0"}
                   - &region {name: AWS_REGION, value: us-east-1}
+                  # raylite declares nodes dead. Otherwise a head that was cut off would end the healthy majority.
+                  - {name: RAY_health_check_failure_threshold, value: "28800"}
                   # KubeRay's own `backend: rocksdb` sets the same variables, but needs a feature gate.
                   - {name: RAY_gcs_storage, value: rocksdb}
                   - {name: RAY_gcs_storage_path, value: /gcs}

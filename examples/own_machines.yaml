@@ -18,6 +18,9 @@
 #
 # Fault tolerance: with five machines, losing any two loses no acknowledged write. Databases also stay available.
 #
+# Partitions: RAY_health_check_failure_threshold leaves it to raylite to declare a node dead. Otherwise a head that was
+# cut off would end the healthy majority when the network heals.
+#
 # Head node: it keeps Ray's state in RocksDB, in ~/ray-gcs. Ray calls that storage alpha. The workers serve for a day
 # without the head (RAY_gcs_rpc_server_reconnect_timeout_s), and the cluster continues when Ray starts there again. If
 # the head's disk may be lost, replace the two RAY_gcs_storage variables with RAY_REDIS_ADDRESS=HOST:PORT. Either way,
@@ -54,7 +57,7 @@ head_start_ray_commands:
   - export PATH=$HOME/venv/bin:$PATH RAY_AUTH_MODE=token; ray stop
   - >-
     export PATH=$HOME/venv/bin:$PATH RAY_AUTH_MODE=token RAY_worker_niceness=0 RAY_enable_autoscaler_v2=0; ulimit -n 65536;
-    export RAY_gcs_rpc_server_reconnect_timeout_s=86400;
+    export RAY_gcs_rpc_server_reconnect_timeout_s=86400 RAY_health_check_failure_threshold=28800;
     mkdir -p -m 700 ~/ray-gcs; export RAY_gcs_storage=rocksdb RAY_gcs_storage_path=$HOME/ray-gcs;
     ray start --head --port=6379 --labels=ray.io/availability-region=$(cat ~/region),raylite.io/storage=true
     --autoscaling-config=~/ray_bootstrap_config.yaml

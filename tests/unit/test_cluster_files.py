@@ -20,6 +20,7 @@ from raylite.policies.placement.followers import (
     tolerated_node_losses,
 )
 from raylite.policies.placement.storage_nodes import nodes_for_new_followers
+from raylite.protocol.head import HEALTH_CHECK_ADVICE
 from raylite.protocol.limits import DEFAULT_HTTP_GATEWAY_PORT
 from raylite.protocol.regions import Regions
 from raylite.protocol.system import STORAGE_NODE_LABEL, Node
@@ -75,6 +76,7 @@ def test_ray_accepts_the_file_and_its_nodes_outlive_the_head(name):
         assert "RAY_worker_niceness=0" in start
         assert f"{HEAD_TIMEOUT}=86400" in start
     assert "RAY_enable_autoscaler_v2=0" in head
+    assert HEALTH_CHECK_ADVICE in head
 
 
 def pinned():
@@ -146,6 +148,9 @@ def test_every_pod_has_its_own_disk_and_the_service_account():
     assert {pod["serviceAccountName"] for pod in pods} == {account["metadata"]["name"]}
     waits = [HEAD_TIMEOUT in {variable["name"] for variable in pod["containers"][0]["env"]} for pod in pods]
     assert waits == [False] + [True] * 5
+    assert HEALTH_CHECK_ADVICE in {
+        f"{one['name']}={one.get('value')}" for one in pods[0]["containers"][0]["env"]
+    }
 
 
 def test_disruption_budget_allows_one_eviction():
