@@ -31,9 +31,12 @@ from raylite.gateway.http.gate import AdmissionMiddleware, RequestCounter
 from raylite.gateway.http.origins import checked_origins, with_cors_headers
 from raylite.gateway.http.ports import AllowAllAuthorizer, Authorizer
 from raylite.gateway.http.tokens import TokenAuthorizer
+from raylite.gateway.partitions.reach import Reach, ReachWatch
+from raylite.gateway.partitions.shedding import SheddingMiddleware, TrackingTransport
 from raylite.protocol import limits
 from raylite.protocol.gateways import GATEWAY_NAME_PREFIX
 from raylite.protocol.system import Settings
+from raylite.router.transport.caller import ClientTransport
 from raylite.runtime.ports.rpc import make_actor_proxy
 
 
@@ -54,7 +57,8 @@ async def hosted(
     """Run the HTTP API on this event loop for the duration of the block, and yield its ASGI application.
 
     The application has four routes besides the API. `/health` always succeeds, `/ready` responds with 503
-    while the process receives no route updates, `/metrics` is for Prometheus, and `/system` identifies the system.
+    while the process receives no route updates or reaches no quorum, `/metrics` is for Prometheus, and `/system`
+    identifies the system.
 
     Args:
         settings: The cluster's settings.
@@ -70,7 +74,14 @@ async def hosted(
     """
     is_open = isinstance(authorizer, AllowAllAuthorizer)
     origins = checked_origins(allow_origins, local=is_open)
-    runtime = Runtime(settings, peers=process.peers, is_in_process_system=api.uses_in_process_system())
+    runtime = Runtime(
+        settings,
+        peers=process.peers,
+        is_in_process_system=api.uses_in_process_system(),
+        transport_class=ClientTransport if settings.simulated_region_names else TrackingTransport,
+    )
+    transport = runtime.transport_for_region(region)
+    watch = ReachWatch(runtime.actor_client, transport.connection_at, settings.config.lease_seconds)
     databases = GatewayDatabaseManager(runtime, region)
     async with AsyncExitStack() as stack:
         stack.push_async_callback(runtime.close)
@@ -90,10 +101,10 @@ async def hosted(
         app.add_api_route("/health", _handle_health_check, include_in_schema=False)
 
         async def ready() -> Response:
-            return JSONResponse(
-                {"ready": runtime.routing_table_watcher.is_receiving_route_changes},
-                200 if runtime.routing_table_watcher.is_receiving_route_changes else 503,
+            is_ready = (
+                runtime.routing_table_watcher.is_receiving_route_changes and watch.reach > Reach.NO_QUORUM
             )
+            return JSONResponse({"ready": is_ready}, 200 if is_ready else 503)
 
         async def metrics(request: Request) -> Response:
             if not await Access(request, authorizer, "").permits(Rules.METRICS):
@@ -110,12 +121,13 @@ async def hosted(
         app.add_api_route("/system", system, include_in_schema=False)
         app.add_api_route("/ready", ready, include_in_schema=False)
         app.add_api_route("/metrics", metrics, include_in_schema=False)
-        yield with_cors_headers(
-            AdmissionMiddleware(
-                app, authorizer, rate, local=is_open, allowed_origins=origins, count_request=count_request
-            ),
-            origins,
+        outer: ASGIApp = AdmissionMiddleware(
+            app, authorizer, rate, local=is_open, allowed_origins=origins, count_request=count_request
         )
+        if isinstance(transport, TrackingTransport):
+            outer = SheddingMiddleware(outer, watch, transport)
+            stack.push_async_callback(_cancel_and_wait, asyncio.create_task(outer.run()))
+        yield with_cors_headers(outer, origins)
 
 
 def own_application(
