@@ -18,7 +18,7 @@ PREREQUISITES = {
     "compat-libsql": ("npm",),
     "compat-prometheus": ("prometheus",),
     "compat-ui": ("chromium",),
-    "operations": ("root", "ip", "unshare", "sysctl", "nginx", "openssl", "curl", "systemd-analyze"),
+    "operations": ("root", "ip", "unshare", "sysctl", "nginx", "openssl", "curl", "systemd-analyze", "nft"),
     "wan": ("root", "ip", "/usr/sbin/sshd", "rsync"),
 }
 DEADLINE_MINUTES = {
@@ -81,6 +81,7 @@ def discover(commit: str) -> list[Suite]:
         Suite("release", ("test", "-m", "release")),
         Suite("seeds/protocol", ("simulate", *seeds, f"--seeds={PROTOCOL_SEEDS}")),
         Suite("seeds/system", ("simulate-system", *seeds, f"--seeds={SYSTEM_SEEDS}")),
+        Suite("seeds/liveness", ("simulate-system", "--liveness", *seeds, f"--seeds={SYSTEM_SEEDS}")),
         *(Suite(name, (name,)) for name in whole),
         Suite("chaos", ("chaos", "--seed=1", "--minutes=0")),
         *(

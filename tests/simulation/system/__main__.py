@@ -11,15 +11,16 @@ from functools import partial
 from pathlib import Path
 
 import pytest
+from tests.simulation.system import liveness
 from tests.simulation.system.room import Played, Scenario, play
 from tests.simulation.system.run import HOSTED, Report, everything
 
 TOLD = ("acknowledged", "refused", "unknown")
 
 
-def played(scenario: Scenario, resident: bool, seed: int) -> Played:
+def played(scenario: Scenario, options: dict, seed: int) -> Played:
     """The run of this seed."""
-    return play(seed, scenario, resident=resident)
+    return play(seed, scenario, **options)
 
 
 def main() -> int:
@@ -36,8 +37,11 @@ def main() -> int:
         action="store_true",
         help="add a restricted database, moves between regions and encryption",
     )
+    parser.add_argument("--liveness", action="store_true", help="leave faults in place, and require service")
     given = parser.parse_args()
-    scenario = partial(everything, hosted_share=given.hosted)
+    scenario, options = partial(everything, hosted_share=given.hosted), {"resident": given.resident}
+    if given.liveness:
+        scenario, options = liveness.lasting_faults, liveness.OPTIONS
     number: int | None = given.defect
     if number is not None:
         from tests.simulation.system.test_defects import DEFECTS
@@ -45,8 +49,8 @@ def main() -> int:
         print(DEFECTS[number].what)
         DEFECTS[number].put_back(pytest.MonkeyPatch())
     if given.log or given.seeds == 1:
-        return _one(play(given.seed, scenario, log=given.log, resident=given.resident))
-    return _many(given, scenario)
+        return _one(play(given.seed, scenario, log=given.log, **options))
+    return _many(given, scenario, options)
 
 
 def _one(run: Played) -> int:
@@ -57,14 +61,14 @@ def _one(run: Played) -> int:
     return 1 if run.error else 0
 
 
-def _many(given: argparse.Namespace, scenario: Scenario) -> int:
+def _many(given: argparse.Namespace, scenario: Scenario, options: dict) -> int:
     began, steps, faults, writes = time.monotonic(), Counter[str](), Counter[str](), Counter[str]()
     failed: list[Played] = []
     runs = changes = 0
     seeds = range(given.seed, given.seed + given.seeds)
     print(f"running seeds {seeds[0]} to {seeds[-1]}", flush=True)
     with multiprocessing.get_context("fork").Pool(given.processes) as pool:
-        for run in pool.imap_unordered(partial(played, scenario, given.resident), seeds):
+        for run in pool.imap_unordered(partial(played, scenario, options), seeds):
             runs += 1
             if run.error:
                 failed.append(run)
