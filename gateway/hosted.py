@@ -30,9 +30,10 @@ from raylite.gateway.http.envelope import success_response
 from raylite.gateway.http.gate import AdmissionMiddleware, RequestCounter
 from raylite.gateway.http.origins import checked_origins, with_cors_headers
 from raylite.gateway.http.ports import AllowAllAuthorizer, Authorizer
+from raylite.gateway.http.shedding import SheddingMiddleware
 from raylite.gateway.http.tokens import TokenAuthorizer
 from raylite.gateway.partitions.reach import Reach, ReachWatch
-from raylite.gateway.partitions.shedding import SheddingMiddleware, TrackingTransport
+from raylite.gateway.partitions.tracking import TrackingTransport
 from raylite.protocol import limits
 from raylite.protocol.gateways import GATEWAY_NAME_PREFIX
 from raylite.protocol.system import Settings

@@ -324,9 +324,7 @@ def start_registry(
     cluster = RayCluster(plan.settings, call_top_level_actor)
     arguments = config, plan.settings, environment, cluster, plan.sites, plan.record.rebuilt
     options = actor_placement_options(avoid=avoid, node=node, actor=REGISTRY_ACTOR_NAME)
-    if (
-        replaces is not None
-    ):  # as late as possible, since any caller would start a missing registry on any node
+    if replaces is not None:  # this late, because any caller would start a missing registry on any node
         ray_actors.kill(replaces)
     return _start_version_checking_actor(Registry, REGISTRY_ACTOR_NAME, options, *arguments)
 

@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from raylite.actors.sqlite.pragmas import SCHEMA_PRAGMA_DEFAULTS, is_pragma_value_on, parse_pragma
+from raylite.gateway.partitions.tracking import keep_request_here
 from raylite.protocol import limits
 from raylite.protocol.query import Statement
 from raylite.protocol.sql.tokens import first_word
@@ -77,11 +78,14 @@ class SchemaPragmas:
         self._owner = owner
         self._inherited = leftovers.switched_by(owner)
         self._is_switched_by_name: dict[str, bool] = {}
+        if self._inherited:
+            keep_request_here()
 
     def record(self, sql: str) -> None:
         """Record the setting that a statement changes, if it is one that schema statements depend on."""
         pragma = parse_pragma(sql) if first_word(sql) == "PRAGMA" else None
         if pragma is not None and pragma.value is not None and pragma.name in SCHEMA_PRAGMA_DEFAULTS:
+            keep_request_here()
             is_on = is_pragma_value_on(pragma.value)
             self._is_switched_by_name[pragma.name] = is_on != SCHEMA_PRAGMA_DEFAULTS[pragma.name]
 

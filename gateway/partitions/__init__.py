@@ -1,1 +1,1 @@
-"""Notices that a gateway is cut off from storage nodes, and sends its clients to other gateways."""
+"""Notices that a gateway is cut off from storage nodes, and which of its requests other gateways may repeat."""

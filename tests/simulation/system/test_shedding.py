@@ -8,8 +8,12 @@ from starlette.responses import Response
 from tests.simulation.system.helpers import insert, rows, until, used
 from tests.simulation.system.test_failover import FIVE, fleet, node_of
 
+from raylite.gateway.http.leftover_pragmas import LeftoverPragmas, Owner
+from raylite.gateway.http.shedding import SheddingMiddleware
 from raylite.gateway.partitions.reach import Reach, ReachWatch
-from raylite.gateway.partitions.shedding import SheddingMiddleware, TrackingTransport
+from raylite.gateway.partitions.tracking import TrackingTransport
+from raylite.protocol.query import Statement
+from raylite.runtime.platform.cancellation import cancelled_query_numbers
 
 pytestmark = pytest.mark.slow
 
@@ -92,6 +96,20 @@ def test_request_is_not_repeated_after_its_first_write():
     beside_a_replica(case)
 
 
+def test_table_rebuild_is_not_sent_to_a_gateway_without_its_pragma():
+    async def case(system, gateway, database):
+        async def run(sql):
+            leftovers.carry(Owner("id", "token", True), (Statement(sql, ()),))
+            await asyncio.sleep(4)
+
+        leftovers = LeftoverPragmas()
+        system.network.cut([gateway.node], gateway.others)
+        for sql, status in ("DROP TABLE t", 503), ("PRAGMA foreign_keys=OFF", 200), ("DROP TABLE t", 200):
+            assert await gateway.request(lambda sql=sql: run(sql)) == status
+
+    beside_a_replica(case)
+
+
 def test_replica_serves_reads_while_no_gateway_has_a_quorum():
     async def case(system, gateway, database):
         for node in gateway.others:
@@ -109,10 +127,12 @@ def test_replica_serves_reads_while_no_gateway_has_a_quorum():
 )
 def test_request_is_shed_only_if_others_reach_its_node(fault, reach, status):
     async def case(system, gateway, database):
+        cancelled_query_numbers.clear()
         primary = node_of(system, "primary:db0")
         system.power_off(primary) if fault == "power" else system.network.cut([gateway.node], [primary])
         assert await gateway.request(lambda: insert(database, 1)) == status
         await asyncio.sleep(2)
         assert gateway.watch.reach is reach
+        assert not cancelled_query_numbers, "the client's next attempt would fail"
 
     beside_a_replica(case)
