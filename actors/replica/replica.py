@@ -356,16 +356,24 @@ class Replica(ActorService):
                 f"this primary is not connected to {self.name}, so that replica cannot forward the query",
             )
         remaining = max(0.0, deadline - boottime())
+        is_read = query.expect_read or query.only_reads
+        # The grace lets the primary's own timeout error arrive first.
+        forwarded = msgspec.structs.replace(query, seconds=remaining)
+        reply = asyncio.create_task(
+            connection.request(forwarded, remaining + limits.CLIENT_WAIT_PAST_TIMEOUT_SECONDS / 2)
+        )
         try:
-            # The grace lets the primary's own timeout error arrive first.
-            forwarded = msgspec.structs.replace(query, seconds=remaining)
-            return await connection.request(
-                forwarded, remaining + limits.CLIENT_WAIT_PAST_TIMEOUT_SECONDS / 2
-            )
+            if is_read and not (await asyncio.wait([reply], timeout=limits.RETRY_DELAY_SECONDS))[0]:
+                await connection.ping(
+                    limits.PEER_UNRESPONSIVE_SECONDS
+                )  # the client may reach a silent primary
+            return await reply
         except NoReply as error:
-            if query.expect_read or query.only_reads:
+            if is_read:
                 raise Unreachable(self.name, f"a forwarded read got no response: {error.summary}") from error
             raise
+        finally:
+            reply.cancel()
 
     # Lifecycle and status
 
