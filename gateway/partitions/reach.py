@@ -13,12 +13,15 @@ from raylite.protocol.errors import Error
 from raylite.protocol.quorum import Members, is_quorum, majority
 from raylite.protocol.system import REGISTRY_ACTOR_NAME
 from raylite.runtime.platform import log
+from raylite.runtime.platform.machine import boottime
 from raylite.runtime.ports.peers import PeerActorClient
 from raylite.runtime.stream.connection import Connection
 from raylite.runtime.stream.handshake import Endpoint
 
 _ROUND_SECONDS: Final = 0.5
 _REFRESH_SECONDS: Final = 5.0
+_STALE_ROUTES_SECONDS: Final = 20.0
+"""Time that Ray's calls, and with them the routes, can take to resume after a partition."""
 
 
 class Reach(enum.IntEnum):
@@ -29,14 +32,14 @@ class Reach(enum.IntEnum):
     NO_QUORUM = 1
     """No quorum of the catalogue. The databases of one region may still have theirs."""
     PARTIAL = 2
-    """A quorum, but not every node that other nodes reach."""
+    """A quorum, but not every node that other nodes reach, or not for long."""
     WHOLE = 3
 
 
 _DESCRIPTIONS: Final = {
     Reach.ISOLATED: "the gateway reaches no quorum of the storage nodes",
     Reach.NO_QUORUM: "the gateway reaches no quorum of the storage nodes",
-    Reach.PARTIAL: "the gateway is cut off from a storage node",
+    Reach.PARTIAL: "the gateway is, or has just been, cut off from a storage node",
     Reach.WHOLE: "the gateway reaches the storage nodes",
 }
 
@@ -57,6 +60,7 @@ class ReachWatch:
         self._nodes: dict[str, tuple[Endpoint, list[str]]] = {}
         self._silent_rounds: dict[str, int] = {}
         self._reached_by_others: set[str] = set()
+        self._stale_until = 0.0
         self.reach = Reach.WHOLE
         self.is_cut = asyncio.Event()
 
@@ -91,7 +95,9 @@ class ReachWatch:
         if not silent or is_quorum(
             self._members, (one for one in self._members.all_members if one.follower in reached)
         ):
-            return Reach.PARTIAL if silent & self._reached_by_others else Reach.WHOLE
+            is_partial = silent & self._reached_by_others or boottime() < self._stale_until
+            return Reach.PARTIAL if is_partial else Reach.WHOLE
+        self._stale_until = boottime() + _STALE_ROUTES_SECONDS
         followers = sum(one.startswith("follower:") for one in reached)
         return Reach.ISOLATED if followers < majority(limits.FOLLOWERS) else Reach.NO_QUORUM
 

@@ -66,6 +66,8 @@ def test_shed_write_never_runs():
         assert await gateway.request(lambda: insert(database, 2), (b"x-raylite-repeat", b"1")) == 421
         assert await gateway.request(pytest.fail, path="/client/v4/accounts/a/d1/database") == 503
         system.network.heal()
+        await asyncio.sleep(10)
+        assert gateway.watch.reach is Reach.PARTIAL
         await until(lambda: gateway.watch.reach is Reach.WHOLE)
         assert await gateway.request(lambda: insert(database, 3)) == 200
         await asyncio.sleep(35)
