@@ -133,9 +133,9 @@ class Standby(ActorService):
         return self._has_file and bool(self._node_watch.states)
 
     async def view_while_serving(self) -> ClusterView | None:
-        """Return the view of the registry that runs here, or None unless one does and has opened the catalogue."""
+        """Return the view of the registry that runs here, which may still be opening. Return None without one."""
         registry = self._guests.get(REGISTRY_ACTOR_NAME)
-        return await registry.cluster_view() if isinstance(registry, Registry) else None
+        return (await registry.cluster_view() or self._view) if isinstance(registry, Registry) else None
 
     async def hand_back(self) -> tuple[str, ...]:
         """Release the catalogue to a registry actor that has just started. Return `ClusterView.displaced`."""

@@ -3,7 +3,7 @@
 import asyncio
 
 import pytest
-from tests.simulation.system.helpers import insert, rows, used
+from tests.simulation.system.helpers import insert, rows, until, used
 from tests.simulation.system.test_failover import FIVE, fleet, node_of
 from tests.simulation.system.test_placement import ask, created
 
@@ -30,6 +30,48 @@ def test_databases_leave_a_read_only_disk_and_the_status_names_it():
         await asyncio.sleep(2)
         assert f"node {node} is unable to write" in await problems(driver)
         assert "Read-only file system" in await problems(driver)
+
+    used(use, **FIVE)
+
+
+@pytest.mark.release
+def test_hundreds_of_databases_leave_a_read_only_disk_with_the_registry():
+    async def use(system, driver):
+        databases = await fleet(system, driver, 500)
+        system.break_disk(node_of(system, "registry"))
+        async with asyncio.timeout(10):
+            await asyncio.gather(*(insert(one, 1) for one in databases))
+
+    used(use, **FIVE)
+
+
+@pytest.mark.slow
+def test_registry_that_restarts_on_its_failed_disk_does_not_interrupt_the_standby():
+    async def use(system, driver):
+        await fleet(system, driver, 0)
+        guests = system.service("standby")._guests
+        system.start_seconds = (0.1, 0.1)
+        system.break_disk(node_of(system, "registry"))
+        await until(lambda: "registry" in guests)
+        opening = guests["registry"]
+        assert await opening.cluster_view() is None
+        system.kill("registry")
+        await asyncio.sleep(2.5)
+        assert guests.get("registry") is opening
+
+    used(use, **FIVE)
+
+
+@pytest.mark.slow
+def test_session_leaves_a_replica_that_is_cut_off_from_its_primary():
+    async def use(system, driver):
+        (database,) = await fleet(system, driver, 1, replicas=True)
+        session = database.with_session()
+        assert not (await session.prepare("SELECT n FROM t").all()).meta.served_by_primary
+        system.network.cut([node_of(system, "primary:db0")], [node_of(system, "replica:db0:enam")])
+        await insert(session, 1)
+        async with asyncio.timeout(3.5):
+            assert await rows(session) == [0, 1]
 
     used(use, **FIVE)
 
