@@ -24,6 +24,12 @@ OUTAGE = Unreachable("the bucket", "a simulated outage")
 PERMANENT_FAULTS = ("power", "isolated", "cuts", "cuts", "read-only disk", "full disk", "no bucket")
 
 
+def unexpected(crashes):
+    """Return the crashes that no injected fault explains."""
+    explained = "Unreachable", "StorageFull", "StorageFailed", "OSError", "Corrupt"
+    return [one for one in crashes if one.split(": ")[1] not in explained]
+
+
 class Campaign:
     def __init__(self, system):
         self.system, self.chance = system, Random(f"liveness {system.seed}")
@@ -282,8 +288,7 @@ class Campaign:
         await asyncio.sleep(self.chance.choice((0, 5, 35)))
         await self.expect_service(SERVICE_SECONDS, "every database serves")
         await self.expect_hibernation(new)
-        expected = "Unreachable", "StorageFull", "StorageFailed", "OSError", "Corrupt"
-        assert not [one for one in system.crashes if one.split(": ")[1] not in expected], system.crashes
+        assert not unexpected(system.crashes), system.crashes
         written = sum(map(len, self.acknowledged.values()))
         step = passing.__name__.replace("_", " ")
         return Report(

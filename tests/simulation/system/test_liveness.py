@@ -8,9 +8,9 @@ import sys
 from itertools import count
 
 import pytest
-from tests.simulation.system.checker import CheckFailed
 from tests.simulation.system.helpers import played
-from tests.simulation.system.liveness import OPTIONS, Campaign, lasting_faults
+from tests.simulation.system.liveness import OPTIONS, Campaign, lasting_faults, unexpected
+from tests.simulation.system.room import play
 
 from raylite.actors.follower.follower import Follower
 from raylite.actors.primary.members import FollowerRejoiner
@@ -92,11 +92,9 @@ MUTANTS = {
 
 
 def failed_checker(seed):
-    try:
-        played(lasting_faults, seed, **OPTIONS)
-    except CheckFailed as error:
-        return error.name
-    return ""
+    found = play(seed, lasting_faults, **OPTIONS)
+    assert not unexpected(found.crashes), "a mutant that crashes proves nothing"
+    return found.checker
 
 
 @pytest.mark.parametrize("seed", range(len(Campaign.PASSING_FAULTS)))
