@@ -14,7 +14,7 @@ _pauses = []
 
 
 @contextmanager
-def new_machines(logs):
+def new_machines(logs, file_system="tmpfs"):
     if os.geteuid() != 0 or not shutil.which("nginx"):
         (pytest.fail if os.environ.get("CI") else pytest.skip)("needs root and nginx")
     say(f"the logs are in {logs}")
@@ -22,7 +22,10 @@ def new_machines(logs):
         root = Path(tempfile.mkdtemp(prefix="op", dir="/tmp"))  # socket paths must be short
         cleanup.callback(shutil.rmtree, root)
         lan = Machine("lan", root, logs, None, cleanup)
-        yield {"lan": lan} | {name: Machine(name, root, logs, lan, cleanup) for name in (*STORAGE, "app")}
+        yield {"lan": lan} | {
+            name: Machine(name, root, logs, lan, cleanup, file_system=file_system)
+            for name in (*STORAGE, "app")
+        }
 
 
 @pytest.fixture
@@ -44,7 +47,10 @@ def cluster(shared, request, tmp_path_factory):
         deployment = healthy.pop()
     else:
         cleanup.close()
-        deployment = Deployment(cleanup.enter_context(new_machines(tmp_path_factory.mktemp("logs"))))
+        file_system = getattr(request.module, "FILE_SYSTEM", "tmpfs")
+        deployment = Deployment(
+            cleanup.enter_context(new_machines(tmp_path_factory.mktemp("logs"), file_system))
+        )
         deployment.start()
     failures = request.session.testsfailed
     yield deployment

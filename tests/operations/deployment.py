@@ -107,6 +107,23 @@ class Deployment:
         self.lan.run(*_PROGRAM, "use_libsql", _URL_PREFIX, name, environment=self._url_environment)
         say("libSQL's drivers work")
 
+    def write_with_curl(self):
+        """Insert one row into each database, as a client that never retries. Return how many rows each then has."""
+        token, table = self._url_environment["RAYLITE_TOKEN"], f"curl_{secrets.token_hex(4)}"
+        sql = f"CREATE TABLE IF NOT EXISTS {table} (n); INSERT INTO {table} VALUES (1); SELECT n FROM {table}"
+        options = "-H", f"Authorization: Bearer {token}", "--json", json.dumps({"sql": sql})
+
+        def write(name):
+            body = proxy.curl(
+                self.lan, f"{proxy.URL}/client/v4/accounts/a/d1/database/{name}/query", *options
+            )
+            return body and len(json.loads(body)["result"][-1]["results"])
+
+        return programs.for_each_database(write)
+
+    def is_ready(self, name):
+        return proxy.curl(self.lan, f"http://{name}:8787/ready") is not None
+
     def environment(self, name):
         return read_environment((self.machines[name].folder / "raylite.env").read_text())
 
@@ -160,7 +177,7 @@ class Deployment:
         self.wait_for_services()
         deadline = time.monotonic() + DEADLINE_SECONDS
         for name in STORAGE:
-            while proxy.curl(self.lan, f"http://{name}:8787/ready") is None:
+            while not self.is_ready(name):
                 assert time.monotonic() < deadline, f"{name} has no gateway"
                 time.sleep(1)
         while (status := self.status())["exit"] != 0 or status["tolerated_nodes"] < 2:

@@ -9,7 +9,7 @@ import subprocess
 import sys
 import time
 import uuid
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 import psutil
@@ -48,7 +48,7 @@ class Process(subprocess.Popen):
 
 
 class Machine:
-    def __init__(self, name, root, logs, lan, cleanup: ExitStack, address=None):
+    def __init__(self, name, root, logs, lan, cleanup: ExitStack, address=None, *, file_system="tmpfs"):
         self.name, self.address, self.folder = name, address or ADDRESS[name], root / name
         self.data, self.services = self.folder / "data", {}
         self._logs, self._lan, self.namespace = logs, lan, f"raylite-{root.name}-{name}"
@@ -60,6 +60,12 @@ class Machine:
         (self.folder / "hosts").write_text("".join(f"{address} {host}\n" for host, address in hosts.items()))
         system("mount", "-t", "tmpfs", "-o", f"size={DISK_MEGABYTES}m,mode=700", "tmpfs", self.data)
         cleanup.callback(system, "umount", "-l", self.data)
+        if file_system == "ext4":
+            (self.data / "image").touch()
+            system("mkfs.ext4", "-q", self.data / "image", f"{DISK_MEGABYTES}m")
+            system("mount", "-o", "loop", self.data / "image", self.data)
+            cleanup.callback(system, "umount", "-l", self.data)
+            self.data.chmod(0o700)
         system("ip", "netns", "add", self.namespace)
         cleanup.callback(system, "ip", "netns", "delete", self.namespace)
         if lan is None:
@@ -103,6 +109,27 @@ class Machine:
     def unplug(self):
         """Disconnect the machine, so that its peers get no TCP resets."""
         self._lan.ip(f"link set dev {self.name} nomaster")
+
+    @contextmanager
+    def dropping(self, *rules):
+        """Drop the arriving packets that match one of these rules of nftables."""
+        nft = "ip", "netns", "exec", self.namespace, "nft"
+        system(*nft, "add table inet faults; add chain inet faults in { type filter hook input priority 0; }")
+        try:
+            system(*nft, "; ".join(f"add rule inet faults in iifname eth0 {one} drop" for one in rules))
+            yield
+        finally:
+            system(*nft, "delete table inet faults")
+
+    @contextmanager
+    def read_only_disk(self):
+        """Needs ext4, where writes to open files fail too."""
+        try:
+            subprocess.run(["chattr", "-Rf", "+i", self.data], check=False)  # files come and go meanwhile
+            assert not os.access(self.data, os.W_OK)
+            yield
+        finally:
+            subprocess.run(["chattr", "-Rf", "-i", self.data], check=False)
 
     def kill(self):
         """End every process at once."""

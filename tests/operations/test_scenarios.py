@@ -7,7 +7,9 @@ writes. Unless the step says `may_fail`, no query may fail either.
 import signal
 import time
 
-from tests.operations.machines import STORAGE
+from tests.cluster.ray_processes import until
+from tests.operations.deployment import DEADLINE_SECONDS
+from tests.operations.machines import STORAGE, WORKERS
 
 
 def bring_back(cluster, step, *machines):
@@ -41,6 +43,29 @@ def test_power_loss(cluster):
     bring_back(cluster, "the last two nodes return", cluster.machines["w3"], cluster.machines["w4"])
     assert cluster.system_id() == system_id
     assert not (cluster.machines["app"].data / "system.json").exists()
+
+
+def test_majority_reboots_beside_the_head(cluster):
+    busiest = cluster.busiest_worker()
+    workers = [busiest, *(cluster.machines[name] for name in WORKERS if name != busiest.name)][:3]
+    with cluster.step("three workers lose power and return", may_fail=True):
+        for machine in workers:
+            machine.cut_power()
+        cluster.boot(*(one.name for one in workers))
+        cluster.wait_until_healed()
+
+
+def test_silent_worker_is_removed(cluster):
+    def is_listed():
+        time.sleep(5)
+        return worker.address in {one["address"] for one in cluster.status()["nodes"]["held"]}
+
+    worker = cluster.busiest_worker()
+    with cluster.step("a worker loses power and stays off"):
+        worker.cut_power()
+        cluster.sign_up()
+        until(lambda: not is_listed(), "Ray's verdict", DEADLINE_SECONDS)
+    bring_back(cluster, "the removed worker returns", worker)
 
 
 def test_lost_worker(cluster):

@@ -51,12 +51,13 @@ class Service:
             self._environment |= read_environment(Path(path).read_text())
         for folder in (one for line in unit["StateDirectory"] for one in line.split()):
             Path(machine.localize(f"/var/lib/{folder}")).mkdir(exist_ok=True)
-        self.has_succeeded, self._process = False, None
+        self.has_succeeded, self._process, self.starts = False, None, 0
         self._stopping, self._lock = threading.Event(), threading.Lock()
         threading.Thread(target=self._supervise, daemon=True).start()
 
     def _supervise(self):
         while True:
+            self.starts += 1
             self.has_succeeded = all(map(self._run, self._unit["ExecStart"]))
             restarts = {"always"} if self.has_succeeded else {"always", "on-failure"}
             if restarts.isdisjoint(self._unit["Restart"]) or self._stopping.wait(
