@@ -58,6 +58,11 @@ METRIC_INFO_BY_NAME: Final = {
         _WRITE_SERVING_ACTOR_ROLES,
         "Time since a test restore from cold storage was compared with the database.",
     ),
+    "raylite_cold_requests_total": MetricInfo(
+        "all",
+        "Requests of the actor's process to cold storage, by `method`: `PUT`, `LIST`, `GET` or `DELETE`. "
+        "The store client's own retries are not counted.",
+    ),
     "raylite_backup_age_seconds": MetricInfo(
         "registry", "Age of the last verified backup. Absent until each jurisdiction has one too."
     ),

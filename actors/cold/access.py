@@ -45,8 +45,8 @@ class FencedStore:
     def path_or_url(self) -> str:
         return self._store.path_or_url if self._store else self._path_or_url
 
-    def put(self, name: str, data: bytes) -> None:
-        self._get_connected_store().put(name, data)
+    def put(self, name: str, data: bytes) -> bool:
+        return self._get_connected_store().put(name, data)
 
     def ensure_object_durable(self, name: str) -> None:
         self._get_connected_store().ensure_object_durable(name)
@@ -54,8 +54,8 @@ class FencedStore:
     def read(self, name: str, first: int = 0, size: int | None = None) -> bytes | None:
         return self._get_connected_store().read(name, first, size)
 
-    def list(self, prefix: str, after: str = "") -> list[ObjectInfo]:
-        return self._get_connected_store().list(prefix, after)
+    def list(self, prefix: str, after: str = "", *, one_page: bool = False) -> list[ObjectInfo]:
+        return self._get_connected_store().list(prefix, after, one_page=one_page)
 
     def delete(self, name: str) -> None:
         self._get_connected_store().delete(name)

@@ -55,7 +55,7 @@ class EncryptedStore:
     def path_or_url(self) -> str:
         return self._store.path_or_url
 
-    def put(self, name: str, data: bytes) -> None:
+    def put(self, name: str, data: bytes) -> bool:
         if database_id := names.database_of_object(name):
             (key_id, cipher) = self._write_key(database_id)
             view = memoryview(data)
@@ -63,7 +63,7 @@ class EncryptedStore:
                 key_id + keys.encrypt(cipher, view[start : start + BLOCK_BYTES], _block_context(name, number))
                 for number, start in enumerate(range(0, len(data) + 1, BLOCK_BYTES))
             )
-        self._store.put(name, data)
+        return self._store.put(name, data)
 
     def read(self, name: str, first: int = 0, size: int | None = None) -> bytes | None:
         """Return plaintext as `Store.read` does. Raise `Corrupt` if a block was changed, moved or cut off."""
@@ -83,9 +83,9 @@ class EncryptedStore:
             blocks.append(keys.decrypt(cipher, block, _block_context(name, number), name))
         return b"".join(blocks)[skipped : None if size is None else skipped + size]
 
-    def list(self, prefix: str, after: str = "") -> list[ObjectInfo]:
+    def list(self, prefix: str, after: str = "", *, one_page: bool = False) -> list[ObjectInfo]:
         """List objects with the sizes of their plaintext. See `Store.list`."""
-        return [*map(_with_plaintext_size, self._store.list(prefix, after))]
+        return [*map(_with_plaintext_size, self._store.list(prefix, after, one_page=one_page))]
 
     def ensure_object_durable(self, name: str) -> None:
         self._store.ensure_object_durable(name)

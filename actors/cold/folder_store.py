@@ -14,23 +14,22 @@ import contextlib
 import os
 import threading
 from collections.abc import Callable, Iterator
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import Final, TypeVar
 
-from obstore.store import LocalStore
-
 from raylite.actors.cold import marker
 from raylite.actors.cold.object_store import (
     STORE_OPENERS_BY_SCHEME,
-    ObjectStore,
     StoreWithTimeouts,
     translate_error,
 )
-from raylite.actors.cold.store import ObjectInfo, Store
+from raylite.actors.cold.store import PAGE_OBJECTS, ObjectInfo, Store
 from raylite.protocol.errors import ParameterError, Unreachable
 from raylite.protocol.limits import COLD_TEMP_FILE_EXPIRY_SECONDS, OBJECT_STORE_TIMEOUT_SECONDS
 from raylite.runtime.platform import machine
+from raylite.runtime.platform.cold_requests import count_request
 from raylite.runtime.platform.machine import token_hex, wall_seconds
 
 ResultT = TypeVar("ResultT")
@@ -40,8 +39,6 @@ _FSYNCED_FOLDER_CACHE_SIZE: Final = 4096
 """The maximum number of folders that a store remembers as fsynced. A forgotten folder is just fsynced again."""
 _MAX_OWNER_MARKER_BYTES: Final = 4096
 """An upper bound on the size of the marker object, which records the system that owns a store."""
-_OBJECTS_PER_LIST_PAGE: Final = 1000
-"""The number of objects that a listing of the store reads in one batch. Each batch has its own timeout."""
 
 
 class Fsyncer:
@@ -71,10 +68,16 @@ class FolderStore(StoreWithTimeouts):
     """
 
     def __init__(
-        self, path: Path, seconds: float = OBJECT_STORE_TIMEOUT_SECONDS, syncs: Fsyncer | None = None
+        self,
+        path: Path,
+        seconds: float = OBJECT_STORE_TIMEOUT_SECONDS,
+        syncs: Fsyncer | None = None,
+        *,
+        is_read_only: bool = False,
     ) -> None:
         try:
-            path.mkdir(mode=0o700, parents=True, exist_ok=True)
+            if not is_read_only:
+                path.mkdir(mode=0o700, parents=True, exist_ok=True)
         except OSError as error:
             raise translate_error(str(path), error) from error
         super().__init__(str(path), seconds)
@@ -84,10 +87,12 @@ class FolderStore(StoreWithTimeouts):
         self._fsynced_folders: set[Path] = set()
         self._owner_marker_content = b""
         self._owner_marker_path = str(path / marker.FIRST_OWNER_MARKER_NAME)
-        self._call_with_timeout(self._remove_stale_temporary_files)
+        if not is_read_only:
+            self._call_with_timeout(self._remove_stale_temporary_files)
 
-    def put(self, name: str, data: bytes) -> None:
-        self._call_with_timeout(lambda: self._put(name, data))
+    def put(self, name: str, data: bytes) -> bool:
+        count_request("PUT")
+        return self._call_with_timeout(lambda: self._put(name, data))
 
     def ensure_object_durable(self, name: str) -> None:
         """Make an object found by `list` durable by fsyncing its folder.
@@ -99,6 +104,7 @@ class FolderStore(StoreWithTimeouts):
     def read(self, name: str, first: int = 0, size: int | None = None) -> bytes | None:
 
         def read_file() -> bytes | None:
+            count_request("GET")
             try:
                 with self._object_path(name).open("rb") as file:
                     left = os.fstat(file.fileno()).st_size - first
@@ -111,16 +117,37 @@ class FolderStore(StoreWithTimeouts):
 
         return b"" if size == 0 else self._call_with_timeout(read_file)
 
-    def list(self, prefix: str, after: str = "") -> list[ObjectInfo]:
-        objects = self._scan_objects(prefix.strip("/"), after)
-        found = list[ObjectInfo]()
-        while True:
-            found += (page := self._call_with_timeout(lambda: [*islice(objects, _OBJECTS_PER_LIST_PAGE)]))
-            if len(page) < _OBJECTS_PER_LIST_PAGE:
-                return sorted(found)
+    def list(self, prefix: str, after: str = "", *, one_page: bool = False) -> list[ObjectInfo]:
+        count_request("LIST")
+        found = dict[str, ObjectInfo]()
+        pending = [prefix.strip("/")]  # the next folder in order of name is the last
+        while pending:
+            if one_page and len(found) >= PAGE_OBJECTS:
+                page = sorted(one for one in found.values() if one.name < f"{pending[-1]}/")
+                if len(page) >= PAGE_OBJECTS:
+                    return page
+            subfolders = set[str]()
+            objects = self._scan_folder(pending.pop(), after, subfolders)
+            while True:  # each batch has its own deadline
+                batch = self._call_with_timeout(
+                    partial(tuple[ObjectInfo, ...], islice(objects, PAGE_OBJECTS))
+                )
+                found |= {one.name: one for one in batch}
+                if len(batch) < PAGE_OBJECTS:
+                    break
+            pending += sorted(subfolders, key="{}/".format, reverse=True)
+        return sorted(found.values())
 
     def delete(self, name: str) -> None:
-        self._call_with_timeout(lambda: self._object_path(name).unlink(missing_ok=True))
+
+        def delete_file_and_empty_folders() -> None:
+            self._object_path(name).unlink(missing_ok=True)
+            with contextlib.suppress(OSError):  # the folder is not empty
+                for folder in Path(name).parents[:-2]:
+                    (self._path / folder).rmdir()
+
+        count_request("DELETE")
+        self._call_with_timeout(delete_file_and_empty_folders)
 
     def _object_path(self, name: str) -> Path:
         """Return an object's path. Raise `ValueError` for a name that leads out of the folder."""
@@ -128,21 +155,31 @@ class FolderStore(StoreWithTimeouts):
             raise ValueError(f"{name!r} is not a valid object name")
         return self._path / name
 
-    def _scan_objects(self, folder: str, after: str) -> Iterator[ObjectInfo]:
-        """Yield the objects in a folder and below. An object that is deleted meanwhile may be left out."""
-        try:
-            log_chunks = os.scandir(self._object_path(folder))
-        except FileNotFoundError:
-            return
-        with log_chunks:
-            for entry in log_chunks:
-                name = f"{folder}/{entry.name}" if folder else entry.name
-                if entry.is_dir():
-                    yield from self._scan_objects(name, after)
-                elif name > after:
-                    with contextlib.suppress(FileNotFoundError):
-                        status = entry.stat()
-                        yield ObjectInfo(name, status.st_size, status.st_mtime)
+    def _scan_folder(self, folder: str, after: str, subfolders: set[str]) -> Iterator[ObjectInfo]:
+        """Yield the objects directly in a folder, some perhaps twice, and add its folders to `subfolders`.
+
+        A scan has no order, so it can miss both a merged segment and the segments that this replaces. A folder that
+        changed meanwhile is therefore scanned a second time.
+        """
+        path = self._object_path(folder)
+        with contextlib.suppress(FileNotFoundError):
+            for _ in range(2):
+                changed_ns = path.stat().st_mtime_ns
+                with os.scandir(path) as entries:
+                    for entry in entries:
+                        name = f"{folder}/{entry.name}" if folder else entry.name
+                        if entry.is_dir():
+                            if f"{name}/" > after or after.startswith(f"{name}/"):
+                                subfolders.add(name)
+                        elif name > after:
+                            try:
+                                status = entry.stat()
+                            except FileNotFoundError:
+                                changed_ns = 0
+                            else:
+                                yield ObjectInfo(name, status.st_size, status.st_mtime)
+                if path.stat().st_mtime_ns == changed_ns:
+                    return
 
     def _call_with_timeout(self, call: Callable[[], ResultT], seconds: float | None = None) -> ResultT:
         def with_marker_checks() -> ResultT:
@@ -170,7 +207,8 @@ class FolderStore(StoreWithTimeouts):
             )
         self._owner_marker_content = found
 
-    def _put(self, name: str, data: bytes) -> None:
+    def _put(self, name: str, data: bytes) -> bool:
+        is_new = False
         target = self._object_path(name)
         temporary = self._path / TEMPORARY_FILES_FOLDER / token_hex(8)
         with contextlib.ExitStack() as undo:
@@ -179,20 +217,33 @@ class FolderStore(StoreWithTimeouts):
                 undo.callback(_unlink_quietly, temporary)
                 file.write(data)
             self._fsyncer.fsync_file(temporary)
-            self._make_folder(target.parent)
             with contextlib.suppress(FileExistsError):
-                _create_hard_link(temporary, target)
+                self._link(temporary, target)
+                is_new = True
                 undo.callback(_unlink_quietly, target)
             self._fsyncer.fsync_folder(target.parent)
             undo.pop_all()
         _unlink_quietly(temporary)
+        return is_new
+
+    def _link(self, file: Path, name: Path) -> None:
+        """Give a file a second name. Raise `FileExistsError` if the name is taken."""
+        try:
+            self._make_folder(name.parent)
+            os.link(file, name)
+        except FileNotFoundError:  # a folder was removed after this store had created it
+            with self._lock:
+                self._fsynced_folders.difference_update(name.parents)
+            self._make_folder(name.parent)
+            os.link(file, name)
 
     def _make_folder(self, folder: Path) -> None:
         """Create a folder and its parents inside the store, and make them durable."""
         if folder in self._fsynced_folders or folder == self._path:
             return
         self._make_folder(folder.parent)
-        folder.mkdir(exist_ok=True)
+        with contextlib.suppress(FileExistsError):
+            folder.mkdir()
         self._fsyncer.fsync_folder(folder.parent)
         with self._lock:
             if len(self._fsynced_folders) >= _FSYNCED_FOLDER_CACHE_SIZE:
@@ -208,15 +259,6 @@ class FolderStore(StoreWithTimeouts):
             with contextlib.suppress(FileNotFoundError):
                 if path.stat().st_mtime < wall_seconds() - COLD_TEMP_FILE_EXPIRY_SECONDS:
                     path.unlink()
-
-
-def _create_hard_link(file: Path, name: Path) -> None:
-    """Give a file a second name. Raise `FileExistsError` if the name is taken."""
-    try:
-        os.link(file, name)
-    except FileNotFoundError:  # the folder was removed after this store had created it
-        name.parent.mkdir(parents=True, exist_ok=True)
-        os.link(file, name)
 
 
 def _read_owner_marker(path: str) -> bytes:
@@ -262,7 +304,7 @@ def open_existing_store(address: str, seconds: float = OBJECT_STORE_TIMEOUT_SECO
     if "://" in address:
         return open_store(address, seconds)
     path = Path(address).expanduser().resolve()
-    return ObjectStore(str(path), LocalStore(path), seconds) if os.path.isdir(path) else None
+    return FolderStore(path, seconds, is_read_only=True) if os.path.isdir(path) else None
 
 
 def _unlink_quietly(path: Path) -> None:

@@ -11,6 +11,7 @@ import functools
 import os
 import re
 from collections.abc import Callable
+from contextlib import suppress
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 from urllib.parse import unquote, urlsplit
@@ -22,7 +23,7 @@ from obstore.store import S3Store, from_url
 from raylite.actors.cold import aws_profile
 from raylite.actors.cold.bucket_url import OPTIONS_BY_SCHEME, BucketUrl
 from raylite.actors.cold.names import PROBES_FOLDER
-from raylite.actors.cold.store import ObjectInfo, Store
+from raylite.actors.cold.store import PAGE_OBJECTS, ObjectInfo, Store
 from raylite.policies.backoff import Backoff
 from raylite.protocol.errors import Error, NotAllowed, ParameterError, StorageFull, Unreachable
 from raylite.protocol.limits import (
@@ -31,6 +32,7 @@ from raylite.protocol.limits import (
     OBJECT_PUT_CONFLICT_RETRY_SECONDS,
     OBJECT_STORE_TIMEOUT_SECONDS,
 )
+from raylite.runtime.platform.cold_requests import count_request
 from raylite.runtime.platform.executor import DaemonThreadPoolExecutor
 from raylite.runtime.platform.machine import describe_exception, token_hex
 
@@ -47,7 +49,6 @@ ResultT = TypeVar("ResultT")
 
 _MAX_ERROR_MESSAGE_CHARACTERS: Final = 300
 _MAX_REQUEST_RETRIES: Final = 3
-_OBJECTS_PER_LIST_PAGE: Final = 1000
 _READ_TO_END_OFFSET: Final = 1 << 62
 _OS_ERROR_PATTERN: Final = re.compile(r"\(os error (\d+)\)")
 _XML_ERROR_RESPONSE_PATTERN: Final = re.compile(r"<Code>(\w+)</Code>\s*<Message>([^<]*)</Message>")
@@ -90,9 +91,10 @@ class StoreWithTimeouts(Store):
                 f"cold storage {self._path_or_url}",
                 f"object {name} was written but is missing from the listing",
             )
-        for one in probes:
-            if one.name == name or one.modified_at < now - COLD_TEMP_FILE_EXPIRY_SECONDS:
-                self.delete(one.name)
+        with suppress(NotAllowed):  # the credentials for a backup need not permit deletion
+            for one in probes:
+                if one.name == name or one.modified_at < now - COLD_TEMP_FILE_EXPIRY_SECONDS:
+                    self.delete(one.name)
         return now
 
     def _call_with_timeout(self, call: Callable[[], ResultT], seconds: float | None = None) -> ResultT:
@@ -117,24 +119,31 @@ class ObjectStore(StoreWithTimeouts):
         super().__init__(address, seconds)
         self._backend = backend
 
-    def put(self, name: str, data: bytes) -> None:
+    def put(self, name: str, data: bytes) -> bool:
         """Create an object unless it exists, with a conditional request that returns once the object is durable."""
 
-        def create_with_retries() -> None:
+        def create_with_retries() -> bool:
             for attempt in range(OBJECT_PUT_CONFLICT_MAX_ATTEMPTS):
                 if attempt:
                     machine.current_machine.sleep(
                         _PUT_CONFLICT_BACKOFF.delay_seconds(attempt - 1, machine.current_machine.random())
                     )
-                if self._put_if_absent(name, data):
-                    return
+                count_request("PUT")
+                try:
+                    obstore.put(self._backend, name, data, mode="create", use_multipart=False)
+                except AlreadyExistsError as error:
+                    # obstore raises this for 409 too, which on S3 only says that another request was in progress.
+                    if _HTTP_PRECONDITION_FAILED_TEXT in str(error) or self._exists(name):
+                        return False
+                else:
+                    return True
             reason = (
                 f"the object {name!r} was not stored, "
                 f"because {OBJECT_PUT_CONFLICT_MAX_ATTEMPTS} attempts conflicted with other requests"
             )
             raise Unreachable(f"cold storage {self._path_or_url}", reason)
 
-        self._call_with_timeout(create_with_retries)
+        return self._call_with_timeout(create_with_retries)
 
     def ensure_object_durable(self, name: str) -> None:
         """Do nothing, because every object that a cloud provider lists is already durable.
@@ -142,16 +151,8 @@ class ObjectStore(StoreWithTimeouts):
         See `Store.ensure_object_durable`.
         """
 
-    def _put_if_absent(self, name: str, data: bytes) -> bool:
-        """Send one request to create an object unless it exists. Return whether the object exists afterwards."""
-        try:
-            obstore.put(self._backend, name, data, mode="create", use_multipart=False)
-        except AlreadyExistsError as error:
-            # obstore raises this for 409 too, which on S3 only says that another request was in progress.
-            return _HTTP_PRECONDITION_FAILED_TEXT in str(error) or self._exists(name)
-        return True
-
     def _exists(self, name: str) -> bool:
+        count_request("GET")
         try:
             obstore.head(self._backend, name)
         except FileNotFoundError:
@@ -161,6 +162,7 @@ class ObjectStore(StoreWithTimeouts):
     def read(self, name: str, first: int = 0, size: int | None = None) -> bytes | None:
 
         def read_range() -> bytes | None:
+            count_request("GET")
             try:
                 if size is None and not first:
                     return bytes(obstore.get(self._backend, name).bytes())
@@ -179,7 +181,7 @@ class ObjectStore(StoreWithTimeouts):
 
         return b"" if size == 0 else self._call_with_timeout(read_range)
 
-    def list(self, prefix: str, after: str = "") -> list[ObjectInfo]:
+    def list(self, prefix: str, after: str = "", *, one_page: bool = False) -> list[ObjectInfo]:
         """List the objects under `prefix` whose names sort after `after`, in order of name.
 
         The whole listing is held in memory, about 300 bytes an object.
@@ -187,19 +189,21 @@ class ObjectStore(StoreWithTimeouts):
 
         found: list[ObjectInfo] = []
         pages = iter(
-            obstore.list(
-                self._backend, prefix or None, offset=after or None, chunk_size=_OBJECTS_PER_LIST_PAGE
-            )
+            obstore.list(self._backend, prefix or None, offset=after or None, chunk_size=PAGE_OBJECTS)
         )
-        while page := self._call_with_timeout(lambda: next(pages, None)):  # each page has its own deadline
+        while True:
+            count_request("LIST")
+            page = self._call_with_timeout(lambda: next(pages, ()))  # each page has its own deadline
             found += [ObjectInfo(one["path"], one["size"], one["last_modified"].timestamp()) for one in page]
-            if len(page) < _OBJECTS_PER_LIST_PAGE:  # only the last page is shorter
+            # Only the last page is shorter. A store that lists in no order must be read to the end.
+            if len(page) < PAGE_OBJECTS or (one_page and found == sorted(found)):
                 break
         return sorted(found)
 
     def delete(self, name: str) -> None:
 
         def delete_if_present() -> None:
+            count_request("DELETE")
             try:
                 obstore.delete(self._backend, name)
             except FileNotFoundError as error:
@@ -245,6 +249,9 @@ def open_remote_store(address: str, seconds: float = OBJECT_STORE_TIMEOUT_SECOND
     given: dict[str, Any] = dict(url.options)
     if url.scheme == "s3":
         given = aws_profile.obstore_options_from_profile(given.pop("profile", None)) | given
+        # With a checksum, the store verifies each upload. Object Lock requires one. A bulk delete reports a denial
+        # inside a successful response, where it looks like an outage.
+        given |= {"checksum_algorithm": "sha256", "disable_bulk_delete": True}
     allow_http = _allows_plain_http() or given.get("endpoint", "").startswith("http://")
     options: ClientConfig = {"timeout": timedelta(seconds=seconds), "allow_http": allow_http}
     retries: RetryConfig = {"max_retries": _MAX_REQUEST_RETRIES, "retry_timeout": timedelta(seconds=seconds)}

@@ -45,8 +45,8 @@ class RecoveryStagingStore:
     def path_or_url(self) -> str:
         return self._store.path_or_url
 
-    def put(self, name: str, data: bytes) -> None:
-        self._store.put(self._staged_object_name(name), data)
+    def put(self, name: str, data: bytes) -> bool:
+        return self._store.put(self._staged_object_name(name), data)
 
     def ensure_object_durable(self, name: str) -> None:
         self._store.ensure_object_durable(name)
@@ -55,7 +55,7 @@ class RecoveryStagingStore:
         found = self._store.read(name, first, size)
         return self._store.read(self._staged_object_name(name), first, size) if found is None else found
 
-    def list(self, prefix: str, after: str = "") -> list[ObjectInfo]:
+    def list(self, prefix: str, after: str = "", *, one_page: bool = False) -> list[ObjectInfo]:
         found = {one.name: one for one in self._store.list(prefix, after)}
         if f"{prefix}/" == self._log_prefix:
             for one in self._store.list(self._staging_prefix.rstrip("/"), self._staged_object_name(after)):

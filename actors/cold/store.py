@@ -6,12 +6,16 @@ returns within a deadline. The methods block, so call them from a thread and nev
 
 from __future__ import annotations
 
-from typing import Protocol
+from collections.abc import Iterator
+from typing import Final, Protocol
 
 import msgspec
 
 from raylite.protocol.errors import Corrupt
 from raylite.protocol.limits import MAX_COLD_OBJECT_BYTES
+
+PAGE_OBJECTS: Final = 1000
+"""The number of objects that one request lists."""
 
 
 class ObjectInfo(msgspec.Struct, frozen=True, order=True, gc=False):
@@ -36,8 +40,8 @@ class Store(Protocol):
     def path_or_url(self) -> str:
         """The store's path or URL, for messages."""
 
-    def put(self, name: str, data: bytes) -> None:
-        """Create an object atomically. If the name is taken, the existing object stays, whatever it holds.
+    def put(self, name: str, data: bytes) -> bool:
+        """Create an object atomically. If the name is taken, keep the existing object and return False.
 
         In both cases the object of that name is durable on return. No reader ever sees a partial object.
         """
@@ -51,14 +55,26 @@ class Store(Protocol):
         Without `size`, read to the end.
         """
 
-    def list(self, prefix: str, after: str = "") -> list[ObjectInfo]:
-        """List the objects under the folder `prefix` whose names sort after `after`, in order of name."""
+    def list(self, prefix: str, after: str = "", *, one_page: bool = False) -> list[ObjectInfo]:
+        """List the objects under the folder `prefix` whose names sort after `after`, in order of name.
+
+        With `one_page`, the store may stop once it has `PAGE_OBJECTS` objects or more.
+        """
 
     def delete(self, name: str) -> None:
         """Delete an object, if it exists."""
 
     def now(self) -> float:
         """Return the time on the store's clock, which also sets `ObjectInfo.modified_at`."""
+
+
+def iterate_objects(store: Store, prefix: str, after: str = "") -> Iterator[ObjectInfo]:
+    """Yield a listing a page at a time, so that a caller who stops early saves the other requests."""
+    while True:
+        yield from (page := store.list(prefix, after, one_page=True))
+        if len(page) < PAGE_OBJECTS:
+            return
+        after = page[-1].name
 
 
 def copy_object(source: Store, target: Store, name: str) -> None:

@@ -73,6 +73,7 @@ class SuccessorWatch:
         except UnsupportedVersion:  # a newer release has taken over
             return self._has_been_owner
         except Error:  # the uploads report a failing store
+            self._store = None  # it would reject a replaced folder permanently
             return False
         if not self._has_been_owner:
             self._next_marker = 0

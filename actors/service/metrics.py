@@ -8,6 +8,7 @@ from raylite.actors.service.responses import QueryResponder
 from raylite.protocol.metrics import HOST_ACTOR_DATABASE_LABEL_VALUE
 from raylite.protocol.status import ActorStatus
 from raylite.protocol.system import database_of_actor
+from raylite.runtime.platform.cold_requests import REQUEST_COUNTS
 
 MetricSample = tuple[str, float, dict[str, str]]
 """One sample of a metric: its name, value and tags. A metric always has the same tag names."""
@@ -17,6 +18,8 @@ def collect_actor_metrics(status: ActorStatus, responder: QueryResponder) -> Ite
     """Yield all metrics of an actor. Their number does not grow with the databases that a host actor runs."""
     tags = {"actor": status.actor, "region": status.region, "role": status.role}
     yield "raylite_problems", len(status.problems), tags
+    for method, count in REQUEST_COUNTS.items():
+        yield "raylite_cold_requests_total", count, {**tags, "method": method}
     if status.backup_seconds is not None:
         yield "raylite_backup_age_seconds", status.backup_seconds, tags
     if status.lag_ms is not None:

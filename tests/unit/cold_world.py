@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import itertools
 import threading
+from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
 from typing import Self
@@ -18,7 +19,7 @@ from raylite.actors.cold.manifest import Manifest, SnapshotState
 from raylite.actors.cold.names import SegmentName, retention_timestamp_object_name
 from raylite.actors.cold.restore import restore
 from raylite.actors.cold.snapshot import SnapshotUpload
-from raylite.actors.cold.store import ObjectInfo, Store
+from raylite.actors.cold.store import PAGE_OBJECTS, ObjectInfo, Store
 from raylite.actors.core.entry_writer import LogEntryWriter, NewlyWrittenChunk, WalChunk
 from raylite.actors.sqlite.connection import connect
 from raylite.actors.storage.files import RealFileSystem
@@ -54,15 +55,19 @@ class MemoryStore:
         self.time = START_US / 1e6
         self.writes = 0
         self.reads = 0
+        self.listed = 0
+        self.requests = Counter[str]()
         self.read_bytes = 0
         self.crash_at: int | None = None
         self.fail: Callable[[str, str], Error | None] = lambda _operation, _name: None
         self._lock = threading.Lock()
 
-    def put(self, name: str, data: bytes) -> None:
+    def put(self, name: str, data: bytes) -> bool:
         self._begin("put", name)
+        is_new = name not in self.objects
         self.objects.setdefault(name, (data, self.time))
         self._written()
+        return is_new
 
     def ensure_object_durable(self, name: str) -> None:
         self._begin("sync", name)
@@ -78,14 +83,17 @@ class MemoryStore:
             self.read_bytes += len(data)
         return data
 
-    def list(self, prefix: str, after: str = "") -> list[ObjectInfo]:
+    def list(self, prefix: str, after: str = "", *, one_page: bool = False) -> list[ObjectInfo]:
         self._begin("list", prefix)
         inside = prefix + "/" if prefix else ""
-        return sorted(
+        found = sorted(
             ObjectInfo(name, len(data), modified)
-            for name, (data, modified) in self.objects.items()
+            for name, (data, modified) in self.objects.copy().items()
             if name.startswith(inside) and name > after
-        )
+        )[: PAGE_OBJECTS if one_page else None]
+        self.listed += len(found)
+        self.requests["list"] += max(0, len(found) - 1) // PAGE_OBJECTS
+        return found
 
     def delete(self, name: str) -> None:
         self._begin("delete", name)
@@ -113,6 +121,8 @@ class MemoryStore:
         return other
 
     def _begin(self, operation: str, name: str) -> None:
+        with self._lock:
+            self.requests[operation] += 1
         error = self.fail(operation, name)
         if error is not None:
             raise error

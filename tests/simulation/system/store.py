@@ -7,7 +7,7 @@ from collections.abc import Callable
 from greenlet import getcurrent
 from tests.simulation.system.loop import Loop, running
 
-from raylite.actors.cold.store import ObjectInfo
+from raylite.actors.cold.store import PAGE_OBJECTS, ObjectInfo
 from raylite.protocol.errors import Error, Unreachable
 
 ADDRESS = "simulated://bucket"
@@ -26,10 +26,12 @@ class Bucket:
         self.objects: dict[str, tuple[bytes, float]] = {}
         self._loop, self._clock = loop, clock
 
-    def put(self, name: str, data: bytes) -> None:
+    def put(self, name: str, data: bytes) -> bool:
         self._wait()
+        is_new = name not in self.objects
         self.objects.setdefault(name, (bytes(data), self._clock()))
         self._wait()
+        return is_new
 
     def ensure_object_durable(self, name: str) -> None:
         self._wait()
@@ -41,14 +43,14 @@ class Bucket:
             return None
         return found[0][first:] if size is None else found[0][first : first + size]
 
-    def list(self, prefix: str, after: str = "") -> list[ObjectInfo]:
+    def list(self, prefix: str, after: str = "", *, one_page: bool = False) -> list[ObjectInfo]:
         self._wait()
         inside = f"{prefix}/" if prefix else ""
         return sorted(
             ObjectInfo(name, len(data), modified)
             for name, (data, modified) in self.objects.items()
             if name.startswith(inside) and name > after
-        )
+        )[: PAGE_OBJECTS if one_page else None]
 
     def delete(self, name: str) -> None:
         self._wait()

@@ -6,6 +6,8 @@ import errno
 import os
 import threading
 import time
+from collections import Counter
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -22,7 +24,7 @@ from raylite.actors.cold.marker import (
     take_over_store,
 )
 from raylite.actors.cold.object_store import TimeoutCallRunner, translate_error
-from raylite.actors.cold.store import Store, fetch_range
+from raylite.actors.cold.store import Store, fetch_range, iterate_objects
 from raylite.protocol.errors import (
     Corrupt,
     Error,
@@ -33,6 +35,7 @@ from raylite.protocol.errors import (
     Unreachable,
 )
 from raylite.protocol.limits import COLD_TEMP_FILE_EXPIRY_SECONDS
+from raylite.runtime.platform.cold_requests import REQUEST_COUNTS
 
 
 @pytest.fixture(params=["memory", "folder", "s3"])
@@ -48,8 +51,8 @@ def store(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.Mo
 
 @pytest.mark.slow
 def test_an_object_is_written_once_and_read_whole_or_in_part(store: Store) -> None:
-    store.put("databases/a/log/one", b"0123456789")
-    store.put("databases/a/log/one", b"other")
+    assert store.put("databases/a/log/one", b"0123456789")
+    assert not store.put("databases/a/log/one", b"other")
     assert store.read("databases/a/log/one") == b"0123456789"
     assert store.read("databases/a/log/one", 3, 4) == b"3456"
     assert store.read("databases/a/log/one", 8, 100) == b"89"
@@ -92,6 +95,8 @@ def test_a_listing_of_more_than_one_answer_is_whole(store: Store, server: Server
     store.put(expected[0], b"")
     server.fill(reversed(expected[1:]))
     assert [one.name for one in store.list("long")] == expected
+    assert [one.name for one in store.list("long", one_page=True)] == expected[:1000]
+    assert [one.name for one in iterate_objects(store, "long")] == expected
 
 
 @pytest.mark.slow
@@ -357,7 +362,7 @@ def test_folder_store_does_not_need_the_threads_of_obstore(
     """A forked child does not have them, and `raylite.local()` must work there."""
     for function in ("get", "get_range", "head", "put", "rename", "list", "delete"):
         monkeypatch.delattr(f"obstore.{function}")
-    monkeypatch.setattr("raylite.actors.cold.folder_store._OBJECTS_PER_LIST_PAGE", 2)
+    monkeypatch.setattr("raylite.actors.cold.folder_store.PAGE_OBJECTS", 2)
     store, names = FolderStore(tmp_path / "cold"), ["a/1", "a/2", "a/b/3", "a/b/4", "a/c"]
     for name in names:
         store.put(name, b"data")
@@ -366,3 +371,49 @@ def test_folder_store_does_not_need_the_threads_of_obstore(
     assert (store.read("a/c", 1, 2), store.read("a/b")) == (b"at", None)
     with pytest.raises(Unreachable, match="not a valid object name"):
         store.put("../outside", b"data")
+
+
+@pytest.mark.parametrize("store", ["folder", "s3"], indirect=True)
+def test_requests_are_counted(store):
+    before = Counter(REQUEST_COUNTS)
+    store.put("a/one", b"1")
+    store.read("a/one")
+    store.read("a/none", 0, 1)
+    store.list("a")
+    store.delete("a/one")
+    assert Counter(REQUEST_COUNTS) - before == {"PUT": 1, "GET": 2, "LIST": 1, "DELETE": 1}
+
+
+def test_pages_of_a_folder_leave_no_hole(tmp_path):
+    names = sorted(
+        [f"d/{folder}/{n}" for folder in ("a", "a-b", "a/x", "b") for n in range(600)] + ["d/a0", "d/z"]
+    )
+    for name in names:
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).touch()
+    store = FolderStore(tmp_path)
+    assert len(store.list("d", one_page=True)) < len(names)
+    assert [one.name for one in iterate_objects(store, "d")] == names
+
+
+def test_folder_listing_has_the_object_that_replaced_another_meanwhile(tmp_path, monkeypatch):
+    store, scan = FolderStore(tmp_path), os.scandir
+    store.put("log/small", b"")
+
+    def scan_and_replace(path):
+        entries = [*scan(path)]
+        (path / "merged").touch()
+        (path / "small").unlink(missing_ok=True)
+        return nullcontext(entries)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "scandir", scan_and_replace)
+        assert [one.name for one in store.list("log")] == ["log/merged"]
+
+
+def test_deleting_leaves_no_empty_folder(tmp_path):
+    store = FolderStore(tmp_path)
+    for _ in range(2):
+        assert store.put("databases/a/chunks/1/x", b"")
+        store.delete("databases/a/chunks/1/x")
+        assert [*(tmp_path / "databases").iterdir()] == []
