@@ -9,6 +9,7 @@ import msgspec
 
 from raylite.protocol.errors import NotAllowed, ParameterError
 from raylite.protocol.jurisdictions import NO_JURISDICTIONS, parse_jurisdictions
+from raylite.protocol.limits import COLD_SEGMENT_SECONDS
 from raylite.protocol.port_range import ANY_PORT, parse_port_range
 
 _DAY_SECONDS = 86_400
@@ -50,6 +51,8 @@ RANGES_BY_SETTING = {
     "host_capacity": SettingRange(4, 2000),
     # The interpreter and raylite's own modules need about 50 MiB.
     "function_memory_bytes": SettingRange(128 << 20, 1 << 40),
+    # The followers keep every entry until it is uploaded.
+    "upload_seconds": SettingRange(0, 3600),
 }
 
 
@@ -103,6 +106,9 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     """Sets of regions with their own cold storage, as `NAME=REGION,REGION@LOCATION`, separated by semicolons."""
     wan_compression: str = "on"
     """Whether actors compress what they send to actors in other regions."""
+    upload_seconds: float = COLD_SEGMENT_SECONDS
+    """Time after which a committed write is uploaded to cold storage. A longer time costs fewer requests, but a
+    recovery from cold storage alone loses more writes."""
 
     def __post_init__(self) -> None:
         for name in self.__struct_fields__:

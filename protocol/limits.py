@@ -487,7 +487,7 @@ MAX_REGEX_NESTING_DEPTH = 4
 COLD_SEGMENT_BYTES = 16 << 20
 """Amount of committed log data that triggers an upload to cold storage."""
 COLD_SEGMENT_SECONDS = 10.0
-"""Time after which a committed write is uploaded to cold storage."""
+"""Default time after which a committed write is uploaded to cold storage. The setting `upload_seconds` changes it."""
 MAX_UPLOAD_ATTEMPTS_WITH_LOG_GAP = 3
 """Number of consecutive uploads to cold storage that may find part of the log missing.
 
@@ -509,8 +509,21 @@ MIN_LOG_BYTES_BEFORE_SNAPSHOT = 16 << 20
 
 The minimum applies however small the database is.
 """
-LOG_SEGMENTS_BEFORE_SNAPSHOT = 4096
-"""Number of log segments that triggers a snapshot, however small they are. A restore needs one request per segment."""
+MIN_LOG_ENTRIES_BEFORE_SNAPSHOT = 2048
+"""Minimum number of log entries since the last snapshot before their number triggers a new snapshot.
+
+They must also outnumber the database's pages, because an entry takes at least as long to restore as a page.
+"""
+UPLOAD_INTERVALS_BETWEEN_SNAPSHOTS = 360
+"""Minimum time between snapshots that the number of entries triggers, so that they add little to the uploads' cost."""
+UPLOADS_BEFORE_MERGE = 32
+"""Number of small log segments in cold storage that triggers a merge."""
+MERGED_SEGMENT_BYTES = 4 << 20
+"""Maximum stored size of the log segments that are merged into one."""
+MERGED_SEGMENT_ENTRIES = 4096
+"""Maximum number of log entries in a merged segment. Every reader downloads the index of them all."""
+FOREIGN_UPLOAD_CHECK_SECONDS = 600.0
+"""Longest time for which a primary uploads without looking for the log segments of a cloned system."""
 MAX_COLD_OBJECT_BYTES = 256 << 20
 """Maximum size of an object that is read from cold storage into memory."""
 OBJECT_STORE_TIMEOUT_SECONDS = 60.0
@@ -524,8 +537,10 @@ It doubles for each further retry.
 """
 MAX_HUNG_OBJECT_STORE_CALLS = 16
 """Maximum number of object store calls that have timed out but not returned. At this number, new calls are refused."""
-RESTORE_PREFETCH_OBJECTS = 4
-"""Number of objects that a restore downloads from cold storage before it needs them."""
+COLD_READ_AHEAD_BYTES = 32 << 20
+"""Size of the objects that a restore or a copy downloads before it needs them."""
+MAX_CONCURRENT_COLD_REQUESTS = 32
+"""Maximum number of requests that one restore or copy has in flight, however small the objects are."""
 COLD_STORAGE_FIRST_RETRY_SECONDS = 1.0
 """Pause before the first retry of failed work on cold storage."""
 COLD_STORAGE_MAX_RETRY_SECONDS = 60.0
@@ -573,8 +588,10 @@ COLD_FLUSH_TIMEOUT_SECONDS = 60.0
 """Time that a caller waits for a database to upload all its committed entries to cold storage."""
 COLD_SNAPSHOT_CHECK_SECONDS = 60.0
 """Minimum interval at which a primary checks whether a snapshot is due."""
-COLD_RETENTION_CHECK_SECONDS = 3600.0
+COLD_RETENTION_CHECK_SECONDS = 86_400.0
 """Interval at which a primary deletes expired history from cold storage."""
+COLD_MAINTENANCE_SECONDS = 3600.0
+"""Longest time until an archive is inspected after an upload, or a failed snapshot, repair or deletion is retried."""
 COLD_CACHE_BYTES = 10 << 30
 """Maximum size of a node's cache of past database states."""
 

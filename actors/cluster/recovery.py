@@ -13,14 +13,14 @@ from raylite.actors.cold import encryption, marker, names, probe
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.connections import connect
 from raylite.actors.cold.folder_store import open_store
+from raylite.actors.cold.listing import list_database_ids
 from raylite.actors.cold.marker import OwnerMarker
 from raylite.actors.cold.recovery import plan_recovery, upload_epoch_start_entry
-from raylite.actors.cold.snapshot import SnapshotUpload
 from raylite.actors.startup.data_directory import DataDirectory, DirectoryContents
 from raylite.protocol.bookmark import empty_log_bookmark
 from raylite.protocol.errors import Corrupt, NotAllowed
 from raylite.protocol.system import SYSTEM_JSON_FORMAT_VERSION, SystemRecord
-from raylite.runtime.platform.machine import boottime, token_hex
+from raylite.runtime.platform.machine import token_hex
 
 
 def begin_recovery_from_cold_storage(
@@ -55,13 +55,12 @@ def take_over_cold_storage(record: SystemRecord, address: str) -> None:
     mark = OwnerMarker(record.system_id, record.registry_id)
     marker.take_over_store(open_store(address), mark, record.predecessor)
     archive = Archive(connect(address, record.system_id, 0.0), record.registry_id)
-    upload_epoch_start_entry(archive, record.rebuilt, SnapshotUpload(token_hex(8), boottime))
+    upload_epoch_start_entry(archive, record.rebuilt)
 
 
 def databases_missing_from_catalogue(address: str, known: Iterable[str]) -> list[str]:
     """Return the ids of the databases that have objects in cold storage and are not in `known`."""
-    found = {one.name.split("/")[1] for one in open_store(address).list(names.DATABASES_FOLDER)}
-    return sorted(found.difference(known))
+    return sorted(set(list_database_ids(open_store(address))).difference(known))
 
 
 def _system_record_from_cold_storage(address: str) -> SystemRecord:

@@ -115,9 +115,6 @@ class ArchiveJobRunner:
     def random_fraction(self) -> float:
         return machine.current_machine.random()
 
-    def new_upload_id(self) -> str:
-        return machine.token_hex(8)
-
     async def run_in_thread(self, job: Callable[[], ResultT]) -> ResultT:
         """Run the blocking cold storage job `job` in a thread, and return its result.
 

@@ -8,21 +8,26 @@ it.
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from itertools import pairwise
 
 import msgspec
 
 from raylite.actors.cold import names
 from raylite.actors.cold.chain import LogRangeInSegment, SegmentChain, SegmentChainFinder
-from raylite.actors.cold.manifest import Manifest, read_manifest
+from raylite.actors.cold.listing import iterate_pages
+from raylite.actors.cold.manifest import AncestorLogRange, Manifest, read_manifest
 from raylite.actors.cold.names import SegmentName, SnapshotName
-from raylite.actors.cold.segment import LogChunkIndexRecord, SegmentIndex, encode_segment
+from raylite.actors.cold.segment import EncodedSegment, LogChunkIndexRecord, encode_segment
 from raylite.actors.cold.segment_reader import SegmentReader
-from raylite.actors.cold.snapshot import EmptyDatabasePageSource, PageSource, SnapshotUpload, write_snapshot
-from raylite.actors.cold.store import ObjectInfo, Store
+from raylite.actors.cold.snapshot import EmptyDatabasePageSource, PageSource, write_snapshot
+from raylite.actors.cold.store import PAGE_OBJECTS, ObjectInfo, Store
+from raylite.protocol import limits
 from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
 from raylite.protocol.errors import BookmarkError, Corrupt
-from raylite.protocol.limits import LOG_SEGMENTS_BEFORE_SNAPSHOT, MIN_LOG_BYTES_BEFORE_SNAPSHOT
+from raylite.protocol.limits import MIN_LOG_BYTES_BEFORE_SNAPSHOT
+
+ListedSegment = tuple[SegmentName, ObjectInfo]
 
 
 class RestorePoint(msgspec.Struct, frozen=True):
@@ -38,6 +43,7 @@ class ArchiveState(msgspec.Struct, frozen=True):
     Attributes:
         segment_chain: The log segments that follow the snapshot.
         log_bytes_after_snapshot: The size of the log segments that a restore reads in addition to the snapshot chunks.
+        listed_segments: All segments from the snapshot on, including those that the chain does not use.
         problems: Descriptions of corrupt objects and of a gap.
         first_segment_after_gap: The name of the first segment after a missing part of the log, or "" if nothing is
             missing.
@@ -47,6 +53,7 @@ class ArchiveState(msgspec.Struct, frozen=True):
     manifest: Manifest
     segment_chain: SegmentChain
     log_bytes_after_snapshot: int
+    listed_segments: Sequence[ListedSegment]
     problems: tuple[str, ...] = ()
     first_segment_after_gap: str = ""
 
@@ -73,19 +80,25 @@ class ArchiveState(msgspec.Struct, frozen=True):
         )
 
     def needs_snapshot(
-        self,
-        least_bytes: int = MIN_LOG_BYTES_BEFORE_SNAPSHOT,
-        most_segments: int = LOG_SEGMENTS_BEFORE_SNAPSHOT,
+        self, least_bytes: int = MIN_LOG_BYTES_BEFORE_SNAPSHOT, *, least_seconds: float = 0.0
     ) -> bool:
-        """Return whether the log after the last snapshot has grown enough to take a new snapshot.
+        """Return whether replaying the log after the last snapshot costs more than restoring a new snapshot would.
 
-        It has if it exceeds `most_segments` segments, or is larger than both that snapshot and `least_bytes`.
+        It does if the log is larger than both that snapshot and `least_bytes`. A log can compress to almost nothing,
+        so the number of its entries counts too, once they span `least_seconds`.
         """
-        segments = len(self.segment_chain.ranges) + sum(
-            len(one.segment_names) for one in self.manifest.ancestor_log_ranges
+        snapshot, newest = self.manifest.snapshot_state, self.newest_restore_point
+        entries = newest.bookmark.sequence - snapshot.bookmark.sequence
+        entries += sum(
+            one.last_position.sequence - one.after_position.sequence
+            for one in self.manifest.ancestor_log_ranges
         )
-        return segments > most_segments or self.log_bytes_after_snapshot > max(
-            self.manifest.snapshot_chunk_bytes, least_bytes
+        return newest.bookmark != snapshot.bookmark and (
+            self.log_bytes_after_snapshot > max(self.manifest.snapshot_chunk_bytes, least_bytes)
+            or (
+                entries > max(snapshot.page_count, limits.MIN_LOG_ENTRIES_BEFORE_SNAPSHOT)
+                and abs(newest.time_us - snapshot.time_us) >= least_seconds * 1e6
+            )
         )
 
 
@@ -112,40 +125,35 @@ class Archive:
 
     # Writing
 
-    def upload_empty_database_snapshot(self, snapshot_upload: SnapshotUpload) -> Manifest:
+    def upload_empty_database_snapshot(self) -> Manifest:
         """Archive the empty snapshot with which every database except a fork starts.
 
         The call is idempotent.
         """
-        return write_snapshot(self.store, EmptyDatabasePageSource(self.database_id), None, snapshot_upload)
+        return write_snapshot(self.store, EmptyDatabasePageSource(self.database_id), None)
 
     def upload_segment(self, after: Bookmark, chunks: Sequence[bytes]) -> SegmentName:
-        """Upload committed log chunks as one log segment, and return the segment's object name.
+        """Upload the committed log chunks that follow the archived position `after` as a segment, and read it back.
 
-        See `append_segment`.
-        """
-        return self.append_segment(after, chunks).name
-
-    def append_segment(self, after: Bookmark, chunks: Sequence[bytes]) -> SegmentIndex:
-        """Upload the committed log chunks that follow `after` as one segment, read it back, and return its index.
-
-        `after` must already be archived. A corrupt object with the segment's name is replaced. Raises the
-        store's errors, and `Corrupt` if the log chunks do not follow `after`.
+        Raises the store's errors, and `Corrupt` if the log chunks do not follow `after`.
         """
         segment = encode_segment(self.database_id, after, chunks)
-        self.store.put(str(segment.name), segment.data)
+        self.put_segment(segment, reads_back=True)
+        return segment.name
+
+    def put_segment(self, segment: EncodedSegment, *, reads_back: bool) -> None:
+        """Store a segment. An existing object of its name is always verified, and is replaced if it is corrupt."""
+        if self.store.put(str(segment.name), segment.data) and not reads_back:
+            return
         try:
-            if self.store.read(str(segment.name), 0, len(segment.data) + 1) == segment.data:
-                return segment.index
-            return self.segment_reader.verify(segment.name)  # another primary may have encoded it differently
+            if self.store.read(str(segment.name), 0, len(segment.data) + 1) != segment.data:
+                self.segment_reader.verify(segment.name)  # another primary may have encoded it differently
         except Corrupt:
             self.store.delete(str(segment.name))
             self.store.put(str(segment.name), segment.data)
-            return self.segment_reader.verify(segment.name)
+            self.segment_reader.verify(segment.name)
 
-    def upload_snapshot(
-        self, source: PageSource, snapshot_upload: SnapshotUpload, corrupt: Collection[str] = ()
-    ) -> Manifest:
+    def upload_snapshot(self, source: PageSource, corrupt: Collection[str] = ()) -> Manifest:
         """Upload a snapshot of the database pages in `source`, and return its manifest.
 
         Unchanged chunks of the previous snapshot are reused, except for those named in `corrupt`. Raises
@@ -153,8 +161,10 @@ class Archive:
         ahead of the log would leave a gap before it.
         """
         newest = next(self._read_manifests((), {}), None)
-        self.plan_restore(source.snapshot_state.bookmark, corrupt)
-        return write_snapshot(self.store, source, newest, snapshot_upload, corrupt)
+        goal = source.snapshot_state.bookmark
+        if corrupt or not newest or not self.find_segment_chain(newest.snapshot_state.bookmark, goal):
+            self.plan_restore(goal, corrupt)
+        return write_snapshot(self.store, source, newest, corrupt)
 
     # Reading
 
@@ -163,24 +173,33 @@ class Archive:
         objects = self.store.list(names.snapshot_folder(self.database_id))
         return [(name, one) for one in objects if (name := _try_parse_snapshot_name(one.name))]
 
-    def list_segments(self, since: Bookmark | None = None) -> list[tuple[SegmentName, ObjectInfo]]:
-        """List the log segments that end at or after the entry `since`.
+    def list_segments(
+        self, since: Bookmark | None = None, until: Bookmark | None = None
+    ) -> list[ListedSegment]:
+        """List the log segments that end at or after the entry `since`. Objects with invalid names are skipped.
 
-        Objects with invalid names are skipped.
+        With `until`, the listing stops after the page that passes that entry.
         """
-        folder = names.log_folder(self.database_id)
-        after = f"{folder}/{names.name_prefix_for_log_position(since)}" if since else ""
-        return [
-            (name, one)
-            for one in self.store.list(folder, after)
-            if (name := _try_parse_segment_name(one.name))
-        ]
+        after = names.segment_name_prefix(self.database_id, since) if since else ""
+        found = list[ListedSegment]()
+        for page in iterate_pages(self.store, names.log_folder(self.database_id), after):
+            found += [(name, one) for one in page if (name := SegmentName.try_parse(one.name))]
+            if found and until and found[-1][0].end_position_sort_key[:2] > (until.epoch, until.sequence):
+                break
+        return found
+
+    def search_segments(
+        self, listed: Iterable[ListedSegment], excluded: Collection[str] = ()
+    ) -> SegmentChainFinder:
+        """Return a search for chains among listed segments, without the objects that `excluded` names."""
+        sizes = {name: one.size_bytes for name, one in listed if one.name not in excluded}
+        return SegmentChainFinder(sizes, self.segment_reader.read_index)
 
     def read_state(self) -> ArchiveState | None:
         """Find out how far the archive can restore the database. Return None if it has no snapshot yet.
 
-        The last segment is verified in full, because its uploader may have died before reading it back.
-        Earlier segments were verified by the uploader that continued from them. Corrupt objects are skipped
+        The last segment is verified in full, because the followers may still have its entries. Merges and restores
+        verify the earlier ones. Corrupt objects are skipped
         and reported as problems. Raises `Corrupt` if there are snapshots but none is readable, so that
         corruption is never mistaken for an empty archive.
         """
@@ -196,7 +215,7 @@ class Archive:
                     else archive_state
                 )
             except Corrupt as error:
-                if error.where in corrupt or _try_parse_segment_name(error.where) is None:
+                if error.where in corrupt or SegmentName.try_parse(error.where) is None:
                     raise
                 corrupt[error.where] = error.summary
 
@@ -266,18 +285,14 @@ class Archive:
         end_position_sort_key = (0, 0, False)
         for manifest in self._read_manifests(corrupt, problems):
             listed = self.list_segments(manifest.snapshot_state.bookmark)
-            segments = SegmentChainFinder(
-                [one for one, _ in listed if str(one) not in corrupt], self.segment_reader.read_index
-            )
+            segments = self.search_segments(listed, corrupt)
             chain = segments.find_longest_chain(manifest.snapshot_state.bookmark)
             problems.update({str(name): text for name, text in segments.corrupt_segments.items()})
             end_position_sort_key = max(
                 [end_position_sort_key, *(one.end_position_sort_key for one, _ in listed)]
             )
             if best is None or chain.end_position_sort_key > best.segment_chain.end_position_sort_key:
-                best = self._build_archive_state(
-                    manifest, chain, {str(name): one.size_bytes for name, one in listed}
-                )
+                best = self._build_archive_state(manifest, chain, listed)
             if best.segment_chain.end_position_sort_key >= end_position_sort_key:
                 return msgspec.structs.replace(best, problems=tuple(problems.values()))
         if best is None:
@@ -305,15 +320,15 @@ class Archive:
         )
 
     def _build_archive_state(
-        self, manifest: Manifest, chain: SegmentChain, sizes: dict[str, int]
+        self, manifest: Manifest, chain: SegmentChain, listed: list[ListedSegment]
     ) -> ArchiveState:
         last = self.find_last_complete_entry(chain.ranges)
         state = manifest.snapshot_state
         newest = (
             RestorePoint(last.position, last.time_us) if last else RestorePoint(state.bookmark, state.time_us)
         )
-        size = sum(sizes[str(segment_range.segment)] for segment_range in chain.ranges)
-        return ArchiveState(newest, manifest, chain, size + manifest.fork_ancestor_log_bytes)
+        size = sum(one.segment_bytes for one in chain.ranges)
+        return ArchiveState(newest, manifest, chain, size + manifest.fork_ancestor_log_bytes, listed)
 
     def _read_manifests(
         self, excluded: Collection[str], problems: dict[str, str], until: Bookmark | None = None
@@ -341,24 +356,38 @@ class Archive:
 
         `start` is a complete entry. Segments named in `excluded` are not used.
         """
-        listed = [name for name, _ in self.list_segments(start) if str(name) not in excluded]
-        chain = SegmentChainFinder(listed, self.segment_reader.read_index).find_chain_to(start, goal)
+        listed = [] if start == goal else self.list_segments(start, goal)
+        chain = self.search_segments(listed, excluded).find_chain_to(start, goal)
+        if chain is None and len(listed) >= PAGE_OBJECTS:  # an abandoned history can sort before the segment
+            chain = self.search_segments(self.list_segments(start), excluded).find_chain_to(start, goal)
         if chain is None or not chain.ranges:
             return chain if start == goal else None
         last = self.find_last_complete_entry(chain.ranges[-1:])
         return chain if last and last.position == goal else None
 
+    def find_inherited_ranges(self, tail: AncestorLogRange) -> Sequence[LogRangeInSegment]:
+        """Return the parts of an ancestor's log segments that hold a range of log that this fork inherits.
+
+        The manifest names the segments as they were. They may have been merged since, or a backup may have others.
+        """
+        named = [*map(SegmentName.parse, tail.segment_names)]
+        if not named:
+            return ()
+        listed = Archive(self.store, named[0].database_id).list_segments(
+            tail.after_position, tail.last_position
+        )
+        if chain := self.search_segments(listed).find_chain_to(tail.after_position, tail.last_position):
+            return chain.ranges
+        positions = [tail.after_position, *(one.last_position for one in named[:-1]), tail.last_position]
+        return [
+            LogRangeInSegment(one, after, last, tail.size_bytes // len(named))
+            for one, (after, last) in zip(named, pairwise(positions), strict=True)
+        ]
+
 
 def strip_corruption_message_prefix(summary: str) -> str:
     """Shorten the summary of a cold storage `Corrupt` error to "object: reason", for quoting in another error."""
     return re.sub(r"^corrupt data in cold storage \((.*?)\): ", r"\1: ", summary)
-
-
-def _try_parse_segment_name(name: str) -> SegmentName | None:
-    try:
-        return SegmentName.parse(name)
-    except Corrupt:
-        return None
 
 
 def _try_parse_snapshot_name(name: str) -> SnapshotName | None:

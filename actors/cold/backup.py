@@ -10,7 +10,8 @@ import msgspec
 from raylite.actors.cold import encryption, keys, marker, names, probe
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.past import check_integrity
-from raylite.actors.cold.restore import map_with_read_ahead, restore
+from raylite.actors.cold.read_ahead import map_with_read_ahead
+from raylite.actors.cold.restore import restore
 from raylite.actors.cold.retention import (
     RetentionPass,
     UnixSecondsClock,

@@ -72,7 +72,7 @@ def catch_up(
                 f"the stored log has entries after bookmark {until}, so another primary has taken over",
             )
         if _is_snapshot_shorter(archive, archive_state, generation.applied_position):
-            generation = _restore_whole_file(archive, generation, goal, "")
+            generation = _restore_whole_file(archive, generation, goal, "", archive_state)
         else:
             generation = _apply_log_or_restore_file(archive, generation, goal)
         if boottime() - began < COLD_CATCH_UP_FINAL_ROUND_SECONDS:
@@ -80,15 +80,15 @@ def catch_up(
 
 
 def _is_snapshot_shorter(archive: Archive, state: ArchiveState, applied: Bookmark) -> bool:
-    """Return whether the newest snapshot is a much smaller download than the log that leads to it from `applied`."""
-    manifest = state.manifest
-    if applied.sequence >= manifest.snapshot_state.bookmark.sequence:
-        return False
-    end = manifest.end_position_sort_key
-    log_bytes = sum(
-        one.size_bytes for name, one in archive.list_segments(applied) if name.end_position_sort_key <= end
-    )
-    return log_bytes > manifest.snapshot_chunk_bytes + MIN_LOG_BYTES_BEFORE_SNAPSHOT
+    """Return whether the newest snapshot restores faster than the log that leads to it from `applied`."""
+    snapshot = state.manifest.snapshot_state
+    entries = snapshot.bookmark.sequence - applied.sequence
+    if entries <= 0 or not applied.sequence or entries > snapshot.page_count:
+        return entries > 0
+    end = state.manifest.end_position_sort_key
+    listed = archive.list_segments(applied, snapshot.bookmark)
+    log_bytes = sum(one.size_bytes for name, one in listed if name.end_position_sort_key <= end)
+    return log_bytes > state.manifest.snapshot_chunk_bytes + MIN_LOG_BYTES_BEFORE_SNAPSHOT
 
 
 def _apply_log_or_restore_file(
@@ -126,10 +126,14 @@ def _apply_log(
 
 
 def _restore_whole_file(
-    archive: Archive, generation: DatabaseFileGeneration, goal: Bookmark, reason: str
+    archive: Archive,
+    generation: DatabaseFileGeneration,
+    goal: Bookmark,
+    reason: str,
+    known: ArchiveState | None = None,
 ) -> DatabaseFileGeneration:
     fresh = DatabaseFileGeneration.create_empty(generation.directory, archive.database_id, reason)
     fresh.set_replay_target_position(goal)
-    state = restore(archive, goal, RealFileSystem(), fresh.database_path)
+    state = restore(archive, goal, RealFileSystem(), fresh.database_path, known)
     fresh.set_applied_position(goal, IdempotencyKeys.decode(state.encoded_idempotency_keys, goal.sequence))
     return fresh

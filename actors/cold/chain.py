@@ -10,7 +10,7 @@ highest epoch and sequence number wins.
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from itertools import accumulate
 from typing import Final
 
@@ -32,12 +32,13 @@ The segments of one large entry all start and end at the same sequence number, s
 class LogRangeInSegment(msgspec.Struct, frozen=True):
     """The log chunks of a segment that follow `after_position`, up to `last_position`.
 
-    The segment contains both positions.
+    The segment contains both positions. `segment_bytes` is its stored size, or 0 if that is unknown.
     """
 
     segment: SegmentName
     after_position: Bookmark
     last_position: Bookmark
+    segment_bytes: int = 0
 
 
 class SegmentChain(msgspec.Struct, frozen=True):
@@ -64,12 +65,13 @@ class SegmentChainFinder:
     A segment whose index is corrupt is not used, and `corrupt_segments` maps its name to the reason.
     """
 
-    def __init__(self, names: Iterable[SegmentName], read_index: SegmentIndexReader) -> None:
+    def __init__(self, sizes: Mapping[SegmentName, int], read_index: SegmentIndexReader) -> None:
+        self._sizes = sizes
         self._reader = read_index
         self.corrupt_segments: dict[SegmentName, str] = {}
         self._digests: dict[SegmentName, frozenset[bytes]] = {}
         self._names = sorted(
-            names,
+            sizes,
             key=lambda one: (
                 one.after_position.epoch,
                 one.after_position.sequence,
@@ -122,15 +124,24 @@ class SegmentChainFinder:
     ) -> list[tuple[LogRangeInSegment, LogPositionSortKey]]:
         """Return the parts of log segments that continue the log from `position` without passing `goal`.
 
-        Each is paired with the sort key of its end position, and they are sorted by that key.
+        Each is paired with the sort key of its end position, and they are sorted by that key. A segment that has been
+        merged into another is left out.
         """
         limit = (goal.epoch, goal.sequence, True) if goal else None
         ranges: list[tuple[LogRangeInSegment, LogPositionSortKey]] = []
-        for name in self._segments_covering_position(position):
-            if name.last_position.digest == position.digest or not self._segment_contains_position(
-                name, position
+        used = list[SegmentName]()
+        for name in sorted(self._segments_covering_position(position), key=lambda one: -one.entry_count):
+            if (
+                name.last_position.digest == position.digest
+                or any(
+                    one.spans(name)
+                    and self._segment_contains_position(one, name.last_position, needs_index=True)
+                    for one in used
+                )
+                or not self._segment_contains_position(name, position)
             ):
                 continue
+            used.append(name)
             stops = [
                 (name.last_position, name.end_position_sort_key),
                 *self._find_overlapping_segment_starts(name, position),
@@ -143,7 +154,7 @@ class SegmentChainFinder:
             ):
                 stops.append((goal, limit))
             ranges += [
-                (LogRangeInSegment(name, position, one), end)
+                (LogRangeInSegment(name, position, one, self._sizes[name]), end)
                 for one, end in stops
                 if not limit or end <= limit
             ]
@@ -164,15 +175,16 @@ class SegmentChainFinder:
     def _find_overlapping_segment_starts(
         self, name: SegmentName, position: Bookmark
     ) -> Iterable[tuple[Bookmark, LogPositionSortKey]]:
-        """Yield the positions after `position`, inside the segment `name`, at which other segments start."""
+        """Yield the positions after `position`, inside the segment `name`, at which segments that leave it start."""
         first = bisect_left(self._starts, (position.epoch, position.sequence))
         end = bisect_right(self._starts, name.end_position_sort_key[:2])
-        starts = {one.after_position.digest: one.after_position for one in self._names[first:end]}
-        for digest in (position.digest, name.after_position.digest, name.last_position.digest):
-            starts.pop(digest, None)
-        if not starts or not self._segment_contains_position(name, position, needs_index=True):
+        ends = (position.digest, name.after_position.digest, name.last_position.digest)
+        others = [one for one in self._names[first:end] if one.after_position.digest not in ends]
+        if not others or not self._segment_contains_position(name, position, needs_index=True):
             return
         index = self._reader(name)
+        held = {one.position.digest for one in index.log_chunks}
+        starts = {one.after_position.digest for one in others if one.last_position.digest not in held}
         for indexed in index.log_chunks[index.count_chunks_up_to(position) :]:
             if indexed.position.digest in starts:
                 yield (

@@ -81,25 +81,18 @@ def _build_fork_manifest(archive: Archive, plan: RestorePlan, fork_id: str) -> M
     last = archive.find_last_complete_entry(ranges)
     time_us = last.time_us if last else parent.snapshot_state.time_us
     tails = [*parent.ancestor_log_ranges]
-    part = list[str]()
-    sizes = (
-        {str(name): one.size_bytes for name, one in archive.list_segments(plan.segment_chain.start_position)}
-        if ranges
-        else {}
-    )
+    part = dict[str, int]()
     after = plan.segment_chain.start_position
     for segment_range in ranges:
-        part.append(str(segment_range.segment))
+        part[str(segment_range.segment)] = segment_range.segment_bytes
         # A tail uses every segment but its last in full. A recovery can abandon the end of a segment, so a
         # new tail starts after such a segment.
         if segment_range is ranges[-1] or segment_range.last_position != segment_range.segment.last_position:
             tails.append(
-                AncestorLogRange(
-                    after, segment_range.last_position, tuple(part), sum(sizes.get(name, 0) for name in part)
-                )
+                AncestorLogRange(after, segment_range.last_position, tuple(part), sum(part.values()))
             )
             after = segment_range.last_position
-            part = []
+            part = {}
     state = SnapshotState(
         fork_id, fork_start_position(fork_id, plan.target_position), time_us, archive.page_count_after(plan)
     )

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from raylite.actors.cold import names
-from raylite.actors.cold.restore import map_with_read_ahead
+from raylite.actors.cold.read_ahead import map_with_read_ahead
 from raylite.actors.cold.store import Store, copy_object
 from raylite.protocol.errors import Corrupt, NotAllowed, Unreachable
 from raylite.runtime.platform import machine

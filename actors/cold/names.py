@@ -24,6 +24,8 @@ WITHDRAWN_KEYS_FOLDER: Final = "withdrawn-keys"
 JURISDICTIONS_FOLDER: Final = "jurisdictions"
 PROBES_FOLDER: Final = "clock"
 RETENTION_TIMESTAMPS_FOLDER: Final = "times"
+FIRST_RANDOM_UPLOAD_ID: Final = f"{1 << 40:016x}"
+"""Every upload id from here on counts as a random one, because no log grows this long."""
 _DATABASE_ID_PATTERN: Final = re.compile(r"[A-Za-z0-9_-]{1,128}")
 _UPLOAD_ID_PATTERN: Final = re.compile(r"[0-9a-f]{16}")
 _TIMESTAMP_PATTERN: Final = re.compile(r"[0-9a-f]{16}")
@@ -106,12 +108,17 @@ def parse_retention_timestamp_name(name: str) -> float:
     return float(_parse_hex_timestamp(name.rpartition("/")[2], name))
 
 
-def name_prefix_for_log_position(position: Bookmark) -> str:
-    """Return the prefix of segment and snapshot names that encodes this position's epoch and sequence number.
+def segment_name_prefix(database_id: str, position: Bookmark) -> str:
+    """Return how the names of the segments that end in this position's log entry begin.
 
-    A listing that starts after this prefix skips the objects that end before that log entry.
+    A listing that starts after this prefix skips the segments that end before that entry.
     """
-    return str(position)[: len("EEEEEEEE-SSSSSSSS-ssssssss")]
+    return f"{log_folder(database_id)}/{str(position)[: len('EEEEEEEE-SSSSSSSS-ssssssss')]}"
+
+
+def snapshot_upload_id(sequence: int) -> str:
+    """Return the folder for the new chunks of a snapshot at this sequence number. Before format 6 it was random."""
+    return f"{sequence:016x}"
 
 
 class SegmentName(msgspec.Struct, frozen=True):
@@ -136,6 +143,30 @@ class SegmentName(msgspec.Struct, frozen=True):
     def end_position_sort_key(self) -> LogPositionSortKey:
         """The sort key of the segment's last log position."""
         return self.last_position.epoch, self.last_position.sequence, self.ends_with_complete_entry
+
+    @property
+    def entry_count(self) -> int:
+        """The number of log entries that begin in the segment."""
+        return self.last_position.sequence - self.after_position.sequence
+
+    def spans(self, other: SegmentName) -> bool:
+        """Return whether this segment's range is larger than another's and includes it, by the names alone."""
+        start, other_start = self.after_position, other.after_position
+        return (
+            self.entry_count > other.entry_count
+            and self.database_id == other.database_id
+            and start.epoch <= other_start.epoch
+            and start.sequence <= other_start.sequence
+            and self.end_position_sort_key >= other.end_position_sort_key
+        )
+
+    @classmethod
+    def try_parse(cls, name: str) -> SegmentName | None:
+        """Parse an object name, or return None if it is not a log segment's."""
+        try:
+            return cls.parse(name)
+        except Corrupt:
+            return None
 
     @classmethod
     def parse(cls, name: str) -> SegmentName:

@@ -20,6 +20,7 @@ _RESTORE_EXECUTOR: Final = DaemonThreadPoolExecutor(8, "cold-restore")
 _TIME_TRAVEL_AND_FORK_EXECUTOR: Final = DaemonThreadPoolExecutor(8, "cold-read")
 _HISTORICAL_QUERY_EXECUTOR: Final = DaemonThreadPoolExecutor(16, "cold-query")
 _SNAPSHOT_AND_RETENTION_EXECUTOR: Final = DaemonThreadPoolExecutor(4, "cold-maintenance")
+_HISTORY_MERGE_EXECUTOR: Final = DaemonThreadPoolExecutor(1, "cold-history")
 _RECOVERY_EXECUTOR: Final = DaemonThreadPoolExecutor(32, "cold-recovery")
 _OWNER_CHECK_EXECUTOR: Final = DaemonThreadPoolExecutor(4, "cold-owner")
 _DIGEST_EXECUTOR: Final = DaemonThreadPoolExecutor(1, "cold-digest")
@@ -60,6 +61,11 @@ def create_maintenance_executor() -> ConcurrencyLimitedExecutor:
     It is limited to a share of a process-wide thread pool.
     """
     return ConcurrencyLimitedExecutor(_SNAPSHOT_AND_RETENTION_EXECUTOR)
+
+
+def create_history_merge_executor() -> ConcurrencyLimitedExecutor:
+    """Return an executor for merging old history. A process merges one database's at a time."""
+    return ConcurrencyLimitedExecutor(_HISTORY_MERGE_EXECUTOR)
 
 
 def create_recovery_executor() -> ConcurrencyLimitedExecutor:

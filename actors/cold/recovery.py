@@ -18,7 +18,6 @@ import msgspec
 from raylite.actors.cold import names
 from raylite.actors.cold.archive import Archive, ArchiveState
 from raylite.actors.cold.segment_reader import SegmentReader
-from raylite.actors.cold.snapshot import SnapshotUpload
 from raylite.actors.cold.store import ObjectInfo, Store, fetch_object
 from raylite.actors.core.entry_writer import LogEntryWriter, NewlyWrittenChunk
 from raylite.actors.core.history import LogHistory
@@ -120,7 +119,7 @@ def plan_recovery(archive: Archive) -> RecoveryPoint:
     or no usable snapshot. The store's errors propagate.
     """
     archive_state = archive.read_state()
-    listed = archive.list_segments()
+    listed = archive_state.listed_segments if archive_state else archive.list_segments()
     epochs = [name.last_position.epoch for name, _ in listed] + [
         name.bookmark.epoch for name, _ in archive.list_snapshots()
     ]
@@ -129,7 +128,7 @@ def plan_recovery(archive: Archive) -> RecoveryPoint:
         archive_state.check_no_gap()
         newest = archive_state.newest_restore_point
         return RecoveryPoint(
-            str(newest.bookmark), newest.time_us, _read_epoch_start_sequences(archive, archive_state), epoch
+            str(newest.bookmark), newest.time_us, read_epoch_start_sequences(archive, archive_state), epoch
         )
     if listed:
         raise Corrupt(
@@ -140,16 +139,14 @@ def plan_recovery(archive: Archive) -> RecoveryPoint:
     return RecoveryPoint(str(empty_log_bookmark(archive.database_id)), 0, (), epoch)
 
 
-def upload_epoch_start_entry(
-    archive: Archive, rebuilt: RecoveryPoint, snapshot_upload: SnapshotUpload
-) -> None:
+def upload_epoch_start_entry(archive: Archive, rebuilt: RecoveryPoint) -> None:
     """Upload the empty log entry that starts a recovered database's new epoch.
 
     The call is idempotent. The errors of `Archive.upload_segment` propagate.
     """
     after = Bookmark.parse(rebuilt.bookmark)
     if after == empty_log_bookmark(archive.database_id):
-        archive.upload_empty_database_snapshot(snapshot_upload)
+        archive.upload_empty_database_snapshot()
     entry = _build_epoch_start_entry(rebuilt)
     assert isinstance(entry.encoded_bytes_or_wal_chunk, bytes), "an entry without pages is one log chunk"
     archive.upload_segment(after, [entry.encoded_bytes_or_wal_chunk])
@@ -174,7 +171,7 @@ def read_archived_history(archive: Archive) -> LogHistory | None:
         return (
             LogHistory(
                 archive_state.newest_restore_point.bookmark,
-                _read_epoch_start_sequences(archive, archive_state),
+                read_epoch_start_sequences(archive, archive_state),
             )
             if archive_state
             else None
@@ -191,7 +188,7 @@ def _build_epoch_start_entry(rebuilt: RecoveryPoint) -> NewlyWrittenChunk:
     )
 
 
-def _read_epoch_start_sequences(archive: Archive, archive_state: ArchiveState) -> tuple[tuple[int, int], ...]:
+def read_epoch_start_sequences(archive: Archive, archive_state: ArchiveState) -> tuple[tuple[int, int], ...]:
     """Return each epoch with the sequence number of its first entry, up to the newest archived entry."""
     found = list(archive_state.manifest.snapshot_state.epoch_starts)
     end = archive_state.newest_restore_point.bookmark.sequence

@@ -7,26 +7,21 @@ log's running digest. If an object turns out to be corrupt, the restore tries a 
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from functools import partial
+from itertools import chain
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
-from raylite.actors.cold.archive import Archive, RestorePlan
+from raylite.actors.cold.archive import Archive, ArchiveState, RestorePlan
 from raylite.actors.cold.chain import LogRangeInSegment
 from raylite.actors.cold.manifest import AncestorLogRange, SnapshotState
-from raylite.actors.cold.names import SegmentName
-from raylite.actors.cold.object_store import BackgroundCall
-from raylite.actors.cold.segment_reader import SegmentReader
+from raylite.actors.cold.read_ahead import map_with_read_ahead
 from raylite.actors.cold.snapshot import read_snapshot_chunk
 from raylite.actors.core.idempotency import IdempotencyKeys
 from raylite.actors.storage.files import FileSystem, require_free_space, translate_disk_full
 from raylite.actors.storage.wal_format import PAGE_SIZE
-from raylite.policies.backoff import Backoff
 from raylite.protocol.bookmark import Bookmark
-from raylite.protocol.errors import BookmarkError, Corrupt, Unreachable
-from raylite.protocol.limits import RESTORE_PREFETCH_OBJECTS
+from raylite.protocol.errors import BookmarkError, Corrupt
 from raylite.protocol.quorum import Members
 from raylite.protocol.replication.chunk import (
     Chunk,
@@ -37,18 +32,20 @@ from raylite.protocol.replication.chunk import (
     parse_chunk_metadata,
 )
 from raylite.protocol.replication.log_base import record_epoch_start
-from raylite.runtime.platform import machine, operations
+from raylite.runtime.platform import operations
 
 _SQLITE_MAGIC: Final = b"SQLite format 3\0"
-_MAX_DOWNLOAD_RETRIES: Final = 5
-_DOWNLOAD_BACKOFF: Final = Backoff(0.5, 8.0)
+_MAX_READ_AHEAD_EXPANSION: Final = 3
+"""The multiple of a segment's stored size that is decompressed ahead. The rest is decompressed when it is needed."""
 
 
-def restore(archive: Archive, goal: Bookmark, files: FileSystem, path: Path) -> SnapshotState:
+def restore(
+    archive: Archive, goal: Bookmark, files: FileSystem, path: Path, known: ArchiveState | None = None
+) -> SnapshotState:
     """Restore the database as of the complete log entry `goal` into the file `path`, and fsync the file.
 
     Return the database's metadata at that entry. An existing file is overwritten, and is useless after an
-    error. The store's errors propagate.
+    error. `known` is a recent inspection of the archive, which can save requests. The store's errors propagate.
 
     Raises:
         BookmarkError: The archived snapshots and log do not lead to `goal`.
@@ -58,7 +55,10 @@ def restore(archive: Archive, goal: Bookmark, files: FileSystem, path: Path) -> 
     corrupt: dict[str, str] = {}
     while True:
         try:
-            plan = archive.plan_restore(goal, corrupt)
+            if known and not corrupt and goal == known.segment_chain.end_position:
+                plan = RestorePlan(goal, known.manifest, known.segment_chain)
+            else:
+                plan = archive.plan_restore(goal, corrupt)
         except (BookmarkError, Corrupt) as error:
             if not corrupt:
                 raise
@@ -155,7 +155,9 @@ class _FileRestorer:
     def _write_snapshot_chunks(self) -> None:
         store = self._archive.store
         for pages in map_with_read_ahead(
-            lambda one: read_snapshot_chunk(store, one), self._plan.manifest.chunks
+            lambda one: read_snapshot_chunk(store, one),
+            self._plan.manifest.chunks,
+            size_of=lambda one: one.page_count * PAGE_SIZE,
         ):
             self._file_system.pwrite(self._fd, pages, self._page_count * PAGE_SIZE)
             self._page_count += len(pages) // PAGE_SIZE
@@ -163,7 +165,7 @@ class _FileRestorer:
 
     def _apply_fork_ancestor_log_range(self, tail: AncestorLogRange) -> None:
         self._applied_position = tail.after_position
-        for where, chunks in self._read_log(fork_ancestor_segment_ranges(tail)):
+        for where, chunks in self._read_log(self._archive.find_inherited_ranges(tail)):
             for encoded in chunks:
                 self._apply_log_chunk(encoded, where)
         if self._applied_position.digest != tail.last_position.digest:
@@ -171,7 +173,7 @@ class _FileRestorer:
                 "cold storage", tail.segment_names[-1], f"log segment does not end at {tail.last_position}"
             )
 
-    def _read_log(self, ranges: Iterable[LogRangeInSegment]) -> Iterator[tuple[str, list[bytes]]]:
+    def _read_log(self, ranges: Iterable[LogRangeInSegment]) -> Iterator[tuple[str, Iterable[bytes]]]:
         for segment in read_log(self._archive, ranges):
             yield segment
             self._advance(1)
@@ -222,55 +224,16 @@ class _FileRestorer:
             )
 
 
-def read_log(archive: Archive, ranges: Iterable[LogRangeInSegment]) -> Iterator[tuple[str, list[bytes]]]:
+def read_log(archive: Archive, ranges: Iterable[LogRangeInSegment]) -> Iterator[tuple[str, Iterable[bytes]]]:
     """Yield each range's object name and log chunks. Several segments are downloaded and verified in parallel."""
 
-    def read(one: LogRangeInSegment) -> tuple[str, list[bytes]]:
-        chunks = SegmentReader(archive.store).read_log_chunks(
-            one.segment, one.after_position, one.last_position
-        )
-        return str(one.segment), list(chunks)
+    def read(one: LogRangeInSegment) -> tuple[str, Iterable[bytes]]:
+        chunks = archive.segment_reader.read_log_chunks(one.segment, one.after_position, one.last_position)
+        decoded = list[bytes]()
+        room = _MAX_READ_AHEAD_EXPANSION * one.segment_bytes
+        while room > 0 and (chunk := next(chunks, None)):
+            decoded.append(chunk)
+            room -= len(chunk)
+        return str(one.segment), chain(decoded, chunks)
 
-    return map_with_read_ahead(read, ranges)
-
-
-def fork_ancestor_segment_ranges(tail: AncestorLogRange) -> Iterator[LogRangeInSegment]:
-    """Yield the parts of an ancestor's log segments that a fork inherits."""
-    position = tail.after_position
-    for text in tail.segment_names:
-        name = SegmentName.parse(text)
-        last = tail.last_position if text == tail.segment_names[-1] else name.last_position
-        yield LogRangeInSegment(name, position, last)
-        position = last
-
-
-ItemT = TypeVar("ItemT")
-ResultT = TypeVar("ResultT")
-
-
-def map_with_read_ahead(
-    job: Callable[[ItemT], ResultT], items: Iterable[ItemT], width: int = RESTORE_PREFETCH_OBJECTS
-) -> Iterator[ResultT]:
-    """Yield `job(item)` for each item in order, with up to `width` jobs running or finished in advance.
-
-    A job that finds the store unreachable is retried for a while, because its failure would waste all earlier
-    work.
-    """
-    running: deque[BackgroundCall[ResultT]] = deque()
-    for item in items:
-        running.append(BackgroundCall(partial(_call_with_retries, job, item)))
-        if len(running) == width:
-            yield running.popleft().wait()
-    while running:
-        yield running.popleft().wait()
-
-
-def _call_with_retries(job: Callable[[ItemT], ResultT], item: ItemT) -> ResultT:
-    for attempt in range(_MAX_DOWNLOAD_RETRIES):
-        try:
-            return job(item)
-        except Unreachable:
-            machine.current_machine.sleep(
-                _DOWNLOAD_BACKOFF.delay_seconds(attempt, machine.current_machine.random())
-            )
-    return job(item)
+    return map_with_read_ahead(read, ranges, size_of=lambda one: one.segment_bytes)

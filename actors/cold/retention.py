@@ -1,10 +1,13 @@
 """Deletes the objects that no restore and no fork needs any more, in an order that is safe to interrupt.
 
 For a live database, objects expire when they are older than the retention period by the store's clock. Only
-objects that precede a *base snapshot* are deleted. The base has been verified in full, and the log leads from
-it to its end. Manifests are deleted first. Log segments and snapshot chunks follow, once the pins and
+objects that precede a *base snapshot* are deleted. The base has been verified in full, and belongs to the current
+history. Manifests are deleted first. Log segments and snapshot chunks follow, once the pins and
 manifests of forks have been read. A snapshot chunk that no manifest lists stays for
 `UNREFERENCED_OBJECT_GRACE_SECONDS`, which is longer than the upload of a snapshot may take.
+
+A pass does not read the retained history. A snapshot reuses only the newest snapshot's chunks, so a chunk that the
+oldest retained snapshots have dropped never returns.
 
 For a deleted database, the manifests go first, so that it can no longer be forked and needs no objects
 itself. Its pins in its ancestors go next, and then all of its objects that no fork needs. A fork has its own
@@ -14,16 +17,21 @@ pin in every database whose objects it lists, so it outlives any number of ances
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
+from itertools import takewhile
+from typing import Final
 
 import msgspec
 
 from raylite.actors.cold import names
-from raylite.actors.cold.archive import Archive, ArchiveState
-from raylite.actors.cold.chain import SegmentChainFinder
+from raylite.actors.cold.archive import Archive, ArchiveState, ListedSegment
+from raylite.actors.cold.listing import has_objects, iterate_objects
 from raylite.actors.cold.manifest import Manifest, read_manifest
-from raylite.actors.cold.names import LogPositionSortKey, SegmentName, SnapshotName
+from raylite.actors.cold.names import SegmentName, SnapshotName
+from raylite.actors.cold.recovery import read_epoch_start_sequences
 from raylite.actors.cold.snapshot import read_snapshot_chunk
 from raylite.actors.cold.store import ObjectInfo, Store
+from raylite.actors.core.history import LogHistory
+from raylite.protocol.bookmark import Bookmark
 from raylite.protocol.errors import Corrupt, ParameterError
 from raylite.protocol.limits import (
     COLD_RETENTION_SECONDS,
@@ -32,6 +40,9 @@ from raylite.protocol.limits import (
 )
 
 UnixSecondsClock = Callable[[], float]
+
+_OLDEST_MANIFESTS_READ: Final = 8
+"""How many of the oldest manifests are read. Each primary that took a snapshot at the same time needs one more."""
 
 
 class RetentionResult(msgspec.Struct, frozen=True):
@@ -89,27 +100,22 @@ class RetentionPass:
         store's errors.
         """
         now = self._store.now()
-        skew = now - self._clock()
-        if abs(skew) > MAX_OBJECT_STORE_CLOCK_SKEW_SECONDS:
-            return RetentionResult(
-                failure_reason=f"the clock of cold storage {self._store.path_or_url} differs from this node's clock by "
-                f"{skew:+.0f} s. Expired history is not deleted until the clocks agree"
-            )
+        if problem := describe_clock_skew(self._store, now - self._clock()):
+            return RetentionResult(failure_reason=problem)
         trusted = advance_lagging_retention_clock(self._store, now)
-        if trusted is None:
-            return RetentionResult()
-        now = trusted
+        return RetentionResult() if trusted is None else self.delete_history_expired_at(trusted)
+
+    def delete_history_expired_at(self, now: float) -> RetentionResult:
+        """Do as `delete_expired_history`, at a time that `advance_lagging_retention_clock` has returned."""
         try:
             archive_state = self._archive.read_state()
-            base = (
-                self._find_oldest_snapshot_to_keep(archive_state, now - self._retention_seconds)
-                if archive_state
-                else None
-            )
+            snapshots = self._archive.list_snapshots()
+            base = self._find_base(archive_state, snapshots, now) if archive_state else None
+            expired = self._list_segments_before(base) if base else []
             if (
                 base is not None
                 and base.snapshot_state.name != self.last_verified_snapshot_name
-                and self._has_objects_before_snapshot(base)
+                and (expired or snapshots[0][0] != base.snapshot_state.name)
             ):
                 verify_snapshot_objects(self._archive, base)
                 self.last_verified_snapshot_name = base.snapshot_state.name
@@ -117,92 +123,168 @@ class RetentionPass:
             return RetentionResult(failure_reason=error.summary, corrupt_object_names=(error.where,))
         if archive_state is not None and archive_state.problems:
             return RetentionResult(failure_reason="; ".join(archive_state.problems))
-        return self._delete_expired_objects(base, now)
+        return self._delete_expired_objects(base, snapshots, expired, now)
 
-    def _find_oldest_snapshot_to_keep(
-        self, archive_state: ArchiveState | None, horizon: float
+    def _find_base(
+        self, state: ArchiveState, snapshots: list[tuple[SnapshotName, ObjectInfo]], now: float
     ) -> Manifest | None:
-        """Return the snapshot before which history may be deleted, or None if there is none.
-
-        It is the newest one that was written by the Unix time `horizon` and is followed by a log without gaps.
-        """
-        for name, one in reversed(self._archive.list_snapshots()):
-            if archive_state is None or one.modified_at > horizon:
-                continue
-            listed = [segment for segment, _ in self._archive.list_segments(name.bookmark)]
-            segments = SegmentChainFinder(listed, self._archive.segment_reader.read_index)
-            if segments.find_chain_to(name.bookmark, archive_state.newest_restore_point.bookmark) is not None:
+        """Return the newest snapshot of the current history that is older than the retention period, or None."""
+        newest = state.newest_restore_point.bookmark
+        history = LogHistory(newest, read_epoch_start_sequences(self._archive, state))
+        known_from = history.epoch_table[0][1] if history.epoch_table else newest.sequence
+        following = newest
+        for name, one in reversed(snapshots):
+            is_known = name.bookmark.sequence >= known_from and history.contains(name.bookmark)
+            # Where the epochs do not show that a snapshot is in this history, the log must lead to one that is.
+            if one.modified_at <= now - self._retention_seconds and self._archive.find_segment_chain(
+                name.bookmark, following
+            ):
                 return read_manifest(self._store, name)
+            if is_known and one.modified_at > now - self._retention_seconds:
+                following = name.bookmark
         return None
 
-    def _has_objects_before_snapshot(self, base: Manifest) -> bool:
-        """Return whether any snapshot or log segment precedes the snapshot `base`.
+    def _list_segments_before(self, base: Manifest) -> list[ListedSegment]:
+        listed = self._archive.list_segments(until=base.snapshot_state.bookmark)
+        return [one for one in listed if one[0].end_position_sort_key <= base.end_position_sort_key]
 
-        If so, `base` must be verified before they are deleted.
-        """
-        return any(
-            _is_object_before_log_position(name, base.end_position_sort_key)
-            for name, _ in self._archive.list_snapshots()
-        ) or any(
-            _is_object_before_log_position(name, base.end_position_sort_key)
-            for name, _ in self._archive.list_segments()
-        )
-
-    def _delete_expired_objects(self, base: Manifest | None, now: float) -> RetentionResult:
-        horizon = now - self._retention_seconds
-        snapshots = 0
-        if base is not None:
-            for name, one in self._archive.list_snapshots():
-                if (
-                    _is_object_before_log_position(name, base.end_position_sort_key)
-                    and one.modified_at <= horizon
-                ):
-                    self._store.delete(one.name)
-                    snapshots += 1
+    def _delete_expired_objects(
+        self,
+        base: Manifest | None,
+        snapshots: list[tuple[SnapshotName, ObjectInfo]],
+        segments: list[ListedSegment],
+        now: float,
+    ) -> RetentionResult:
+        deleted = 0
+        for name, one in snapshots:
+            if (
+                base is not None
+                and name.end_position_sort_key < base.end_position_sort_key
+                and one.modified_at <= now - self._retention_seconds
+            ):
+                self._store.delete(one.name)
+                deleted += 1
         kept_from = str(base.snapshot_state.name) if base else ""
+        kept = [name for name, _ in (self._archive.list_snapshots() if base else snapshots)]
+        # The log after a snapshot is kept even if that snapshot was only recently taken of an old entry.
+        log = [
+            one
+            for name, one in segments
+            if kept and name.end_position_sort_key <= kept[0].end_position_sort_key
+        ]
+        needed = NeededObjects()
         try:
-            needed = find_objects_needed_by_snapshots(self._store, self._archive.database_id, now)
+            chunks = self._list_unused_chunks(kept, needed, now)
+            if not needed.add_forks(self._store, self._archive.database_id, now):
+                return RetentionResult(deleted, oldest_kept_snapshot_name=kept_from)
         except Corrupt as error:
             return RetentionResult(
-                snapshots,
+                deleted,
                 oldest_kept_snapshot_name=kept_from,
                 failure_reason=error.summary,
                 corrupt_object_names=(error.where,),
             )
-        if needed is None:
-            return RetentionResult(snapshots, oldest_kept_snapshot_name=kept_from)
-        segments = self._delete_unneeded_objects(self._expired_segments(base, horizon), needed)
-        snapshot_chunks = self._delete_unneeded_objects(self._snapshot_chunks_past_grace_period(now), needed)
-        return RetentionResult(snapshots, segments, snapshot_chunks, kept_from)
+        return RetentionResult(deleted, self._delete(log, needed), self._delete(chunks, needed), kept_from)
 
-    def _delete_unneeded_objects(self, objects: list[ObjectInfo], needed: set[str]) -> int:
+    def _list_unused_chunks(
+        self, kept: list[SnapshotName], needed: NeededObjects, now: float
+    ) -> list[ObjectInfo]:
+        """Return the snapshot chunks past the grace period that none of the `kept` snapshots uses."""
+        folder = names.snapshot_chunk_folder(self._archive.database_id)
+        read = _oldest_and_newest(kept)
+        manifests = [needed.add_manifest(self._store, name) for name in read]
+        if read == kept:
+            listed = self._store.list(folder)
+        else:  # only the chunks that were written up to the oldest snapshot can be judged
+            end = f"{folder}/{names.snapshot_upload_id(min(one.bookmark.sequence for one in kept) + 1)}"
+            listed = [*takewhile(lambda one: one.name < end, iterate_objects(self._store, folder))]
+            listed += self._store.list(folder, f"{folder}/{names.FIRST_RANDOM_UPLOAD_ID}")
+            # The name of a chunk from before format 6 does not say when it was written, so read all such manifests.
+            is_old = _is_before_format_6(manifests[-2])
+            for name in kept[len(read) - 1 : -1]:
+                is_old = is_old and _is_before_format_6(needed.add_manifest(self._store, name))
+        horizon = now - UNREFERENCED_OBJECT_GRACE_SECONDS
+        return [one for one in listed if one.modified_at <= horizon and one.name not in needed]
+
+    def _delete(self, objects: list[ObjectInfo], needed: NeededObjects) -> int:
         unneeded = [one for one in objects if one.name not in needed]
         for one in unneeded:
             self._store.delete(one.name)
         return len(unneeded)
 
-    def _expired_segments(self, base: Manifest | None, horizon: float) -> list[ObjectInfo]:
-        """Return the log segments written by the Unix time `horizon` that precede every remaining snapshot.
 
-        The log after a snapshot is kept even if that snapshot was only recently taken of an old entry. The
-        result is empty if `base`, the snapshot from which history is kept, is None.
-        """
-        if base is None:
-            return []
-        floor = min(
-            base.end_position_sort_key,
-            *(name.end_position_sort_key for name, _ in self._archive.list_snapshots()),
+def _oldest_and_newest(snapshots: list[SnapshotName]) -> list[SnapshotName]:
+    return [*snapshots[:-1][:_OLDEST_MANIFESTS_READ], *snapshots[-1:]]
+
+
+def _is_before_format_6(manifest: Manifest) -> bool:
+    last = names.snapshot_upload_id(manifest.snapshot_state.bookmark.sequence)
+    return all(one.upload_id > last for one in manifest.chunks)
+
+
+class NeededObjects:
+    """The objects that some manifests need. `name in needed` tests an object."""
+
+    def __init__(self) -> None:
+        self._names = set[str]()
+        self._log_ranges = set[tuple[Bookmark, Bookmark]]()
+
+    def __contains__(self, name: str) -> bool:
+        if name in self._names:
+            return True
+        # A merge renames the segments that a fork inherits, so their range counts.
+        segment = SegmentName.try_parse(name) if self._log_ranges else None
+        return segment is not None and any(
+            segment.last_position.history == last.history
+            and _may_precede(after, segment.last_position)
+            and _may_precede(segment.after_position, last)
+            for after, last in self._log_ranges
         )
-        listed = self._archive.list_segments()
-        return [
-            one
-            for name, one in listed
-            if _is_object_before_log_position(name, floor) and one.modified_at <= horizon
-        ]
 
-    def _snapshot_chunks_past_grace_period(self, now: float) -> list[ObjectInfo]:
-        listed = self._store.list(names.snapshot_chunk_folder(self._archive.database_id))
-        return [one for one in listed if one.modified_at <= now - UNREFERENCED_OBJECT_GRACE_SECONDS]
+    def add_manifest(self, store: Store, name: SnapshotName) -> Manifest:
+        """Read a manifest, add its objects and return it. Raise `Corrupt` if it is unreadable."""
+        manifest = read_manifest(store, name)
+        self._names |= manifest.required_object_names
+        self._log_ranges.update(
+            (one.after_position, one.last_position) for one in manifest.ancestor_log_ranges
+        )
+        return manifest
+
+    def add_forks(self, store: Store, database_id: str, now: float) -> bool:
+        """Add what a database's forks need. Return False if that is unknown, because a fork is being created.
+
+        Also deletes each old pin whose fork needs none of the database's objects. `now` is the store's time. Raises
+        `Corrupt` if a manifest cannot be read.
+        """
+        pins = list_fork_retention_pins(store, database_id)
+        for pin in pins:
+            fork = Archive(store, names.fork_id_of_retention_pin(pin.name))
+            ancestors = set[str]()
+            for name in _oldest_and_newest([name for name, _ in fork.list_snapshots()]):
+                ancestors |= self.add_manifest(store, name).fork_ancestor_database_ids
+            if database_id not in ancestors:
+                if pin.modified_at > now - UNREFERENCED_OBJECT_GRACE_SECONDS:
+                    return False
+                store.delete(pin.name)
+        # A fork that wrote its pin meanwhile may depend on a manifest that was read above, or was just deleted.
+        return {one.name for one in list_fork_retention_pins(store, database_id)} <= {
+            one.name for one in pins
+        }
+
+
+def _may_precede(one: Bookmark, other: Bookmark) -> bool:
+    """Return whether a position may lie before another. Two positions inside one entry have no known order."""
+    return one != other and (one.epoch, one.sequence) <= (other.epoch, other.sequence)
+
+
+def describe_clock_skew(store: Store, skew: float) -> str:
+    """Return why nothing may be deleted while the store's clock is `skew` seconds ahead of this node's, or ""."""
+    if abs(skew) <= MAX_OBJECT_STORE_CLOCK_SKEW_SECONDS:
+        return ""
+    return (
+        f"the clock of cold storage {store.path_or_url} differs from this node's clock by "
+        f"{skew:+.0f} s. Expired history is not deleted until the clocks agree"
+    )
 
 
 def advance_lagging_retention_clock(store: Store, now: float) -> float | None:
@@ -238,56 +320,8 @@ def verify_snapshot_objects(archive: Archive, manifest: Manifest) -> None:
     for chunk in manifest.chunks:
         read_snapshot_chunk(archive.store, chunk)
     for tail in manifest.ancestor_log_ranges:
-        for name in tail.segment_names:
-            archive.segment_reader.verify(SegmentName.parse(name))
-
-
-def _is_object_before_log_position(
-    name: SnapshotName | SegmentName, end_position_sort_key: LogPositionSortKey
-) -> bool:
-    """Return whether a snapshot or log segment precedes the log position with this sort key.
-
-    A segment that ends exactly at the position precedes it. A snapshot at the position does not.
-    """
-    return (
-        name.end_position_sort_key < end_position_sort_key
-        if isinstance(name, SnapshotName)
-        else name.end_position_sort_key <= end_position_sort_key
-    )
-
-
-def find_objects_needed_by_snapshots(store: Store, database_id: str, now: float) -> set[str] | None:
-    """Return the names of all objects that the snapshot manifests of a database or of its forks list.
-
-    Returns None if that is unknown because a fork is being created. Also deletes each old
-    `ForkRetentionPin` whose fork needs none of the database's objects. `now` is the store's time. Raises
-    `Corrupt` if a manifest cannot be read.
-    """
-    needed = objects_in_manifests(store, database_id)
-    own = f"{names.archive_folder(database_id)}/"
-    found = list_fork_retention_pins(store, database_id)
-    for pin in found:
-        named = objects_in_manifests(store, names.fork_id_of_retention_pin(pin.name))
-        if any(name.startswith(own) for name in named):
-            needed |= named
-        elif pin.modified_at > now - UNREFERENCED_OBJECT_GRACE_SECONDS:
-            return None
-        else:
-            store.delete(pin.name)
-    # A fork that wrote its pin meanwhile may depend on a manifest that was read above, or was just deleted.
-    known = {one.name for one in found}
-    return needed if all(one.name in known for one in list_fork_retention_pins(store, database_id)) else None
-
-
-def objects_in_manifests(store: Store, database_id: str) -> set[str]:
-    """Return the names of the objects that a database's manifests list.
-
-    Raise `Corrupt` if one is unreadable.
-    """
-    found: set[str] = set()
-    for name, _ in Archive(store, database_id).list_snapshots():
-        found |= read_manifest(store, name).required_object_names
-    return found
+        for one in archive.find_inherited_ranges(tail):
+            archive.segment_reader.verify(one.segment)
 
 
 def list_fork_retention_pins(store: Store, database_id: str) -> list[ObjectInfo]:
@@ -304,19 +338,20 @@ def delete_archive(store: Store, database_id: str, now: float) -> bool:
     """
     archive = Archive(store, database_id)
     owners: set[str] = set()
-    for name, _ in archive.list_snapshots():
+    snapshots = [name for name, _ in archive.list_snapshots()]
+    for name in _oldest_and_newest(snapshots):
         owners |= _read_fork_ancestor_ids(store, name)
-    for name, _ in archive.list_snapshots():
+    for name in snapshots:
         store.delete(str(name))
     # After an interruption here, the ancestors' own retention deletes the leftover pins.
     for owner in sorted(owners):
         store.delete(names.fork_retention_pin_name(owner, database_id))
-    needed = find_objects_needed_by_snapshots(store, database_id, now)
-    if needed is None:
+    needed = NeededObjects()
+    if archive.list_snapshots() or not needed.add_forks(store, database_id, now):
         return False
-    kept = needed.union(one.name for one in list_fork_retention_pins(store, database_id))
+    pins = {one.name for one in list_fork_retention_pins(store, database_id)}
     for one in store.list(names.archive_folder(database_id)):
-        if one.name not in kept:
+        if one.name not in pins and one.name not in needed:
             store.delete(one.name)
     if store.list(names.archive_folder(database_id)):
         return False
@@ -337,7 +372,7 @@ def find_orphaned_forks(store: Store, known: Collection[str], now: float) -> set
         fork_id = names.fork_id_of_retention_pin(pin.name)
         if pin.modified_at > now - UNREFERENCED_OBJECT_GRACE_SECONDS:
             continue
-        if not store.list(names.archive_folder(fork_id)):
+        if not has_objects(store, names.archive_folder(fork_id)):
             store.delete(pin.name)
         elif fork_id not in known:
             found.add(fork_id)

@@ -13,7 +13,8 @@ from pathlib import Path
 
 from raylite.actors.cold.archive import Archive, RestorePlan
 from raylite.actors.cold.chain import LogRangeInSegment
-from raylite.actors.cold.restore import fork_ancestor_segment_ranges, map_with_read_ahead, restore
+from raylite.actors.cold.read_ahead import map_with_read_ahead
+from raylite.actors.cold.restore import restore
 from raylite.actors.cold.segment import page_runs
 from raylite.actors.cold.segment_reader import SegmentReader
 from raylite.actors.cold.snapshot import read_snapshot_chunk
@@ -80,7 +81,7 @@ def _download(archive: Archive, plan: RestorePlan, wanted: PageSet, files: FileS
         try:
             require_free_space(path.parent, len(wanted) * PAGE_SIZE)
             files.truncate(descriptor, wanted.page_count * PAGE_SIZE)
-            for pages in _read_pages(archive.store, plan, wanted):
+            for pages in _read_pages(archive, plan, wanted):
                 for number, content in pages:
                     files.pwrite(descriptor, bytes(content), (number - 1) * PAGE_SIZE)
                 advance(len(pages))
@@ -88,9 +89,10 @@ def _download(archive: Archive, plan: RestorePlan, wanted: PageSet, files: FileS
             files.close(descriptor)
 
 
-def _read_pages(store: Store, plan: RestorePlan, wanted: PageSet) -> Iterator[list[_Page]]:
+def _read_pages(archive: Archive, plan: RestorePlan, wanted: PageSet) -> Iterator[list[_Page]]:
     """Yield the newest version of each wanted page that the plan holds, and remove the page from `wanted`."""
-    inherited = chain.from_iterable(map(fork_ancestor_segment_ranges, plan.manifest.ancestor_log_ranges))
+    store = archive.store
+    inherited = chain.from_iterable(map(archive.find_inherited_ranges, plan.manifest.ancestor_log_ranges))
     ranges = [*inherited, *plan.segment_chain.ranges]
     smallest = wanted.page_count
 
@@ -123,7 +125,13 @@ def _read_pages(store: Store, plan: RestorePlan, wanted: PageSet) -> Iterator[li
             )
         return [*contents.items()]
 
-    yield from map_with_read_ahead(read_segment, filter(None, needed_chunks()))
+    yield from map_with_read_ahead(
+        read_segment,
+        filter(None, needed_chunks()),
+        size_of=lambda needed: max(
+            needed[0][0].segment_bytes, PAGE_SIZE * sum(len(some) for _, some in needed)
+        ),
+    )
     refs = plan.manifest.chunks
     firsts = [*accumulate((ref.page_count for ref in refs), initial=1)]
 
@@ -133,7 +141,11 @@ def _read_pages(store: Store, plan: RestorePlan, wanted: PageSet) -> Iterator[li
         return [(number, data[(number - first) * PAGE_SIZE :][:PAGE_SIZE]) for number in sorted(needed[1])]
 
     in_snapshot = ((index, take(firsts[index], ref.page_count)) for index, ref in enumerate(refs))
-    yield from map_with_read_ahead(read_snapshot, (one for one in in_snapshot if one[1]))
+    yield from map_with_read_ahead(
+        read_snapshot,
+        (one for one in in_snapshot if one[1]),
+        size_of=lambda one: refs[one[0]].page_count * PAGE_SIZE,
+    )
     for number in wanted:  # SQLite never wrote these
         yield [(number, bytes(PAGE_SIZE))]
 
@@ -156,8 +168,12 @@ def _index(store: Store, ranges: Iterable[LogRangeInSegment]) -> Iterator[list[_
             ]
         starts = [one.after_position, *(record.position for record in records)]
         return [
-            (LogRangeInSegment(one.segment, start, record.position), pages or (), record.database_page_count)
+            (
+                LogRangeInSegment(one.segment, start, record.position, one.segment_bytes),
+                pages or (),
+                record.database_page_count,
+            )
             for start, record, pages in zip(starts, records, runs, strict=False)
         ]
 
-    return map_with_read_ahead(read, ranges)
+    return map_with_read_ahead(read, ranges, size_of=lambda one: one.segment_bytes)

@@ -8,7 +8,7 @@ inside an entry.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import pairwise
 from typing import Final
 
@@ -125,7 +125,7 @@ class EncodedSegment(msgspec.Struct, frozen=True):
     index: SegmentIndex
 
 
-def encode_segment(database_id: str, after: Bookmark, chunks: Sequence[bytes]) -> EncodedSegment:
+def encode_segment(database_id: str, after: Bookmark, chunks: Iterable[bytes]) -> EncodedSegment:
     """Encode one or more log chunks that follow `after` as a segment.
 
     Raises `Corrupt` if they are not consecutive. The same log chunks always give the same object name.
@@ -150,8 +150,8 @@ def encode_segment(database_id: str, after: Bookmark, chunks: Sequence[bytes]) -
     return EncodedSegment(index.name, data + checksum(data), index)
 
 
-def decode_segment(data: bytes, where: str) -> tuple[SegmentIndex, list[bytes]]:
-    """Verify a whole segment, and return its index and log chunks. Raise `Corrupt` for any corruption."""
+def open_segment(data: bytes, where: str) -> tuple[SegmentIndex, Iterator[bytes]]:
+    """Return a whole segment's index, and an iterator that decodes its log chunks. Both steps can raise `Corrupt`."""
     if checksum(memoryview(data)[:-TRAILER_BYTES]) != data[-TRAILER_BYTES:]:
         raise Corrupt("cold storage", where, "checksum mismatch")
     index, first = decode_index(data, where)
@@ -160,7 +160,7 @@ def decode_segment(data: bytes, where: str) -> tuple[SegmentIndex, list[bytes]]:
             "cold storage", where, f"the log segment's size ({len(data)} bytes) does not match its index"
         )
     frames = [data[first + one.offset : first + one.offset + one.compressed_bytes] for one in index.blocks]
-    return index, list(decode_log_chunks(index, 0, len(index.log_chunks), frames, where))
+    return index, decode_log_chunks(index, 0, len(index.log_chunks), frames, where)
 
 
 def decode_index(data: bytes, where: str) -> tuple[SegmentIndex, int]:
@@ -196,7 +196,7 @@ def decode_log_chunks(
         yield encoded
 
 
-def _group_into_blocks(chunks: Sequence[bytes]) -> Iterator[list[bytes]]:
+def _group_into_blocks(chunks: Iterable[bytes]) -> Iterator[list[bytes]]:
     group: list[bytes] = []
     size = 0
     for one in chunks:

@@ -1,8 +1,8 @@
 """Writes and reads snapshots, which store a database's pages in snapshot chunks of bounded size.
 
-A snapshot chunk is named by the upload that wrote it and by a random label. A name is visible in an encrypted
+A snapshot chunk is named by the snapshot that wrote it and by a random label. A name is visible in an encrypted
 store, so it must not depend on the pages. An upload reuses the unchanged snapshot chunks of the newest manifest, and
-writes the others under its own id. It therefore never writes or lists an object that retention is about to delete.
+writes the others under new labels. It therefore never writes or lists an object that retention is about to delete.
 See docs/internals/formats.md.
 """
 
@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import os
 import struct
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from hashlib import blake2b
 from pathlib import Path
 from typing import Final, Protocol, Self
@@ -19,7 +19,7 @@ import msgspec
 
 from raylite.actors.cold.codec import CHECKSUM_BYTES, checksum, compress, decompress
 from raylite.actors.cold.manifest import Manifest, SnapshotChunkRef, SnapshotState, write_manifest
-from raylite.actors.cold.names import SNAPSHOT_CHUNK_DIGEST_BYTES, SnapshotChunkName
+from raylite.actors.cold.names import SNAPSHOT_CHUNK_DIGEST_BYTES, SnapshotChunkName, snapshot_upload_id
 from raylite.actors.cold.store import Store, fetch_range
 from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT, PAGE_SIZE
 from raylite.protocol.bookmark import empty_log_bookmark
@@ -30,6 +30,7 @@ from raylite.protocol.limits import (
     MAX_COLD_OBJECT_BYTES,
 )
 from raylite.runtime.platform import machine
+from raylite.runtime.platform.machine import boottime
 
 _CHUNK_HEADER_STRUCT: Final = struct.Struct(f">4sBxxxI{CHECKSUM_BYTES}s")
 _CHUNK_MAGIC: Final = b"RLCC"
@@ -64,23 +65,10 @@ class EmptyDatabasePageSource(msgspec.Struct, frozen=True):
         return EMPTY_DATABASE_FILE_CONTENT[(first - 1) * PAGE_SIZE : (first - 1 + count) * PAGE_SIZE]
 
 
-class SnapshotUpload(msgspec.Struct, frozen=True):
-    """The id and clock of one attempt to upload a snapshot.
-
-    Attributes:
-        upload_id: 16 fresh random hexadecimal digits, which become part of the new chunks' object names.
-        clock: Returns monotonic seconds, for the upload's timeout.
-    """
-
-    upload_id: str
-    clock: Callable[[], float]
-
-
 def write_snapshot(
     store: Store,
     source: PageSource,
     basis: Manifest | None,
-    upload: SnapshotUpload,
     corrupt: Collection[str] = (),
 ) -> Manifest:
     """Upload a snapshot of `source`, read back each new object, and return the manifest.
@@ -94,10 +82,10 @@ def write_snapshot(
     old = basis.chunks if basis else ()
     # A chunk without a label is written again, so that retention can delete the object whose name shows its digest.
     by_digest = {one.digest: one for one in old if one.label and str(one.name) not in corrupt}
-    deadline = upload.clock() + COLD_SNAPSHOT_TIMEOUT_SECONDS
+    deadline = boottime() + COLD_SNAPSHOT_TIMEOUT_SECONDS
     chunks: list[SnapshotChunkRef] = []
     for first in range(1, state.page_count + 1, PAGES_PER_SNAPSHOT_CHUNK):
-        if upload.clock() > deadline:
+        if boottime() > deadline:
             raise Unreachable(
                 f"cold storage {store.path_or_url}",
                 f"uploading a snapshot timed out after {COLD_SNAPSHOT_TIMEOUT_SECONDS:g} s",
@@ -106,10 +94,10 @@ def write_snapshot(
         digest = blake2b(pages, digest_size=SNAPSHOT_CHUNK_DIGEST_BYTES).digest()
         if digest not in by_digest:
             label = machine.current_machine.secure_random_bytes(SNAPSHOT_CHUNK_DIGEST_BYTES)
-            name = SnapshotChunkName(state.database_id, upload.upload_id, label)
+            name = SnapshotChunkName(state.database_id, snapshot_upload_id(state.bookmark.sequence), label)
             by_digest[digest] = _write_snapshot_chunk(store, name, pages, digest)
         chunks.append(by_digest[digest])
-    if upload.clock() > deadline:
+    if boottime() > deadline:
         raise Unreachable(
             f"cold storage {store.path_or_url}",
             f"uploading a snapshot timed out after {COLD_SNAPSHOT_TIMEOUT_SECONDS:g} s",

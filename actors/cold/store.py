@@ -6,7 +6,6 @@ returns within a deadline. The methods block, so call them from a thread and nev
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import Final, Protocol
 
 import msgspec
@@ -68,15 +67,6 @@ class Store(Protocol):
         """Return the time on the store's clock, which also sets `ObjectInfo.modified_at`."""
 
 
-def iterate_objects(store: Store, prefix: str, after: str = "") -> Iterator[ObjectInfo]:
-    """Yield a listing a page at a time, so that a caller who stops early saves the other requests."""
-    while True:
-        yield from (page := store.list(prefix, after, one_page=True))
-        if len(page) < PAGE_OBJECTS:
-            return
-        after = page[-1].name
-
-
 def copy_object(source: Store, target: Store, name: str) -> None:
     """Copy a listed object. One that has been deleted since the listing is no longer needed, and is skipped."""
     if (data := source.read(name)) is not None:
@@ -85,10 +75,16 @@ def copy_object(source: Store, target: Store, name: str) -> None:
 
 def fetch_range(store: Store, name: str, first: int, size: int) -> bytes:
     """Read exactly `size` bytes of an object. Raise `Corrupt` if the object is missing or too short."""
-    data = store.read(name, first, size)
+    data = read_range(store, name, first, size)
     if data is None:
         raise Corrupt("cold storage", name, "object is missing")
-    if len(data) != size:
+    return data
+
+
+def read_range(store: Store, name: str, first: int, size: int) -> bytes | None:
+    """Read exactly `size` bytes of an object, or return None if it is missing. Raise `Corrupt` if it is too short."""
+    data = store.read(name, first, size)
+    if data is not None and len(data) != size:
         raise Corrupt(
             "cold storage",
             name,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import os
 from hashlib import blake2b
 from typing import Final
@@ -15,6 +16,7 @@ from raylite.protocol.errors import Error, NotAllowed, UnsupportedVersion
 from raylite.protocol.system import Settings
 from raylite.protocol.versions import DATA_FORMAT_VERSION
 from raylite.runtime.platform import log
+from raylite.runtime.platform.machine import boottime
 from raylite.runtime.platform.paths import node_data_directory
 
 CHECK_SECONDS: Final = 4.0
@@ -35,6 +37,11 @@ class SuccessorWatch:
         self._store: Store | None = None
         self._next_marker = 0
         self._has_been_owner = False
+        self._confirmed_at = -math.inf
+
+    def owns_store(self) -> bool:
+        """Return whether a recent check found this system to be the owner. After a pause or an outage, none has."""
+        return self.error is None and boottime() - self._confirmed_at < 2 * CHECK_SECONDS
 
     @property
     def problem(self) -> str:
@@ -63,6 +70,7 @@ class SuccessorWatch:
         log.write_log_event(log.LogEvent("problem", self.problem))
 
     def _has_successor(self, settings: Settings) -> bool:
+        began = boottime()
         try:
             self._store = self._store or open_existing_store(settings.cold, CHECK_SECONDS)
             while self._store and (owner := marker.read_numbered_marker(self._store, self._next_marker)):
@@ -75,6 +83,8 @@ class SuccessorWatch:
         except Error:  # the uploads report a failing store
             self._store = None  # it would reject a replaced folder permanently
             return False
-        if not self._has_been_owner:
+        if self._has_been_owner:
+            self._confirmed_at = began
+        else:
             self._next_marker = 0
         return False

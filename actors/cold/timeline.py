@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 import msgspec
 
 from raylite.actors.cold.archive import Archive, ArchiveState, RestorePoint
-from raylite.actors.cold.chain import SegmentChain, SegmentChainFinder
+from raylite.actors.cold.chain import SegmentChain
 from raylite.actors.cold.names import SnapshotName
 from raylite.protocol.bookmark import Bookmark
 from raylite.protocol.errors import Corrupt, ParameterError
@@ -93,8 +93,7 @@ def _read_archive_state_or_raise(archive: Archive) -> ArchiveState:
 
 
 def _find_chain_from_snapshot(archive: Archive, name: SnapshotName, end: Bookmark) -> SegmentChain | None:
-    listed = [one for one, _ in archive.list_segments(name.bookmark)]
-    return SegmentChainFinder(listed, archive.segment_reader.read_index).find_chain_to(name.bookmark, end)
+    return archive.search_segments(archive.list_segments(name.bookmark)).find_chain_to(name.bookmark, end)
 
 
 def _find_restore_point_in_chain(

@@ -60,7 +60,10 @@ class UploadSchedule:
     `now` argument is in monotonic seconds.
     """
 
-    def __init__(self, waiting_limit: int = COLD_WAITING_BYTES) -> None:
+    def __init__(
+        self, waiting_limit: int = COLD_WAITING_BYTES, interval_seconds: float = COLD_SEGMENT_SECONDS
+    ) -> None:
+        self._interval_seconds = interval_seconds
         self.archived_position: Bookmark | None = None
         self.pending_upload_bytes = 0
         self._archived_position: Bookmark | None = None
@@ -90,6 +93,11 @@ class UploadSchedule:
         if not self.is_archived(position):
             self._flush_target = position
 
+    @property
+    def is_flushing(self) -> bool:
+        """Whether a caller waits for an upload."""
+        return self._flush_target is not None
+
     def defer_reading_archive_state(self, until: float) -> None:
         """Postpone the check of where the archived log ends to the time `until`, unless an upload becomes urgent."""
         self._read_deferred_until = until
@@ -104,7 +112,7 @@ class UploadSchedule:
             return max(self._retry_at, self._read_deferred_until)
         if self._pending_since is None:
             return None
-        return max(self._retry_at, self._pending_since + COLD_SEGMENT_SECONDS)
+        return max(self._retry_at, self._pending_since + self._interval_seconds)
 
     def begin_due_upload_action(self, now: float) -> ReadArchiveStateAction | UploadSegmentAction | None:
         """Start the upload or inspection that is due and return it as an action, or return None if nothing is due.

@@ -13,14 +13,15 @@ import msgspec
 
 from raylite.actors.cold.access import describe_error_for_status
 from raylite.actors.cold.archive import Archive, ArchiveState
-from raylite.actors.cold.segment import SegmentIndex
-from raylite.actors.cold.snapshot import SnapshotUpload
+from raylite.actors.cold.names import SegmentName
+from raylite.actors.cold.segment import EncodedSegment, encode_segment
 from raylite.actors.cold.upload_schedule import (
     ReadArchiveStateAction,
     UploadSchedule,
     UploadSegmentAction,
     UploadState,
 )
+from raylite.protocol import limits
 from raylite.protocol.bookmark import Bookmark
 from raylite.protocol.errors import Corrupt, Error, Unreachable
 from raylite.protocol.limits import MAX_UPLOAD_ATTEMPTS_WITH_LOG_GAP
@@ -29,7 +30,7 @@ from raylite.protocol.replication.chunk import decode_header, parse_chunks_metad
 ResultT = TypeVar("ResultT")
 _UPLOAD_ERROR_PREFIX = "uploads to cold storage are failing: "
 _ARCHIVE_STATE_TTL_SECONDS = 1.0
-"""How long an inspection of the archive stays valid. An upload within this time does not list the archive."""
+"""How long an inspection of the archive stays valid for a flush, or while this system may have been replaced."""
 
 
 class CommittedLogSource(Protocol):
@@ -63,9 +64,6 @@ class UploadEnvironment(Protocol):
     def random_fraction(self) -> float:
         """Return a random number from 0 to 1."""
 
-    def new_upload_id(self) -> str:
-        """Return 16 random hexadecimal digits that identify the upload of a snapshot."""
-
     async def run_in_thread(self, job: Callable[[], ResultT]) -> ResultT:
         """Run a blocking job off the event loop, and return its result or raise its error."""
 
@@ -76,14 +74,18 @@ class ArchiveWatcher(Protocol):
     def on_archive_state_read(self, archive_state: ArchiveState | None) -> None:
         """Receive the result of a full inspection of the archive."""
 
-    def on_segment_added(self) -> None:
-        """Record that a log segment was uploaded without a full inspection of the archive."""
+    def on_segment_added(self, name: SegmentName, size_bytes: int) -> None:
+        """Record that a log segment was uploaded."""
 
 
 class Uploader:
     """Uploads one database's committed log from `source` to cold storage. Runs on an event loop.
 
     It calls `on_archived` with the newest archived entry as the uploads progress, in log order.
+
+    An upload is one PUT. A deposed primary needs no fence, because it uploads only committed entries, and a recovery
+    continues in a higher epoch than any that it abandons. The uploader lists the archive first if `owns_store` is in
+    doubt, for a flush, after a failure, and after `FOREIGN_UPLOAD_CHECK_SECONDS` without an inspection.
 
     Attributes:
         source_log_gap_event: Set once `source` has lacked the next entries to upload several times in
@@ -98,8 +100,11 @@ class Uploader:
         source: CommittedLogSource,
         environment: UploadEnvironment,
         on_archived: Callable[[Bookmark], None],
+        interval_seconds: float = limits.COLD_SEGMENT_SECONDS,
+        owns_store: Callable[[], bool] = lambda: False,
     ) -> None:
-        self.schedule = UploadSchedule()
+        self.schedule = UploadSchedule(interval_seconds=interval_seconds)
+        self._owns_store = owns_store
         self.source_log_gap_event = asyncio.Event()
         self._archive = archive
         self._committed_log = source
@@ -107,7 +112,7 @@ class Uploader:
         self._on_archived = on_archived
         self.conflicting_archived_position: Bookmark | None = None
         self.archive_watcher: ArchiveWatcher | None = None
-        self._state_read_at = -math.inf
+        self._inspected_at = -math.inf
         self._wake_event = asyncio.Event()
         self._attempt_ended = asyncio.Event()
         self._archived_timestamp_us = self._log_read_failures = self._upload_count = 0
@@ -156,7 +161,9 @@ class Uploader:
         self.conflicting_archived_position = (
             None if newest is None or await self._committed_log.contains_position(newest) else newest
         )
-        return self.conflicting_archived_position is None
+        is_own = self.conflicting_archived_position is None
+        self._inspected_at = self._environment.now() if is_own else -math.inf
+        return is_own
 
     def resume(self) -> None:
         """Forget any conflict between the archive and this database's log, and retry uploads at once.
@@ -229,8 +236,6 @@ class Uploader:
         self, action: ReadArchiveStateAction | UploadSegmentAction
     ) -> str:
         """Inspect the archive or upload a segment. Return a description of the failure, or "" on success."""
-        is_fresh = self._environment.now() - self._state_read_at < _ARCHIVE_STATE_TTL_SECONDS
-        self._state_read_at = -math.inf
         try:
             if isinstance(action, UploadSegmentAction) and not self._committed_log.estimate_bytes_after(
                 action.after_position
@@ -238,11 +243,8 @@ class Uploader:
                 # a flush uploaded these bytes before they were counted
                 self.schedule.on_segment_uploaded(action.after_position, None, 0, drained=True)
                 return ""
-            if isinstance(action, ReadArchiveStateAction) or (
-                not is_fresh
-                and await self._environment.run_in_thread(
-                    partial(self._has_other_uploader, action.after_position)
-                )
+            if isinstance(action, ReadArchiveStateAction) or await self._has_other_uploader(
+                action.after_position
             ):
                 archive_state = await self._environment.run_in_thread(self._archive.read_state)
                 if not await self.archive_matches_own_log(archive_state):
@@ -251,19 +253,26 @@ class Uploader:
                     await self._record_archived_log_end(archive_state)
                     return ""
             await self._upload_segment(action)
-            if self.archive_watcher is not None and not is_fresh:
-                self.archive_watcher.on_segment_added()
         except Error as error:
             is_unarchived = self.schedule.archived_position is None
             return f"{_UPLOAD_ERROR_PREFIX}{describe_error_for_status(error) if is_unarchived else error.summary}"
         return ""
 
-    def _has_other_uploader(self, end: Bookmark) -> bool:
-        """Return whether another uploader added a segment that reaches `end`, where our last upload ended."""
-        end_position_sort_key = (end.epoch, end.sequence, True)
-        return any(
-            name.end_position_sort_key >= end_position_sort_key and name.last_position != end
-            for name, _ in self._archive.list_segments(end)
+    async def _has_other_uploader(self, end: Bookmark) -> bool:
+        """Look for another uploader's segment that reaches `end`, where our last upload ended, if a look is due."""
+        now = self._environment.now()
+        valid_seconds = (
+            limits.FOREIGN_UPLOAD_CHECK_SECONDS
+            if self._owns_store() and not self.schedule.is_flushing
+            else _ARCHIVE_STATE_TTL_SECONDS
+        )
+        if now - self._inspected_at < valid_seconds:
+            return False
+        listed = await self._environment.run_in_thread(partial(self._archive.list_segments, end))
+        self._inspected_at = now
+        return self.conflicting_archived_position is not None or any(
+            name.end_position_sort_key >= (end.epoch, end.sequence, True) and name.last_position != end
+            for name, _ in listed
         )
 
     async def _record_archived_log_end(self, found: ArchiveState | None) -> None:
@@ -271,7 +280,7 @@ class Uploader:
         self.schedule.on_archive_state_read(
             archived, end, self._committed_log.estimate_bytes_after(archived), self._environment.now()
         )
-        self._state_read_at = self._environment.now()
+        self._inspected_at = self._environment.now()
         self._on_archived(archived)
         if self.archive_watcher is not None:
             self.archive_watcher.on_archive_state_read(found)
@@ -289,8 +298,7 @@ class Uploader:
                 self._archive.store.ensure_object_durable(str(archive_state.segment_chain.ranges[-1].segment))
             return archive_state.newest_restore_point.bookmark, archive_state.segment_chain.end_position
         # A fork has a snapshot before it has a log, so a database with an empty archive is not a fork.
-        snapshot_upload = SnapshotUpload(self._environment.new_upload_id(), self._environment.now)
-        start = self._archive.upload_empty_database_snapshot(snapshot_upload).snapshot_state.bookmark
+        start = self._archive.upload_empty_database_snapshot().snapshot_state.bookmark
         return start, start
 
     async def _upload_segment(self, action: UploadSegmentAction) -> None:
@@ -312,9 +320,10 @@ class Uploader:
         if not found:
             self.schedule.on_segment_uploaded(action.after_position, None, 0, drained=drained)
             return
-        chunks, index = await self._environment.run_in_thread(
+        chunks, segment = await self._environment.run_in_thread(
             partial(self._append_to_archive, action.after_position, found)
         )
+        index = segment.index
         self._upload_count += 1
         drained = drained and len(chunks) == len(found)
         self._archived_timestamp_us = index.log_chunks[-1].time_us
@@ -323,10 +332,14 @@ class Uploader:
         self.schedule.on_segment_uploaded(index.log_chunks[-1].position, complete, size, drained=drained)
         if complete is not None:
             self._on_archived(complete)
+        if self.archive_watcher is not None:
+            self.archive_watcher.on_segment_added(segment.name, len(segment.data))
 
-    def _append_to_archive(self, after: Bookmark, found: list[bytes]) -> tuple[list[bytes], SegmentIndex]:
+    def _append_to_archive(self, after: Bookmark, found: list[bytes]) -> tuple[list[bytes], EncodedSegment]:
         chunks = chunks_before_clock_regression(found, self._archived_timestamp_us)
-        return chunks, self._archive.append_segment(after, chunks)
+        segment = encode_segment(self._archive.database_id, after, chunks)
+        self._archive.put_segment(segment, reads_back=False)
+        return chunks, segment
 
     async def _read_log_chunks(self, action: UploadSegmentAction) -> tuple[list[bytes], bool]:
         """Read the log chunks for the next segment. Return them, and whether they reach the commit position.

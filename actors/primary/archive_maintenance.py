@@ -1,4 +1,4 @@
-"""Checks a database's archive, takes snapshots and deletes expired history."""
+"""Checks a database's archive, merges its segments, takes snapshots and deletes expired history."""
 
 from __future__ import annotations
 
@@ -6,54 +6,56 @@ import asyncio
 import contextlib
 import math
 import shutil
-from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Final
 
-from raylite.actors.cold import pools
+from raylite.actors.cold import merge, pools
 from raylite.actors.cold.access import ArchiveJobRunner, RevocableArchiveAccess, describe_error_for_status
 from raylite.actors.cold.archive import Archive, ArchiveState
-from raylite.actors.cold.names import SnapshotName, is_manifest
+from raylite.actors.cold.names import SegmentName, SnapshotName, is_manifest
 from raylite.actors.cold.restore import restore
 from raylite.actors.cold.retention import RetentionPass
 from raylite.actors.cold.schedule import start_delay_for_overdue_work
-from raylite.actors.cold.snapshot import FilePageSource, SnapshotUpload
+from raylite.actors.cold.snapshot import FilePageSource
 from raylite.actors.cold.uploader import Uploader
+from raylite.actors.primary.history_merge import HistoryMerge
 from raylite.actors.storage.directory import new_scratch_folder_path
 from raylite.actors.storage.files import RealFileSystem, translate_disk_full
 from raylite.policies.backoff import Backoff
 from raylite.protocol import limits
-from raylite.protocol.errors import Corrupt, Error, StorageFull
+from raylite.protocol.errors import Corrupt, Error, NotAllowed, StorageFull
+from raylite.protocol.system import Settings
 from raylite.runtime.platform import machine, threads
 from raylite.runtime.platform.machine import boottime, wall_seconds
 
 _RETENTION_PASS_TIME_FILE_NAME: Final = "swept"
 """The file in the primary's directory that holds the Unix time of the last retention pass."""
-_MISSED_RETENTION_PASSES_UNTIL_OVERDUE: Final = 24
-"""The number of missed retention passes after which a starting primary runs a pass without the usual delay.
-
-Fewer missed passes can wait, because history expires a day at a time.
-"""
 
 
 class ArchiveMaintenance:
-    """Inspects a database's archive in cold storage, adds snapshots to it, and deletes its expired history.
+    """Inspects a database's archive in cold storage, merges its segments, adds snapshots, and deletes old history.
 
-    While nothing is uploaded, only the periodic deletion (the retention pass) runs.
+    It counts the uploads to know when an inspection pays. Without uploads, only the daily retention pass runs.
 
     Attributes:
         problem_message: What is wrong with the archive, or "".
     """
 
     def __init__(
-        self, access: RevocableArchiveAccess, uploader: Uploader, directory: Path, retention_seconds: float
+        self, access: RevocableArchiveAccess, uploader: Uploader, directory: Path, settings: Settings
     ) -> None:
         self.problem_message = ""
         self._access = access
         self._uploader = uploader
         self._primary_directory = directory
-        self._retention_seconds = retention_seconds
+        self._retention_seconds = settings.retention_seconds
+        self._snapshot_seconds = limits.UPLOAD_INTERVALS_BETWEEN_SNAPSHOTS * min(
+            settings.config.upload_seconds, limits.COLD_SEGMENT_SECONDS
+        )
+        self._history_merge = HistoryMerge(access, directory)
+        self._small_segment_count = 0
+        self._uploaded_fill = 0.0
         self._job_runner = ArchiveJobRunner(access, pools.create_maintenance_executor())
         self._schedule_changed = asyncio.Event()
         self._next_retention_at = boottime() + limits.COLD_RETENTION_CHECK_SECONDS * (
@@ -68,14 +70,19 @@ class ArchiveMaintenance:
         self._snapshot_error: Error | None = None
         self._retry_snapshot_at = 0.0
         self._last_verified_snapshot_name: SnapshotName | None = None
-        self._expedite_overdue_retention_pass()
+        self._schedule_retention_after_last_pass()
 
     def on_archive_state_read(self, held: ArchiveState | None) -> None:
         """Schedule the next snapshot check and retention pass, after the uploader has inspected the archive.
 
         Reusing the uploader's inspection saves a separate check each time the primary starts.
         """
-        if held is not None and (held.problems or held.needs_snapshot()):
+        self._small_segment_count = sum(map(len, merge.plan_merges(held.listed_segments, ()))) if held else 0
+        if held is not None and (
+            held.problems
+            or held.needs_snapshot(least_seconds=self._snapshot_seconds)
+            or self._small_segment_count >= limits.UPLOADS_BEFORE_MERGE
+        ):
             self._schedule_archive_state_read(
                 max(boottime(), self._last_state_read_at + limits.COLD_SNAPSHOT_CHECK_SECONDS)
             )
@@ -90,28 +97,38 @@ class ArchiveMaintenance:
                 wall_seconds() if first_us is None else min(wall_seconds(), first_us / 1e6)
             )
             self._is_retention_time_saved = False
-            self._expedite_overdue_retention_pass()
+            self._schedule_retention_after_last_pass()
             self._schedule_changed.set()
 
-    def on_segment_added(self) -> None:
-        """Schedule a check of the archive, because it has grown since it was last inspected."""
-        self._schedule_archive_state_read(boottime() + limits.COLD_SNAPSHOT_CHECK_SECONDS)
+    def on_segment_added(self, name: SegmentName, size_bytes: int) -> None:
+        """Schedule an inspection: soon if the archive has grown enough that a merge or a snapshot may be due."""
+        self._small_segment_count += merge.is_small(name, size_bytes)
+        self._uploaded_fill += merge.fill(name, size_bytes)
+        if self._small_segment_count >= limits.UPLOADS_BEFORE_MERGE:
+            self._schedule_archive_state_read(boottime())
+        elif self._uploaded_fill >= 0.5 or self.problem_message:
+            self._schedule_archive_state_read(boottime() + limits.COLD_SNAPSHOT_CHECK_SECONDS)
+        else:  # the archive may have lost an object
+            self._schedule_archive_state_read(boottime() + limits.COLD_MAINTENANCE_SECONDS)
 
     def on_archive_repaired(self) -> None:
         """Clear the last snapshot error, now that a snapshot of the live database has repaired the archive."""
         self._snapshot_error = None
+        self._schedule_archive_state_read(boottime() + limits.COLD_SNAPSHOT_CHECK_SECONDS)
 
-    async def run(self, on_retention: Callable[[], None]) -> None:
-        """Inspect the archive, take snapshots and delete expired history as each becomes due, until cancelled.
+    async def run(self) -> None:
+        """Inspect the archive, merge, take snapshots and delete expired history as each is due, until cancelled."""
+        async with asyncio.TaskGroup() as group:
+            await self._maintain(group)
 
-        `on_retention` is called after each scheduled pass that looks for expired history.
-        """
+    async def _maintain(self, group: asyncio.TaskGroup) -> None:
         backoff = Backoff(limits.COLD_STORAGE_FIRST_RETRY_SECONDS, limits.COLD_STORAGE_MAX_RETRY_SECONDS)
         failures = 0
         while True:
             await self._wait_until_work_is_due()
             self._next_state_read_at = math.inf
             self._last_state_read_at = boottime()
+            self._small_segment_count, self._uploaded_fill = 0, 0.0
             runs_retention = boottime() >= self._next_retention_at
             lost_before = self._gap_message
             self._gap_message = ""
@@ -125,12 +142,14 @@ class ArchiveMaintenance:
                 continue
             failures = 0
             if runs_retention:
-                self._next_retention_at = boottime() + limits.COLD_RETENTION_CHECK_SECONDS * (
-                    0.9 + 0.2 * machine.current_machine.random()
-                )
-                on_retention()
+                pause = limits.COLD_RETENTION_CHECK_SECONDS * (0.9 + 0.2 * machine.current_machine.random())
+                if self.problem_message or not is_own:
+                    pause = min(pause, limits.COLD_MAINTENANCE_SECONDS)
+                elif not self._history_merge.is_running:
+                    group.create_task(self._history_merge.run())
+                self._next_retention_at = boottime() + pause
             if self._gap_message or not is_own:
-                self.on_segment_added()
+                self._schedule_archive_state_read(boottime() + limits.COLD_SNAPSHOT_CHECK_SECONDS)
             # At first the uploader may be about to repair it.
             if self._gap_message and self._gap_message == lost_before:
                 self._uploader.source_log_gap_event.set()
@@ -140,17 +159,12 @@ class ArchiveMaintenance:
             self._next_state_read_at = at
             self._schedule_changed.set()
 
-    def _expedite_overdue_retention_pass(self) -> None:
-        period = _MISSED_RETENTION_PASSES_UNTIL_OVERDUE * limits.COLD_RETENTION_CHECK_SECONDS
-        overdue = (
-            -1.0
-            if self._last_retention_at is None
-            else abs(wall_seconds() - self._last_retention_at) - period
-        )
-        if overdue >= 0:
-            self._next_retention_at = min(
-                self._next_retention_at, boottime() + start_delay_for_overdue_work(overdue, period)
-            )
+    def _schedule_retention_after_last_pass(self) -> None:
+        if self._last_retention_at is not None:
+            period = limits.COLD_RETENTION_CHECK_SECONDS
+            left = period - abs(wall_seconds() - self._last_retention_at)
+            delay = left if left > 0 else start_delay_for_overdue_work(-left, period)
+            self._next_retention_at = min(self._next_retention_at, boottime() + delay)
 
     async def _wait_until_work_is_due(self) -> None:
         while True:
@@ -170,7 +184,7 @@ class ArchiveMaintenance:
                     await self._schedule_changed.wait()
 
     async def _read_state_and_maintain_archive(self, *, runs_retention: bool) -> bool:
-        """Inspect the archive, then take a snapshot and delete expired history if those are due.
+        """Inspect the archive, then merge, take a snapshot and delete expired history if those are due.
 
         Return False, and change nothing, if the archive's newest entry is not in this primary's log.
         """
@@ -180,7 +194,9 @@ class ArchiveMaintenance:
         if not await self._uploader.archive_matches_own_log(held):
             self.problem_message = ""  # the uploader reports it
             return False
-        problem_message = await self._job_runner.run_in_thread(partial(self._snapshot_if_due, archive, held))
+        problem_message = await self._job_runner.run_in_thread(
+            partial(self._merge_and_snapshot, archive, held)
+        )
         if runs_retention:
             retention = RetentionPass(
                 archive, wall_seconds, self._retention_seconds, self._last_verified_snapshot_name
@@ -197,8 +213,8 @@ class ArchiveMaintenance:
         self.problem_message = problem_message
         return True
 
-    def _snapshot_if_due(self, archive: Archive, held: ArchiveState | None) -> str:
-        """Take a snapshot if one is due. Return a description of any problem in the archive, or "".
+    def _merge_and_snapshot(self, archive: Archive, held: ArchiveState | None) -> str:
+        """Merge the newest segments, and take a snapshot if one is due. Describe any problem, or return "".
 
         The snapshot is built from the archive itself, so that the writer is not involved.
         """
@@ -208,14 +224,25 @@ class ArchiveMaintenance:
             return self._gap_message
         if held.first_segment_after_gap:
             self._gap_message = held.first_segment_after_gap
-        elif self._corrupt_object_names or held.needs_snapshot():
+            return "; ".join(held.problems)
+        problems = [*held.problems]
+        needs_snapshot = held.needs_snapshot(least_seconds=self._snapshot_seconds)
+        snapshots = {held.manifest.snapshot_state.bookmark}
+        if needs_snapshot:
+            snapshots.add(held.newest_restore_point.bookmark)
+        try:
+            # A corrupt segment needs a snapshot after it. If the archive cannot give one, the live database does.
+            needs_snapshot |= bool(merge.merge_segments(archive, held.listed_segments, snapshots))
+        except NotAllowed as error:  # a store that denies deletion still needs snapshots
+            problems.append(describe_error_for_status(error))
+        if needs_snapshot or self._corrupt_object_names:
             if self._snapshot_error is not None and boottime() < self._retry_snapshot_at:
                 self._gap_message = (
                     self._snapshot_error.summary if isinstance(self._snapshot_error, Corrupt) else ""
                 )
                 return describe_error_for_status(self._snapshot_error)
             self._write_snapshot(archive, held)
-        return "; ".join(held.problems)
+        return "; ".join(problems)
 
     def _write_snapshot(self, archive: Archive, held: ArchiveState) -> None:
         folder = new_scratch_folder_path(self._primary_directory)
@@ -228,14 +255,13 @@ class ArchiveMaintenance:
             with FilePageSource(folder / "database", state) as pages:
                 archive.upload_snapshot(
                     pages,
-                    SnapshotUpload(self._job_runner.new_upload_id(), self._job_runner.now),
                     self._corrupt_object_names,
                 )
             self._corrupt_object_names = ()
             self._snapshot_error = None
         except (Corrupt, StorageFull) as error:  # the attempt was expensive, so do not repeat it soon
             self._snapshot_error = error
-            self._retry_snapshot_at = boottime() + limits.COLD_RETENTION_CHECK_SECONDS
+            self._retry_snapshot_at = boottime() + limits.COLD_MAINTENANCE_SECONDS
             raise
         finally:
             shutil.rmtree(folder, ignore_errors=True)

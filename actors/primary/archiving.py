@@ -1,7 +1,7 @@
 """Keeps a primary's database in cold storage, and serves time travel, forks and verification from there.
 
-Commits drive the uploads, after which the followers compact their logs. Once that is done, only the timer of the next
-retention pass remains.
+Commits drive the uploads, after which the followers compact their logs. Once that is done, only the timers of the next
+retention pass and of an hourly compaction request remain.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from raylite.actors.cold.past import (
 )
 from raylite.actors.cold.restore import restore
 from raylite.actors.cold.rewind import rewind
-from raylite.actors.cold.snapshot import FilePageSource, SnapshotUpload, write_snapshot
+from raylite.actors.cold.snapshot import FilePageSource, write_snapshot
 from raylite.actors.cold.upload_schedule import UploadState
 from raylite.actors.cold.uploader import Uploader
 from raylite.actors.features.extensions import READ_CONNECTION_EXTENSIONS
@@ -55,10 +55,7 @@ from raylite.runtime.platform.machine import boottime, wall_seconds, wall_us
 from raylite.runtime.platform.transfer_files import translate_temp_file_os_errors
 
 _LOG_COMPACTION_RETRY_BACKOFF_FACTOR: Final = 4
-"""The factor by which the interval between repeats of a compaction request grows.
-
-The repeats end after 21 minutes, and start again with each retention pass.
-"""
+"""The factor by which the interval between repeats of a compaction request grows, up to an hour."""
 _OPTIONAL_UPLOAD_SECONDS: Final = 5.0
 """Time without an upload after which a read of an archived state continues without the newer entries."""
 
@@ -76,6 +73,7 @@ class ArchiveManager:
         defer: Do not contact cold storage until the first upload is due. A host actor may be opening
             hundreds of databases.
         replacement_error: Returns the error for writes if another system has taken over cold storage.
+        owns_store: Returns whether this system has recently been confirmed as the owner of cold storage.
         on_compaction: Called with the entry up to which the followers are asked to compact their logs.
     """
 
@@ -90,6 +88,7 @@ class ArchiveManager:
         *,
         defer: bool = False,
         replacement_error: Callable[[], Error | None] = lambda: None,
+        owns_store: Callable[[], bool],
         on_compaction: Callable[[Bookmark], None] = lambda _: None,
     ) -> None:
         self._on_compaction = on_compaction
@@ -109,8 +108,10 @@ class ArchiveManager:
             source,
             ArchiveJobRunner(access, pools.create_upload_executor()),
             self._on_uploaded,
+            settings.config.upload_seconds,
+            owns_store,
         )
-        self._maintenance = ArchiveMaintenance(access, self._uploader, directory, settings.retention_seconds)
+        self._maintenance = ArchiveMaintenance(access, self._uploader, directory, settings)
         self._uploader.archive_watcher = self._maintenance
         self._reported_log_bytes = 0
         self._backlog_timer: asyncio.TimerHandle | None = None
@@ -118,7 +119,7 @@ class ArchiveManager:
         self._is_compaction_scheduled = False
         self._update_upload_backlog()
         if defer:
-            self._uploader.schedule.defer_reading_archive_state(boottime() + limits.COLD_SEGMENT_SECONDS)
+            self._uploader.schedule.defer_reading_archive_state(boottime() + settings.config.upload_seconds)
 
     # Uploads
 
@@ -168,9 +169,7 @@ class ArchiveManager:
         try:
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._uploader.run())
-                group.create_task(
-                    self._maintenance.run(on_retention=self._schedule_compaction_to_archived_entry)
-                )
+                group.create_task(self._maintenance.run())
                 await self._run_archive_gap_repair_loop(take_snapshot)
         finally:
             self.fence()
@@ -223,8 +222,9 @@ class ArchiveManager:
             self._committed_log.compact(held)
         if self._uploader.schedule.archived_position != held:
             self._schedule_compaction_to_archived_entry()
-        elif waited_seconds * _LOG_COMPACTION_RETRY_BACKOFF_FACTOR < limits.COLD_RETENTION_CHECK_SECONDS:
-            self._set_compaction_timer(held, waited_seconds * _LOG_COMPACTION_RETRY_BACKOFF_FACTOR)
+        else:
+            longer = waited_seconds * _LOG_COMPACTION_RETRY_BACKOFF_FACTOR
+            self._set_compaction_timer(held, min(longer, limits.COLD_MAINTENANCE_SECONDS))
 
     # Repairs
 
@@ -259,7 +259,7 @@ class ArchiveManager:
         self, take_snapshot: Callable[[], Awaitable[SnapshotWithLogPosition]]
     ) -> None:
         """Upload a live snapshot whenever the archive lacks entries that the followers have already compacted."""
-        backoff = Backoff(limits.COLD_SNAPSHOT_CHECK_SECONDS, limits.COLD_RETENTION_CHECK_SECONDS)
+        backoff = Backoff(limits.COLD_SNAPSHOT_CHECK_SECONDS, limits.COLD_MAINTENANCE_SECONDS)
         failures = 0
         while True:
             await self._uploader.source_log_gap_event.wait()
@@ -286,7 +286,6 @@ class ArchiveManager:
                 store,
                 source,
                 None,
-                SnapshotUpload(self._repair_worker.new_upload_id(), self._repair_worker.now),
             )
 
     # Reading. Each `goal` is a committed entry, which is uploaded first.

@@ -642,6 +642,7 @@ class Primary(ActorService):
                 self._log_timestamp_us,
                 defer=self.runs_in_host_actor,
                 replacement_error=self._replacement_error,
+                owns_store=self.process_context.successor_watch.owns_store,
                 on_compaction=self._checkpoint_through,
             )
             self._adoption_check = AdoptionCheck(

@@ -239,7 +239,7 @@ class Registry:
             databases,
             reconciler,
             cluster,
-            settings.hibernate_seconds,
+            settings,
             spawn,
             self._log_audit.record_database_follower_set,
         )

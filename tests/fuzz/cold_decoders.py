@@ -10,7 +10,7 @@ import msgspec
 from tests.fuzz.decoder import Decoder
 from tests.fuzz.storage_decoders import MEMBERS
 from tests.unit.actors.cold.test_manifest import FORKED
-from tests.unit.cold_world import DATABASE, ImagePages, MemoryStore, new_run
+from tests.unit.cold_world import DATABASE, ImagePages, MemoryStore, decode_segment
 
 from raylite.actors.cluster.system import ClusterFile, read_cluster_file, write_cluster_file
 from raylite.actors.cold import codec, marker
@@ -18,7 +18,7 @@ from raylite.actors.cold.manifest import MAGIC as MANIFEST_MAGIC
 from raylite.actors.cold.manifest import SnapshotState, read_manifest
 from raylite.actors.cold.names import SegmentName, SnapshotName
 from raylite.actors.cold.segment import MAGIC as SEGMENT_MAGIC
-from raylite.actors.cold.segment import decode_index, decode_segment, encode_segment
+from raylite.actors.cold.segment import decode_index, encode_segment
 from raylite.actors.cold.snapshot import read_snapshot_chunk, write_snapshot
 from raylite.actors.follower.ownership import JournalOwner
 from raylite.actors.registry.catalogue.catalogue import Catalogue
@@ -37,7 +37,7 @@ _BODY = codec.ENVELOPE_HEADER_BYTES
 _START = empty_log_bookmark(DATABASE)
 _STORE = MemoryStore()
 (_CHUNK,) = write_snapshot(
-    _STORE, ImagePages(SnapshotState(DATABASE, _START, 0, 1), b"page" * (PAGE_SIZE // 4)), None, new_run()
+    _STORE, ImagePages(SnapshotState(DATABASE, _START, 0, 1), b"page" * (PAGE_SIZE // 4)), None
 ).chunks
 _CHUNKS = [
     encode(

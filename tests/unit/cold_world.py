@@ -18,7 +18,7 @@ from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.manifest import Manifest, SnapshotState
 from raylite.actors.cold.names import SegmentName, retention_timestamp_object_name
 from raylite.actors.cold.restore import restore
-from raylite.actors.cold.snapshot import SnapshotUpload
+from raylite.actors.cold.segment import open_segment
 from raylite.actors.cold.store import PAGE_OBJECTS, ObjectInfo, Store
 from raylite.actors.core.entry_writer import LogEntryWriter, NewlyWrittenChunk, WalChunk
 from raylite.actors.sqlite.connection import connect
@@ -247,17 +247,10 @@ def _bytes(source: bytes | WalChunk) -> bytes:
     return source.read_and_encode() if isinstance(source, WalChunk) else source
 
 
-_RUNS = iter(range(1, 1 << 62))
-
-
-def new_run() -> SnapshotUpload:
-    return SnapshotUpload(f"{next(_RUNS):016x}", lambda: 0.0)
-
-
 def begun(store: Store | None = None) -> Archive:
     """An archive with nothing but its beginning."""
     made = Archive(store or MemoryStore(), DATABASE)
-    made.upload_empty_database_snapshot(new_run())
+    made.upload_empty_database_snapshot()
     return made
 
 
@@ -280,14 +273,12 @@ class ImagePages(msgspec.Struct, frozen=True):
         return self.image[(first - 1) * PAGE_SIZE : (first - 1 + count) * PAGE_SIZE]
 
 
-def snapshot_at(
-    archive: Archive, log: Log, count: int, run: SnapshotUpload | None = None, corrupt: Collection[str] = ()
-) -> Manifest:
+def snapshot_at(archive: Archive, log: Log, count: int, corrupt: Collection[str] = ()) -> Manifest:
     """A snapshot of the log's database after `count` entries."""
     entry = log.entries[count - 1]
     pages = len(entry.image) // PAGE_SIZE
     state = SnapshotState(log.database_id, entry.position, entry.time_us, pages, epoch_starts=((1, 1),))
-    return archive.upload_snapshot(ImagePages(state, entry.image), run or new_run(), corrupt)
+    return archive.upload_snapshot(ImagePages(state, entry.image), corrupt)
 
 
 def restored(archive: Archive, goal: Bookmark, path: Path) -> bytes:
@@ -331,3 +322,8 @@ def run_within(store: MemoryStore, outer: Callable[[], object], inner: Callable[
     store.fail = lambda _operation, _name: None
     inner()
     return False
+
+
+def decode_segment(data, where):
+    index, chunks = open_segment(data, where)
+    return index, [*chunks]

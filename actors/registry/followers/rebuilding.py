@@ -17,7 +17,6 @@ from raylite.actors.cold.archive import Archive, strip_corruption_message_prefix
 from raylite.actors.cold.catch_up import open_archive
 from raylite.actors.cold.names import archive_folder
 from raylite.actors.cold.recovery import RecoveryStagingStore, plan_recovery, upload_epoch_start_entry
-from raylite.actors.cold.snapshot import SnapshotUpload
 from raylite.actors.cold.uploader import chunks_before_clock_regression
 from raylite.actors.registry.catalogue.catalogue import Catalogue
 from raylite.protocol import limits
@@ -28,7 +27,6 @@ from raylite.protocol.quorum import Member, Members, is_quorum
 from raylite.protocol.rebuilt import RebuiltDatabase, RecoveryPoint, RecoveryReport
 from raylite.protocol.replication import messages as m
 from raylite.protocol.system import REGISTRY_DATABASE_NAME, Settings
-from raylite.runtime.platform.machine import boottime, token_hex
 
 FollowerRequestSender = Callable[
     [str, m.LogStatusRequest | m.FindMissingLogsRequest | m.ReadChunksRequest], Awaitable[object]
@@ -195,9 +193,7 @@ class DatabaseRebuilder:
         archive = self._open_recovery_staging_archive(database_id)
         held = await asyncio.to_thread(archive.read_state)
         if held is None:
-            await asyncio.to_thread(
-                archive.upload_empty_database_snapshot, SnapshotUpload(token_hex(8), boottime)
-            )
+            await asyncio.to_thread(archive.upload_empty_database_snapshot)
         after, last_us = (
             (held.newest_restore_point.bookmark, held.last_timestamp_us)
             if held
@@ -257,7 +253,7 @@ class DatabaseRebuilder:
     def _commit_recovery_to_archive(self, database_id: str, rebuilt: RecoveryPoint) -> None:
         archive = self._open_archive(database_id)
         RecoveryStagingStore(archive.store, database_id).publish_staged_segments()
-        upload_epoch_start_entry(archive, rebuilt, SnapshotUpload(token_hex(8), boottime))
+        upload_epoch_start_entry(archive, rebuilt)
 
     def _open_recovery_staging_archive(self, database_id: str) -> Archive:
         """Return a database's archive, including the entries that a recovery has copied from a surviving follower."""

@@ -18,7 +18,7 @@ from raylite.protocol.catalogue import DatabaseEntry, DatabaseState
 from raylite.protocol.errors import Error
 from raylite.protocol.hosting import HostActorLoadReport
 from raylite.protocol.quorum import Members
-from raylite.protocol.system import database_of_actor, primary_actor_name
+from raylite.protocol.system import Settings, database_of_actor, primary_actor_name
 from raylite.runtime.platform.machine import boottime
 from raylite.runtime.ports.cluster import Cluster
 
@@ -50,14 +50,15 @@ class Hibernator:
         databases: DatabaseEntryStore,
         reconciler: DatabaseActorReconciler,
         cluster: Cluster,
-        seconds: float,
+        settings: Settings,
         spawn: SpawnTaskCallback,
         on_hibernated: Callable[[Members], None],
     ) -> None:
         self._databases = databases
         self._reconciler = reconciler
         self._cluster = cluster
-        self.hibernate_after_seconds = seconds
+        self.hibernate_after_seconds = settings.hibernate_seconds
+        self._upload_seconds = settings.config.upload_seconds
         self._spawn_task = spawn
         self._on_hibernated = on_hibernated
         self._closing_by_host: dict[str, set[str]] = {}
@@ -71,7 +72,7 @@ class Hibernator:
             entry,
             self.hibernate_after_seconds,
             compacts=self.hibernate_after_seconds
-            < limits.COLD_SEGMENT_SECONDS + 2 * limits.LOG_COMPACTION_DELAY_SECONDS,
+            < self._upload_seconds + 2 * limits.LOG_COMPACTION_DELAY_SECONDS,
         )
 
     async def hibernate(

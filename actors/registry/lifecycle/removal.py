@@ -16,7 +16,7 @@ from raylite.protocol.catalogue import Fork
 from raylite.protocol.errors import Error, NotAllowed, Unavailable
 from raylite.protocol.jurisdictions import Jurisdiction, id_suffix_of
 from raylite.protocol.limits import (
-    COLD_RETENTION_CHECK_SECONDS,
+    COLD_MAINTENANCE_SECONDS,
     COLD_STORAGE_MAX_RETRY_SECONDS,
     DROP_LOG_REQUEST_RESEND_SECONDS,
     FOLLOWER_GONE_SECONDS,
@@ -150,9 +150,7 @@ class ColdStorageRemover:
         """
         while self._settings.cold:
             await self.run_once()
-            pause = (
-                COLD_RETENTION_CHECK_SECONDS if self.last_error_message else UNREFERENCED_OBJECT_GRACE_SECONDS
-            )
+            pause = COLD_MAINTENANCE_SECONDS if self.last_error_message else UNREFERENCED_OBJECT_GRACE_SECONDS
             await asyncio.sleep(COLD_STORAGE_MAX_RETRY_SECONDS if self._is_store_unavailable else pause)
 
     async def run_once(self) -> None:

@@ -53,7 +53,9 @@ QUICKER = {
     "SEGMENT_BYTES": 64 << 10,
     "JOURNAL_SEGMENTS_INDEXED_IN_MEMORY": 2,
     "WAL_CHECKPOINT_BYTES": 32 << 10,
-    "COLD_SEGMENT_SECONDS": 2.0,
+    "UPLOADS_BEFORE_MERGE": 5,
+    "UPLOAD_INTERVALS_BETWEEN_SNAPSHOTS": 10,
+    "MIN_LOG_ENTRIES_BEFORE_SNAPSHOT": 200,
     "LOG_COMPACTION_DELAY_SECONDS": 10.0,
     "HIBERNATED_LOG_AUDIT_PAUSE_SECONDS": 10.0,
     "MIN_AWAKE_BEFORE_HIBERNATE_SECONDS": 1.0,
@@ -66,6 +68,8 @@ SLOW_SHARE = 0.3
 SHORT_HANDOFF_SECONDS = 0.0002
 """About half of the simulated jobs take longer, so the event loop's wait for a thread often times out."""
 LONG_LEASE_SECONDS = 5.0
+UPLOAD_SECONDS = 2.0
+"""Replaces the default interval of uploads."""
 RUN_SECONDS = 1800.0
 """Real time after which the kernel ends a run. The watchdog cannot see one that blocks, or that loops in C."""
 
@@ -148,6 +152,8 @@ def _play(
         limits.MAX_LOOP_BLOCK_FOR_THREAD_SECONDS = SHORT_HANDOFF_SECONDS
     if seed % 5 == 2:
         options = {"config": Config(lease_seconds=LONG_LEASE_SECONDS), **options}
+    if (config := options.get("config", Config())).upload_seconds == limits.COLD_SEGMENT_SECONDS:
+        options = {**options, "config": msgspec.structs.replace(config, upload_seconds=UPLOAD_SECONDS)}
     in_process.current_boot_id = lambda: bytes(36)
     function_process.start = SimulatedChild
     InProcessReplica.find_live_replica = _found  # type: ignore[method-assign]

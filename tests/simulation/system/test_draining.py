@@ -15,6 +15,7 @@ from raylite.actors.cold import prefetch
 from raylite.actors.registry.repair.audit import member_follower_names
 from raylite.client.system.draining import poll_drain_status
 from raylite.protocol import limits
+from raylite.protocol.config import Config
 from raylite.protocol.errors import DrainIncomplete, NotAllowed, TransactionLost, Unreachable
 from raylite.protocol.status import DrainStatus
 from raylite.protocol.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME
@@ -148,7 +149,7 @@ def test_drain_under_load_empties_the_node_and_no_write_fails():
 
 def test_notice_uploads_at_once():
     async def use(system, driver):
-        limits.FOLLOWER_GONE_SECONDS = limits.COLD_SEGMENT_SECONDS = 600.0
+        limits.FOLLOWER_GONE_SECONDS = 600.0
         (database,) = await populated(system, driver, guest="shared")
         await insert(database, 1)
         primary = system.service("primary:guest")
@@ -162,7 +163,7 @@ def test_notice_uploads_at_once():
         await until(lambda: not system.drains, 20.0)
         assert await rows(database) == [1]
 
-    used(use)
+    used(use, config=Config(upload_seconds=600))
 
 
 def test_drain_on_a_notice_survives_crashes_of_the_registry():

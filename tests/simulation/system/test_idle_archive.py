@@ -23,10 +23,10 @@ def record_requests(system):
     for operation in ("put", "read", "list", "delete"):
         send = getattr(system.bucket, operation)
 
-        def recorded(name, *rest, operation=operation, send=send):
+        def recorded(name, *rest, operation=operation, send=send, **options):
             if database_id in name:
                 requests.append(operation)
-            return send(name, *rest)
+            return send(name, *rest, **options)
 
         setattr(system.bucket, operation, recorded)
     return requests
@@ -48,7 +48,7 @@ def test_idle_database_sends_no_request_and_a_restart_puts_one_object():
         assert await rows(database) == [1]
         await asyncio.sleep(12)
         assert requests.count("put") == 1
-        assert len(requests) <= 13  # an inspection, an upload and a later check, but no sweep
+        assert len(requests) <= 6  # an inspection and an upload, but no sweep
 
     used(use)
 

@@ -58,7 +58,7 @@ async def calls_with(ids, seconds):
 def test_idle_database_has_no_periodic_work():
     async def use(system, driver):
         become_quiet_soon()
-        limits.COLD_SEGMENT_SECONDS = limits.COLD_SNAPSHOT_CHECK_SECONDS = 1.0
+        limits.COLD_SNAPSHOT_CHECK_SECONDS = 1.0
         limits.LOG_COMPACTION_DELAY_SECONDS = 1000.0
         followers.MISSING_LOG_CHECK_INTERVAL_SECONDS = 1000.0
         # A host reads a fixed number of its guests, however many it has.
@@ -73,7 +73,7 @@ def test_idle_database_has_no_periodic_work():
         calls = await calls_with(ids, followers.FOLLOWER_LIST_REFRESH_SECONDS)
         # Only the host's watch on the followers looks at the database, once. The registry's audit may check each log.
         assert calls.pop("FollowerLog.commit_position", 0) <= 5
-        assert calls["PrimaryStateMachine.followers_to_connect"] == 1
+        assert calls["PrimaryStateMachine.followers_to_connect"] == 1, str(calls)
         assert calls.total() <= 5, str(calls)
 
     used(use, config=SHARED)

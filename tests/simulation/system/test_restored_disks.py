@@ -350,7 +350,7 @@ def test_original_keeps_serving_and_takes_cold_storage_back_if_the_clone_uploade
 
 
 @pytest.mark.parametrize("after_a_gap", [False, True])
-def test_running_primary_notices_a_foreign_segment_before_its_next_upload(after_a_gap):
+def test_running_primary_notices_a_foreign_segment_before_a_flush(after_a_gap):
     async def case(shop):
         end = core_of(shop.system).commit_position
         if after_a_gap:

@@ -151,6 +151,7 @@ def test_what_cold_storage_loses_meanwhile_is_made_good(
 ) -> None:
     """Until its next start a primary went on behind the gap, and nothing of that could be restored."""
     monkeypatch.setattr(limits, "COLD_SNAPSHOT_CHECK_SECONDS", 0.1)
+    monkeypatch.setattr(limits, "COLD_MAINTENANCE_SECONDS", 0.1)
     monkeypatch.setattr(limits, "LOG_COMPACTION_DELAY_SECONDS", 0.1 if trimmed else 60.0)
 
     async def case(system: ColdSystem, primary: Primary) -> None:

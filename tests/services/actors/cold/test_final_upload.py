@@ -12,15 +12,13 @@ from raylite.actors.cluster.final_upload import UploadOutcome, UploadReport
 from raylite.actors.cluster.system import ClusterFile
 from raylite.actors.startup.data_directory import DataDirectory
 from raylite.client.process import process
-from raylite.protocol import limits
 from raylite.protocol.errors import Unreachable
 from raylite.router.background import background
 
 
 @pytest.fixture(autouse=True)
-def databases(tmp_path, monkeypatch):
-    monkeypatch.setattr(limits, "COLD_SEGMENT_SECONDS", 3600.0)
-    with raylite.local(tmp_path, settings={"placement": "dedicated"}):
+def databases(tmp_path):
+    with raylite.local(tmp_path, settings={"placement": "dedicated", "upload_seconds": 3600}):
         for name in ("a", "b"):
             database = raylite.connect(name, create=True)
             database.exec("CREATE TABLE t (n)")

@@ -125,7 +125,10 @@ def many_snapshots(monkeypatch: pytest.MonkeyPatch) -> None:
     """The hour takes seconds: cold storage is kept in order as often, and followers forget what it has."""
     monkeypatch.setattr(limits, "COLD_SNAPSHOT_CHECK_SECONDS", 0.2)
     monkeypatch.setattr(limits, "LOG_COMPACTION_DELAY_SECONDS", 0.5)
-    monkeypatch.setattr(ArchiveState.needs_snapshot, "__defaults__", (1 << 20, 20))
+    monkeypatch.setattr(ArchiveState.needs_snapshot, "__defaults__", (1 << 20,))
+    monkeypatch.setattr(limits, "UPLOADS_BEFORE_MERGE", 3)
+    monkeypatch.setattr(limits, "MIN_LOG_ENTRIES_BEFORE_SNAPSHOT", 40)
+    monkeypatch.setattr(limits, "UPLOAD_INTERVALS_BETWEEN_SNAPSHOTS", 0)
 
 
 @pytest.mark.slow
@@ -161,7 +164,7 @@ def test_every_moment_of_a_busy_hour_is_as_it_was(
         exact = [state.time for state in chance.sample(hour.states[:-1], 10)]
         await check_times(database, hour, [*times, *exact])
         assert len(system.archive().list_snapshots()) > 2
-        assert len(system.archive().list_segments()) > 20
+        assert len(system.archive().list_segments()) > 2
         assert not (await database.verify()).problems
 
     asyncio.run(main())

@@ -14,15 +14,13 @@ from raylite.actors.cold.object_store import STORE_OPENERS_BY_SCHEME
 from raylite.actors.startup import data_format
 from raylite.cli.lifecycle import cluster
 from raylite.client.process import process
-from raylite.protocol import limits
 
 KEY = "0a" * 32
 
 
 def test_backup_holds_the_catalogue_and_writes_that_were_not_uploaded_yet(tmp_path, monkeypatch):
-    monkeypatch.setattr(limits, "COLD_SEGMENT_SECONDS", 3600.0)
     data, copy = tmp_path / "data", tmp_path / "copy"
-    with raylite.local(data):
+    with raylite.local(data, settings={"upload_seconds": 3600}):
         monkeypatch.setattr(ray_calls, "call", process.peers.call)
         for name in ("dedicated", "shared"):
             database = raylite.connect(name, create=True, placement=name)

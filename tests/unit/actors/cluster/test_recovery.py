@@ -7,7 +7,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from tests.unit.cold_world import Log, new_run
+from tests.unit.cold_world import Log
 
 from raylite.actors.cluster.recovery import (
     begin_recovery_from_cold_storage,
@@ -36,7 +36,7 @@ def cold(tmp_path: Path) -> str:
     store = open_store(address)
     marker.claim_store(store, OwnerMarker(OLD.system_id, REGISTRY))
     archive = Archive(store, REGISTRY)
-    archive.upload_empty_database_snapshot(new_run())
+    archive.upload_empty_database_snapshot()
     with Log(tmp_path / "log") as log:
         log.begin()
         archive.upload_segment(log.start, log.chunks())

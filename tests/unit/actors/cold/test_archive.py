@@ -17,7 +17,6 @@ from tests.unit.cold_world import (
     Log,
     MemoryStore,
     begun,
-    new_run,
     restored,
     snapshot_at,
     upload,
@@ -27,7 +26,6 @@ from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.fork import fork
 from raylite.actors.cold.names import SegmentName
 from raylite.actors.cold.restore import restore
-from raylite.actors.cold.snapshot import SnapshotUpload
 from raylite.actors.storage.files import RealFileSystem
 from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT
 from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
@@ -75,7 +73,7 @@ def test_an_archive_begins_with_the_empty_database(archive: Archive, tmp_path: P
     assert held is not None
     assert held.newest_restore_point.bookmark == empty_log_bookmark(DATABASE)
     assert restored(archive, empty_log_bookmark(DATABASE), tmp_path / "r") == EMPTY_DATABASE_FILE_CONTENT
-    assert archive.upload_empty_database_snapshot(new_run()) == held.manifest, "the same at each call"
+    assert archive.upload_empty_database_snapshot() == held.manifest, "the same at each call"
 
 
 @pytest.mark.parametrize("cuts", [[9, 10, COUNT], list(range(1, COUNT + 1))])
@@ -212,9 +210,8 @@ def test_a_snapshot_writes_only_what_changed_since_the_last(tmp_path: Path) -> N
 
 
 def test_the_name_of_a_chunk_does_not_depend_on_its_pages() -> None:
-    upload = new_run()
     first, second = (
-        Archive(MemoryStore(), DATABASE).upload_empty_database_snapshot(upload).chunks[0] for _ in "ab"
+        Archive(MemoryStore(), DATABASE).upload_empty_database_snapshot().chunks[0] for _ in "ab"
     )
     assert first.digest == second.digest
     assert first.name != second.name
@@ -265,11 +262,12 @@ def test_a_chunk_that_is_known_to_be_corrupt_is_written_again(
     assert restored(archive, log.position(11), tmp_path / "r") == entry.image
 
 
-def test_a_snapshot_that_takes_too_long_is_given_up(archive: Archive, log: Log) -> None:
+def test_a_snapshot_that_takes_too_long_is_given_up(archive: Archive, log: Log, monkeypatch) -> None:
     upload(archive, log, [10])
     now = iter([0.0, COLD_SNAPSHOT_TIMEOUT_SECONDS + 1])
+    monkeypatch.setattr("raylite.actors.cold.snapshot.boottime", lambda: next(now))
     with pytest.raises(Unreachable, match="uploading a snapshot timed out after"):
-        snapshot_at(archive, log, 10, SnapshotUpload("f" * 16, lambda: next(now)))
+        snapshot_at(archive, log, 10)
     assert [name.bookmark for name, _ in archive.list_snapshots()] == [log.start]
 
 
@@ -305,12 +303,23 @@ def archived(archive: Archive, log: Log) -> int:
     )
 
 
-def test_many_small_segments_make_a_snapshot_wanted_too(archive: Archive, log: Log) -> None:
-    upload(archive, log, [1, 2, 3, 4, 5])
-    held = archive.read_state()
-    assert held is not None
-    assert held.needs_snapshot(most_segments=4)
-    assert not held.needs_snapshot(most_segments=5)
+def test_many_small_entries_make_a_snapshot_wanted_too(tmp_path, monkeypatch):
+    monkeypatch.setattr("raylite.protocol.limits.MIN_LOG_ENTRIES_BEFORE_SNAPSHOT", 5)
+    archive = begun()
+    with Log(tmp_path) as log:
+        log.begin()
+        log.fill(40_000)
+        log.grow(30, 1)
+    upload(archive, log, [5])
+    assert not archive.read_state().needs_snapshot()
+    upload(archive, log, [6], 5)
+    assert archive.read_state().needs_snapshot()
+    pages = snapshot_at(archive, log, 6).snapshot_state.page_count
+    upload(archive, log, [6 + pages], 6)
+    assert not archive.read_state().needs_snapshot()
+    upload(archive, log, [7 + pages], 6 + pages)
+    assert archive.read_state().needs_snapshot(least_seconds=pages)
+    assert not archive.read_state().needs_snapshot(least_seconds=60)
 
 
 # Damage

@@ -108,7 +108,7 @@ def check(chain: SegmentChain, pool: Pool) -> None:
 def test_a_chain_reaches_as_far_as_any_way_does(world: tuple[Pool, list[Line]]) -> None:
     pool, lines = world
     for start in (one.bookmark for log in lines for one in log if one.ends_entry):
-        chain = SegmentChainFinder(pool, pool.__getitem__).find_longest_chain(start)
+        chain = SegmentChainFinder(dict.fromkeys(pool, 0), pool.__getitem__).find_longest_chain(start)
         check(chain, pool)
         ends = [
             (one.bookmark.epoch, one.bookmark.sequence, one.ends_entry)
@@ -126,7 +126,7 @@ def test_a_chain_leads_to_an_entry_exactly_if_there_is_a_way(world: tuple[Pool, 
     for start in wholes.values():
         ways = reachable(pool, start)
         for goal in wholes.values():
-            chain = SegmentChainFinder(pool, pool.__getitem__).find_chain_to(start, goal)
+            chain = SegmentChainFinder(dict.fromkeys(pool, 0), pool.__getitem__).find_chain_to(start, goal)
             assert (chain is not None) == (goal.digest in ways)
             if chain is not None:
                 check(chain, pool)
@@ -141,7 +141,7 @@ def test_segments_split_without_overlap_are_not_looked_into() -> None:
     def look(_name: SegmentName) -> SegmentIndex:
         raise AssertionError
 
-    segments = SegmentChainFinder(pool, look)
+    segments = SegmentChainFinder(dict.fromkeys(pool, 0), look)
     assert len(segments.find_longest_chain(log[0].bookmark).ranges) == 1000
     chain = segments.find_chain_to(log[0].bookmark, log[1500].bookmark)
     assert chain is not None
@@ -159,7 +159,10 @@ def test_segments_of_one_large_entry_are_looked_into_a_few_times_each() -> None:
         looks += 1
         return pool[name]
 
-    assert SegmentChainFinder(pool, look).find_longest_chain(ORIGIN).end_position == log[802].bookmark
+    assert (
+        SegmentChainFinder(dict.fromkeys(pool, 0), look).find_longest_chain(ORIGIN).end_position
+        == log[802].bookmark
+    )
     assert looks <= 3 * len(pool)
 
 
@@ -170,7 +173,7 @@ def test_a_segment_that_cannot_be_read_is_left_by_its_end_alone_and_is_named() -
     def look(name: SegmentName) -> SegmentIndex:
         raise Corrupt("cold storage", str(name), "flipped")
 
-    segments = SegmentChainFinder(pool, look)
+    segments = SegmentChainFinder(dict.fromkeys(pool, 0), look)
     assert segments.find_longest_chain(ORIGIN).end_position == log[3].bookmark
     assert segments.corrupt_segments.keys() == pool.keys()
 
@@ -180,5 +183,6 @@ def test_entries_that_were_given_up_lose_against_a_later_epoch_of_lower_sequence
     kept = [*lost[:3], *line(lost[2].bookmark, [(65_536, True), (0, True)], 2)[1:]]
     pool = dict([segment(lost, 0, 10), segment(kept, 2, 4)])
     assert (
-        SegmentChainFinder(pool, pool.__getitem__).find_longest_chain(ORIGIN).end_position == kept[4].bookmark
+        SegmentChainFinder(dict.fromkeys(pool, 0), pool.__getitem__).find_longest_chain(ORIGIN).end_position
+        == kept[4].bookmark
     )

@@ -5,7 +5,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 from obstore.store import S3Store
-from tests.unit.cold_world import DATABASE, Log, MemoryStore, new_run
+from tests.unit.cold_world import DATABASE, Log, MemoryStore
 
 from raylite.actors.cold import names
 from raylite.actors.cold.archive import Archive
@@ -73,7 +73,7 @@ def rescued(tmp_path):
     """Yield a store with one rescued segment, and the name of that segment in the log."""
     store = MemoryStore()
     archive = Archive(RecoveryStagingStore(store, DATABASE), DATABASE)
-    archive.upload_empty_database_snapshot(new_run())
+    archive.upload_empty_database_snapshot()
     with Log(tmp_path / "log") as log:
         log.begin()
         log.grow(2, 100)

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from tests.unit.cold_world import DATABASE, Log, begun, new_run, upload
+from tests.unit.cold_world import DATABASE, Log, begun, upload
 
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.catch_up import catch_up
@@ -47,7 +47,7 @@ def test_a_restore_knows_what_segments_say_and_what_the_snapshot_says(log: Log, 
     first = restored(archive, log, tmp_path / "first")
     assert keys_of(first).find_write_result(KEY) == b"it was done"
     with FilePageSource(tmp_path / "first", first) as pages:
-        archive.upload_snapshot(pages, new_run())
+        archive.upload_snapshot(pages)
     before = len(log.entries)
     log.empty(3, encode_idempotency_records([LATER]))
     upload(archive, log, [len(log.entries)], before)

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.unit.cold_world import DATABASE, MemoryStore, new_run
+from tests.unit.cold_world import DATABASE, MemoryStore
 
 from raylite.actors.cold import codec
 from raylite.actors.cold.archive import Archive
@@ -176,7 +176,7 @@ def unsealed(magic: bytes, data: bytes, kind: type[T]) -> T:
 
 def test_a_manifest_under_another_s_name_is_corruption() -> None:
     store = MemoryStore()
-    made = Archive(store, "07e2").upload_empty_database_snapshot(new_run())
+    made = Archive(store, "07e2").upload_empty_database_snapshot()
     store.put(str(FORKED.snapshot_state.name), made.encode())
     with pytest.raises(Corrupt, match="does not match its object name"):
         read_manifest(store, FORKED.snapshot_state.name)

@@ -12,7 +12,6 @@ from tests.unit.cold_world import (
     Log,
     MemoryStore,
     begun,
-    new_run,
     restored,
     snapshot_at,
     upload,
@@ -67,7 +66,7 @@ def test_it_goes_on_after_the_newest_entry_that_is_archived_far_above_all_epochs
     assert (found.bookmark, found.time_us) == (str(log.position(10)), log.entries[9].time_us)
     assert found.epochs == ((1, 1), (2, 5), (5, 9))
     assert found.epoch == 5 + EPOCHS_SKIPPED_ON_COLD_RECOVERY
-    upload_epoch_start_entry(archive, found, new_run())
+    upload_epoch_start_entry(archive, found)
     base = log_start_after_recovery(found, MEMBERS)
     assert (base.position.epoch, base.position.sequence) == (found.epoch, 11)
     assert base.epoch_table == (*found.epochs, (found.epoch, 11))
@@ -85,7 +84,7 @@ def test_whatever_a_primary_of_old_times_uploads_later_counts_for_nothing(log: L
     archive = begun()
     upload(archive, log, [4, 7])
     found = plan_recovery(archive)
-    upload_epoch_start_entry(archive, found, new_run())
+    upload_epoch_start_entry(archive, found)
     upload(archive, log, [9, COUNT], 7)
     late = Log(tmp_path / "late", start=log.position(7), image=log.entries[6].image)
     late.empty(found.epoch - 1)
@@ -115,7 +114,7 @@ def test_the_lost_part_of_an_entry_that_was_not_uploaded_whole_is_left_out(tmp_p
         archive.upload_segment(log.start, log.chunks(0, 3) + list(log.entries[3].chunks[:2]))
         found = plan_recovery(archive)
         assert found.bookmark == str(log.position(3))
-        upload_epoch_start_entry(archive, found, new_run())
+        upload_epoch_start_entry(archive, found)
         held = archive.read_state()
         assert held is not None
         assert held.newest_restore_point.bookmark == position_of(found)
@@ -172,7 +171,7 @@ def attempts(store: MemoryStore, found: RecoveryPoint) -> Iterator[int]:
         at += 1
         store.writes, store.crash_at = 0, at
         try:
-            upload_epoch_start_entry(Archive(store, DATABASE), found, new_run())
+            upload_epoch_start_entry(Archive(store, DATABASE), found)
         except Crash:
             yield at
         else:
@@ -184,7 +183,7 @@ def test_what_was_never_uploaded_begins_empty_and_says_so(tmp_path: Path) -> Non
     archive = Archive(MemoryStore(), DATABASE)
     found = plan_recovery(archive)
     assert found == RecoveryPoint(str(empty_log_bookmark(DATABASE)), 0, (), EPOCHS_SKIPPED_ON_COLD_RECOVERY)
-    upload_epoch_start_entry(archive, found, new_run())
+    upload_epoch_start_entry(archive, found)
     assert position_of(found).sequence == 1
     held = archive.read_state()
     assert held is not None
@@ -222,7 +221,7 @@ def test_a_second_rebuild_goes_on_above_the_first(log: Log) -> None:
     archive = begun()
     upload(archive, log, [6])
     first = plan_recovery(archive)
-    upload_epoch_start_entry(archive, first, new_run())
+    upload_epoch_start_entry(archive, first)
     second = plan_recovery(archive)
     assert second.bookmark == str(position_of(first))
     assert second.epoch == first.epoch + EPOCHS_SKIPPED_ON_COLD_RECOVERY

@@ -18,7 +18,6 @@ from tests.unit.cold_world import (
     Log,
     MemoryStore,
     begun,
-    new_run,
     restored,
     run_within,
     snapshot_at,
@@ -78,7 +77,7 @@ class Family:
         end, image = self.ends[CHILD]
         self._fork(path, CHILD, GRANDCHILD, end, image)
         stranger = Archive(self.store, OTHER)
-        stranger.upload_empty_database_snapshot(new_run())
+        stranger.upload_empty_database_snapshot()
         stranger.upload_segment(other.start, other.chunks())
         self.ends[OTHER] = (other.end, other.image)
         self.store.time += 2 * DAY
@@ -177,7 +176,7 @@ def test_a_deleted_parent_is_given_up_once_a_fork_has_snapshots_of_its_own(
     archive = Archive(store, CHILD)
     end, image = family.ends[CHILD]
     state = SnapshotState(CHILD, end, 0, len(image) // PAGE_SIZE)
-    archive.upload_snapshot(ImagePages(state, image), new_run())
+    archive.upload_snapshot(ImagePages(state, image))
     store.time += COLD_RETENTION_SECONDS + DAY
     sweep(store, CHILD)
     assert remove_now(store, DATABASE)
@@ -333,7 +332,7 @@ class World:
     async def make(self, database_id: str, fork: Fork | None = None) -> DatabaseEntry:
         entry = DatabaseEntry(database_id, database_id, None, "enam", (), "auto", self.now_us(), fork)
         await self.catalogue.insert(entry)
-        Archive(self.store, database_id).upload_empty_database_snapshot(new_run())
+        Archive(self.store, database_id).upload_empty_database_snapshot()
         return entry
 
 

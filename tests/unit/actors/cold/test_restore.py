@@ -19,7 +19,6 @@ from tests.unit.cold_world import (
     MemoryStore,
     begun,
     integrity,
-    new_run,
     restored,
     snapshot_at,
     upload,
@@ -34,7 +33,8 @@ from raylite.actors.cold.folder_store import open_store
 from raylite.actors.cold.fork import fork
 from raylite.actors.cold.manifest import SnapshotState
 from raylite.actors.cold.past import TimeTravelFileCache
-from raylite.actors.cold.restore import map_with_read_ahead, restore, restore_by_plan
+from raylite.actors.cold.read_ahead import map_with_read_ahead
+from raylite.actors.cold.restore import restore, restore_by_plan
 from raylite.actors.cold.retention import RetentionPass
 from raylite.actors.cold.snapshot import FilePageSource
 from raylite.actors.cold.timeline import restore_point_at_time
@@ -184,7 +184,7 @@ def test_a_restored_file_is_read_by_sqlite_as_it_was(archive: Archive, log: Log,
 def test_pages_beyond_the_database_are_corruption(tmp_path: Path) -> None:
     """What verifies and still cannot be: the digest proves who wrote it, not that it makes sense."""
     archive = Archive(MemoryStore(), DATABASE)
-    start = archive.upload_empty_database_snapshot(new_run()).snapshot_state.bookmark
+    start = archive.upload_empty_database_snapshot().snapshot_state.bookmark
     header = ChunkHeader(EntryKind.WRITE, True, 1, 1, 0, 0, PAGE_SIZE, 2)
     archive.upload_segment(start, [encode(header, ChunkPages([3], [bytes(PAGE_SIZE)]))])
     held = archive.read_state()
@@ -236,7 +236,7 @@ def test_a_snapshot_can_be_made_of_a_restored_file(archive: Archive, log: Log, t
     """So snapshots need nothing of the writer: cold storage makes them out of itself."""
     state = restore(archive, log.position(10), RealFileSystem(), tmp_path / "r")
     with FilePageSource(tmp_path / "r", state) as pages:
-        made = archive.upload_snapshot(pages, new_run())
+        made = archive.upload_snapshot(pages)
     assert made.snapshot_state == state
     assert restored(archive, log.end, tmp_path / "again") == log.image
 
@@ -391,7 +391,7 @@ def test_a_bucket_that_is_not_there_and_a_server_that_is_gone_are_no_empty_archi
             missing.store.read("databases/x")
         there = Archive(server.open(monkeypatch, seconds=2), DATABASE)
         assert there.read_state() is None
-    for attempt in (there.read_state, lambda: there.upload_empty_database_snapshot(new_run())):
+    for attempt in (there.read_state, there.upload_empty_database_snapshot):
         with pytest.raises(Unreachable):
             attempt()
 

@@ -16,7 +16,6 @@ from tests.unit.cold_world import (
     Log,
     MemoryStore,
     begun,
-    new_run,
     restored,
     run_within,
     snapshot_at,
@@ -283,7 +282,7 @@ def test_what_a_fork_needs_no_more_goes_with_its_pin(store: MemoryStore, log: Lo
     upload(archive, own, [1])
     image = own.image
     snapshot = archive.upload_snapshot(
-        ImagePages(SnapshotState(FORK, own.end, own.time_us, len(image) // PAGE_SIZE), image), new_run()
+        ImagePages(SnapshotState(FORK, own.end, own.time_us, len(image) // PAGE_SIZE), image)
     )
     assert snapshot.fork_ancestor_database_ids == set()
     store.time += COLD_RETENTION_SECONDS + DAY
@@ -358,7 +357,7 @@ def test_a_fork_of_a_fork_that_is_made_during_a_retention_pass_keeps_what_its_pa
             store.fail = lambda _operation, _name: None
             fork(Archive(store, FORK), "5ec0", made.snapshot_state.bookmark, lambda: 0.0)
             state = SnapshotState(FORK, Bookmark(1, 2, made.snapshot_state.bookmark.history, bytes(12)), 0, 1)
-            write_snapshot(store, ImagePages(state, EMPTY_DATABASE_FILE_CONTENT), None, new_run())
+            write_snapshot(store, ImagePages(state, EMPTY_DATABASE_FILE_CONTENT), None)
             store.delete(str(made.snapshot_state.name))
 
     store.fail = move_on

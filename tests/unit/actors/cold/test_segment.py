@@ -9,7 +9,7 @@ import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.unit.cold_world import DATABASE, Log, MemoryStore
+from tests.unit.cold_world import DATABASE, Log, MemoryStore, decode_segment
 
 from raylite.actors.cold import codec
 from raylite.actors.cold.names import (
@@ -19,9 +19,9 @@ from raylite.actors.cold.names import (
     SnapshotName,
     archive_folder,
     fork_retention_pin_name,
-    name_prefix_for_log_position,
+    segment_name_prefix,
 )
-from raylite.actors.cold.segment import MAGIC, EncodedSegment, SegmentIndex, decode_segment, encode_segment
+from raylite.actors.cold.segment import MAGIC, EncodedSegment, SegmentIndex, encode_segment
 from raylite.actors.cold.segment_reader import SegmentReader
 from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
 from raylite.protocol.errors import Corrupt, ParameterError, UnsupportedVersion
@@ -277,9 +277,9 @@ def test_names_of_segments_are_read_as_they_were_written(
 @pytest.mark.slow
 @given(bookmarks, bookmarks)
 def test_names_sort_as_history_does(one: Bookmark, other: Bookmark) -> None:
-    first, second = (str(SnapshotName(DATABASE, position, 7)) for position in (one, other))
+    first, second = (str(SegmentName(DATABASE, one, position, 7, True)) for position in (one, other))
     assert (first < second) == (one < other) or one == other
-    prefix = f"{archive_folder(DATABASE)}/snapshots/{name_prefix_for_log_position(one)}"
+    prefix = segment_name_prefix(DATABASE, one)
     assert prefix < first
     if (other.epoch, other.sequence) < (one.epoch, one.sequence):
         assert second < prefix

@@ -16,6 +16,7 @@ from tests.unit.cold_world import MemoryStore
 from tests.unit.s3_server import Server
 
 from raylite.actors.cold.folder_store import FolderStore, Fsyncer, open_store
+from raylite.actors.cold.listing import iterate_objects
 from raylite.actors.cold.marker import (
     OwnerMarker,
     check_store_owner,
@@ -24,7 +25,7 @@ from raylite.actors.cold.marker import (
     take_over_store,
 )
 from raylite.actors.cold.object_store import TimeoutCallRunner, translate_error
-from raylite.actors.cold.store import Store, fetch_range, iterate_objects
+from raylite.actors.cold.store import Store, fetch_range
 from raylite.protocol.errors import (
     Corrupt,
     Error,

@@ -15,6 +15,7 @@ from tests.unit.cold_world import DATABASE, Log, MemoryStore, begun, restored
 
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.names import SegmentName
+from raylite.actors.cold.recovery import plan_recovery, upload_epoch_start_entry
 from raylite.actors.cold.upload_schedule import ReadArchiveStateAction, UploadSchedule, UploadSegmentAction
 from raylite.actors.cold.uploader import Uploader, chunks_before_clock_regression
 from raylite.actors.core.entry_writer import LogEntryWriter
@@ -26,6 +27,7 @@ from raylite.protocol.limits import (
     COLD_STORAGE_FIRST_RETRY_SECONDS,
     COLD_STORAGE_MAX_RETRY_SECONDS,
     COLD_WAITING_BYTES,
+    FOREIGN_UPLOAD_CHECK_SECONDS,
 )
 from raylite.protocol.replication.chunk import parse_chunks_metadata
 
@@ -203,17 +205,11 @@ def test_nothing_waits_much_longer_than_it_may_while_the_store_works(steps: list
 class Ground:
     """Virtual time; blocking work is done on the spot."""
 
-    def __init__(self) -> None:
-        self._nonces = iter(range(1, 1 << 60))
-
     def now(self) -> float:
         return virtual_loop.now()
 
     def random_fraction(self) -> float:
         return 0.5
-
-    def new_upload_id(self) -> str:
-        return f"{next(self._nonces):016x}"
 
     async def run_in_thread(self, job: Callable[[], T]) -> T:
         await asyncio.sleep(0)
@@ -260,12 +256,16 @@ class Committed:
 class World:
     """A primary's log, a store, and an uploader between them that runs."""
 
-    def __init__(self, log: Log, store: MemoryStore | None = None, most: int = 1 << 30) -> None:
+    def __init__(
+        self, log: Log, store: MemoryStore | None = None, most: int = 1 << 30, *, owns_store=False
+    ) -> None:
         self.log, self.store = log, store or MemoryStore()
         self.source = Committed(log, most)
         self.held: list[Bookmark] = []
         self.archive = Archive(self.store, DATABASE)
-        self.uploader = Uploader(self.archive, self.source, Ground(), self.held.append)
+        self.uploader = Uploader(
+            self.archive, self.source, Ground(), self.held.append, owns_store=lambda: owns_store
+        )
         self.task = asyncio.ensure_future(self.uploader.run())
 
     def confirm(self, count: int) -> None:
@@ -547,21 +547,57 @@ def test_while_the_store_fails_it_says_so_and_goes_on_once_it_works(
     run(work)
 
 
-def test_a_store_that_fails_while_it_reads_back_holds_nothing_yet(log: Log) -> None:
+def test_upload_whose_response_is_lost_is_found_and_not_repeated(log: Log) -> None:
     async def work() -> None:
         world = World(log)
         await world.wait(lambda: bool(world.held))
-        lost = Unreachable("cold storage", "cut")
-        world.store.fail = lambda operation, name: (
-            lost if (operation, "/log/" in name) == ("read", True) else None
-        )
+        put, before = world.store.put, world.store.writes
+
+        def put_and_fail(name, data):
+            put(name, data)
+            raise Unreachable("cold storage", "cut")
+
+        world.store.put = put_and_fail
         world.confirm(10)
-        await asyncio.sleep(300)
-        assert len(world.archive.list_segments()) == 1
-        assert world.held[-1] == log.start
-        world.store.fail = lambda _operation, _name: None
         await world.wait(lambda: world.held[-1] == log.position(10))
-        assert len(world.archive.list_segments()) == 1, "it was found, not uploaded again"
+        assert world.store.writes == before + 1
+        await world.stop()
+
+    run(work)
+
+
+def test_upload_is_one_request(log):
+    async def work():
+        world = World(log, owns_store=True)
+        await world.wait(lambda: bool(world.held))
+        world.store.requests.clear()
+        for count in range(1, 20):
+            world.confirm(count)
+            await asyncio.sleep(12)
+            assert world.held[-1] == log.position(count)
+        assert world.store.requests == {"put": 19}
+        await world.stop()
+
+    run(work)
+
+
+@pytest.mark.parametrize(
+    ("owns_store", "pause"), [(False, 0), (True, FOREIGN_UPLOAD_CHECK_SECONDS), (True, 0)]
+)
+def test_old_primary_does_not_change_what_a_recovery_has_chosen(log, owns_store, pause):
+    async def work():
+        world = World(log, owns_store=owns_store)
+        world.confirm(5)
+        await world.wait(lambda: world.held[-1:] == [log.position(5)])
+        upload_epoch_start_entry(world.archive, plan_recovery(world.archive))
+        recovered, before = world.archive.read_state().newest_restore_point, world.store.writes
+        await asyncio.sleep(pause)
+        world.confirm(10)
+        await asyncio.sleep(60)
+        assert world.archive.read_state().newest_restore_point == recovered
+        if pause or not owns_store:
+            assert world.store.writes == before
+            assert world.uploader.conflicting_archived_position == recovered.bookmark
         await world.stop()
 
     run(work)
