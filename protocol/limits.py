@@ -119,7 +119,9 @@ WAITING_QUERIES = 1024
 """Maximum number of writes queued at one primary, or of queries queued in one session. Half as many reads can queue
 at a primary or replica. More raise `Overloaded`."""
 REMEMBERED_KEYS = 16_384
-"""Number of recent writes whose idempotency keys a primary keeps, so that it applies a retry only once."""
+"""Maximum number of recent writes whose idempotency keys a primary keeps, so that it applies a retry only once."""
+MIN_REMEMBERED_KEYS = 256
+"""Number of those keys that a primary keeps even after `max_query_seconds`, when no query can be retried any more."""
 REMEMBERED_KEY_BYTES = 8 << 20
 """Maximum total size of the results that are stored with those idempotency keys."""
 OUTCOME_BYTES = 16 << 10
@@ -541,6 +543,8 @@ COLD_READ_AHEAD_BYTES = 32 << 20
 """Size of the objects that a restore or a copy downloads before it needs them."""
 MAX_CONCURRENT_COLD_REQUESTS = 32
 """Maximum number of requests that one restore or copy has in flight, however small the objects are."""
+BACKUP_CONCURRENT_DATABASES = 8
+"""Number of databases that a backup, a restore or a copy of cold storage works on at a time."""
 COLD_STORAGE_FIRST_RETRY_SECONDS = 1.0
 """Pause before the first retry of failed work on cold storage."""
 COLD_STORAGE_MAX_RETRY_SECONDS = 60.0

@@ -24,6 +24,7 @@ from raylite.runtime.platform.paths import node_data_directory
 
 ray: Any = _ray  # Ray leaves parts of its API untyped
 
+_MEMORY_RELEASE_SECONDS: Final = 30.0
 _ACTOR_MODULES_TO_PRELOAD: Final = ("raylite.actors.cluster.launch", "raylite.actors.registry.registry")
 """Modules that import all actor classes. The restarter loads them early, so that no restart waits for an import."""
 
@@ -45,9 +46,17 @@ def prepare_actor_process(name: str, failure: str = "") -> None:
     progress.enable_loop_stall_detection()
     restarts.actor_restart_listeners.add(restart_history.add)
     machine.current_machine.start_thread(_try_store_gcs_reconnect_timeout, "raylite-announce")
+    machine.current_machine.start_thread(_release_memory_periodically, "raylite-trim")
     if name == ROUTING_ACTOR_NAME:
         actor_id = str(ray.get_runtime_context().get_actor_id())
         machine.current_machine.start_thread(lambda: _run_actor_restart_loop(actor_id), "raylite-restarter")
+
+
+def _release_memory_periodically() -> None:
+    """Trim the heap, because glibc keeps the buffers of uploads and merges in the arena of each thread that ran one."""
+    while True:
+        time.sleep(_MEMORY_RELEASE_SECONDS)
+        machine.current_machine.release_free_heap_pages()
 
 
 def _try_store_gcs_reconnect_timeout() -> None:

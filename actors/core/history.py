@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections import OrderedDict
 from collections.abc import Iterable
 
-from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.bookmark import LOG_DIGEST_BYTES, Bookmark
 from raylite.protocol.errors import BookmarkError
 from raylite.protocol.limits import EPOCHS_SKIPPED_ON_COLD_RECOVERY, MAX_KEPT_LOG_DIGESTS
 from raylite.protocol.replication.log_base import record_epoch_start
 
 _ESTIMATED_BYTES_PER_TABLE_ITEM = 180
-"""The approximate bytes of memory that `LogHistory` uses for each digest or epoch that it keeps."""
+"""The approximate bytes of memory that `LogHistory` uses for each epoch that it keeps."""
 
 
 class LogHistory:
@@ -26,7 +25,7 @@ class LogHistory:
     def __init__(self, end: Bookmark, epochs: Iterable[tuple[int, int]] = ()) -> None:
         self.last_entry_position = end
         self._epoch_table = list(epochs)
-        self._digests_by_sequence: OrderedDict[int, bytes] = OrderedDict({end.sequence: end.digest})
+        self._digests = bytearray(end.digest)  # of the newest entries, in order
 
     @property
     def epoch_table(self) -> tuple[tuple[int, int], ...]:
@@ -36,7 +35,7 @@ class LogHistory:
     @property
     def memory_bytes(self) -> int:
         """An estimate of the history's size in memory."""
-        return (len(self._digests_by_sequence) + len(self._epoch_table)) * _ESTIMATED_BYTES_PER_TABLE_ITEM
+        return len(self._digests) + len(self._epoch_table) * _ESTIMATED_BYTES_PER_TABLE_ITEM
 
     def merge_epoch_table(self, epochs: Iterable[tuple[int, int]]) -> None:
         """Adopt a leader's table of where each epoch starts in the log, but keep the local epochs that are newer."""
@@ -48,10 +47,11 @@ class LogHistory:
         """Record the position and digest of the log's next entry."""
         if not self._epoch_table or self._epoch_table[-1][0] != position.epoch:
             record_epoch_start(self._epoch_table, position)
+        if position.sequence != self.last_entry_position.sequence + 1:
+            self._digests.clear()
         self.last_entry_position = position
-        self._digests_by_sequence[position.sequence] = position.digest
-        if len(self._digests_by_sequence) > MAX_KEPT_LOG_DIGESTS:
-            self._digests_by_sequence.popitem(last=False)
+        self._digests += position.digest
+        del self._digests[: -MAX_KEPT_LOG_DIGESTS * LOG_DIGEST_BYTES]
 
     def check_same_database(self, bookmark: Bookmark) -> None:
         """Raise `BookmarkError` if the bookmark belongs to another database."""
@@ -87,7 +87,7 @@ class LogHistory:
 
     def has_digest_for(self, bookmark: Bookmark) -> bool:
         """Return whether this log entry's digest is still in memory, so that its bookmark can be checked exactly."""
-        return bookmark.sequence in self._digests_by_sequence
+        return self._digest_at(bookmark.sequence) is not None
 
     def conflicts_with_committed_entry(self, committed: Bookmark) -> bool:
         """Return whether this log has a different entry at the position `committed`, which means data loss.
@@ -115,11 +115,15 @@ class LogHistory:
         return False
 
     def _bookmark_matches_log_entry(self, bookmark: Bookmark) -> bool:
-        digest = self._digests_by_sequence.get(bookmark.sequence)
+        digest = self._digest_at(bookmark.sequence)
         if digest is not None:
             return digest == bookmark.digest
         epoch = self._epoch_of_sequence(bookmark.sequence)
         return bookmark.sequence == 0 or epoch is None or epoch == bookmark.epoch
+
+    def _digest_at(self, sequence: int) -> bytearray | None:
+        end = len(self._digests) - (self.last_entry_position.sequence - sequence) * LOG_DIGEST_BYTES
+        return self._digests[end - LOG_DIGEST_BYTES : end] if 0 < end <= len(self._digests) else None
 
     def _epoch_of_sequence(self, sequence: int) -> int | None:
         """Return the epoch of the entry with this sequence number, or None if the epoch table starts after it.

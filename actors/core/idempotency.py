@@ -6,6 +6,7 @@ outcomes of its writes.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from itertools import pairwise
 from typing import Final
@@ -48,6 +49,7 @@ class IdempotencyKeys:
         self._max_bytes = max_bytes
         self._results: dict[bytes, tuple[int, bytes]] = {}
         self._total_bytes = 0
+        self._mark = (-math.inf, 0)
 
     @property
     def memory_bytes(self) -> int:
@@ -88,6 +90,24 @@ class IdempotencyKeys:
                 key = next(iter(self._results))
                 self.evicted_through_sequence, oldest = self._results.pop(key)
                 self._total_bytes -= len(oldest)
+
+    def expire(self, now: float, sequence: int, seconds: float) -> None:
+        """Evict keys that are older than `seconds`, as `expire_through` does.
+
+        The log ends at `sequence` at the monotonic time `now`. A key goes within about twice `seconds`.
+        """
+        marked_at, marked_sequence = self._mark
+        if now - marked_at >= seconds:
+            self._mark = (now, sequence)
+            self.expire_through(marked_sequence)
+
+    def expire_through(self, sequence: int) -> None:
+        """Evict the keys of the entries up to `sequence`, except for the newest `MIN_REMEMBERED_KEYS`."""
+        for key in [*self._results][: -limits.MIN_REMEMBERED_KEYS]:
+            if self._results[key][0] > sequence:
+                break
+            self.evicted_through_sequence, oldest = self._results.pop(key)
+            self._total_bytes -= len(oldest)
 
     def extend(self, sequence: int, later: IdempotencyKeys) -> None:
         """Add the keys of the entries after `sequence`, at which this table ends."""

@@ -10,6 +10,8 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+import msgspec
+
 from raylite.actors.cold import merge, pools
 from raylite.actors.cold.access import ArchiveJobRunner, RevocableArchiveAccess, describe_error_for_status
 from raylite.actors.cold.archive import Archive, ArchiveState
@@ -19,6 +21,7 @@ from raylite.actors.cold.retention import RetentionPass
 from raylite.actors.cold.schedule import start_delay_for_overdue_work
 from raylite.actors.cold.snapshot import FilePageSource
 from raylite.actors.cold.uploader import Uploader
+from raylite.actors.core.idempotency import IdempotencyKeys
 from raylite.actors.primary.history_merge import HistoryMerge
 from raylite.actors.storage.directory import new_scratch_folder_path
 from raylite.actors.storage.files import RealFileSystem, translate_disk_full
@@ -53,6 +56,7 @@ class ArchiveMaintenance:
         self._snapshot_seconds = limits.UPLOAD_INTERVALS_BETWEEN_SNAPSHOTS * min(
             settings.config.upload_seconds, limits.COLD_SEGMENT_SECONDS
         )
+        self._retry_seconds = settings.config.max_query_seconds
         self._history_merge = HistoryMerge(access, directory)
         self._small_segment_count = 0
         self._uploaded_fill = 0.0
@@ -252,6 +256,12 @@ class ArchiveMaintenance:
             state = restore(
                 archive, held.newest_restore_point.bookmark, RealFileSystem(), folder / "database"
             )
+            previous = held.manifest.snapshot_state
+            # Keys that no retry can need would be most of a small database's snapshot.
+            if state.time_us - previous.time_us > self._retry_seconds * 1e6:
+                keys = IdempotencyKeys.decode(state.encoded_idempotency_keys, state.bookmark.sequence)
+                keys.expire_through(previous.bookmark.sequence)
+                state = msgspec.structs.replace(state, encoded_idempotency_keys=keys.encode())
             with FilePageSource(folder / "database", state) as pages:
                 archive.upload_snapshot(
                     pages,

@@ -84,6 +84,7 @@ class PrimaryDatabaseFile:
         self._entry_writer = writer
         self._on_new_chunks = deliver
         self._idempotency_keys = generation.idempotency_keys
+        self._retry_seconds = config.max_query_seconds
         self._running_queries: Sequence[Query] = ()
         self._outcomes_to_store: Sequence[ExecutionResult] = ()
         self._open_snapshots = OpenSnapshots()
@@ -358,7 +359,9 @@ class PrimaryDatabaseFile:
             for query, execution in zip(self._running_queries, executions, strict=bool(executions))
             if query.key and (execution.wrote or query.repeated)
         ]
-        self._idempotency_keys.add_write_results(self._entry_writer.last_chunk_position.sequence + 1, notes)
+        sequence = self._entry_writer.last_chunk_position.sequence
+        self._idempotency_keys.expire(boottime(), sequence, self._retry_seconds)
+        self._idempotency_keys.add_write_results(sequence + 1, notes)
         return encode_idempotency_records(notes)
 
     def _create_log_entry_for_commit(self, frames: int, executions: Sequence[ExecutionResult]) -> None:

@@ -109,3 +109,4 @@ def test_the_number_of_remembered_digests_is_bounded() -> None:
     forgotten, remembered = (Bookmark(1, sequence, START.history, bytes(12)) for sequence in (1, 2))
     assert belongs(history, forgotten)
     assert not belongs(history, remembered)
+    assert history.memory_bytes < 1 << 20

@@ -120,3 +120,16 @@ def test_a_key_that_comes_again_counts_once() -> None:
     keys.add_encoded_write_results(4, encode_idempotency_records([key(2)]))
     assert keys.find_write_result(key(1)) == b""
     assert not keys.may_have_evicted_keys_since(3)
+
+
+@pytest.mark.parametrize("interval", [3, 600])
+def test_keys_stay_while_a_retry_can_come_and_do_not_grow_with_age(interval):
+    table = IdempotencyKeys()
+    needed = max(3600 // interval, 256)
+    for sequence in range(1, 6000):
+        table.expire(sequence * interval, sequence - 1, 3600)
+        table.add_write_results(sequence, [sequence.to_bytes(16)])
+        assert not table.may_have_evicted_keys_since(max(0, sequence - needed))
+        assert sequence - table.evicted_through_sequence <= 2 * needed
+        assert table.find_write_result((table.evicted_through_sequence + 1).to_bytes(16)) == b""
+        assert table.find_write_result(table.evicted_through_sequence.to_bytes(16)) is None
