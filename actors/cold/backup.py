@@ -1,14 +1,18 @@
-"""Backups: copies all of cold storage to another store, and verifies that a store can restore a database."""
+"""Verifies that a backup can restore a database, and deletes a backup's expired history."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+import threading
+from collections.abc import Collection
+from contextlib import nullcontext
 from pathlib import Path
+from typing import Final
 
 import msgspec
 
-from raylite.actors.cold import encryption, keys, marker, names, probe
-from raylite.actors.cold.archive import Archive
+from raylite.actors.cold import names
+from raylite.actors.cold.archive import Archive, ArchiveState
+from raylite.actors.cold.listing import has_objects, iterate_objects, list_database_ids
 from raylite.actors.cold.past import check_integrity
 from raylite.actors.cold.read_ahead import map_with_read_ahead
 from raylite.actors.cold.restore import restore
@@ -17,77 +21,18 @@ from raylite.actors.cold.retention import (
     UnixSecondsClock,
     advance_lagging_retention_clock,
     delete_archive,
+    describe_clock_skew,
 )
-from raylite.actors.cold.store import ObjectInfo, Store, copy_object
+from raylite.actors.cold.store import ObjectInfo, Store
 from raylite.actors.sqlite.engine import EngineExtensionFactories
 from raylite.actors.storage.files import RealFileSystem
-from raylite.protocol.errors import Corrupt, NotAllowed
+from raylite.actors.storage.wal_format import PAGE_SIZE
+from raylite.protocol.errors import Corrupt
+from raylite.protocol.limits import BACKUP_CONCURRENT_DATABASES
 
-CopyProgressCallback = Callable[[int, int], None]
-"""A callback that receives the number of bytes copied so far, and the total."""
-
-
-def copy_store(
-    source: Store, target: Store, on_progress: CopyProgressCallback, *, converts: bool = False
-) -> int:
-    """Copy the objects that `target` lacks from `source`, and return their size in bytes. Nothing is deleted.
-
-    If the copy is interrupted, `target` can still restore all that it could before, and the next call
-    continues. Objects are copied as they are, unless `converts` asks to encrypt a plain source with this node's key.
-    A conversion makes the objects look authentic, so only an operator who trusts the source may ask for it.
-
-    Raises `ForeignDirectory` if `target` belongs to another system or jurisdiction, `NotAllowed` if it is the source or
-    ignores conditional writes, and the errors of both stores.
-    """
-    owner = marker.read_store_owner(source)
-    if target.read(marker.FIRST_OWNER_MARKER_NAME) is not None:
-        marker.check_jurisdiction(
-            target, marker.check_owner_and_upgrade_format(target, owner.system_id), owner.jurisdiction
-        )
-    if probe.is_same_store(target, source):
-        raise NotAllowed(
-            f"using {target.path_or_url} as both the original and the copy",
-            "Keep a copy in a different folder or bucket, preferably on other disks.",
-        )
-    probe.check_conditional_writes(target)
-    existing = {one.name for one in target.list(names.DATABASES_FOLDER)}
-    was_encrypted = bool(target.list(names.OPERATOR_KEYS_FOLDER))
-    is_used = existing or was_encrypted or marker.find_store_owner(target)
-    if is_used and was_encrypted != (converts or owner.is_encrypted):
-        raise NotAllowed(
-            f"mixing encrypted and unencrypted objects in {target.path_or_url}",
-            "Copy to a new, empty location.",
-        )
-    if converts and not was_encrypted:
-        keys.accept_newest_operator_key(target)
-    manifests = [one for one in source.list(names.DATABASES_FOLDER) if names.is_manifest(one.name)]
-    # This listing comes after that of the manifests, so it includes every object that they need.
-    others = [one for one in source.list(names.DATABASES_FOLDER) if not names.is_manifest(one.name)]
-    missing = [[one for one in group if one.name not in existing] for group in (others, manifests)]
-    size_bytes = sum(one.size_bytes for group in missing for one in group)
-    copied_bytes = 0
-    keys.copy_keys(source, target)
-    for one in source.list(names.JURISDICTIONS_FOLDER):
-        copy_object(source, target, one.name)
-    if converts:
-        target = encryption.EncryptedStore(target)
-
-    def copy(one: ObjectInfo) -> int:
-        copy_object(source, target, one.name)
-        return one.size_bytes
-
-    for group in missing:
-        for copied in map_with_read_ahead(copy, group):
-            copied_bytes += copied
-            on_progress(copied_bytes, size_bytes)
-    if converts:
-        marker.claim_store(target, msgspec.structs.replace(owner, is_encrypted=True))
-        return copied_bytes
-    for one in source.list(marker.SUCCESSOR_OWNER_MARKERS_FOLDER):
-        copy_object(source, target, one.name)
-    # The first marker comes last, because a store without it has no owner.
-    copy_object(source, target, marker.FIRST_OWNER_MARKER_NAME)
-    return copied_bytes
+_LARGE_DATABASE_BYTES: Final = 64 << 20
+_large_database_lock: Final = threading.Lock()
+"""Held during the verification of a large database, so that the disk needs room for only one."""
 
 
 def delete_expired_backup_history(
@@ -95,20 +40,45 @@ def delete_expired_backup_history(
 ) -> dict[str, str]:
     """Delete what a backup has held for `seconds` and no longer needs. Return the obstacles by database id.
 
-    The `verified` databases lose their old history, by the rules of cold storage. Any other database stays until
-    `source` has purged it. `backup` must be unlocked if it is encrypted. The stores' errors propagate.
+    The `verified` databases lose their old history, by the rules of cold storage. Any other database counts as deleted
+    from the first call that lacks it. It stays for `seconds` from then, and until `source` has purged it. `backup` must
+    be unlocked if it is encrypted. The stores' errors propagate.
     """
-    results = {
-        one: RetentionPass(Archive(backup, one), clock, seconds).delete_expired_history() for one in verified
-    }
-    problems = {one: result.failure_reason for one, result in results.items() if result.failure_reason}
-    if not problems and (now := advance_lagging_retention_clock(backup, backup.now())) is not None:
-        objects = [(one.name.split("/")[1], one.modified_at) for one in backup.list(names.DATABASES_FOLDER)]
-        kept = {*verified, *(one for one, copied_at in objects if copied_at > now - seconds)}
-        for database_id in sorted({one for one, _ in objects} - kept):
-            if not source.list(names.archive_folder(database_id)):
-                delete_archive(backup, database_id, now)
-    return problems
+    store_time = backup.now()
+    if problem := describe_clock_skew(backup, store_time - clock()):
+        return dict.fromkeys(verified, problem)
+    deletions = _record_deletions(backup, verified)
+    if (now := advance_lagging_retention_clock(backup, store_time)) is None:
+        return {}
+
+    def expire(database_id: str) -> tuple[str, str]:
+        retention = RetentionPass(Archive(backup, database_id), clock, seconds)
+        return database_id, retention.delete_history_expired_at(now).failure_reason
+
+    results = map_with_read_ahead(expire, verified, BACKUP_CONCURRENT_DATABASES)
+    if problems := {one: reason for one, reason in results if reason}:
+        return problems
+    for database_id, record in deletions.items():
+        folder = names.archive_folder(database_id)
+        if (
+            record.modified_at <= now - seconds
+            and not has_objects(source, folder)
+            and all(one.modified_at <= now - seconds for one in iterate_objects(backup, folder))
+            and delete_archive(backup, database_id, now)
+        ):
+            backup.delete(record.name)
+    return {}
+
+
+def _record_deletions(backup: Store, existing: Collection[str]) -> dict[str, ObjectInfo]:
+    """Give each database that is not among the `existing` ones a record, and return the earlier records by id."""
+    records = {one.name.rpartition("/")[2]: one for one in backup.list(names.DELETED_DATABASES_FOLDER)}
+    deleted = set(list_database_ids(backup)).difference(existing)
+    for database_id in sorted(deleted - records.keys()):
+        backup.put(f"{names.DELETED_DATABASES_FOLDER}/{database_id}", b"")
+    for database_id in sorted(records.keys() - deleted):  # it was created during that backup
+        backup.delete(records.pop(database_id).name)
+    return records
 
 
 class BackupVerification(msgspec.Struct, frozen=True):
@@ -138,10 +108,17 @@ def verify_backup(
         archive_state = archive.read_state()
         if archive_state is None:
             return BackupVerification(database_id, problems=("no snapshot of this database was found",))
-        archive_state.check_no_gap()
-        restore(archive, archive_state.newest_restore_point.bookmark, RealFileSystem(), path)
-        problems, warnings = check_integrity(path, extensions)
-        size = path.stat().st_size
+        check_is_newest(archive, archive_state)
+        last = archive.find_last_complete_entry(archive_state.segment_chain.ranges)
+        pages = max(last.database_page_count if last else 0, archive_state.manifest.snapshot_state.page_count)
+        is_large = max(pages * PAGE_SIZE, archive_state.log_bytes_after_snapshot) > _LARGE_DATABASE_BYTES
+        with _large_database_lock if is_large else nullcontext():
+            restore(
+                archive, archive_state.newest_restore_point.bookmark, RealFileSystem(), path, archive_state
+            )
+            problems, warnings = check_integrity(path, extensions)
+            size = path.stat().st_size
+            path.unlink()
     except Corrupt as error:
         return BackupVerification(database_id, problems=(error.summary,))
     finally:
@@ -154,3 +131,14 @@ def verify_backup(
         tuple(problems),
         warnings,
     )
+
+
+def check_is_newest(archive: Archive, state: ArchiveState) -> None:
+    """Raise `Corrupt` if a missing or corrupt object hides a later state than the one that an inspection found."""
+    state.check_no_gap()
+    if state.problems:
+        name = archive.list_snapshots()[-1][0]
+        if name.end_position_sort_key > state.segment_chain.end_position_sort_key:
+            raise Corrupt(
+                "cold storage", str(name), "the newest snapshot is unreadable, and no log leads to it"
+            )

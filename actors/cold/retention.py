@@ -195,8 +195,8 @@ class RetentionPass:
         manifests = [needed.add_manifest(self._store, name) for name in read]
         if read == kept:
             listed = self._store.list(folder)
-        else:  # only the chunks that were written up to the oldest snapshot can be judged
-            end = f"{folder}/{names.snapshot_upload_id(min(one.bookmark.sequence for one in kept) + 1)}"
+        else:  # only the chunks that were written before all these snapshots can be judged
+            end = f"{folder}/{names.snapshot_upload_id(min(one.bookmark.sequence for one in kept))}"
             listed = [*takewhile(lambda one: one.name < end, iterate_objects(self._store, folder))]
             listed += self._store.list(folder, f"{folder}/{names.FIRST_RANDOM_UPLOAD_ID}")
             # The name of a chunk from before format 6 does not say when it was written, so read all such manifests.

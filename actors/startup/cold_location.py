@@ -73,7 +73,7 @@ def _claim_store(store: Store, record: SystemRecord, jurisdiction: str) -> None:
     owner = marker.find_store_owner(store)
     probe.check_conditional_writes(store)
     if owner is None:
-        if store.list(names.OPERATOR_KEYS_FOLDER) and store.list(names.DATABASES_FOLDER):
+        if store.list(names.OPERATOR_KEYS_FOLDER) and store.list(names.DATABASES_FOLDER, one_page=True):
             raise NotAllowed(
                 f"using the unfinished copy {store.path_or_url}", "Run `raylite cold copy` again."
             )

@@ -1,21 +1,28 @@
-"""The commands that copy, encrypt and rekey cold storage and backups. They need no running system."""
+"""The commands that copy, encrypt, rekey and read cold storage and backups. They need no running system."""
 
 from __future__ import annotations
 
 import secrets
+import sys
+from contextlib import redirect_stdout
+from functools import partial
+from pathlib import Path
 
 import click
+import msgspec
 
 from raylite.cli.commands.common import json_option
 from raylite.cli.commands.help import Group, argument
+from raylite.cli.commands.time_travel import bookmark_option, timestamp_option, timestamp_or_bookmark
+from raylite.cli.files import OUTPUT_FILE_PARAM_TYPE
 from raylite.cli.printing import output
-from raylite.cli.printing.progress import show_progress_spinner
+from raylite.cli.printing.progress import database_progress_bar, show_progress_spinner
 from raylite.protocol.errors import NotAllowed
 
 
 @click.group(cls=Group, examples=["raylite cold new-key", "raylite cold rotate-key s3://bucket/prefix"])
 def cold() -> None:
-    """Copy, encrypt or rekey cold storage and backups.
+    """Copy, encrypt, rekey or read cold storage and backups.
 
     raylite encrypts new cold storage if RAYLITE_COLD_KEY holds a key, or RAYLITE_COLD_KEY_FILE names a file with one.
     See docs/operations/cold-storage.md.
@@ -43,7 +50,7 @@ def copy(source: str, target: str, as_json: bool) -> None:
     The command copies only the objects that TARGET lacks. Before TARGET replaces a system's cold storage, stop raylite
     and run the command once more. Otherwise the copy lacks the last writes.
     """
-    from raylite.actors.cold import backup, keys, marker
+    from raylite.actors.cold import copying, keys, marker
     from raylite.actors.cold.folder_store import open_store
     from raylite.actors.startup.cold_location import absolute_cold_storage_address
 
@@ -53,12 +60,56 @@ def copy(source: str, target: str, as_json: bool) -> None:
         output.print_note(
             f"{original.path_or_url} is not encrypted, so your key cannot show who wrote it. The copy is encrypted."
         )
-    with show_progress_spinner("Copying") as show:
-        size = backup.copy_store(
-            original, copied, lambda done, total: show(f"{done:,} of {total:,} bytes"), converts=converts
-        )
+    with database_progress_bar("Copying") as report_progress:
+        size = copying.copy_store(original, copied, partial(report_progress, "objects"), converts=converts)
     is_encrypted = marker.read_store_owner(copied).is_encrypted
     output.print_key_value_pairs({"copied_bytes": size, "encrypted": is_encrypted}, as_json=as_json)
+
+
+@cold.command(
+    examples=[
+        "raylite cold extract s3://backups/raylite shop shop.sqlite",
+        "raylite cold extract s3://backups/raylite shop shop.sqlite --timestamp 2026-01-31T12:00:00Z",
+    ]
+)
+@argument("location", "The folder or URL of cold storage or a backup.")
+@argument("name", "The database's name. It may have been deleted.")
+@argument("file", "The SQLite file to write, or - for standard output.", type=OUTPUT_FILE_PARAM_TYPE)
+@timestamp_option
+@bookmark_option
+@click.option(
+    "--id",
+    "is_id",
+    is_flag=True,
+    help="NAME is a database's id. Use it for a jurisdiction's store, or if the catalogue of databases is damaged.",
+)
+@json_option
+def extract(
+    location: str,
+    name: str,
+    file: Path,
+    timestamp: str | None,
+    bookmark: str | None,
+    is_id: bool,
+    as_json: bool,
+) -> None:
+    """Write one database to a SQLite file, without a cluster.
+
+    The command only reads LOCATION, and starts no Ray. It verifies every object that it uses, and runs SQLite's
+    integrity check. After an error, FILE is unchanged. Without --timestamp or --bookmark, it writes the newest state in
+    LOCATION, which can lack a running system's latest writes.
+    """
+    from raylite.cli.lifecycle.extraction import extract_database
+    from raylite.files.pipes import file_descriptor_for_path
+
+    moment = timestamp_or_bookmark(timestamp, bookmark)
+    with show_progress_spinner(f"Extracting {name}"):
+        found = extract_database(location, name, file, moment, is_id=is_id)
+    for warning in found.warnings:
+        output.print_note(f"Warning: {warning}")
+    with redirect_stdout(sys.stderr if file_descriptor_for_path(file) == 1 else sys.stdout):
+        text = f"Wrote {name} to {file}, as of {found.time} (bookmark {found.bookmark})."
+        output.print_summary(text, msgspec.structs.asdict(found), as_json=as_json)
 
 
 @cold.command(name="rotate-key", examples=["raylite cold rotate-key s3://bucket/prefix"])

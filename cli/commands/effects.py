@@ -36,7 +36,15 @@ class Effect(Enum):
 
 _EFFECTS: Final[Mapping[str, Effect | Callable[[Mapping[str, object]], Effect]]] = {
     **dict.fromkeys(
-        ("cold copy", "cold new-key", "cold rotate-key", "demo", "migrations create", "simulate"),
+        (
+            "cold copy",
+            "cold extract",
+            "cold new-key",
+            "cold rotate-key",
+            "demo",
+            "migrations create",
+            "simulate",
+        ),
         Effect.UNRELATED,
     ),
     **dict.fromkeys(

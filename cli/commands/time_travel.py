@@ -124,7 +124,7 @@ def time_travel_restore(
     """
     from raylite.cli.waiting import run_with_progress
 
-    moment = _timestamp_or_bookmark(timestamp, bookmark)
+    moment = timestamp_or_bookmark(timestamp, bookmark)
     if moment is None:
         raise click.UsageError("Give --timestamp or --bookmark to choose the state to restore.")
     if not yes and output.is_at_terminal():
@@ -172,7 +172,7 @@ def fork(
     from raylite.client import api
     from raylite.protocol.catalogue import expected_running_actor_names
 
-    moment = _timestamp_or_bookmark(timestamp, bookmark)
+    moment = timestamp_or_bookmark(timestamp, bookmark)
     with open_target(name, data_dir):
         wanted = DatabaseLimits(max_bytes, read_only, protected)
         run_with_progress("Forking", name, lambda database: database.fork(new, moment, limits=wanted))
@@ -279,13 +279,14 @@ def restore(
 ) -> None:
     """Restore all databases from a backup and start raylite.
 
-    The command copies the backup into cold storage, rebuilds every database from that copy, and starts raylite. The
-    data directory must be empty. The backup is not modified. If an encryption key is set, the backup must be encrypted
-    with it.
+    The command copies each database's newest state into cold storage and starts raylite. While raylite serves, it
+    copies the history for time travel. If it is interrupted, run it again. The data directory must be empty. The backup
+    is not modified. If an encryption key is set, the backup must be encrypted with it.
 
     First copy each jurisdiction's backup with `raylite cold copy` and no key, and give that copy with --jurisdiction.
 
-    To return one database to an earlier state, use `raylite time-travel restore`.
+    To return one database to an earlier state, use `raylite time-travel restore`. To write one database from a backup
+    to a file, use `raylite cold extract`.
     """
     from raylite.cli.lifecycle.backup import restore as restored
     from raylite.cli.status import reports
@@ -304,7 +305,8 @@ def restore(
     )
 
 
-def _timestamp_or_bookmark(timestamp: str | None, bookmark: str | None) -> str | None:
+def timestamp_or_bookmark(timestamp: str | None, bookmark: str | None) -> str | None:
+    """Return the value of --timestamp or --bookmark, which exclude each other."""
     if timestamp and bookmark:
         raise click.UsageError("--timestamp and --bookmark cannot be used together.")
     moment = bookmark if timestamp is None else timestamp

@@ -6,20 +6,23 @@ import asyncio
 import tempfile
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 import msgspec
 
 from raylite.actors.cluster import ray_calls
 from raylite.actors.cluster.primaries import for_each_primary
-from raylite.actors.cold import encryption, marker, names
+from raylite.actors.cold import copying, encryption, marker, names
+from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.backup import (
     BackupVerification,
-    copy_store,
     delete_expired_backup_history,
     verify_backup,
 )
 from raylite.actors.cold.folder_store import open_store
+from raylite.actors.cold.listing import has_objects, list_database_ids
+from raylite.actors.cold.read_ahead import map_with_read_ahead
 from raylite.actors.cold.store import Store
 from raylite.actors.features.extensions import READ_CONNECTION_EXTENSIONS
 from raylite.actors.primary.primary import Primary
@@ -27,14 +30,13 @@ from raylite.actors.startup import cold_location, data_format
 from raylite.actors.startup.data_directory import DataDirectory
 from raylite.cli.lifecycle import cluster
 from raylite.cli.printing import output
-from raylite.cli.printing.progress import transfer_progress_bar
+from raylite.cli.printing.progress import database_progress_bar
 from raylite.client import api
 from raylite.client.moments import format_time_us
 from raylite.client.regions import node_region
-from raylite.files.transfers import Step
 from raylite.protocol import limits
 from raylite.protocol.catalogue import DatabaseEntry
-from raylite.protocol.errors import Error, NotAllowed, ParameterError
+from raylite.protocol.errors import Corrupt, Error, NotAllowed, ParameterError
 from raylite.protocol.errors.name_rules import violated_name_rule
 from raylite.protocol.jurisdictions import find_jurisdiction, id_suffix_of
 from raylite.protocol.system import (
@@ -105,50 +107,69 @@ def back_up(
     target = _open_backup_store(place)
     marker.check_store_owner(source, settings.system_id)
     encryption.check_key(source, marker.read_store_owner(source))
-    with transfer_progress_bar("Backing up") as report_progress:
-        report_progress(Step("uploading the latest writes", 0, 0))
+    with database_progress_bar("Backing up") as report_progress:
+        report_progress("uploading the latest writes", 0, 0, 0)
         entries = background.run(list_databases(ray_calls.call))
         entries = [one for one in entries if id_suffix_of(one.database_id) == chosen.id_suffix]
         registry_id = marker.read_store_owner(source).registry_id
         upload_problems = background.run(flush_to_cold_storage(ray_calls.call, entries, registry_id))
-        copy_store(source, target, lambda done, size: report_progress(Step("copying objects", done, size)))
-        target = encryption.unlock(target, marker.read_store_owner(target))
+        copying.copy_store(source, target, partial(report_progress, "copying"), copying.select_new)
+        unlocked = encryption.unlock(target, marker.read_store_owner(target))
         found: list[BackupResult] = []
         databases = {} if jurisdiction else {registry_id: REGISTRY_DATABASE_NAME}
         databases |= {one.database_id: one.name for one in entries}
-        with tempfile.TemporaryDirectory(prefix="backup-", dir=data_directory(data_dir)) as folder:
-            for one, name in databases.items():
-                report_progress(Step(f"verifying {name}", len(found), len(entries) + 1))
-                is_new = one not in upload_problems and not any(
-                    at.list(names.archive_folder(one)) for at in (source, target)
-                )
-                proven = (
-                    BackupVerification(one)
-                    if is_new
-                    else verify_backup(target, one, Path(folder), READ_CONNECTION_EXTENSIONS)
-                )
+        with tempfile.TemporaryDirectory(
+            prefix="backup-", dir=data_directory(data_dir), ignore_cleanup_errors=True
+        ) as folder:
+            verify = partial(_verify_and_repair, source, target, unlocked, Path(folder))
+            for proven in map_with_read_ahead(
+                verify, databases, limits.BACKUP_CONCURRENT_DATABASES, retries=1
+            ):
+                name = databases[proven.database_id]
                 for warning in proven.warnings:
                     output.print_note(f"Warning: in {name}, {warning}")
-                found.append(_build_backup_result(name, proven, upload_problems.get(one, "")))
+                found.append(_build_backup_result(name, proven, upload_problems.get(proven.database_id, "")))
+                report_progress("verifying", len(found), len(databases), 0)
         if not any(one.problem for one in found):
             background.run(
                 ray_calls.call(REGISTRY_ACTOR_NAME, "record_backup", jurisdiction, boottime() - began)
             )
             if kept_seconds:
-                report_progress(Step("deleting expired history", 0, 0))
+                report_progress("deleting expired history", 0, 0, 0)
                 # The next backup would copy again what cold storage still has.
-                seconds = max(kept_seconds, settings.retention_seconds)
-                for one, why in delete_expired_backup_history(
-                    source, target, databases, seconds, wall_seconds
-                ).items():
-                    output.print_note(
-                        f"Warning: the backup keeps the expired history of {databases[one]}: {why}"
-                    )
+                _expire(source, unlocked, databases, max(kept_seconds, settings.retention_seconds))
     for other in () if jurisdiction else settings.cold_stores[1:]:
         output.print_note(
             f"The jurisdiction {other.name!r} needs its own backup, with --jurisdiction {other.name}."
         )
     return found
+
+
+def _verify_and_repair(
+    source: Store, target: Store, unlocked: Store, folder: Path, database_id: str
+) -> BackupVerification:
+    """Verify a database in the backup. If that fails, copy every object that the backup lacks, and verify it again."""
+    proven = verify_backup(unlocked, database_id, folder, READ_CONNECTION_EXTENSIONS)
+    if not proven.problems:
+        return proven
+    if not any(has_objects(one, names.archive_folder(database_id)) for one in (source, target)):
+        return BackupVerification(database_id)  # it has never been used
+    owners = {database_id}
+    with suppress(Corrupt):
+        if state := Archive(unlocked, database_id).read_state():
+            owners |= state.manifest.fork_ancestor_database_ids
+    copying.copy_archives(source, target, sorted(owners), lambda *_: None, copying.select_all)
+    return verify_backup(unlocked, database_id, folder, READ_CONNECTION_EXTENSIONS)
+
+
+def _expire(source: Store, backup: Store, databases: Mapping[str, str], seconds: float) -> None:
+    try:
+        problems = delete_expired_backup_history(source, backup, databases, seconds, wall_seconds)
+    except NotAllowed as error:
+        output.print_note(f"Warning: the backup is complete, but keeps its expired history: {error.summary}")
+        return
+    for one, why in problems.items():
+        output.print_note(f"Warning: the backup keeps the expired history of {databases[one]}: {why}")
 
 
 def _open_backup_store(place: str) -> Store:
@@ -201,7 +222,10 @@ def restore(
     retention: float = 0.0,
     overrides: Mapping[str, float | str] | None = None,
 ) -> cluster.RecoveredSystem:
-    """Copy the backup at `place` into the cold storage of an empty data directory, and start a system from it."""
+    """Start a system in an empty data directory from the newest states in the backup at `place`, then add the history.
+
+    After an interruption, the same call continues, even if the system is already running.
+    """
     if not violated_name_rule(place) and not Path(place).exists():
         raise ParameterError(
             f"there is no backup folder {place!r}",
@@ -211,27 +235,39 @@ def restore(
     path = data_directory(data_dir)
     for store in (cold, place):
         data_format.check_stored_format_versions(path, store)
-    if cluster.find_running_cluster(path) is not None:
+    directory = DataDirectory(path)
+    held = directory.read_contents()
+    source = _open_backup_store(place)
+    if cluster.find_running_cluster(path) is not None and not _is_restored_from(directory, source):
         raise NotAllowed(
             f"Restoring into the data directory of a running system ({path})",
             "Use --data to give an empty directory. "
             "To return one database to an earlier state, use `raylite time-travel restore`.",
         )
-    directory = DataDirectory(path)
     own = cold_location.choose_cold_storage_address(directory, cold)
-    held = directory.read_contents()
     # If the directory holds data, `recover` resumes, or reports why it cannot.
     if held.system_record is None and not held.journals:
-        source = _open_backup_store(place)
         owner = marker.read_store_owner(source)
         marker.check_jurisdiction(source, owner, "")
-        encryption.check_key(source, owner)
-        with transfer_progress_bar("Restoring the backup") as report_progress:
-            copy_store(
-                source,
-                open_store(own),
-                lambda done, size: report_progress(Step("copying objects", done, size)),
-            )
-    return cluster.start_system_from_cold_storage(
+        select = partial(copying.select_newest_state, encryption.unlock(source, owner))
+        with database_progress_bar("Restoring") as report_progress:
+            copying.copy_store(source, open_store(own), partial(report_progress, "the newest states"), select)
+    recovered = cluster.start_system_from_cold_storage(
         data_dir, regions, cold, "", wan=wan, retention=retention, overrides=overrides
     )
+    if _is_restored_from(directory, source):
+        output.print_note(
+            "raylite is serving. Copying the history for time travel. If this is interrupted, run the command again."
+        )
+        target = open_store(own)
+        encryption.check_key(source, marker.read_store_owner(source))
+        with database_progress_bar("Restoring") as report_progress:
+            report = partial(report_progress, "the history")
+            copying.copy_archives(source, target, list_database_ids(source), report, copying.select_history)
+    return recovered
+
+
+def _is_restored_from(directory: DataDirectory, backup: Store) -> bool:
+    record = directory.read_contents().system_record
+    owner = marker.find_store_owner(backup)
+    return bool(record and owner and record.predecessor == owner.system_id and not owner.jurisdiction)

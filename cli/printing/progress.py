@@ -10,8 +10,17 @@ from collections.abc import Callable, Generator
 from contextlib import contextmanager, redirect_stdout, suppress
 from typing import IO, TYPE_CHECKING, Any, Final
 
+from rich import filesize
 from rich.console import Console, ConsoleDimensions
-from rich.progress import BarColumn, DownloadColumn, Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
+from rich.progress import (
+    BarColumn,
+    DownloadColumn,
+    MofNCompleteColumn,
+    Progress,
+    SpinnerColumn,
+    TextColumn,
+    TimeElapsedColumn,
+)
 
 from raylite.cli.printing.escaping import escape_control_characters, escape_keeping_newlines
 from raylite.runtime.platform import machine
@@ -81,6 +90,34 @@ def transfer_progress_bar(title: str) -> Generator[Callable[[Step], None]]:
         def report_progress(step: Step) -> None:
             name = escape_control_characters(f"{title}: {step.name}")
             progress.update(task, description=name, completed=step.done, total=step.total or None)
+
+        yield report_progress
+
+
+@contextmanager
+def database_progress_bar(title: str) -> Generator[Callable[[str, int, int, int], None]]:
+    """Show a progress bar in databases while the `with` block runs.
+
+    Yield a function that takes the step, the numbers of finished and of all databases, and the bytes so far or 0.
+    """
+    columns = (
+        SpinnerColumn(),
+        TextColumn("{task.description}", markup=False),
+        BarColumn(),
+        MofNCompleteColumn(),
+        TextColumn("databases{task.fields[size]}"),
+        TimeElapsedColumn(),
+    )
+    with Progress(
+        *columns, console=stderr_console, transient=True, disable=not stderr_console.is_terminal
+    ) as progress:
+        task = progress.add_task(title, total=None, size="")
+
+        def report_progress(step: str, done: int, total: int, size_bytes: int) -> None:
+            size = f", {filesize.decimal(size_bytes)}" if size_bytes else ""
+            progress.update(
+                task, description=f"{title}: {step}", completed=done, total=total or None, size=size
+            )
 
         yield report_progress
 

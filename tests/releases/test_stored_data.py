@@ -8,14 +8,17 @@ import pytest
 from tests.releases.stored import READ, RELEASES, rows_of, run, unpack
 
 import raylite
-from raylite.actors.cold import backup, codec, marker
+from raylite.actors.cold import codec, copying, marker
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.folder_store import open_store
+from raylite.actors.cold.listing import list_database_ids
+from raylite.actors.cold.merge import merge_segments
 from raylite.actors.cold.recovery import log_start_after_recovery
 from raylite.actors.cold.restore import restore
 from raylite.actors.local.system import LOCAL_NODE_ID
 from raylite.actors.startup.data_directory import DataDirectory
 from raylite.actors.storage.files import RealFileSystem
+from raylite.cli.lifecycle.extraction import extract_database
 from raylite.client.handles import open_database_handle
 from raylite.protocol.errors import NotAllowed
 from raylite.protocol.quorum import Members
@@ -82,7 +85,7 @@ def test_data_directory_opens_whole(release, fixture, tmp_path):
 def test_backup_restores_every_database(release, tmp_path):
     expected = unpack(release, "backup", tmp_path)
     store = open_store(str(tmp_path / "copy"))
-    backup.copy_store(open_store(str(tmp_path / "cold")), store, lambda *_: None)
+    copying.copy_store(open_store(str(tmp_path / "cold")), store, lambda *_: None)
 
     def restored(database_id):
         archive, path = Archive(store, database_id), tmp_path / database_id
@@ -95,6 +98,26 @@ def test_backup_restores_every_database(release, tmp_path):
     )
     found = {name: rows_of(path=restored(database_id)) for database_id, name in catalogue}
     assert found == {name: rows_of(sql) for name, sql in expected["sql"].items()}
+
+
+@pytest.mark.slow(except_first=True)
+@pytest.mark.parametrize("release", RELEASES)
+def test_backup_is_extracted_before_and_after_a_merge(release, tmp_path):
+    expected = unpack(release, "backup", tmp_path)
+    store, sizes = open_store(str(tmp_path / "cold")), []
+    states = [(name, None, sql) for name, sql in expected["sql"].items()]
+    states += [
+        (one["name"], str(one[by]), one["sql"]) for one in expected["moments"] for by in ("bookmark", "time")
+    ]
+    for _ in range(2):
+        sizes.append(len(store.list("databases")))
+        for name, when, sql in states:
+            extract_database(store.path_or_url, name, tmp_path / "out", when, is_id=False)
+            assert rows_of(path=tmp_path / "out") == rows_of(sql)
+        for archive in (Archive(store, one) for one in list_database_ids(store)):
+            state = archive.read_state()
+            assert merge_segments(archive, state.listed_segments, [state.segment_chain.end_position]) == []
+    assert sizes[1] < sizes[0]
 
 
 @pytest.mark.slow

@@ -8,7 +8,7 @@ import pytest
 from click.testing import CliRunner
 from tests.releases.stored import run, unpack
 
-from raylite.actors.cold import backup, codec, connections, marker
+from raylite.actors.cold import codec, connections, copying, marker
 from raylite.actors.cold.folder_store import open_store
 from raylite.actors.follower import records
 from raylite.actors.registry.catalogue import schema
@@ -81,8 +81,8 @@ def test_later_store_is_neither_opened_nor_claimed_nor_backed_up(tmp_path):
     for attempt in (
         lambda: connections.connect(later.path_or_url, "system"),
         lambda: marker.claim_store(later, marker.OwnerMarker("system")),
-        lambda: backup.copy_store(later, current, print),
-        lambda: backup.copy_store(current, later, print),
+        lambda: copying.copy_store(later, current, print),
+        lambda: copying.copy_store(current, later, print),
     ):
         with pytest.raises(UnsupportedVersion, match=BOTH_VERSIONS):
             attempt()

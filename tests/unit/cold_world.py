@@ -225,10 +225,17 @@ class Log:
     def _on_commit(self, _connection: apsw.Connection, _name: str, frames: int) -> int:
         commit = self.reader.read_commit(frames)
         made = self.writer.create_write_entry(
-            commit.page_size, commit.database_page_count, commit.page_and_frame_numbers, self.reader.read_page
+            commit.page_size,
+            commit.database_page_count,
+            commit.page_and_frame_numbers,
+            self.reader.read_page,
+            self._outcomes(),
         )
         self._add(list(made))
         return apsw.SQLITE_OK
+
+    def _outcomes(self) -> bytes:
+        return b""
 
     def _add(self, made: Sequence[NewlyWrittenChunk]) -> Entry:
         chunks = tuple(_bytes(one.encoded_bytes_or_wal_chunk) for one in made)

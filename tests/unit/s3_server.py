@@ -33,13 +33,14 @@ class Server:
     Attributes:
         region, key: If set, a signed request must name this region and this access key.
         ignores_conditional_writes: Whether a write replaces an object despite `If-None-Match`.
+        is_protected: Whether deletion is denied and, as with Object Lock, a write needs a checksum.
         delay_seconds: The time that each request waits.
     """
 
     def __init__(self, region: str = "", key: str = "") -> None:
         logging.getLogger("werkzeug").setLevel(logging.ERROR)
         self.region, self.key, self.ignores_conditional_writes = region, key, False
-        self.delay_seconds = 0.0
+        self.delay_seconds, self.is_protected = 0.0, False
         self._moto = DomainDispatcherApplication(create_backend_app)
         self.endpoint = self._bucket = ""
 
@@ -57,6 +58,16 @@ class Server:
         time.sleep(self.delay_seconds)
         if self.ignores_conditional_writes:
             request.pop("HTTP_IF_NONE_MATCH", None)
+        method = request["REQUEST_METHOD"]
+        if self.is_protected and (
+            method in ("DELETE", "POST") or (method == "PUT" and "HTTP_X_AMZ_CHECKSUM_SHA256" not in request)
+        ):
+            request["wsgi.input"].read(int(request.get("CONTENT_LENGTH") or 0))
+            start_response(
+                {"DELETE": "403 Forbidden", "POST": "200 OK", "PUT": "400 Bad Request"}[method], []
+            )
+            error = b"<Error><Key>x</Key><Code>AccessDenied</Code><Message>Access Denied</Message></Error>"
+            return [b"<DeleteResult>%s</DeleteResult>" % error if method == "POST" else error]
         if signer := re.search(r"Credential=(\w+)/\d+/([\w-]+)/", request.get("HTTP_AUTHORIZATION", "")):
             is_wrong_region = self.region not in ("", signer[2])
             if is_wrong_region or self.key not in ("", signer[1]):

@@ -85,3 +85,27 @@ def test_stale_full_text_index_gets_a_warning_and_the_backup_is_recorded(tmp_pat
         assert "Warning: in wiki" in warning
         database.execute(warning.partition("Run: ")[2])
         assert database.verify().warnings == ()
+
+
+@pytest.mark.slow
+def test_backup_to_a_bucket_that_denies_deletion_and_has_object_lock(tmp_path, monkeypatch):
+    with Server() as server, raylite.local(tmp_path):
+        bucket = server.open(monkeypatch)
+        server.is_protected = True
+        monkeypatch.setattr(ray_calls, "call", process.peers.call)
+        raylite.connect("shop", create=True).exec("CREATE TABLE t (n)")
+        command = ("backup", bucket.path_or_url, "--data", tmp_path, "--retention", "30")
+        assert "Warning" not in cli(*command).stderr
+        bucket.put("deleted/purged", b"")
+        assert "complete, but keeps its expired history" in cli(*command).stderr
+
+
+def test_backup_replaces_an_object_that_it_has_lost(tmp_path, monkeypatch):
+    with raylite.local(tmp_path / "data"):
+        monkeypatch.setattr(ray_calls, "call", process.peers.call)
+        raylite.connect("shop", create=True).exec("CREATE TABLE t (n)")
+        raylite.create_database("unused")
+        cli("backup", tmp_path / "copy", "--data", tmp_path / "data")
+        (lost := next(tmp_path.glob("copy/databases/*/chunks/*/*"))).unlink()
+        cli("backup", tmp_path / "copy", "--data", tmp_path / "data")
+        assert lost.exists()

@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
 from tests.unit.cold_world import DATABASE, Crash, Log, MemoryStore, begun, restored, snapshot_at, upload
 
-from raylite.actors.cold import marker
+from raylite.actors.cold import copying, marker
 from raylite.actors.cold.archive import Archive
-from raylite.actors.cold.backup import copy_store, verify_backup
+from raylite.actors.cold.backup import verify_backup
+from raylite.actors.cold.copying import copy_store
+from raylite.actors.cold.fork import fork
+from raylite.actors.cold.listing import list_database_ids
 from raylite.actors.cold.marker import OwnerMarker
 from raylite.actors.features.extensions import READ_CONNECTION_EXTENSIONS
-from raylite.protocol.errors import ForeignDirectory, NotAllowed, Unreachable
+from raylite.protocol.errors import BookmarkError, ForeignDirectory, NotAllowed, Unreachable
 
 
 @pytest.fixture(scope="module")
@@ -25,7 +29,7 @@ def log(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Log]:
         yield made
 
 
-def silent(_done: int, _size: int) -> None:
+def silent(*_) -> None:
     """Nobody watches."""
 
 
@@ -128,3 +132,51 @@ def test_a_backup_needs_no_permission_to_delete(log: Log, tmp_path: Path) -> Non
     target.fail = lambda operation, _name: NotAllowed("deleting", "") if operation == "delete" else None
     copy_store(original(log), target, silent)
     assert not verify_backup(target, DATABASE, tmp_path, READ_CONNECTION_EXTENSIONS).problems
+
+
+def test_restore_copies_the_newest_states_first_and_no_later_write_with_the_history(log, tmp_path):
+    backup, cold = original(log), MemoryStore()
+    source, target = Archive(backup, DATABASE), Archive(cold, DATABASE)
+    upload(source, log, [9], 6)
+    start = fork(source, "fork", log.position(2), float).snapshot_state.bookmark
+    copy_store(backup, cold, silent, partial(copying.select_newest_state, backup))
+    assert restored(target, log.position(9), tmp_path / "r") == log.entries[8].image
+    assert restored(Archive(cold, "fork"), start, tmp_path / "r") == log.entries[1].image
+    assert [name.last_position.sequence for name, _ in target.list_segments()] == [3, 9]
+    assert cold.list(f"databases/{DATABASE}/forks")
+    with pytest.raises(BookmarkError):
+        target.plan_restore(log.position(5))
+    copy_store(cold, early_backup := MemoryStore(), silent, copying.select_new)
+
+    upload(source, log, [12], 9)  # the original system is still being backed up
+    snapshot_at(source, log, 12)
+    copying.copy_archives(backup, cold, list_database_ids(backup), silent, copying.select_history)
+    copy_store(cold, early_backup, silent, copying.select_new)
+    for archive in (target, Archive(early_backup, DATABASE)):
+        assert archive.read_state().newest_restore_point.bookmark == log.position(9)
+        for entry in log.entries[:9]:
+            assert restored(archive, entry.position, tmp_path / "r") == entry.image
+
+
+def test_restore_of_a_database_with_a_lost_or_damaged_snapshot_chunk_uses_its_history(log, tmp_path):
+    for is_lost in (True, False):
+        backup, cold = original(log), MemoryStore()
+        name = str(Archive(backup, DATABASE).read_state().manifest.chunks[0].name)
+        backup.delete(name) if is_lost else backup.change(name, b"damaged")
+        copy_store(backup, cold, silent, partial(copying.select_newest_state, backup))
+        copying.copy_archives(backup, cold, [DATABASE], silent, copying.select_history)
+        assert restored(Archive(cold, DATABASE), log.position(6), tmp_path / "r") == log.entries[5].image
+
+
+def test_copy_holds_only_pages_of_a_listing(log):
+    source, target, sizes = original(log), MemoryStore(), []
+    for database_id in ("a", "a-b", "b"):
+        for store in (source, target):
+            store.objects |= {f"databases/{database_id}/chunks/1/{n}": (b"x", 0) for n in range(2500)}
+        del target.objects[f"databases/{database_id}/chunks/1/999"]
+    for store in (source, target):
+        store.list = lambda *a, _list=store.list, **k: sizes.append(len(found := _list(*a, **k))) or found
+    copy_store(source, target, silent)
+    assert target.objects.keys() == source.objects.keys()
+    assert max(sizes) == 1000
+    assert target.requests["put"] < 20

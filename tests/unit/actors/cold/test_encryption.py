@@ -8,7 +8,7 @@ import pytest
 from tests.unit.cold_world import Crash, MemoryStore, run_within
 
 from raylite.actors.cold import encryption, keys, marker
-from raylite.actors.cold.backup import copy_store
+from raylite.actors.cold.copying import copy_store
 from raylite.actors.cold.encryption import BLOCK_BYTES, EncryptedStore
 from raylite.actors.cold.marker import OwnerMarker
 from raylite.actors.cold.retention import delete_archive

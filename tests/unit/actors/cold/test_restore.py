@@ -11,6 +11,7 @@ from pathlib import Path
 import apsw
 import pytest
 from tests.services.small_disk import SmallDisk
+from tests.unit.aging import InlineMachine
 from tests.unit.cold_world import (
     DATABASE,
     NOW_US,
@@ -422,3 +423,11 @@ def test_power_lost_at_any_write_of_a_restore_leaves_the_archive_and_the_next_at
         disk.sync_directory(path.parent)
         disk.lose_power()
         assert disk.bytes_of(path) == log.entries[-2].image
+
+
+@pytest.mark.parametrize(("megabytes", "ahead"), [(0, 32), (8, 4), (100, 1)])
+def test_read_ahead_is_limited_by_bytes(megabytes, ahead, monkeypatch):
+    monkeypatch.setattr("raylite.runtime.platform.machine.current_machine", InlineMachine())
+    started = []
+    results = map_with_read_ahead(started.append, range(100), size_of=lambda _: megabytes << 20)
+    assert max(len(started) - done for done, _ in enumerate(results)) == ahead

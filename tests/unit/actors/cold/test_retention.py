@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
@@ -410,8 +411,45 @@ def test_backup_loses_expired_history_and_keeps_the_newest_state(store, log, tmp
 
 
 @pytest.mark.parametrize("is_purged", [False, True])
-@pytest.mark.parametrize("days", [0, 31])
-def test_backup_keeps_a_deleted_database_until_it_is_purged_and_old(store, lived, is_purged, days):
-    store.time += days * DAY
-    expire_backup(MemoryStore() if is_purged else lived, store, [])
-    assert store.list("databases") == ([] if is_purged and days else lived.list("databases"))
+@pytest.mark.parametrize("days", [29, 31])
+def test_backup_keeps_a_quiet_database_for_its_retention_after_the_deletion(store, lived, is_purged, days):
+    for passed in (100, days):
+        assert store.list("databases") == lived.list("databases")
+        store.time += passed * DAY
+        expire_backup(MemoryStore() if is_purged else lived, store, [])
+    is_gone = is_purged and days > 30
+    assert store.list("databases") == ([] if is_gone else lived.list("databases"))
+    assert bool(store.list("deleted")) != is_gone
+
+
+def test_database_that_one_backup_did_not_list_yet_does_not_count_as_deleted(store):
+    for listed in ([], [DATABASE], []):
+        expire_backup(MemoryStore(), store, listed)
+        store.time += 40 * DAY
+    assert Archive(store, DATABASE).read_state()
+
+
+@pytest.mark.parametrize("old_format_days", [0, 5, 25, 40])
+def test_pass_reads_few_manifests_and_keeps_exactly_the_used_chunks(old_format_days, tmp_path, monkeypatch):
+    monkeypatch.setattr("raylite.actors.cold.snapshot.PAGES_PER_SNAPSHOT_CHUNK", 1)
+    archive = begun()
+    store, read = archive.store, set()
+    with Log(tmp_path) as log:
+        log.begin()
+        log.grow(40, 1500)
+    for day in range(40):
+        upload(archive, log, [day + 1], day)
+        with monkeypatch.context() as patch:
+            if day < old_format_days:
+                patch.setattr(
+                    "raylite.actors.cold.snapshot.snapshot_upload_id", lambda _: secrets.token_hex(8)
+                )
+            snapshot_at(archive, log, day + 1)
+        store.time += DAY
+    store.fail = lambda _, name: read.add(name) if "/snapshots/" in name else None
+    assert (
+        RetentionPass(archive, store.now).delete_history_expired_at(store.time).deleted_snapshot_count == 11
+    )
+    assert len(read) <= 11 + 9 or old_format_days > 10
+    used = [read_manifest(store, name).required_object_names for name, _ in archive.list_snapshots()]
+    assert {one.name for one in store.list(f"databases/{DATABASE}/chunks")} == set().union(*used)

@@ -1,0 +1,220 @@
+"""Copies a store a few archives at a time: all of it, what is new for a backup, or what a restore needs first.
+
+An archive's manifests are listed before its other objects and copied after them. A manifest in the target therefore
+has its snapshot chunks there, and the log that leads to it from the target's earlier manifests.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import chain, groupby, takewhile
+from typing import Final
+
+import msgspec
+
+from raylite.actors.cold import encryption, keys, marker, names, probe
+from raylite.actors.cold.archive import Archive
+from raylite.actors.cold.listing import has_objects, iterate_objects, list_database_ids
+from raylite.actors.cold.read_ahead import map_with_read_ahead
+from raylite.actors.cold.store import ObjectInfo, Store, copy_object
+from raylite.protocol.errors import Corrupt, NotAllowed, Unreachable
+from raylite.protocol.limits import BACKUP_CONCURRENT_DATABASES
+
+CopyProgressCallback = Callable[[int, int, int], None]
+"""Receives the numbers of finished databases, of all databases and of copied bytes. Any thread can call it."""
+Selection = Callable[[Archive, Archive], tuple[Iterable[ObjectInfo], Sequence[ObjectInfo]]]
+"""Chooses what to copy from the first archive to the second: the other objects, and then the manifests."""
+
+_ATTEMPTS_DURING_MERGES: Final = 10
+
+
+def select_all(source: Archive, target: Archive) -> tuple[Iterable[ObjectInfo], Sequence[ObjectInfo]]:
+    """Choose every object that the target lacks."""
+    manifests = [*_missing(source, target, names.snapshot_folder(source.database_id))]
+    return _all_but_manifests(source, target), manifests
+
+
+def select_new(source: Archive, target: Archive) -> tuple[Iterable[ObjectInfo], Sequence[ObjectInfo]]:
+    """Choose what follows the snapshots that both have. The target keeps its older log as it is, merged or not."""
+    database_id = source.database_id
+    snapshots = source.list_snapshots()
+    held = {name for name, _ in target.list_snapshots()}
+    manifests = [one for name, one in snapshots if name not in held]
+    if not (shared := [*takewhile(held.__contains__, (name for name, _ in snapshots))]):
+        return _all_but_manifests(source, target), manifests
+    after = names.segment_name_prefix(database_id, shared[-1].bookmark)
+    return chain(
+        _pins_and_staged_segments(source, target),
+        _missing(source, target, names.log_folder(database_id), after),
+        _missing(source, target, names.snapshot_chunk_folder(database_id)) if manifests else (),
+    ), manifests
+
+
+def select_newest_state(
+    unlocked: Store, source: Archive, target: Archive
+) -> tuple[Iterable[ObjectInfo], Sequence[ObjectInfo]]:
+    """Choose what restores the newest state, or everything if that is in doubt. `unlocked` decrypts the source."""
+    archive = Archive(unlocked, source.database_id)
+    try:
+        state = archive.read_state()
+        if state is None or state.problems:
+            return select_all(source, target)
+        inherited = [*map(archive.find_inherited_ranges, state.manifest.ancestor_log_ranges)]
+    except Corrupt:
+        return select_all(source, target)
+    manifest = state.manifest.snapshot_state.name
+    wanted = {str(one.name) for one in state.manifest.chunks}
+    wanted |= {str(one.segment) for one in chain(*inherited, state.segment_chain.ranges)}
+    others = chain(_pins_and_staged_segments(source, target), _missing_among(source, target, wanted))
+    return others, [*_missing_among(source, target, {str(manifest)})]
+
+
+def select_history(source: Archive, target: Archive) -> tuple[Iterable[ObjectInfo], Sequence[ObjectInfo]]:
+    """Choose what `select_newest_state` left out. Writes that the source has gained since then must stay out."""
+    snapshots = source.list_snapshots()
+    held = {name for name, _ in target.list_snapshots()}
+    if not (end := max((name.end_position_sort_key for name, _ in snapshots if name in held), default=None)):
+        return (), ()
+    log = (
+        one
+        for one in _missing(source, target, names.log_folder(source.database_id))
+        if (name := names.SegmentName.try_parse(one.name)) and name.end_position_sort_key <= end
+    )
+    return (
+        chain(log, _missing(source, target, names.snapshot_chunk_folder(source.database_id))),
+        [one for name, one in snapshots if name not in held and name.end_position_sort_key < end],
+    )
+
+
+def _all_but_manifests(source: Archive, target: Archive) -> Iterator[ObjectInfo]:
+    missing = _missing(source, target, names.archive_folder(source.database_id))
+    return (one for one in missing if not names.is_manifest(one.name))
+
+
+def _pins_and_staged_segments(source: Archive, target: Archive) -> Iterator[ObjectInfo]:
+    for folder in (names.fork_retention_pin_folder, names.recovery_staging_folder):
+        yield from _missing(source, target, folder(source.database_id))
+
+
+def _missing_among(source: Archive, target: Archive, wanted: set[str]) -> Iterator[ObjectInfo]:
+    """Yield those of the `wanted` objects that only the source has. They can lie in the archives of ancestors."""
+    for folder, group in groupby(sorted(wanted), lambda name: "/".join(name.split("/")[:3])):
+        inside = [*group]
+        yield from (
+            one for one in _missing(source, target, folder, inside[0][:-1], inside[-1]) if one.name in wanted
+        )
+
+
+def _missing(
+    source: Archive, target: Archive, folder: str, after: str = "", last: str = ""
+) -> Iterator[ObjectInfo]:
+    """Yield the source's objects that the target lacks, with a page of each listing in memory."""
+    held = (one.name for one in iterate_objects(target.store, folder, after))
+    next_held: str | None = ""
+    for one in iterate_objects(source.store, folder, after):
+        if last and one.name > last:
+            return
+        while next_held is not None and next_held < one.name:
+            next_held = next(held, None)
+        if next_held != one.name:
+            yield one
+
+
+def copy_store(
+    source: Store,
+    target: Store,
+    on_progress: CopyProgressCallback,
+    select: Selection = select_all,
+    *,
+    converts: bool = False,
+) -> int:
+    """Copy a store's markers, keys and selected objects, and return the objects' size in bytes. Nothing is deleted.
+
+    If the copy is interrupted, `target` can still restore all that it could before, and the next call
+    continues. Objects are copied as they are, unless `converts` asks to encrypt a plain source with this node's key.
+    A conversion makes the objects look authentic, so only an operator who trusts the source may ask for it.
+
+    Raises `ForeignDirectory` if `target` belongs to another system or jurisdiction, `NotAllowed` if it is the source or
+    ignores conditional writes, and the errors of both stores.
+    """
+    owner = marker.read_store_owner(source)
+    if target.read(marker.FIRST_OWNER_MARKER_NAME) is not None:
+        marker.check_jurisdiction(
+            target, marker.check_owner_and_upgrade_format(target, owner.system_id), owner.jurisdiction
+        )
+    if probe.is_same_store(target, source):
+        raise NotAllowed(
+            f"using {target.path_or_url} as both the original and the copy",
+            "Keep a copy in a different folder or bucket, preferably on other disks.",
+        )
+    probe.check_conditional_writes(target)
+    was_encrypted = bool(target.list(names.OPERATOR_KEYS_FOLDER))
+    is_used = was_encrypted or marker.find_store_owner(target) or has_objects(target, names.DATABASES_FOLDER)
+    if is_used and was_encrypted != (converts or owner.is_encrypted):
+        raise NotAllowed(
+            f"mixing encrypted and unencrypted objects in {target.path_or_url}",
+            "Copy to a new, empty location.",
+        )
+    if converts and not was_encrypted:
+        keys.accept_newest_operator_key(target)
+    # These databases have their keys and their ancestors' objects by now.
+    database_ids = list_database_ids(source)
+    keys.copy_keys(source, target)
+    for one in source.list(names.JURISDICTIONS_FOLDER):
+        copy_object(source, target, one.name)
+    if converts:
+        target = encryption.EncryptedStore(target)
+    copied_bytes = copy_archives(source, target, database_ids, on_progress, select)
+    if owner.is_encrypted:  # a database can gain a second key during a long copy
+        keys.copy_keys(source, target)
+    if converts:
+        marker.claim_store(target, msgspec.structs.replace(owner, is_encrypted=True))
+        return copied_bytes
+    for one in source.list(marker.SUCCESSOR_OWNER_MARKERS_FOLDER):
+        copy_object(source, target, one.name)
+    # The first marker comes last, because a store without it has no owner.
+    copy_object(source, target, marker.FIRST_OWNER_MARKER_NAME)
+    return copied_bytes
+
+
+def copy_archives(
+    source: Store,
+    target: Store,
+    database_ids: Sequence[str],
+    on_progress: CopyProgressCallback,
+    select: Selection,
+) -> int:
+    """Copy the selected objects of some databases, and return their size in bytes. This checks no marker."""
+    lock = threading.Lock()
+    finished = copied_bytes = 0
+
+    def copy(one: ObjectInfo) -> bool:
+        nonlocal copied_bytes
+        if (data := source.read(one.name)) is None:
+            return False
+        target.put(one.name, data)
+        with lock:
+            copied_bytes += len(data)
+        on_progress(finished, len(database_ids), copied_bytes)
+        return True
+
+    def copy_all(objects: Iterable[ObjectInfo]) -> bool:
+        return False not in {*map_with_read_ahead(copy, objects, size_of=lambda one: one.size_bytes)}
+
+    def copy_archive(database_id: str) -> None:
+        archives = Archive(source, database_id), Archive(target, database_id)
+        for _ in range(_ATTEMPTS_DURING_MERGES):  # if a segment is gone, the next listing has the merged one
+            others, manifests = select(*archives)
+            if copy_all(others):
+                copy_all(manifests)
+                return
+        raise Unreachable(
+            f"cold storage {source.path_or_url}",
+            f"objects of database id {database_id} kept disappearing during the copy",
+        )
+
+    for _ in map_with_read_ahead(copy_archive, database_ids, BACKUP_CONCURRENT_DATABASES, retries=1):
+        finished += 1
+        on_progress(finished, len(database_ids), copied_bytes)
+    return copied_bytes

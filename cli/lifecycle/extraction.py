@@ -1,0 +1,159 @@
+"""`raylite cold extract` writes one database from cold storage or a backup to a SQLite file, without a system."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from contextlib import closing, suppress
+from pathlib import Path
+
+import apsw
+import msgspec
+
+from raylite.actors.cold import encryption, marker, timeline
+from raylite.actors.cold.archive import Archive
+from raylite.actors.cold.backup import check_is_newest
+from raylite.actors.cold.folder_store import open_existing_store
+from raylite.actors.cold.manifest import SnapshotState
+from raylite.actors.cold.past import check_integrity
+from raylite.actors.cold.restore import restore
+from raylite.actors.features.extensions import READ_CONNECTION_EXTENSIONS
+from raylite.actors.sqlite.errors import translate_error
+from raylite.actors.storage.files import RealFileSystem
+from raylite.client.moments import format_time_us, parse_bookmark_or_none, parse_past_time_us
+from raylite.files.dumps import sqlite_files
+from raylite.files.local_files import ExportDestination
+from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
+from raylite.protocol.errors import BookmarkError, Corrupt, ParameterError
+from raylite.protocol.jurisdictions import id_suffix_of
+from raylite.runtime.platform.machine import wall_us
+from raylite.runtime.platform.stop import CancellationToken
+
+_Moment = Bookmark | int | None
+"""A bookmark, a Unix time in microseconds, or None for the newest state."""
+
+
+class Extracted(msgspec.Struct, frozen=True):
+    """The state that a file holds. `time` is the time of the entry `bookmark`, and `size` is in bytes."""
+
+    database_id: str
+    bookmark: str
+    time: str
+    size: int
+    warnings: tuple[str, ...]
+
+
+def extract_database(location: str, name: str, path: Path, when: str | None, *, is_id: bool) -> Extracted:
+    """Write a verified database to `path`, in the form of an export. `when` is a time or a bookmark.
+
+    Raises:
+        ParameterError: The store, the database or a state at that time does not exist.
+        BookmarkError: The store's history of the database lacks the bookmark.
+        Corrupt: A needed object is missing or damaged.
+    """
+    moment: _Moment = None
+    if when is not None:
+        moment = Bookmark.parse(text) if (text := parse_bookmark_or_none(when)) else parse_past_time_us(when)
+    store = open_existing_store(location)
+    if store is None or (owner := marker.find_store_owner(store)) is None:
+        raise ParameterError(
+            f"there is no cold storage or complete backup at {location}", "Check the path or URL."
+        )
+    store = encryption.unlock(store, owner)
+    stop = asyncio.run(_token_without_deadline())
+    with ExportDestination(path, stop) as destination:
+        temporary = destination.new_temporary_path()
+        if is_id:
+            database_id = name
+        elif owner.jurisdiction or not owner.registry_id:
+            raise ParameterError(
+                f"{location} holds no names of databases",
+                "Give the database's id with --id. The same command on the ordinary backup prints the id.",
+            )
+        else:
+            database_id = _find_id(Archive(store, owner.registry_id), name, moment, temporary)
+        if id_suffix_of(database_id) and not owner.jurisdiction:
+            raise ParameterError(
+                f"database {name!r} is stored in a jurisdiction",
+                f"Use that jurisdiction's cold storage or backup, with `{database_id} --id` instead of the name.",
+            )
+        state = _restore(Archive(store, database_id), moment, temporary)
+        damage, warnings = check_integrity(temporary, READ_CONNECTION_EXTENSIONS)
+        if damage:
+            raise Corrupt(
+                f"database {name!r}",
+                f"at bookmark {state.bookmark}",
+                f"SQLite's integrity check failed: {damage[0]}",
+                "Try an earlier --timestamp.",
+            )
+        sqlite_files.drop_change_feed(temporary)
+        sqlite_files.replace_vector_indexes_with_definitions(temporary, stop)
+        size = destination.move_into_place(temporary)
+    return Extracted(database_id, str(state.bookmark), format_time_us(state.time_us), size, warnings)
+
+
+async def _token_without_deadline() -> CancellationToken:
+    return CancellationToken(math.inf)  # each request to the store has a deadline
+
+
+def _restore(archive: Archive, moment: _Moment, path: Path) -> SnapshotState:
+    advice = "No file was written. Try another copy of the store, or another --timestamp or --bookmark."
+    try:
+        if (state := archive.read_state()) is None:
+            raise ParameterError(
+                f"{archive.store.path_or_url} has no snapshot of the database with id {archive.database_id}",
+                "The database was never used, has been purged, or has lost its objects.",
+            )
+        if isinstance(moment, Bookmark):
+            goal = moment
+        elif moment is None or moment >= state.newest_restore_point.time_us:
+            check_is_newest(archive, state)
+            goal = state.newest_restore_point.bookmark
+        else:
+            goal = timeline.restore_point_at_time(archive, moment, wall_us()).bookmark
+        return restore(archive, goal, RealFileSystem(), path, state)
+    except Corrupt as error:
+        raise Corrupt(archive.store.path_or_url, error.where, error.reason, advice) from error
+    except BookmarkError as error:
+        reason = f"is not in this database's history in {archive.store.path_or_url}, or objects are missing"
+        raise BookmarkError(str(moment), reason, advice) from error
+
+
+def _find_id(catalogue: Archive, name: str, moment: _Moment, scratch: Path) -> str:
+    """Return the id of the database that had this name at `moment`, or else of the last one that had it."""
+    try:
+        if isinstance(moment, int):
+            with suppress(ParameterError):  # the catalogue's own history is shorter
+                _restore(catalogue, moment, scratch)
+                if found := _read_ids(scratch, name):
+                    return found[0]
+        _restore(catalogue, None, scratch)
+    except Corrupt as error:
+        raise Corrupt(
+            "the catalogue of databases",
+            error.where,
+            error.reason,
+            "No file was written. Try an earlier --timestamp, or give the database's id with --id.",
+        ) from error
+    if not (found := _read_ids(scratch, name)):
+        raise ParameterError(
+            f"{catalogue.store.path_or_url} has no database named {name!r}",
+            "If it was deleted long ago, give a --timestamp at which it existed.",
+        )
+    history = moment.history if isinstance(moment, Bookmark) else None
+    return next((one for one in found if empty_log_bookmark(one).history == history), found[0])
+
+
+def _read_ids(path: Path, name: str) -> list[str]:
+    """Return the ids of the databases of this name in a catalogue of any format, the most recent first."""
+    queries = {
+        "databases": "SELECT id FROM databases WHERE name = ?",
+        "former": "SELECT id FROM former JOIN deleted USING (id) WHERE name = ? ORDER BY deleted_us DESC",
+    }
+    flags = apsw.SQLITE_OPEN_READONLY | apsw.SQLITE_OPEN_URI
+    try:
+        with closing(apsw.Connection(f"{path.as_uri()}?immutable=1", flags)) as connection:
+            present = [sql for table, sql in queries.items() if connection.table_exists("main", table)]
+            return [str(row[0]) for sql in present for row in connection.execute(sql, (name,))]
+    except apsw.Error as error:
+        raise translate_error(error, "the catalogue of databases") from error
