@@ -81,6 +81,7 @@ def discover(commit: str) -> list[Suite]:
         Suite("release", ("test", "-m", "release")),
         Suite("seeds/protocol", ("simulate", *seeds, f"--seeds={PROTOCOL_SEEDS}")),
         Suite("seeds/system", ("simulate-system", *seeds, f"--seeds={SYSTEM_SEEDS}")),
+        Suite("seeds/history", ("simulate-system", "--history", *seeds, f"--seeds={SYSTEM_SEEDS}")),
         Suite("seeds/liveness", ("simulate-system", "--liveness", *seeds, f"--seeds={SYSTEM_SEEDS}")),
         *(Suite(name, (name,)) for name in whole),
         Suite("chaos", ("chaos", "--seed=1", "--minutes=0")),

@@ -11,7 +11,7 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from tests.simulation.system import liveness
+from tests.simulation.system import history, liveness
 from tests.simulation.system.room import Played, Scenario, play
 from tests.simulation.system.run import HOSTED, Report, everything
 
@@ -38,10 +38,15 @@ def main() -> int:
         help="add a restricted database, moves between regions and encryption",
     )
     parser.add_argument("--liveness", action="store_true", help="leave faults in place, and require service")
+    parser.add_argument(
+        "--history", action="store_true", help="merge and expire history, and restore every bookmark"
+    )
     given = parser.parse_args()
     scenario, options = partial(everything, hosted_share=given.hosted), {"resident": given.resident}
     if given.liveness:
         scenario, options = liveness.lasting_faults, liveness.OPTIONS
+    elif given.history:
+        scenario = history.merged_history
     number: int | None = given.defect
     if number is not None:
         from tests.simulation.system.test_defects import DEFECTS

@@ -10,6 +10,7 @@ from tests.simulation.system.workload import prepared
 
 from raylite.actors.cold.retention import RetentionPass
 from raylite.protocol import limits
+from raylite.protocol.config import Config
 from raylite.protocol.system import primary_actor_name
 
 pytestmark = pytest.mark.slow
@@ -71,3 +72,19 @@ def test_overdue_sweep_runs_once_after_a_restart():
             assert swept.count(database_id) == 1
 
     used(use)
+
+
+def test_steadily_written_database_sends_little_more_than_its_uploads():
+    async def use(system, driver):
+        limits.DRILL_SECONDS, limits.UPLOADS_BEFORE_MERGE = 1e9, 32
+        database = await prepared(driver, "shop")
+        await database.span()
+        await asyncio.sleep(5)
+        requests = record_requests(system)
+        for number in range(40):
+            await insert(database, number)
+            await asyncio.sleep(1.5)
+        assert 40 <= requests.count("put") + requests.count("list") <= 45
+        assert requests.count("delete") >= 30
+
+    used(use, config=Config(upload_seconds=0))

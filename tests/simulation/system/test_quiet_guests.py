@@ -58,7 +58,7 @@ async def calls_with(ids, seconds):
 def test_idle_database_has_no_periodic_work():
     async def use(system, driver):
         become_quiet_soon()
-        limits.COLD_SNAPSHOT_CHECK_SECONDS = 1.0
+        limits.DRILL_SECONDS = 1e9
         limits.LOG_COMPACTION_DELAY_SECONDS = 1000.0
         followers.MISSING_LOG_CHECK_INTERVAL_SECONDS = 1000.0
         # A host reads a fixed number of its guests, however many it has.

@@ -8,8 +8,11 @@ from tests.simulation.system.system import REGISTRY_ID, SYSTEM
 from tests.simulation.system.test_placement import ask, created
 
 from raylite.actors.cold import marker
+from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.codec import encode_envelope
+from raylite.actors.cold.recovery import plan_recovery, upload_epoch_start_entry
 from raylite.actors.cold.succession import CHECK_SECONDS
+from raylite.protocol.config import Config
 from raylite.protocol.errors import NotAllowed, Unreachable
 from raylite.protocol.versions import DATA_FORMAT_VERSION
 
@@ -67,3 +70,18 @@ def test_only_a_marker_after_the_systems_own_stops_writes():
         await assert_refuses_writes(database)
 
     used(use)
+
+
+def test_replaced_system_uploads_nothing_to_an_archive_that_its_successor_has_continued():
+    async def use(system, driver):
+        database = await created(driver, "shop")
+        await database.span()
+        await insert(database, 1)
+        archive = Archive(system.bucket, database.executor.database_id)
+        marker.take_over_store(system.bucket, SUCCESSOR, SYSTEM)
+        upload_epoch_start_entry(archive, plan_recovery(archive))
+        before = archive.list_segments()
+        await asyncio.sleep(20)
+        assert archive.list_segments() == before
+
+    used(use, config=Config(upload_seconds=9))
