@@ -239,7 +239,7 @@ class ArchiveMaintenance:
             needs_snapshot |= bool(merge.merge_segments(archive, held.listed_segments, snapshots))
         except NotAllowed as error:  # a store that denies deletion still needs snapshots
             problems.append(describe_error_for_status(error))
-        if needs_snapshot or self._corrupt_object_names:
+        if needs_snapshot or self._corrupt_object_names or self._snapshot_error:
             if self._snapshot_error is not None and boottime() < self._retry_snapshot_at:
                 self._gap_message = (
                     self._snapshot_error.summary if isinstance(self._snapshot_error, Corrupt) else ""

@@ -12,6 +12,7 @@ from tests.simulation.system.helpers import (
     insert,
     played,
     rows,
+    uploaded,
     used,
 )
 from tests.simulation.system.system import Driver, System
@@ -149,3 +150,20 @@ def test_timestamps_recover_when_a_shared_clock_is_corrected(hours: int) -> None
         await driver.start(use())
 
     played(scenario)
+
+
+@pytest.mark.slow
+def test_segment_that_the_store_has_damaged_is_found_by_the_merge_and_repaired():
+    async def use(system, driver):
+        limits.DRILL_SECONDS, limits.COLD_SNAPSHOT_CHECK_SECONDS = 1e9, 1.0
+        database = await prepared(driver, "shop")
+        await uploaded(database, range(2))
+        name = max(one for one in system.bucket.objects if f"{database.executor.database_id}/log/" in one)
+        data, written_at = system.bucket.objects[name]
+        system.bucket.objects[name] = data[:-40] + bytes(40), written_at
+        await uploaded(database, range(2, 7))
+        await asyncio.sleep(15)
+        assert not (await database.verify()).problems
+        assert not system.service("primary:shop").archive_manager.upload_state().failure_reason
+
+    used(use)

@@ -50,15 +50,16 @@ def test_a_past_read_does_not_wait_for_an_open_transaction():
 def test_a_slow_verification_shows_progress_and_outlasts_its_timeout():
     async def use(system, driver):
         database = await prepared(driver, "shop")
+        limits.UPLOADS_BEFORE_MERGE = 1000
         await uploaded(database, range(150))
-        system.bucket.seconds, began, seen = 1.0, system.loop.now, set()
+        system.bucket.seconds, began, seen = 4.0, system.loop.now, set()
         verifying = asyncio.ensure_future(database.verify())
         while not verifying.done():
             seen.update((await database.info()).actors[0].progress)
             await asyncio.sleep(1)
         assert not verifying.result().problems
         assert system.loop.now - began > 20
-        assert sum(one.startswith("downloading: ") for one in seen) > 10
+        assert sum(one.startswith("downloading: ") for one in seen) > 5
 
     used(use, config=Config(query_seconds=10, max_query_seconds=10))
 

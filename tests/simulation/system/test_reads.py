@@ -124,6 +124,7 @@ def test_slow_reads_block_neither_fast_reads_nor_writes() -> None:
 def test_deleting_a_database_with_queued_reads_does_not_crash_its_primary() -> None:
     async def use(system: System, driver: Driver) -> None:
         database = await prepared(driver, "shop")
+        await database.span()
         await insert(database, 0)
         delay_reads(SLOW_SQL, 1.0)
         system.bucket.seconds = 5.0  # the running reads end during the last upload

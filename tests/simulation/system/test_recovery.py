@@ -140,6 +140,7 @@ def test_gap_in_cold_storage_is_reported() -> None:
     """Restore, undelete and recover must not silently drop the entries after a missing object."""
 
     async def use(system: System, driver: Driver) -> None:
+        limits.UPLOADS_BEFORE_MERGE = 1000
         databases = {name: await prepared(driver, name) for name in ("shop", "deleted", "lost")}
         ids = {name: core_of(system, name).database_id for name in databases}
         for database in databases.values():
