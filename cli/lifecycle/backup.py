@@ -28,6 +28,7 @@ from raylite.actors.features.extensions import READ_CONNECTION_EXTENSIONS
 from raylite.actors.primary.primary import Primary
 from raylite.actors.startup import cold_location, data_format
 from raylite.actors.startup.data_directory import DataDirectory
+from raylite.actors.storage.files import translate_disk_full
 from raylite.cli.lifecycle import cluster
 from raylite.cli.printing import output
 from raylite.cli.printing.progress import database_progress_bar
@@ -238,7 +239,10 @@ def restore(
     directory = DataDirectory(path)
     held = directory.read_contents()
     source = _open_backup_store(place)
-    if cluster.find_running_cluster(path) is not None and not _is_restored_from(directory, source):
+    unfinished = path / "restoring"
+    if cluster.find_running_cluster(path) is not None and not (
+        unfinished.exists() and _is_restored_from(directory, source)
+    ):
         raise NotAllowed(
             f"Restoring into the data directory of a running system ({path})",
             "Use --data to give an empty directory. "
@@ -252,10 +256,13 @@ def restore(
         select = partial(copying.select_newest_state, encryption.unlock(source, owner))
         with database_progress_bar("Restoring") as report_progress:
             copying.copy_store(source, open_store(own), partial(report_progress, "the newest states"), select)
+        with translate_disk_full(path):
+            path.mkdir(mode=0o700, parents=True, exist_ok=True)
+            unfinished.touch()
     recovered = cluster.start_system_from_cold_storage(
         data_dir, regions, cold, "", wan=wan, retention=retention, overrides=overrides
     )
-    if _is_restored_from(directory, source):
+    if unfinished.exists() and _is_restored_from(directory, source):
         output.print_note(
             "raylite is serving. Copying the history for time travel. If this is interrupted, run the command again."
         )
@@ -264,6 +271,7 @@ def restore(
         with database_progress_bar("Restoring") as report_progress:
             report = partial(report_progress, "the history")
             copying.copy_archives(source, target, list_database_ids(source), report, copying.select_history)
+        unfinished.unlink(missing_ok=True)
     return recovered
 
 

@@ -94,6 +94,9 @@ def test_backup_to_a_bucket_and_restore(servers, is_encrypted, tmp_path, monkeyp
             patch.delenv("RAYLITE_COLD_KEY_FILE")
             raylite("cold", "copy", eu_location + elsewhere, jurisdiction.partition("@")[2] + elsewhere)
         raylite(*restore)
+        assert "running system" in raylite(*restore, status=3)
+        (tmp_path / "restored/restoring").touch()  # as if the copy of the history had been interrupted
+        raylite(*restore)
         for name in ("shop", "patients"):
             assert raylite("execute", name, "--command", "SELECT v FROM t")[0]["results"] == [{"v": MARKER}]
     finally:

@@ -46,7 +46,7 @@ def test_every_command_about_a_database_has_the_option():
     commands = [leaf for one in commands for leaf in getattr(one, "commands", {"": one}).values()]
     lacking = {one.name for one in commands if "url" not in {option.name for option in one.params}}
     # `create` is that of migrations, which writes a file. The others concern a whole system's cold storage.
-    assert lacking == {"create", "backup", "restore", "copy", "new-key", "rotate-key"}
+    assert lacking == {"create", "backup", "restore", "copy", "extract", "new-key", "rotate-key"}
 
 
 @pytest.mark.slow
