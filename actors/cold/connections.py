@@ -8,7 +8,7 @@ from typing import Final
 
 from raylite.actors.cold import encryption, marker
 from raylite.actors.cold.folder_store import open_store
-from raylite.actors.cold.marker import OwnerMarker
+from raylite.actors.cold.marker import CurrentOwnerMarker, OwnerMarker
 from raylite.actors.cold.object_store import StoreWithTimeouts
 from raylite.actors.cold.store import Store
 from raylite.protocol.errors import Error
@@ -21,7 +21,7 @@ _MAX_CACHED_STORES: Final = 16
 """The maximum number of stores in the cache. A process normally uses only one."""
 
 _store_cache_lock: Final = threading.Lock()
-_store_cache: Final[dict[tuple[str, str], tuple[Store, OwnerMarker, float]]] = {}
+_store_cache: Final[dict[tuple[str, str], tuple[Store, CurrentOwnerMarker, float]]] = {}
 
 
 def connect_for_database(settings: Settings, database_id: str, max_age_seconds: float = 0.0) -> Store:
@@ -49,22 +49,25 @@ def connect(
 def _cached_store(key: tuple[str, str], max_age_seconds: float) -> tuple[Store, OwnerMarker]:
     now = boottime()
     if cached := _store_cache.get(key):
-        store, owner, checked_at = cached
+        store, known, checked_at = cached
         if now - checked_at < max_age_seconds:
-            return store, owner
+            return store, known.marker
         with contextlib.suppress(Error):
-            return _check_and_cache_store(key, store, now)
+            return _check_and_cache_store(key, store, known, now)
         with _store_cache_lock:  # the old store would reject a replaced folder permanently
             _store_cache.pop(key, None)
-    return _check_and_cache_store(key, open_store(key[0]), now)
+    return _check_and_cache_store(key, open_store(key[0]), None, now)
 
 
-def _check_and_cache_store(key: tuple[str, str], store: Store, now: float) -> tuple[Store, OwnerMarker]:
-    owner = marker.check_owner_and_upgrade_format(store, key[1])
+def _check_and_cache_store(
+    key: tuple[str, str], store: Store, known: CurrentOwnerMarker | None, now: float
+) -> tuple[Store, OwnerMarker]:
+    current = marker.confirm_owner(store, key[1], known)
+    owner = current.marker
     encryption.check_key(store, owner)
     if isinstance(store, StoreWithTimeouts):  # simulated processes must not share a check
         with _store_cache_lock:
-            _store_cache[key] = store, owner, now
+            _store_cache[key] = store, current, now
             if len(_store_cache) > _MAX_CACHED_STORES:
                 del _store_cache[next(iter(_store_cache))]
     return store, owner

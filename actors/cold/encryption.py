@@ -29,7 +29,9 @@ _MAX_CACHED_KEYS: Final = 256
 def check_key(store: Store, owner: OwnerMarker) -> None:
     """Raise `NotAllowed` unless this node has the store's key, or the store is plain and this node has no key."""
     if owner.is_encrypted:
-        keys.accepted_operator_key(store)
+        first = next(iter(keys.load_operator_keys()), None)  # a GET costs a twelfth of a listing
+        if first is None or store.read(f"{names.OPERATOR_KEYS_FOLDER}/{first}") is None:
+            keys.accepted_operator_key(store)
     elif keys.load_operator_keys():
         raise NotAllowed(
             f"using the unencrypted storage {store.path_or_url} while an encryption key is set",

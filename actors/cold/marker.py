@@ -40,12 +40,16 @@ class OwnerMarker(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tr
     jurisdiction: str = ""
 
 
-class _CurrentOwnerMarker(msgspec.Struct, frozen=True):
-    """A store's newest owner marker, the store's format version, and the object name that the next marker gets."""
+class CurrentOwnerMarker(msgspec.Struct, frozen=True):
+    """A store's newest owner marker, its number, and the store's format version."""
 
     marker: OwnerMarker
     format_version: int
-    next_marker_name: str
+    number: int
+
+    @property
+    def next_marker_name(self) -> str:
+        return _marker_name(self.number + 1)
 
 
 def claim_store(store: Store, marker: OwnerMarker) -> None:
@@ -91,12 +95,25 @@ def check_owner_and_upgrade_format(store: Store, system_id: str) -> OwnerMarker:
     Raises `Unreachable` if the store has no owner marker, `ForeignDirectory` if another system owns it, and `Corrupt`
     or `UnsupportedVersion` if the marker cannot be read.
     """
+    return confirm_owner(store, system_id, None).marker
+
+
+def confirm_owner(store: Store, system_id: str, known: CurrentOwnerMarker | None) -> CurrentOwnerMarker:
+    """Do as `check_owner_and_upgrade_format`. While `known`, an earlier result, is current, this needs no listing."""
+    if (
+        known is not None
+        and store.read(_marker_name(known.number)) == _encode_marker(known.marker)
+        and store.read(known.next_marker_name) is None
+    ):
+        return known
     current = _read_marker_and_check_owner(store, system_id)
     if current.format_version < DATA_FORMAT_VERSION:
         with suppress(NotAllowed, StorageFull):  # a store that takes no writes can still be read
             store.put(current.next_marker_name, _encode_marker(current.marker))
-        check_store_owner(store, system_id)  # a recovered system may have taken that name first
-    return current.marker
+        return _read_marker_and_check_owner(
+            store, system_id
+        )  # a recovered system may have taken that name first
+    return current
 
 
 def check_jurisdiction(store: Store, owner: OwnerMarker, jurisdiction: str) -> None:
@@ -147,18 +164,16 @@ def _encode_marker(marker: OwnerMarker) -> bytes:
     return encode_envelope(_OWNER_MARKER_MAGIC, marker, DATA_FORMAT_VERSION)
 
 
-def _read_current_marker(store: Store) -> _CurrentOwnerMarker | None:
+def _read_current_marker(store: Store) -> CurrentOwnerMarker | None:
     successors = store.list(SUCCESSOR_OWNER_MARKERS_FOLDER)
     name = successors[-1].name if successors else FIRST_OWNER_MARKER_NAME
     data = store.read(name)
     if data is None:
         return None
-    return _CurrentOwnerMarker(
-        _decode_marker(store, name, data), envelope_version(data), _marker_name(len(successors) + 1)
-    )
+    return CurrentOwnerMarker(_decode_marker(store, name, data), envelope_version(data), len(successors))
 
 
-def _read_current_marker_or_raise(store: Store) -> _CurrentOwnerMarker:
+def _read_current_marker_or_raise(store: Store) -> CurrentOwnerMarker:
     current = _read_current_marker(store)
     if current is None:
         raise Unreachable(
@@ -171,7 +186,7 @@ def _read_current_marker_or_raise(store: Store) -> _CurrentOwnerMarker:
     return current
 
 
-def _read_marker_and_check_owner(store: Store, system_id: str) -> _CurrentOwnerMarker:
+def _read_marker_and_check_owner(store: Store, system_id: str) -> CurrentOwnerMarker:
     current = _read_current_marker_or_raise(store)
     if current.marker.system_id != system_id:
         raise ForeignDirectory(store.path_or_url, f"system {current.marker.system_id}", f"system {system_id}")

@@ -15,6 +15,8 @@ from obstore.exceptions import PermissionDeniedError, UnauthenticatedError
 from tests.unit.cold_world import MemoryStore
 from tests.unit.s3_server import Server
 
+from raylite.actors.cold import keys
+from raylite.actors.cold.connections import connect
 from raylite.actors.cold.folder_store import FolderStore, Fsyncer, open_store
 from raylite.actors.cold.listing import iterate_objects
 from raylite.actors.cold.marker import (
@@ -418,3 +420,18 @@ def test_deleting_leaves_no_empty_folder(tmp_path):
         assert store.put("databases/a/chunks/1/x", b"")
         store.delete("databases/a/chunks/1/x")
         assert [*(tmp_path / "databases").iterdir()] == []
+
+
+@pytest.mark.parametrize("key", ["", "0a" * 32])
+def test_repeated_check_of_the_owner_lists_nothing_and_notices_a_successor(key, tmp_path, monkeypatch):
+    monkeypatch.setenv(keys.KEY_VARIABLE, key)
+    claim_store(store := FolderStore(tmp_path), OwnerMarker("first", "registry", bool(key)))
+    if key:
+        keys.accept_newest_operator_key(store)
+    connect(str(tmp_path), "first", 0.0)
+    before = REQUEST_COUNTS["LIST"]
+    connect(str(tmp_path), "first", 0.0)
+    assert REQUEST_COUNTS["LIST"] == before
+    take_over_store(store, OwnerMarker("second"), "first")
+    with pytest.raises(ForeignDirectory):
+        connect(str(tmp_path), "first", 0.0)
