@@ -7,9 +7,9 @@ it.
 
 from __future__ import annotations
 
+import itertools
 import re
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from itertools import pairwise
 
 import msgspec
 
@@ -18,6 +18,7 @@ from raylite.actors.cold.chain import LogRangeInSegment, SegmentChain, SegmentCh
 from raylite.actors.cold.listing import iterate_pages
 from raylite.actors.cold.manifest import AncestorLogRange, Manifest, read_manifest
 from raylite.actors.cold.names import SegmentName, SnapshotName
+from raylite.actors.cold.read_ahead import map_with_read_ahead
 from raylite.actors.cold.segment import EncodedSegment, LogChunkIndexRecord, encode_segment
 from raylite.actors.cold.segment_reader import SegmentReader
 from raylite.actors.cold.snapshot import EmptyDatabasePageSource, PageSource, write_snapshot
@@ -244,8 +245,13 @@ class Archive:
 
     def page_count_after(self, plan: RestorePlan) -> int:
         """Return the size in pages of the database that `plan` restores, from the newest log entry that wrote pages."""
-        for segment_range in reversed(plan.segment_chain.ranges):
-            index = self.segment_reader.read_index(segment_range.segment)
+        ranges = plan.segment_chain.ranges[::-1]
+        segments, read = [one.segment for one in ranges], self.segment_reader.read_index
+        # The last segment normally tells, but each wake without a write adds one that has no pages.
+        indexes = itertools.chain(
+            map(read, segments[:1]), map_with_read_ahead(read, segments[1:], 8, retries=0)
+        )
+        for segment_range, index in zip(ranges, indexes, strict=True):
             first = index.count_chunks_up_to(segment_range.after_position)
             end = index.count_chunks_up_to(segment_range.last_position)
             for indexed in reversed(index.log_chunks[first:end]):
@@ -381,7 +387,7 @@ class Archive:
         positions = [tail.after_position, *(one.last_position for one in named[:-1]), tail.last_position]
         return [
             LogRangeInSegment(one, after, last, tail.size_bytes // len(named))
-            for one, (after, last) in zip(named, pairwise(positions), strict=True)
+            for one, (after, last) in zip(named, itertools.pairwise(positions), strict=True)
         ]
 
 

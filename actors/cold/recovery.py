@@ -17,6 +17,7 @@ import msgspec
 
 from raylite.actors.cold import names
 from raylite.actors.cold.archive import Archive, ArchiveState
+from raylite.actors.cold.read_ahead import map_with_read_ahead
 from raylite.actors.cold.segment_reader import SegmentReader
 from raylite.actors.cold.store import ObjectInfo, Store, fetch_object
 from raylite.actors.core.entry_writer import LogEntryWriter, NewlyWrittenChunk
@@ -192,10 +193,14 @@ def read_epoch_start_sequences(archive: Archive, archive_state: ArchiveState) ->
     """Return each epoch with the sequence number of its first entry, up to the newest archived entry."""
     found = list(archive_state.manifest.snapshot_state.epoch_starts)
     end = archive_state.newest_restore_point.bookmark.sequence
-    for segment_range in archive_state.segment_chain.ranges:
-        if found and found[-1][0] >= segment_range.last_position.epoch:
-            continue  # skip reading a segment without a new epoch, because there may be thousands
-        index = archive.segment_reader.read_index(segment_range.segment)
+    # Only a segment with a new epoch is read. A database that wakes often has one in each.
+    chain = archive_state.segment_chain.ranges
+    epochs = [found[-1][0] if found else -1, *(one.last_position.epoch for one in chain)]
+    ranges = [one for before, one in zip(epochs, chain, strict=False) if one.last_position.epoch > before]
+    indexes = map_with_read_ahead(
+        archive.segment_reader.read_index, (one.segment for one in ranges), retries=0
+    )
+    for segment_range, index in zip(ranges, indexes, strict=True):
         for entry in index.log_chunks[
             index.count_chunks_up_to(segment_range.after_position) : index.count_chunks_up_to(
                 segment_range.last_position

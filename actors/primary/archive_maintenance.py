@@ -263,10 +263,7 @@ class ArchiveMaintenance:
                 keys.expire_through(previous.bookmark.sequence)
                 state = msgspec.structs.replace(state, encoded_idempotency_keys=keys.encode())
             with FilePageSource(folder / "database", state) as pages:
-                archive.upload_snapshot(
-                    pages,
-                    self._corrupt_object_names,
-                )
+                archive.upload_snapshot(pages, self._corrupt_object_names)
             self._corrupt_object_names = ()
             self._snapshot_error = None
         except (Corrupt, StorageFull) as error:  # the attempt was expensive, so do not repeat it soon
