@@ -10,18 +10,15 @@ from raylite.actors.cold.store import PAGE_OBJECTS, ObjectInfo, Store
 
 
 def iterate_pages(store: Store, prefix: str, after: str = "") -> Iterator[list[ObjectInfo]]:
-    """Yield a listing in pages. If a log segment is merged meanwhile, they have that segment or the merged one."""
-    previous = set[str]()
+    """Yield a listing in pages. If a log segment is merged meanwhile, they have that segment or the merged one.
+
+    That holds because a segment's name begins with its last position, and each page begins after a name.
+    """
     while True:
-        page = store.list(prefix, after, one_page=True)
-        yield [one for one in page if one.name not in previous]
+        yield (page := store.list(prefix, after, one_page=True))
         if len(page) < PAGE_OBJECTS:
             return
-        # A merged segment sorts just before the last segment that it replaces, so requests overlap by a log entry.
-        last = names.SegmentName.try_parse(page[-1].name)
-        overlap = names.segment_name_prefix(last.database_id, last.last_position) if last else ""
-        after = overlap if overlap > after else page[-1].name
-        previous = {one.name for one in page if one.name > after}
+        after = page[-1].name
 
 
 def iterate_objects(store: Store, prefix: str, after: str = "") -> Iterator[ObjectInfo]:

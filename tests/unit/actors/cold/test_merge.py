@@ -144,10 +144,10 @@ def test_reader_beside_a_merge(store, log, check, reader, tmp_path):
     assert len([*interleavings(store, read, merge_all)]) > 20
 
 
-def test_listing_in_pages_beside_a_merge_reaches_the_end(store, log, monkeypatch):
+@pytest.mark.parametrize("page", [1, 2, 6])
+def test_listing_in_pages_beside_a_merge_reaches_the_end(store, log, page, monkeypatch):
     for module in ("tests.unit.cold_world", "raylite.actors.cold.listing"):
-        monkeypatch.setattr(f"{module}.PAGE_OBJECTS", 7)
-    upload(Archive(store, DATABASE), log, [12], 8)
+        monkeypatch.setattr(f"{module}.PAGE_OBJECTS", page)
 
     def lists_a_whole_log(one):
         archive = Archive(one, DATABASE)
