@@ -34,6 +34,8 @@ WRITE_SECONDS = 100.0
 GRACE_SECONDS, RETENTION_SECONDS = 15.0, 15.0
 READ = "SELECT count(*), total(n * rowid) FROM t"
 LIMITS = {
+    "UPLOAD_BACKLOG_RECOUNT_SECONDS": 0.1,
+    "LOG_COMPACTION_DELAY_SECONDS": 1.0,  # otherwise the followers make up for a lost segment
     "UPLOADS_BEFORE_MERGE": 3,
     "MERGED_SEGMENT_ENTRIES": 24,
     "MIN_LOG_ENTRIES_BEFORE_SNAPSHOT": 15,
@@ -87,7 +89,7 @@ class History:
         loop, process = self.system.loop, running.get()
         if "/log/" in name:
             self.steps["deletes segments"] += 1
-            if loop.now < self.end and self.chance.random() < 0.02:
+            if loop.now < self.end and self.chance.random() < 0.03:
                 kind = self.chance.choice(("merger killed", "merger stopped", "deletion delayed"))
                 self.faults[kind] += 1
                 outside = {"context": contextvars.Context()}

@@ -352,3 +352,21 @@ def test_two_queued_attempts_with_one_key_apply_once(is_call, monkeypatch):
         assert await rows(database) == [7]
 
     used(use)
+
+
+@pytest.mark.slow
+def test_primary_forgets_keys_that_no_retry_can_need_and_still_serves_an_old_session():
+    async def use(system, driver):
+        limits.MIN_REMEMBERED_KEYS = 2
+        database = await prepared(driver, "shop")
+        session = database.with_session()
+        await insert(session, 0)
+        for number in range(1, 31):
+            await insert(database, number)
+            await asyncio.sleep(1)
+        keys = system.service("primary:shop")._generation.idempotency_keys
+        assert 8 <= len(keys._results) <= 21
+        await insert(session, 31)
+        assert await rows(database) == [*range(32)]
+
+    used(use, config=Config(query_seconds=10, max_query_seconds=10))
