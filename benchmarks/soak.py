@@ -117,7 +117,7 @@ def main() -> None:
     totals = {
         name: [one[name].total() for one in samples] for name in samples[0].keys() - {"load", "requests"}
     }
-    recorder.save(by_minute=dict(sorted(totals.items())), load=samples[-1]["load"])
+    recorder.save(by_minute=dict(sorted(totals.items())), counts=samples[-1]["load"])
 
 
 if __name__ == "__main__":

@@ -163,6 +163,43 @@ def _recovery(results: Results) -> str:
     )
 
 
+def _history(results: Results) -> str:
+    def cost(rounds: Sequence[Sequence[float]]) -> str:
+        seconds, requests = zip(*rounds, strict=True)
+        return f"{median(seconds):.2f} s, at most {max(requests)} requests"
+
+    return table(
+        ("Uploads", "Objects", "Size", "First query", "Second backup"),
+        [
+            (
+                f"{int(uploads):,}",
+                f"{one['objects']:,}",
+                f"{one['mb']:,.1f} MB",
+                cost(one["open"]),
+                cost(one["backup"]) if one["backup"] else "",
+            )
+            for uploads, one in results["history"]["by_uploads"].items()
+        ],
+    )
+
+
+def _soak(results: Results) -> str:
+    samples = results["soak"]["by_minute"]
+    units = {"memory_kb": 1000, "descriptors": 1, "threads": 1, "disk_kb": 1000}
+
+    def span(name: str, first: int) -> str:
+        values = [one / units[name] for one in samples[name][first : first + 5]]
+        return f"{min(values):,.0f} to {max(values):,.0f}"
+
+    return table(
+        ("Minutes", "Private memory, MB", "Descriptors", "Threads", "Data directory, MB"),
+        [
+            (f"{first + 1} to {first + 5}", *(span(name, first) for name in units))
+            for first in range(0, len(samples["threads"]), 5)
+        ],
+    )
+
+
 def _footprint(results: Results) -> str:
     awake, run = results["awake"], results["hibernation"]
     added = {key: run["hibernating"][key] - run["empty"][key] for key in ("memory_mb", "files_mb")}
@@ -459,6 +496,8 @@ _TABLES: dict[str, Callable[[Results], str]] = {
     ),
     "abuse": _abuse,
     "recovery": _recovery,
+    "history": _history,
+    "soak": _soak,
     "bulk": _bulk,
     "loading": _loading,
     "failover": _failover,
