@@ -69,7 +69,7 @@ def copy(source: str, target: str, as_json: bool) -> None:
 @cold.command(
     examples=[
         "raylite cold extract s3://backups/raylite shop shop.sqlite",
-        "raylite cold extract s3://backups/raylite shop shop.sqlite --timestamp 2026-01-31T12:00:00Z",
+        "raylite cold extract ./backup shop shop.db --timestamp 2026-01-31T12:00:00Z",
     ]
 )
 @argument("location", "The folder or URL of cold storage or a backup.")

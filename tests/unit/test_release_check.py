@@ -97,7 +97,15 @@ def test_every_compat_recipe_and_cluster_file_is_a_suite(project):
     assert project.check("--table") == (1, [])
     assert project.rows.keys() == {
         *(f"compat-{name}" for name in ("good", "flaky", "empty", "hang", "ui")),
-        *("ci", "release", "seeds/protocol", "seeds/system", "seeds/liveness", "distribution"),
+        *(
+            "ci",
+            "release",
+            "seeds/protocol",
+            "seeds/system",
+            "seeds/history",
+            "seeds/liveness",
+            "distribution",
+        ),
         *("portable", "recovery", "wan", "operations", "chaos", "cluster/one", "cluster/two"),
     }
     assert project.check("cluster/two") == (0, ["test_two.py"])

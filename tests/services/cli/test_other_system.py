@@ -22,7 +22,7 @@ from raylite.cli.main import main
 pytestmark = pytest.mark.slow
 
 LEAVE_THE_SYSTEM_ALONE = {
-    *("cold copy", "cold new-key", "cold rotate-key", "demo", "migrations create", "simulate"),
+    *("cold copy", "cold extract", "cold new-key", "cold rotate-key", "demo", "migrations create", "simulate"),
     *("info", "insights", "list", "logs", "queries", "status", "time-travel info", "token list", "top", "verify"),
     "prometheus",
     *("durability", "placement", "tail"),  # without a new value
