@@ -79,7 +79,7 @@ def test_replaced_system_uploads_nothing_to_an_archive_that_its_successor_has_co
         await insert(database, 1)
         archive = Archive(system.bucket, database.executor.database_id)
         marker.take_over_store(system.bucket, SUCCESSOR, SYSTEM)
-        upload_epoch_start_entry(archive, plan_recovery(archive))
+        upload_epoch_start_entry(archive, await asyncio.to_thread(plan_recovery, archive))
         before = archive.list_segments()
         await asyncio.sleep(20)
         assert archive.list_segments() == before
