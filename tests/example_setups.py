@@ -304,6 +304,7 @@ SETUPS = {
     "docs/operations/recovery.md": {
         "raylite backup": Setup(f"{UP}; {FILL}", prints="shop"),
         "raylite restore": Setup(START_OVER, then=has_orders()),
+        "cold extract": Setup(prints="bookmark"),
     },
     "docs/operations/cold-storage.md": {
         "new-key": Setup("mkdir raylite"),
