@@ -10,7 +10,9 @@ from raylite.actors.features.calls.pool import FunctionProcessPool
 from raylite.actors.features.live.budget import LiveQueryCpuBudget
 from raylite.actors.features.usage.outbox import UsageOutbox
 from raylite.actors.scheduler.resources import SqlExecutionResources
+from raylite.actors.service.host_links import HostLinks
 from raylite.actors.service.service import ActorService
+from raylite.actors.service.ticker import Ticker
 from raylite.protocol import limits
 from raylite.protocol.config import Config
 
@@ -28,6 +30,8 @@ class SharedProcessResources:
         live_query_cpu_budget: The limit on the CPU time of live queries.
         usage_outbox: The usage that the registry has not stored yet.
         successor_watch: Knows whether the system has been replaced. The host or the dedicated primary runs it.
+        ticker: The timer of the primaries' replication.
+        host_links: The host's connections to followers, or None in a dedicated actor.
     """
 
     host: ActorService | None
@@ -36,6 +40,8 @@ class SharedProcessResources:
     live_query_cpu_budget: LiveQueryCpuBudget = field(default_factory=LiveQueryCpuBudget)
     usage_outbox: UsageOutbox = field(default_factory=UsageOutbox)
     successor_watch: SuccessorWatch = field(default_factory=SuccessorWatch)
+    ticker: Ticker = field(default_factory=Ticker)
+    host_links: HostLinks | None = None
 
     @classmethod
     def for_dedicated_actor(
@@ -58,7 +64,9 @@ class SharedProcessResources:
         resources = SqlExecutionResources.for_shared_host_actor(
             host.name, config, host.environment.crash_and_restart_actor
         )
-        return cls(host, resources, FunctionProcessPool(config, limits.CALL_PROCESSES))
+        return cls(
+            host, resources, FunctionProcessPool(config, limits.CALL_PROCESSES), host_links=HostLinks(host)
+        )
 
     async def stop_unless_owned_by_host(self) -> None:
         """Stop the threads and child processes, unless they belong to a host actor, whose databases share them.

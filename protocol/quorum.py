@@ -34,7 +34,7 @@ class Members(msgspec.Struct, frozen=True, array_like=True):
     @property
     def all_members(self) -> tuple[Member, ...]:
         """The followers of the current set and then those of any new set, without duplicates."""
-        return tuple(dict.fromkeys((*self.current, *self.incoming)))
+        return tuple(dict.fromkeys((*self.current, *self.incoming))) if self.incoming else self.current
 
 
 def majority(size: int) -> int:
@@ -59,4 +59,6 @@ def highest_value_reached_by_quorum(members: Members, value: Callable[[Member], 
 
     `value` gives each follower's value. A quorum is a majority of every member set.
     """
-    return min(sorted(map(value, part), reverse=True)[len(part) // 2] for part in members.voting_sets)
+    current, incoming = members.current, members.incoming
+    reached = sorted(map(value, current))[(len(current) - 1) // 2]
+    return min(reached, sorted(map(value, incoming))[(len(incoming) - 1) // 2]) if incoming else reached

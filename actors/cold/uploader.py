@@ -362,9 +362,10 @@ class Uploader:
                 return chunks, True
             chunks += more
             size += sum(map(len, more))
-            position = await self._environment.run_in_thread(partial(_last_chunk_position, position, more))
-            if position == end or position.sequence > end.sequence:
+            last, _ = decode_header(more[-1])
+            if (last.entry_sequence, last.is_last_in_entry) >= (end.sequence, True):
                 return chunks, True
+            position = await self._environment.run_in_thread(partial(_last_chunk_position, position, more))
         return chunks, False
 
 

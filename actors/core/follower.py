@@ -12,6 +12,7 @@ from collections.abc import Sequence
 import msgspec
 
 from raylite.actors.core.history import LogHistory
+from raylite.actors.core.host_lease import GrantedHostLease
 from raylite.actors.core.log import StoredLog
 from raylite.actors.core.log_effects import (
     JournalWriteEffect,
@@ -194,6 +195,21 @@ class FollowerLog:
                 self.epoch_promise_and_lease.release_lease(message.epoch, now)
                 return [SendReply(to, m.ReleaseLeaseReply(self.database_id)), *self.tick(now)]
 
+    def receive_from_host(
+        self, message: m.AppendRequest, to: object, now: float, lease: GrantedHostLease
+    ) -> list[Effect]:
+        """Handle an append from a host's group. The last effect is its reply."""
+        if not self._is_current_log_incarnation(message.incarnation):
+            return [SendReply(to, self._no_such_log_reply(message.message_number))]
+        return self._handle_append(message, to, now, lease)
+
+    def learn_commit(self, position: Bookmark) -> list[JournalWriteEffect]:
+        """Handle a leader's announcement of its commit position."""
+        effects = self.stored_log.commit_if_stored(position)
+        if effects and position.epoch == self.promised_epoch:  # as in `_has_all_committed_entries`
+            self._loaded_from_disk_at = None
+        return effects
+
     def has_diverged_from(self, history: LogHistory) -> bool:
         """Return whether this log and a committed history have diverged, so that neither continues the other."""
         own = LogHistory(self.commit_position, self.log_index.epoch_table)
@@ -277,6 +293,7 @@ class FollowerLog:
 
     def _discard_corrupt_log(self) -> list[Effect]:
         self.is_discarded_as_corrupt = True
+        self.epoch_promise_and_lease.revoke_host_lease()
         self.stored_log.clear()
         return [StoreLogDiscarded()]
 
@@ -331,7 +348,9 @@ class FollowerLog:
 
     # Appends and reads
 
-    def _handle_append(self, message: m.AppendRequest, to: object, now: float) -> list[Effect]:
+    def _handle_append(
+        self, message: m.AppendRequest, to: object, now: float, host_lease: GrantedHostLease | None = None
+    ) -> list[Effect]:
         if message.epoch < self.epoch_promise_and_lease.promised_epoch:
             return [
                 SendReply(
@@ -349,6 +368,8 @@ class FollowerLog:
         lease_granted = self.epoch_promise_and_lease.renew_lease(
             message.epoch, message.leader_directory_id, now
         )
+        if lease_granted and host_lease is not None:
+            self.epoch_promise_and_lease.host_lease = host_lease
         self._leader_omits_heartbeats = message.omits_periodic_heartbeats
         start = self.stored_log.log_index.count_chunks_through(message.previous_position)
         if start is None:
@@ -480,6 +501,9 @@ class EpochPromiseAndLease:
     `promised_epoch` never decreases. While the lease is valid, candidates' requests for a higher epoch wait
     in `requests_awaiting_lease_expiry`. A candidate that has locked the lease holder's own data directory
     need not wait, because the lock shows that the holder has stopped.
+
+    Attributes:
+        host_lease: The lease of the leader's host, which extends the leader's own until it is revoked.
     """
 
     def __init__(
@@ -487,6 +511,7 @@ class EpochPromiseAndLease:
     ) -> None:
         self._lease_seconds = max(lease_seconds, m.MIN_LEASE_SECONDS)
         self.promised_epoch = promised
+        self.host_lease: GrantedHostLease | None = None
         self._lease = self._lease_assumed_after_restart(started)
         self.requests_awaiting_lease_expiry: list[PendingEpochPromiseRequest] = []
 
@@ -502,7 +527,17 @@ class EpochPromiseAndLease:
     def promise_epoch(self, epoch: int) -> list[JournalWriteEffect]:
         """Reject all epochs below `epoch` from now on. It must be higher than every epoch promised before."""
         self.promised_epoch = epoch
+        self.revoke_host_lease()
         return [StorePromisedEpoch(epoch)]
+
+    def revoke_host_lease(self) -> None:
+        """Stop the host's messages from renewing the leader's lease, which keeps the time that they have granted."""
+        if (shared := self.host_lease) is not None:
+            shared.is_revoked = True
+            self.host_lease = None
+            self._lease = msgspec.structs.replace(
+                self._lease, expires_at=max(self._lease.expires_at, shared.expires_at)
+            )
 
     def defer_request_if_lease_held(self, request: PendingEpochPromiseRequest, now: float) -> bool:
         """Queue a candidate's promise request if another primary holds a valid lease. Return whether it is queued.
@@ -510,6 +545,7 @@ class EpochPromiseAndLease:
         Primaries are identified by the data directory that they have locked. The request replaces an earlier
         queued one with the same directory.
         """
+        self.revoke_host_lease()
         leader_directory_id = request.message.leader_directory_id
         if now >= self._lease.expires_at or leader_directory_id == self._lease.leader_data_directory_id:
             return False
@@ -541,12 +577,14 @@ class EpochPromiseAndLease:
         return True
 
     def release_lease(self, epoch: int, now: float) -> None:
-        """End the lease now if the leader of `epoch` holds it."""
+        """End the lease now if the leader of `epoch` holds it. The other primaries of its host keep theirs."""
         if self._lease.epoch == epoch:
+            self.host_lease = None
             self._lease = Lease(epoch, "", now)
 
     def end_lease_and_drop_requests(self, now: float) -> None:
         """End the lease and drop the deferred requests, because the database has been deleted."""
+        self.revoke_host_lease()
         self._lease = Lease(self.promised_epoch, "", now)
         self.requests_awaiting_lease_expiry = []
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 import heapq
 import math
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from typing import Generic, TypeVar
 
 import msgspec
@@ -195,8 +194,8 @@ class QueryGate:
         """Raise `NoQuorum` if too few followers respond, or `StorageFull` if too few can store pending entries."""
         voters = self._leader.voters
         self._next_quorum_check_at = now
-        self._responsive_count = voters.responsive_member_count(now)
         if not voters.has_responsive_quorum(now):
+            self._responsive_count = voters.responsive_member_count(now)
             raise self._no_quorum_error()
         if self._leader.commit_index.uncommitted_chunk_count and not voters.has_quorum_accepting_appends(now):
             raise self._storage_full_error()
@@ -249,9 +248,10 @@ class QueryGate:
         return self._release_responses(waiting, now)
 
     def tick(self, now: float) -> list[SendQueryResponse]:
-        """Check again whether a quorum responds, and return errors for the held query responses that have timed out."""
-        with suppress(Error):
-            self._check_quorum(now)
+        """Have the next query check the quorum, and return errors for the held responses that have timed out."""
+        self._next_quorum_check_at = now
+        if not self.has_unreleased_responses:
+            return []
         late = [
             *self._commit_waiters.remove_matching_waiters(lambda one: self._has_response_timed_out(one, now))
         ]
@@ -259,6 +259,8 @@ class QueryGate:
         self.responses_awaiting_lease = [
             one for one in self.responses_awaiting_lease if not self._has_response_timed_out(one, now)
         ]
+        if late:
+            self._responsive_count = self._leader.voters.responsive_member_count(now)
         return [self._error_response(one) for one in late]
 
     def stop_and_fail_responses(self) -> list[SendQueryResponse]:

@@ -173,8 +173,16 @@ class NotifyReplicaOfDivergence(msgspec.Struct, frozen=True):
     peer_id: str
 
 
+class AnnounceCommit(msgspec.Struct, frozen=True):
+    """An effect: tell these followers the commit position with the host's next message to each. They do not reply."""
+
+    peer_ids: tuple[str, ...]
+    position: Bookmark
+
+
 Effect = (
     SendAppend
+    | AnnounceCommit
     | ForwardChunksToLaggingPeer
     | FetchChunksFromFollower
     | SendResetLogBase
@@ -312,7 +320,7 @@ class Leader:
 
     def holds_lease(self, now: float) -> bool:
         """Return whether the lease is valid, which proves that no other leader has committed anything yet."""
-        return not self.is_fenced and now < self.voters.lease_expires_at()
+        return not self.is_fenced and self.voters.grant_lease(now)
 
     # Events
 
@@ -410,13 +418,17 @@ class Leader:
         are adopted only if they differ by more than the allowed clock skew. Most clocks may have been wrong at
         the takeover, for example if all followers share a machine that had just booted.
         """
-        middle = self.voters.median_clock_offset_us(now)
-        if middle is None or self.monotonic_to_unix_offset_us is None:
+        current = self.monotonic_to_unix_offset_us
+        if current is None:
             return
-        if (
-            not self._has_refined_clock
-            or abs(middle - self.monotonic_to_unix_offset_us) > MAX_FOLLOWER_CLOCK_SKEW_SECONDS * 1e6
-        ):
+        skew_us = MAX_FOLLOWER_CLOCK_SKEW_SECONDS * 1e6 if self._has_refined_clock else -1
+        for peer in self.peers.values():
+            if peer.clock_offset_us is not None and abs(peer.clock_offset_us - current) > skew_us:
+                break
+        else:
+            return
+        middle = self.voters.median_clock_offset_us(now)
+        if middle is not None and abs(middle - current) > skew_us:
             self.monotonic_to_unix_offset_us = middle
             self._has_refined_clock = True
 
@@ -518,7 +530,8 @@ class Leader:
         effects: list[Effect] = []
         if peer.follower_member is not None and ordinal > self.commit_index.committed_chunk_ordinal:
             effects += self._advance_commit(now)
-        effects += self._sender.send_pending_chunks(peer, now)
+        if peer.next_chunk_ordinal < self.chunk_window.end_chunk_ordinal:
+            effects += self._sender.send_pending_chunks(peer, now)
         if not reply.log_has_membership and peer.follower_member in (
             *self.members.all_members,
             *self._membership_change.target_members,

@@ -259,6 +259,16 @@ class StoredLog:
         self.commit_position = commit_position
         return [StoreCommitPosition(commit_position)]
 
+    def commit_if_stored(self, committed: Bookmark) -> list[JournalWriteEffect]:
+        """Advance the commit position to a committed entry, if its digest shows that this log has it."""
+        if (
+            committed.sequence <= self.commit_position.sequence
+            or self.log_index.count_chunks_through(committed) is None
+        ):
+            return []
+        self.commit_position = committed
+        return [StoreCommitPosition(committed)]
+
     def _commit_position_capped_to_append(self, message: m.AppendRequest) -> Bookmark:
         """Return the leader's commit position, capped at the last entry that is complete at the append's end.
 

@@ -1,7 +1,7 @@
 """A leader without periodic heartbeats, for primaries that share a host process (docs/internals/hosts.md).
 
-It renews its lease when a read needs it, and sends one heartbeat after a write to spread the commit position. Becoming
-idle sends nothing and leaves the lease alone, so safety rests on the same lease check as with periodic heartbeats.
+The host's heartbeat renews its lease and carries its commit position. The leader sends heartbeats of its own only when
+a read finds that the lease has lapsed, or to repair a follower.
 """
 
 from __future__ import annotations
@@ -9,21 +9,15 @@ from __future__ import annotations
 import math
 from typing import Final
 
-from raylite.actors.core.leader import Effect, Leader
+from raylite.actors.core.leader import AnnounceCommit, Effect, Leader
 from raylite.actors.core.progress import PeerProgress, PeerReplicationState
 from raylite.actors.core.quorum import Voters
 from raylite.actors.core.sending import ReplicationFlowLimits
-from raylite.actors.core.takeover import LogChosenAtTakeover
 from raylite.protocol.bookmark import Bookmark
 from raylite.protocol.quorum import Member, Members
 
-LEASE_RENEWAL_MARGIN_SECONDS: Final = 1.2
-"""A read renews the leader lease if less than this time is left on it.
-
-The margin is large enough that reads at one per second never wait for a renewal, even across regions.
-"""
-IDLE_LEADER_CHUNK_CACHE_BYTES: Final = 16 << 10
-"""The bytes of recent log chunks that an idle leader keeps. Peers that lag further catch up from a follower."""
+IDLE_LEADER_CHUNK_CACHE_BYTES: Final = 128 << 10
+"""The bytes of recent log chunks that an idle leader keeps for its next upload. Older ones are read from a follower."""
 HOSTED_PRIMARY_FLOW_LIMITS: Final = ReplicationFlowLimits(
     chunk_window_bytes=4 << 20, max_inflight_bytes=4 << 20
 )
@@ -94,17 +88,7 @@ class _OnDemandHeartbeatVoters(Voters):
 
 
 class OnDemandHeartbeatLeader(Leader):
-    """A leader without periodic heartbeats. It renews its lease on demand, and needs no `tick` while idle."""
-
-    def __init__(
-        self,
-        database: str,
-        adopted: LogChosenAtTakeover,
-        now: float,
-        bounds: ReplicationFlowLimits = HOSTED_PRIMARY_FLOW_LIMITS,
-    ) -> None:
-        super().__init__(database, adopted, now, bounds)
-        self._renew_lease_at = -math.inf
+    """A leader without periodic heartbeats. It needs no `tick` while idle."""
 
     def _make_voters(self, members: Members, now: float) -> Voters:
         return _OnDemandHeartbeatVoters(members, self.peers, self.chunk_window, now)
@@ -117,17 +101,12 @@ class OnDemandHeartbeatLeader(Leader):
 
         A silent peer does not count, because the primary's host process watches that peer.
         """
-        return self.is_changing_members or any(
-            (peer.has_no_log and peer.is_connected)
-            or (peer.is_responsive(now) and self._has_pending_work_for_peer(peer))
-            for peer in self.peers.values()
-        )
-
-    def renew_lease_if_due(self, now: float) -> list[Effect]:
-        """Start a round of heartbeats if the lease has lapsed or is about to."""
-        if now >= self._renew_lease_at:
-            self._renew_lease_at = self.voters.lease_expires_at() - LEASE_RENEWAL_MARGIN_SECONDS
-        return self.send_due_heartbeats_and_probes(now) if now >= self._renew_lease_at else []
+        for peer in self.peers.values():
+            if (peer.has_no_log and peer.is_connected) or (
+                self._has_pending_work_for_peer(peer) and peer.is_responsive(now)
+            ):
+                return True
+        return self.is_changing_members
 
     def send_due_heartbeats_and_probes(self, now: float) -> list[Effect]:
         """Return heartbeats for the followers that had none recently, and resynchronize overdue peers.
@@ -175,13 +154,40 @@ class OnDemandHeartbeatLeader(Leader):
 
     def tick(self, now: float) -> list[Effect]:
         """Send due heartbeats and retries. If the leader is now idle, also shrink its in-memory window of chunks."""
-        effects = super().tick(now)
+        effects: list[Effect] = [*self._sender.end_batch(self.peers.values(), now), *self._announce_commit()]
+        if self.has_follower_low_on_space or self.needs_tick(now):
+            effects += super().tick(now)
+        else:
+            self._update_clock_offset(now)
         if self.chunk_window.size_bytes > IDLE_LEADER_CHUNK_CACHE_BYTES and not self.needs_tick(now):
             self.chunk_window.evict_to_byte_limit(
                 IDLE_LEADER_CHUNK_CACHE_BYTES, self.commit_index.committed_chunk_ordinal
             )
             effects += self._catch_up.start_fetches_for_lagging_peers(now)
         return effects
+
+    def evict_chunks_through(self, uploaded: Bookmark, now: float) -> list[Effect]:
+        """Free the chunks that cold storage holds."""
+        self.chunk_window.evict_to_byte_limit(
+            0, self.chunk_window.chunk_ordinal_after_position(uploaded) or 0
+        )
+        return [*self._catch_up.start_fetches_for_lagging_peers(now)]
+
+    def _announce_commit(self) -> list[Effect]:
+        """Pass on the commit position to the followers that have acknowledged that entry."""
+        position = self.commit_index.position
+        ordinal = self.commit_index.committed_chunk_ordinal
+        peer_ids = []
+        for peer in self.peers.values():
+            if (
+                peer.sent_commit_position is not position
+                and peer.acked_chunk_ordinal >= ordinal
+                and peer.host_lease is not None
+                and peer.state is PeerReplicationState.STREAMING
+            ):
+                peer.sent_commit_position = position
+                peer_ids.append(peer.id)
+        return [AnnounceCommit(tuple(peer_ids), position)] if peer_ids else []
 
     def _is_heartbeat_due(self, peer: PeerProgress, now: float) -> bool:
         return (

@@ -21,10 +21,11 @@ from raylite.actors.core import leader as lead
 from raylite.actors.core import takeover as take
 from raylite.actors.core.gate import QueryGate, ResponseAwaitingCommit, SendQueryResponse
 from raylite.actors.core.history import LogHistory
+from raylite.actors.core.host_lease import HeldHostLease
 from raylite.actors.core.leader import Leader, ProposeMembers
 from raylite.actors.core.on_demand import OnDemandHeartbeatLeader
 from raylite.actors.core.progress import follower_peer_id
-from raylite.actors.core.sending import DEFAULT_FLOW_LIMITS, ReplicationFlowLimits
+from raylite.actors.core.sending import DEFAULT_FLOW_LIMITS, ReplicationFlowLimits, SendAppend
 from raylite.protocol.bookmark import Bookmark
 from raylite.protocol.config import DEFAULT_CONFIG
 from raylite.protocol.errors import NotPrimary
@@ -139,13 +140,8 @@ class PrimaryStateMachine:
 
     # Events of an on-demand primary. They have no effect on one that sends periodic heartbeats.
 
-    def renew_lease_if_due(self, now: float) -> list[Effect]:
-        """Renew the lease if it has lapsed or is about to. Call this when a read arrives or a query is rejected."""
-        leader = self._active_leader_if_on_demand()
-        return [*leader.renew_lease_if_due(now)] if leader else []
-
     def send_due_heartbeats_and_probes(self, now: float) -> list[Effect]:
-        """Return the heartbeats and empty appends that are due, to learn whether a follower's log needs repair.
+        """Return the heartbeats and empty appends that are due, to renew the lease and check the followers' logs.
 
         Does nothing if this primary sends periodic heartbeats.
         """
@@ -162,6 +158,11 @@ class PrimaryStateMachine:
             return []
         leader.start_follower_connect_timeouts(now)
         return [*leader.broadcast_commit_position(now)]
+
+    def evict_chunks_through(self, uploaded: Bookmark, now: float) -> list[Effect]:
+        """Free the log chunks up to a committed entry that cold storage holds."""
+        leader = self._active_leader_if_on_demand()
+        return [*leader.evict_chunks_through(uploaded, now)] if leader else []
 
     def on_follower_silent(self, name: str, since: float) -> None:
         """Record that a follower has not answered the heartbeats of this primary's host process since `since`."""
@@ -232,17 +233,23 @@ class PrimaryStateMachine:
             raise NotPrimary(self.database_name, self.epoch)
         return self._process_leader_effects(self.leader.add_replica(replica, committed, now), now)
 
-    def on_reply(self, peer_id: str, reply: m.FollowerReply, now: float) -> list[Effect]:
+    def on_reply(
+        self, peer_id: str, reply: m.FollowerReply, now: float, host_lease: HeldHostLease | None = None
+    ) -> list[Effect]:
         """Handle a peer's reply to an append, or to a request to promise a new epoch. Return the effects.
 
-        The primary stops if the reply says that the database was deleted.
+        The primary stops if the reply says that the database was deleted. `host_lease` is the lease that came with the
+        reply, if the append travelled in a group.
         """
         if isinstance(reply, m.NoSuchLog) and reply.is_database_deleted:
             return [lead.FencedByHigherEpoch(self.epoch), *self._stop_and_fail_responses()]
         if self.phase is PrimaryPhase.OVER:
             return []
         if self.leader:
-            if isinstance(reply, (m.LogMismatch, m.StaleEpoch)) and (
+            if isinstance(reply, m.AppendReply):
+                if host_lease and reply.lease_granted and (peer := self.leader.peers.get(peer_id)):
+                    peer.host_lease = host_lease
+            elif isinstance(reply, (m.LogMismatch, m.StaleEpoch)) and (
                 lost := self._find_conflicting_commit(self.leader, peer_id, reply, now)
             ):
                 self.leader.stop_replicating_to_follower(peer_id, lost, now)
@@ -291,7 +298,7 @@ class PrimaryStateMachine:
         assert self.query_response_gate is not None, "a query runs only after the takeover"
         released = self.query_response_gate.on_query_finished(waiting, now)
         return (
-            [*released, *self.renew_lease_if_due(now)]
+            [*released, *self.send_due_heartbeats_and_probes(now)]
             if self.query_response_gate.responses_awaiting_lease
             else released
         )
@@ -409,6 +416,9 @@ class PrimaryStateMachine:
         """
         carried: list[Effect] = []
         for effect in effects:
+            if type(effect) is SendAppend:
+                carried.append(effect)
+                continue
             if isinstance(effect, ProposeMembers) and self.phase is not PrimaryPhase.OPEN:
                 self._deferred_proposals.append(effect)
                 continue
@@ -423,7 +433,7 @@ class PrimaryStateMachine:
         if self.query_response_gate and self.query_response_gate.responses_awaiting_lease:
             carried += self.query_response_gate.release_reads_if_lease_valid(now)
             if self.query_response_gate.responses_awaiting_lease:
-                carried += self.renew_lease_if_due(now)
+                carried += self.send_due_heartbeats_and_probes(now)
         return carried
 
     def _stop_and_fail_responses(self) -> Sequence[Effect]:

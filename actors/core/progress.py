@@ -5,6 +5,7 @@ from __future__ import annotations
 import enum
 from collections import deque
 
+from raylite.actors.core.host_lease import HeldHostLease
 from raylite.protocol.bookmark import Bookmark
 from raylite.protocol.limits import (
     LEADER_HEARTBEAT_INTERVAL_SECONDS,
@@ -49,6 +50,7 @@ class PeerProgress:
         position_before_next_chunk: The position before that chunk.
         acked_chunk_ordinal: The peer holds all chunks below this ordinal. A follower has also fsynced them.
         min_non_stale_message_number: The message number of the latest probe, or of the latest forwarded chunks.
+        host_lease: The lease of the leader's host under which the follower last renewed the leader's own.
         has_no_log: The peer does not know the database, or has discarded its log.
         has_low_disk_space: The peer reports low disk space.
         is_disk_full: The peer rejected a message for lack of space. It gets no chunks until it reports free space.
@@ -72,6 +74,7 @@ class PeerProgress:
         self.min_non_stale_message_number = 0
         self.last_reply_at = now
         self.lease_started_at = float("-inf")
+        self.host_lease: HeldHostLease | None = None
         self.catch_up_fetch_start_position: Bookmark | None = None
         self.last_catch_up_position_sent: Bookmark | None = None
         self._last_sent_at = float("-inf")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable
 
 from raylite.actors.core.progress import PeerProgress, follower_peer_id
@@ -26,10 +27,12 @@ class Voters:
         self._peers = peers
         self._window = window
         self._followers: dict[Member, PeerProgress] = {}
+        self._lease_valid_until = -math.inf
         self.add_followers(members.all_members, now)
 
     def set_members(self, members: Members, now: float) -> None:
         self.members = members
+        self._lease_valid_until = -math.inf
         self.add_followers(members.all_members, now)
 
     def add_followers(self, members: Iterable[Member], now: float) -> None:
@@ -58,6 +61,12 @@ class Voters:
         """Return whether the follower's log has a membership. Without one, the follower promises no epoch."""
         return self._followers[member].log_has_membership
 
+    def grant_lease(self, now: float) -> bool:
+        """Return whether a quorum grants the lease now. For the same members, its expiry never moves back."""
+        if now >= self._lease_valid_until:
+            self._lease_valid_until = self.lease_expires_at()
+        return now < self._lease_valid_until
+
     def lease_expires_at(self) -> float:
         """Return when the leader's lease expires.
 
@@ -74,7 +83,9 @@ class Voters:
         return [member for member, peer in self._followers.items() if peer.acked_chunk_ordinal >= ordinal]
 
     def _lease_started_at(self, member: Member) -> float:
-        return self._followers[member].lease_started_at
+        peer = self._followers[member]
+        shared = peer.host_lease
+        return peer.lease_started_at if shared is None else max(peer.lease_started_at, shared.renewed_at)
 
     # Health
 
@@ -118,7 +129,7 @@ class Voters:
         chosen = [
             member for member, peer in self._followers.items() if peer.is_responsive(now) and fits(peer)
         ]
-        return is_quorum(self._member_sets_needing_quorum(), chosen)
+        return len(chosen) == len(self._followers) or is_quorum(self._member_sets_needing_quorum(), chosen)
 
     def _member_sets_needing_quorum(self) -> Members:
         """Return the sets of followers that must each have a quorum for the lease to hold and queries to run.

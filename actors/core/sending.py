@@ -93,7 +93,13 @@ class AppendSender:
         """Return appends with the collected chunks. All followers then get each entry, until the next commit."""
         batched = self.batched_followers
         self.batched_followers = []
-        return [append for peer in peers if peer in batched for append in self.send_pending_chunks(peer, now)]
+        end = self._window.end_chunk_ordinal
+        return [
+            append
+            for peer in peers
+            if peer.next_chunk_ordinal < end and peer in batched
+            for append in self.send_pending_chunks(peer, now)
+        ]
 
     def send_pending_chunks(self, peer: PeerProgress, now: float) -> list[SendAppend]:
         """Return appends with the chunks that the peer lacks, as many as flow control allows.

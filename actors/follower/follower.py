@@ -155,6 +155,10 @@ class Follower(ActorService):
             raise Unreachable(self.name, "the follower has stopped")
         if self._log_store is None:
             raise self._open_error or Unreachable(self.name, "the follower has not opened its journal yet")
+        if type(payload) is m.AppendRequest:
+            return self._log_store.receive(payload)
+        if type(payload) is m.AppendGroupRequest:
+            return self._log_store.receive_group(payload)
         if isinstance(payload, m.FindMissingLogsRequest):
             return self._log_store.find_missing_logs(payload)
         if not isinstance(payload, m.FollowerRequest):

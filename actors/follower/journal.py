@@ -98,7 +98,7 @@ class Journal:
         self._make_segment_salt = salt
         self.newest_segment_number = current.header.number
         self.has_disk_space = True
-        self._is_next_preallocated = False
+        self._is_next_preallocated = self._is_combining = False
         self._last_scan: tuple[UnindexedLogRange, StoredLog] | None = None
         self._failure_reason = ""
         self.fsync_count = 0
@@ -205,7 +205,20 @@ class Journal:
         if self._failure_reason:
             raise StorageFailed(str(self._directory), self._failure_reason)
         try:
-            return self._current_segment.append(parts) if parts else []
+            return self._current_segment.append(parts, flush=not self._is_combining) if parts else []
+        except OSError as error:
+            raise self._mark_broken("journal write failed", error) from error
+
+    @contextmanager
+    def combine_writes(self) -> Generator[None]:
+        """Write the block's records with one system call at its end. They cannot be read before that."""
+        self._is_combining = True
+        try:
+            yield
+        finally:
+            self._is_combining = False
+        try:
+            self._current_segment.flush()
         except OSError as error:
             raise self._mark_broken("journal write failed", error) from error
 

@@ -17,8 +17,10 @@ import msgspec
 
 from raylite.actors.core import follower as core
 from raylite.actors.core.history import LogHistory
+from raylite.actors.core.host_lease import GrantedHostLease, HostLeaseGrantor
 from raylite.actors.core.log import StoredLog
 from raylite.actors.core.log_effects import (
+    JournalWriteEffect,
     StoreChunk,
     StoreCommitPosition,
     StoreDatabaseDeleted,
@@ -87,6 +89,7 @@ class LogStore:
         self._batcher = write_batcher
         self._fatal_error: Error | None = None
         self._leader_lease_seconds = lease_seconds
+        self._host_leases = HostLeaseGrantor(int(token_hex(7), 16), lease_seconds)
         self._logs = {
             database: core.FollowerLog(
                 database,
@@ -260,7 +263,50 @@ class LogStore:
             raise
         return reply
 
-    def _reply_for_missing_log(self, payload: m.FollowerRequest) -> WireMessage:
+    def receive_group(self, group: m.AppendGroupRequest) -> DeferredReply[WireMessage]:
+        """Handle a host's message with one write to the journal. The reply is sent after the next fsync.
+
+        Raises `StorageFailed` if an I/O error has made the journal unusable.
+        """
+        if self._fatal_error is not None:
+            raise self._fatal_error
+        now = boottime()
+        lease = self._host_leases.renew(group.host_id, now)
+        try:
+            with self.journal.combine_writes():
+                clock_us = wall_us()
+                replies = [self._append_from_group(one, lease, now, clock_us) for one in group.appends]
+                for database, position in group.commit_positions.items():
+                    if (log := self._logs.get(database)) and (changes := log.learn_commit(position)):
+                        self._write_changes(log, changes)
+        except StorageFailed as error:
+            self._crash_follower(error)
+            raise
+        reply: DeferredReply[WireMessage] = DeferredReply(loop=self._loop)
+        self._queue_reply_until_fsync(reply, m.AppendGroupReply("", lease.generation, replies))
+        return reply
+
+    def _append_from_group(
+        self, message: m.AppendRequest, lease: GrantedHostLease, now: float, clock_us: int
+    ) -> m.FollowerReply | None:
+        log = self._logs.get(message.database_id)
+        if log is None:
+            return self._reply_for_missing_log(message)
+        try:
+            self.journal.reserve_space(_max_journal_bytes_for_request(message, log))
+            log.has_disk_space = self.journal.has_disk_space
+            log.wall_clock_us = clock_us
+            *changes, reply = log.receive_from_host(message, None, now, lease)
+            if changes:
+                self._write_changes(log, cast("list[JournalWriteEffect]", changes))
+        except StorageFull as error:
+            self.disk_full_error = error
+            return core.disk_full_reply(message)
+        except Corrupt:  # the append is malformed, and has changed nothing
+            return None
+        return cast("core.SendReply", reply).message
+
+    def _reply_for_missing_log(self, payload: m.FollowerRequest) -> m.FollowerReply:
         if isinstance(payload, m.DeleteDatabaseLogRequest):
             return m.DeleteDatabaseLogReply(payload.database_id)
         is_deleted = payload.database_id in self._deleted_databases
@@ -338,6 +384,8 @@ class LogStore:
     def _create_empty_log(self, database: str, incarnation: str) -> m.CreateLogReply:
         """Create an empty log for the database under a new incarnation id. It replaces any earlier log."""
         self.diverged_commits_by_database.pop(database, None)
+        if (replaced := self._logs.get(database)) is not None:
+            replaced.epoch_promise_and_lease.revoke_host_lease()
         (location,) = self.journal.write([JournalRecord(database, StoreFollowerJoined(incarnation))])
         self._remove_log_from_tracking_sets(database)
         held = StoredLog(LogIndex(empty_log_bookmark(database), None), join_segment=location.segment_number)
@@ -350,33 +398,8 @@ class LogStore:
 
     def _apply_effects(self, log: core.FollowerLog, effects: Sequence[core.Effect]) -> None:
         """Write a request's changes to the journal, and queue its replies until those changes are durable."""
-        records = [
-            JournalRecord(log.database_id, one) for one in effects if not isinstance(one, _REPLY_EFFECT_TYPES)
-        ]
-        if records:
-            self._has_written_since_tick = True
-            try:
-                locations = self.journal.write(records)
-            except StorageFull as error:
-                if any(not isinstance(record.change, StoreCommitPosition) for record in records):
-                    # This is a bug: too little was reserved, and memory is ahead of the journal.
-                    self._crash_follower(error)
-                    raise
-                # An older commit position is still correct.
-                records = []
-                locations = []
-            for record, location in zip(records, locations, strict=True):
-                if isinstance(record.change, StoreChunk):
-                    log.stored_log.log_index.chunk_journal_locations.append(location)
-                    self._indexed_logs[log.database_id] = log
-                elif isinstance(record.change, StoreLogBase):
-                    log.stored_log.segment_recording_log_start = location.segment_number
-                    self._may_delete_segments = True
-                elif isinstance(record.change, StoreDatabaseDeleted | StoreLogDiscarded):
-                    self._may_delete_segments = True
-                    self._on_log_deleted_or_corrupt(log)
-            if not log.is_database_deleted:
-                self._on_log_changed(log)
+        if changes := [one for one in effects if not isinstance(one, _REPLY_EFFECT_TYPES)]:
+            self._write_changes(log, changes)
         for effect in effects:  # a failed write has raised above, so it sends no reply
             if isinstance(effect, core.SendReply):
                 self._queue_reply_until_fsync(
@@ -386,6 +409,32 @@ class LogStore:
                 self._spawn_task(self._read_chunks_at_known_locations(log, effect))
             elif isinstance(effect, core.ScanJournalForChunks):
                 self._spawn_task(self._scan_journal_for_chunks(log, effect))
+
+    def _write_changes(self, log: core.FollowerLog, changes: Sequence[JournalWriteEffect]) -> None:
+        records = [JournalRecord(log.database_id, one) for one in changes]
+        self._has_written_since_tick = True
+        try:
+            locations = self.journal.write(records)
+        except StorageFull as error:
+            if any(not isinstance(record.change, StoreCommitPosition) for record in records):
+                # This is a bug: too little was reserved, and memory is ahead of the journal.
+                self._crash_follower(error)
+                raise
+            # An older commit position is still correct.
+            records = []
+            locations = []
+        for record, location in zip(records, locations, strict=True):
+            if isinstance(record.change, StoreChunk):
+                log.stored_log.log_index.chunk_journal_locations.append(location)
+                self._indexed_logs[log.database_id] = log
+            elif isinstance(record.change, StoreLogBase):
+                log.stored_log.segment_recording_log_start = location.segment_number
+                self._may_delete_segments = True
+            elif isinstance(record.change, (StoreDatabaseDeleted, StoreLogDiscarded)):
+                self._may_delete_segments = True
+                self._on_log_deleted_or_corrupt(log)
+        if not log.is_database_deleted:
+            self._on_log_changed(log)
 
     def _on_log_deleted_or_corrupt(self, log: core.FollowerLog) -> None:
         """Replace the log of a deleted database with a tombstone, or list a discarded log as corrupt."""

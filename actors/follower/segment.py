@@ -118,6 +118,8 @@ class WritableSegment:
         self.capacity_bytes = files.size(descriptor)
         self.end_offset = self.fsynced_offset = self.end_of_records_needing_fsync = header.fsynced_offset
         self._recorded_fsync_offset = self._durable_fsync_offset = header.fsynced_offset
+        self._written_offset = self.end_offset
+        self._unwritten: RecordEncoder | None = None
         self._zero_filled_end = min(self.end_offset + JOURNAL_ZERO_FILL_AHEAD_BYTES, self.capacity_bytes)
 
     @property
@@ -134,28 +136,43 @@ class WritableSegment:
         """Return whether `size` bytes of records fit, together with the record that later marks them as fsynced."""
         return self.end_offset + size + SYNC_MARK_RECORD.size_bytes <= self.capacity_bytes
 
-    def append(self, records: Sequence[EncodedRecordFields]) -> list[JournalRecordLocation]:
-        """Write records, which must fit, with one system call. After an error the segment must not be written to."""
-        encoder = RecordEncoder(
-            self.header.number, self.header.salt, self.end_offset, self.fsynced_offset, self._database_ids
-        )
-        locations = [encoder.add(one) for one in records]
-        ahead = 0  # zeros to write after the records: none while the next records will overwrite zeros anyway
-        if (
-            encoder.end_offset > self._zero_filled_end
-            and encoder.end_offset - self.end_offset < JOURNAL_ZERO_FILL_AHEAD_BYTES
-        ):
-            ahead = min(JOURNAL_ZERO_FILL_AHEAD_BYTES, self.capacity_bytes - encoder.end_offset)
-        self._file_system.pwrite(self._descriptor, encoder.to_bytes(zeros=ahead), self.end_offset)
-        self._zero_filled_end = max(self._zero_filled_end, encoder.end_offset + ahead)
+    def append(
+        self, records: Sequence[EncodedRecordFields], *, flush: bool = True
+    ) -> list[JournalRecordLocation]:
+        """Add records, which must fit. After an error the segment must not be written to."""
+        if (encoder := self._unwritten) is None:
+            encoder = self._unwritten = RecordEncoder(
+                self.header.number, self.header.salt, self.end_offset, self.fsynced_offset, self._database_ids
+            )
+        locations = []
+        needs_fsync = False
+        for record in records:
+            locations.append(encoder.add(record))
+            needs_fsync = needs_fsync or record.kind not in RECORD_KINDS_WITHOUT_FSYNC
         self.end_offset = encoder.end_offset
-        self._recorded_fsync_offset = self.fsynced_offset
-        if any(one.kind not in RECORD_KINDS_WITHOUT_FSYNC for one in records):
+        if needs_fsync:
             self.end_of_records_needing_fsync = self.end_offset
+        if flush:
+            self.flush()
         return locations
 
+    def flush(self) -> None:
+        """Write the added records with one system call. After an error the segment must not be written to."""
+        if (encoder := self._unwritten) is None:
+            return
+        self._unwritten = None
+        start, end = self._written_offset, self.end_offset
+        ahead = 0  # zeros to write after the records: none while the next records will overwrite zeros anyway
+        if end > self._zero_filled_end and end - start < JOURNAL_ZERO_FILL_AHEAD_BYTES:
+            ahead = min(JOURNAL_ZERO_FILL_AHEAD_BYTES, self.capacity_bytes - end)
+        self._file_system.pwrite(self._descriptor, encoder.to_bytes(zeros=ahead), start)
+        self._zero_filled_end = max(self._zero_filled_end, end + ahead)
+        self._written_offset = end
+        self._recorded_fsync_offset = self.fsynced_offset
+
     def sync(self) -> None:
-        """Make everything written durable. After an error the segment must not be written to."""
+        """Make all added records durable. After an error the segment must not be written to."""
+        self.flush()
         self._file_system.fdatasync(self._descriptor)
         self.fsynced_offset = self.end_offset
         self._durable_fsync_offset = self._recorded_fsync_offset

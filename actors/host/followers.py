@@ -1,4 +1,4 @@
-"""Watches the followers on behalf of all primaries of a host, which send no heartbeats while they are idle."""
+"""Sends a host's heartbeats, which renew the leases of its primaries and watch the followers on their behalf."""
 
 from __future__ import annotations
 
@@ -10,16 +10,15 @@ from typing import Final
 
 from raylite.actors.primary.primary import Primary
 from raylite.actors.primary.replicator import Replicator
-from raylite.actors.service.links import ReconnectingActorLink
+from raylite.actors.service.host_links import HostLink, HostLinks
 from raylite.actors.service.service import ActorService
 from raylite.protocol import limits
 from raylite.protocol.errors import Error
 from raylite.protocol.replication import messages as m
 from raylite.runtime.platform.machine import boottime
-from raylite.runtime.stream.server import reject_all_requests
 
 PING_INTERVAL_SECONDS: Final = 1.0
-"""Pause between two heartbeats to a follower."""
+"""Interval between two heartbeats to a follower. It leaves 0.8 s of the lease for the round trip."""
 MISSED_PINGS_UNTIL_SILENT: Final = 2
 """Missed heartbeats in a row after which a follower counts as silent.
 
@@ -40,29 +39,38 @@ PrimariesGetter = Callable[[], Iterable[Primary]]
 class FollowerMonitor:
     """Monitors the followers of all primaries in one host actor, with one shared heartbeat per follower."""
 
-    def __init__(self, host: ActorService, primaries: PrimariesGetter) -> None:
+    def __init__(self, host: ActorService, links: HostLinks, primaries: PrimariesGetter) -> None:
         self._host_actor = host
+        self._links = links
         self._get_primaries = primaries
         self._heartbeats: dict[str, _FollowerHeartbeat] = {}
 
     async def run(self) -> None:
         """Keep a heartbeat running to each follower that this host actor's primaries use, until cancelled."""
+        refresh_at = 0.0
         try:
             while True:
-                replicators = _iter_replicators_of_primaries(self._get_primaries)
-                names = {
-                    member.follower
-                    for replicator in replicators
-                    for member in replicator.state_machine.followers_to_connect
-                }
-                for name in sorted(self._heartbeats.keys() - names):
-                    self._heartbeats.pop(name).close()
-                for name in sorted(names - self._heartbeats.keys()):
-                    self._heartbeats[name] = _FollowerHeartbeat(self._host_actor, name, self._get_primaries)
-                await asyncio.sleep(FOLLOWER_LIST_REFRESH_SECONDS if names else PING_INTERVAL_SECONDS)
+                for name in sorted(self._links.keys() - self._heartbeats.keys()):
+                    self._heartbeats[name] = _FollowerHeartbeat(
+                        self._host_actor, name, self._links[name], self._get_primaries
+                    )
+                if boottime() >= refresh_at:
+                    refresh_at = boottime() + FOLLOWER_LIST_REFRESH_SECONDS
+                    self._close_unused_links()
+                await asyncio.sleep(PING_INTERVAL_SECONDS)
         finally:
             for one in self._heartbeats.values():
                 one.close()
+
+    def _close_unused_links(self) -> None:
+        used = {
+            member.follower
+            for replicator in _iter_replicators_of_primaries(self._get_primaries)
+            for member in replicator.state_machine.followers_to_connect
+        }
+        for name in sorted(self._heartbeats.keys() - used):
+            del self._links[name]
+            self._heartbeats.pop(name).close()
 
 
 class _FollowerHeartbeat:
@@ -71,19 +79,14 @@ class _FollowerHeartbeat:
     The primaries repair the follower's logs when it responds again, or replace it if it stays silent.
     """
 
-    def __init__(self, host: ActorService, name: str, primaries: PrimariesGetter) -> None:
+    def __init__(self, host: ActorService, name: str, link: HostLink, primaries: PrimariesGetter) -> None:
         self._name = name
         self._get_primaries = primaries
         self._last_response_at = boottime()
         self._missed_pings = 0
         self._next_log_check_at = -math.inf
-        self._link = ReconnectingActorLink(
-            host,
-            name,
-            on_up=lambda _: self._schedule_missing_log_check(),
-            on_down=lambda: None,
-            handler=reject_all_requests,
-        )
+        self._link = link
+        link.on_connected = self._schedule_missing_log_check
         self._tasks = (host.spawn(self._send_heartbeats()), host.spawn(self._run_log_repair_loop()))
 
     @property
@@ -103,8 +106,10 @@ class _FollowerHeartbeat:
         self._next_log_check_at = -math.inf
 
     async def _send_heartbeats(self) -> None:
+        due_at = 0.0
         while True:
-            await asyncio.sleep(PING_INTERVAL_SECONDS)
+            await asyncio.sleep(max(0.0, due_at - boottime()))
+            due_at = boottime() + PING_INTERVAL_SECONDS
             if await self._ping():
                 if self.is_silent:
                     self._schedule_missing_log_check()
@@ -125,9 +130,9 @@ class _FollowerHeartbeat:
         if connection is None:
             return False
         try:
-            await connection.ping(limits.PEER_UNRESPONSIVE_SECONDS)
+            await self._link.send_heartbeat()
         except Error:
-            if connection.pending_request_count >= UNANSWERED_PINGS_UNTIL_RECONNECT:
+            if (self._missed_pings + 1) % UNANSWERED_PINGS_UNTIL_RECONNECT == 0:
                 connection.close("the follower does not respond")
             return False
         return True
@@ -160,10 +165,11 @@ class _FollowerHeartbeat:
             ),
             tuple(replicator.state_machine.commit_position for replicator, _ in dependents),
         )
+        self._link.flush()
         reply = await connection.call(request)
         missing = set(reply.database_ids if isinstance(reply, m.FindMissingLogsReply) else ())
         for replicator, _ in dependents:
-            if replicator.is_heartbeat_timer_paused:
+            if replicator.is_idle:
                 replicator.state_machine.on_follower_responsive(self._name)
         for replicator, _ in dependents:
             if not self.is_silent and (

@@ -25,6 +25,7 @@ from raylite.protocol.hosting import (
     primary_or_replica_name,
     registry_epoch_from_version,
 )
+from raylite.protocol.system import PrimaryConfig
 from raylite.runtime.platform import log, machine
 from raylite.runtime.platform.machine import boottime
 
@@ -59,6 +60,7 @@ class HostedActorSupervisor:
         pending_assignments_request_id: The number of the open request to the registry for all assignments, or 0.
         guest_names_stuck_stopping: The guests that cannot stop, because a thread still uses their files.
         stopped_guest_count: The number of guests that have stopped.
+        primary_count: The number of assigned guests that are primaries.
     """
 
     def __init__(
@@ -78,7 +80,7 @@ class HostedActorSupervisor:
         self._stop_tasks: set[asyncio.Task[None]] = set()
         self._request_count = self.pending_assignments_request_id = 1
         self.guest_names_stuck_stopping: dict[str, None] = {}
-        self.stopped_guest_count = 0
+        self.stopped_guest_count = self.primary_count = 0
         self.activity = GuestActivitySampler()
 
     def __len__(self) -> int:
@@ -156,6 +158,7 @@ class HostedActorSupervisor:
 
     def _unassign_guest(self, name: str, version: int) -> None:
         if (guest := self._assigned_guests.pop(name, None)) is not None:
+            self.primary_count -= isinstance(guest.config, PrimaryConfig)
             self._stop_guest(guest)
         self._closed_versions[name] = version
         self._closed_versions.move_to_end(name)
@@ -176,6 +179,8 @@ class HostedActorSupervisor:
             failures = known.consecutive_failures
         if known is not None:
             self._stop_guest(known)
+        else:
+            self.primary_count += isinstance(config, PrimaryConfig)
         self._closed_versions.pop(name, None)
         guest = self._assigned_guests[name] = HostedActor(config, change.version, failures)
         if change.is_complete_list:

@@ -19,6 +19,7 @@ from raylite.actors.primary.primary import Primary
 from raylite.actors.primary.warm_file import check_readiness
 from raylite.actors.service.service import ActorService
 from raylite.actors.storage.disk_probe import DiskProbe
+from raylite.policies.placement.hosts import max_guests_of_host
 from raylite.protocol import limits
 from raylite.protocol.features.usage import ReportId, UsageReport
 from raylite.protocol.health import Readiness, Trouble
@@ -34,7 +35,7 @@ from raylite.runtime.platform import machine, threads
 from raylite.runtime.ports.cluster import ActorEnvironment
 
 FILE_DESCRIPTORS_PER_GUEST: Final = 16
-"""File descriptors that are set aside for each guest."""
+"""File descriptors that are set aside for each guest with an open file."""
 TOTAL_GUEST_BUFFER_BUDGET_BYTES: Final = 1 << 30
 """Memory that a host allows for all its guests' buffered log chunks, idempotency keys and bookmark histories."""
 _MEMORY_RELEASE_INTERVAL_SECONDS: Final = 10.0
@@ -63,13 +64,17 @@ class Host(ActorService):
         descriptors = (
             descriptors or machine.current_machine.file_descriptor_limit() - _RESERVED_FILE_DESCRIPTORS
         )
-        self._max_hosted_actors = max(
+        self._open_capacity = max(
             1, min(settings.config.host_capacity, descriptors // FILE_DESCRIPTORS_PER_GUEST)
         )
         self._process_context = SharedProcessResources.for_host(self)
+        self._process_context.sql_resources.connection_budget.max_databases = self._open_capacity
         self._report_due = asyncio.Event()
         self.guest_supervisor = HostedActorSupervisor(self, self._process_context, self._report_due.set)
-        self._follower_monitor = FollowerMonitor(self, self._running_primaries)
+        assert self._process_context.host_links is not None, "a host has links"
+        self._follower_monitor = FollowerMonitor(
+            self, self._process_context.host_links, self._running_primaries
+        )
         self._activity = self.guest_supervisor.activity
         self._status_monitor = GuestStatusMonitor()
         self._disk_probe = DiskProbe(self.data_subdirectory(""))
@@ -220,6 +225,10 @@ class Host(ActorService):
         await self.guest_supervisor.stop()
         await super().stop()
         await self._process_context.stop()
+
+    @property
+    def _max_hosted_actors(self) -> int:
+        return max_guests_of_host(self._open_capacity, self.guest_supervisor.primary_count)
 
     def _max_guests_within_memory_budget(self) -> int:
         """Return how many primaries and replicas this host actor can hold.

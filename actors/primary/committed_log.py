@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from raylite.actors.core.entry_writer import NewlyWrittenChunk
 from raylite.actors.primary.replicator import Replicator
 from raylite.protocol.bookmark import Bookmark
 from raylite.protocol.errors import Corrupt, Unreachable
@@ -9,7 +10,7 @@ from raylite.protocol.replication import messages as m
 
 
 class CommittedLog:
-    """Reads a database's log from its followers, and leaves out uncommitted and conflicting entries."""
+    """Reads a database's log from memory or from its followers, and leaves out uncommitted and conflicting entries."""
 
     def __init__(self, replicator: Replicator) -> None:
         self._replicator = replicator
@@ -25,6 +26,8 @@ class CommittedLog:
         """
         if not self.estimate_bytes_after(after):
             return []
+        if chunks := self._read_from_memory(after, limit):
+            return chunks
         response = await self._replicator.read_log_from_followers(after, committed=True)
         if isinstance(response, m.PositionNotFound):
             raise Corrupt(
@@ -38,6 +41,20 @@ class CommittedLog:
                 f"no follower that responds has the log entries after {after}",
             )
         return response.chunks
+
+    def _read_from_memory(self, after: Bookmark, limit: int) -> list[bytes]:
+        leader = self._replicator.state_machine.leader
+        assert leader is not None, "the takeover is complete"
+        first = leader.chunk_window.chunk_ordinal_after_position(after)
+        chunks: list[bytes] = []
+        for ordinal in () if first is None else range(first, leader.commit_index.committed_chunk_ordinal):
+            chunk = leader.chunk_window.chunk_at_ordinal(ordinal)
+            assert isinstance(chunk, NewlyWrittenChunk), "the window holds only this primary's chunks"
+            if limit <= 0 or not isinstance(chunk.encoded_bytes_or_wal_chunk, bytes):
+                break
+            chunks.append(chunk.encoded_bytes_or_wal_chunk)
+            limit -= chunk.size_bytes
+        return chunks
 
     def newest_position(self) -> Bookmark:
         committed = self._replicator.state_machine.commit_position

@@ -7,7 +7,7 @@ from functools import partial
 
 from raylite.actors.core.primary import PrimaryStateMachine
 from raylite.actors.core.progress import PeerProgress, PeerReplicationState
-from raylite.actors.service.links import ReconnectingActorLink
+from raylite.actors.primary.follower_link import FollowerLink
 from raylite.protocol.bookmark import Bookmark
 from raylite.protocol.quorum import Member
 from raylite.protocol.replication import messages as m
@@ -19,7 +19,7 @@ class CompactionRequester:
     A follower compacts only up to the commit index that it knows.
     """
 
-    def __init__(self, core: PrimaryStateMachine, link: Callable[[Member], ReconnectingActorLink]) -> None:
+    def __init__(self, core: PrimaryStateMachine, link: Callable[[Member], FollowerLink]) -> None:
         self._state_machine = core
         self._get_follower_link = link
         self._target: Bookmark | None = None
@@ -73,7 +73,7 @@ class CompactionRequester:
             uploaded,
             self._state_machine.log_history.epoch_table,
         )
-        self._get_follower_link(peer.follower_member).send_request_if_connected(
+        self._get_follower_link(peer.follower_member).send_after_appends(
             request, partial(self._on_response, peer.id, uploaded if is_complete else None)
         )
 

@@ -11,6 +11,7 @@ import msgspec
 
 from raylite.actors.core.gate import ResponseAwaitingCommit
 from raylite.actors.primary.archiving import ArchiveManager
+from raylite.actors.primary.file_closer import FileCloser
 from raylite.actors.primary.read_transactions import ReadTransactions
 from raylite.actors.primary.replicator import Replicator
 from raylite.actors.scheduler.cursors import CursorManager
@@ -27,7 +28,7 @@ from raylite.actors.writer.file import JobResult, PrimaryDatabaseFile
 from raylite.actors.writer.handoff import LogChunkHandoffQueue
 from raylite.actors.writer.jobs import InternalWriteJob, WriteJob, WriteJobFactory
 from raylite.actors.writer.transactions import TransactionManager
-from raylite.actors.writer.writer import Writer
+from raylite.actors.writer.writer import Writer, WriterState
 from raylite.protocol import limits
 from raylite.protocol.bookmark import Bookmark
 from raylite.protocol.errors import (
@@ -36,6 +37,7 @@ from raylite.protocol.errors import (
     Error,
     NoReply,
     NotPrimary,
+    StorageFull,
     TransactionLost,
     Unreachable,
 )
@@ -124,6 +126,18 @@ class QueryDispatcher:
             core.leader,
             service.spawn,
         )
+        # After the read pool, because closing the file drops the locks of all its connections in this process.
+        workers.add_connection_owner(
+            FileCloser(
+                file,
+                self.writer,
+                workers,
+                replicator,
+                lambda: self._admitted_query_count > 0 or self.read_transactions.has_snapshots,
+                service.spawn,
+            )
+        )
+        workers.record_use()
 
     # Requests
 
@@ -333,6 +347,8 @@ class QueryDispatcher:
         self, request: ScheduledRequest, execution: ExecutionResult, position: Bookmark
     ) -> None:
         """Respond to a finished read, once every log entry that the read saw is committed."""
+        if execution.error is not None:
+            self._check_closed_file(execution.error)
         if isinstance(request, PinnedRead):
             position = (
                 self.read_transactions.on_query_ended(request, None if execution.error else position)
@@ -361,6 +377,7 @@ class QueryDispatcher:
         """Respond with an error, unless the request has its response already."""
         if request.is_finished:
             return
+        self._check_closed_file(error)
         has_run = request.state is RequestState.AWAITING_QUORUM
         request.apply_event(RequestEvent.FAIL)
         if isinstance(request, WriteJob) and request.transaction is not None and not has_run:
@@ -372,6 +389,15 @@ class QueryDispatcher:
             self._pending_responses.pop(request).resolve(self._response_builder.build_failure_response(error))
         elif not (future := self._job_futures.pop(request)).done():
             future.set_exception(error)
+
+    def _check_closed_file(self, error: Error) -> None:
+        """Reopen a closed file that a read could not open. If the writer fails too, the primary restarts or moves."""
+        if (
+            self.writer.state is WriterState.IDLE
+            and not self._file.is_open
+            and isinstance(error, (Unreachable, StorageFull))
+        ):
+            self.writer.run_maintenance(lambda: None).cancel()
 
     def _hold_response_until_committed(self, request: ScheduledRequest, result: JobResult) -> None:
         """Hold a request's response until every log entry that the request may have seen is committed."""

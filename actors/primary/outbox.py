@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections import deque
 from collections.abc import Callable
 
 from raylite.actors.core.entry_writer import NewlyWrittenChunk, WalChunk
@@ -65,8 +64,8 @@ class PeerOutbox:
         self._send_append = send
         self._on_log_chunks_unavailable = missing
         self._spawn_task = spawn
-        self._queued_appends: deque[SendAppend] = deque()
-        self._is_sending_queued_appends = False
+        self._queued_appends: list[SendAppend] = []
+        self.is_reading_wal = False
 
     def send_or_queue(self, ship: SendAppend) -> None:
         """Send an append message now, or queue it if its chunks must be read from disk or other messages wait."""
@@ -84,8 +83,8 @@ class PeerOutbox:
                 self._send_append(ship, chunks)
                 return
         self._queued_appends.append(ship)
-        if not self._is_sending_queued_appends:
-            self._is_sending_queued_appends = True
+        if not self.is_reading_wal:
+            self.is_reading_wal = True
             self._spawn_task(self._send_queued_appends())
 
     def clear(self) -> None:
@@ -102,9 +101,9 @@ class PeerOutbox:
                 self.clear()
                 self._on_log_chunks_unavailable(ship.peer_id, ship.first_chunk_ordinal)
             else:
-                self._queued_appends.popleft()
+                self._queued_appends.pop(0)
                 self._send_append(ship, chunks)
-        self._is_sending_queued_appends = False
+        self.is_reading_wal = False
 
     async def _load_log_chunks_for_append(self, ship: SendAppend) -> list[bytes] | None:
         """Return the encoded log chunks for an append message, from memory or from SQLite's WAL.

@@ -83,7 +83,7 @@ from raylite.runtime.platform.shutdown import RunOnceShutdown
 from raylite.runtime.ports.actors import RegistryMethodsForActors
 from raylite.runtime.ports.cluster import ActorEnvironment
 from raylite.runtime.stream.codec import WireMessage
-from raylite.runtime.stream.connection import Connection, DeferredReply
+from raylite.runtime.stream.connection import Connection
 
 
 class Primary(ActorService):
@@ -178,10 +178,12 @@ class Primary(ActorService):
                     return self._submit_live_query(payload, payload.watch)
                 is_usual = payload.database == self.config.database_id and not payload.at
                 if self._dispatcher and self._accepts_queries and is_usual:
-                    if not self.runs_in_host_actor:
+                    try:
                         response = self._dispatcher.submit(payload, caller=connection)
-                    else:
-                        response = self._submit_query_on_hosted_primary(self._dispatcher, payload, connection)
+                    except (NoQuorum, NotPrimary):
+                        assert self.replicator is not None, "the dispatcher is created after the replicator"
+                        self.replicator.refresh_follower_states()
+                        raise
                     return response.result() if response.done() else response
                 return self._run_query_when_database_open(payload, connection)
             case m.ReplicaSubscribeRequest(database_id=self.config.database_id) if (
@@ -225,22 +227,6 @@ class Primary(ActorService):
                 self.config.database, self._current_epoch()
             )
         return position, history
-
-    def _submit_query_on_hosted_primary(
-        self, dispatcher: QueryDispatcher, query: Query, caller: Connection | None
-    ) -> DeferredReply[Answer | Failure]:
-        """Submit a query on a primary that runs in a shared host actor.
-
-        Such a primary lets its lease expire while idle, so the lease is renewed while a read runs.
-        """
-        assert self.replicator is not None, "the dispatcher is created after the replicator"
-        if query.only_reads or query.expect_read:
-            self.replicator.renew_lease()
-        try:
-            return dispatcher.submit(query, caller=caller)
-        except (NoQuorum, NotPrimary):
-            self.replicator.on_query_rejected()
-            raise
 
     async def wait_until_started(self) -> None:
         """Wait until the database is open or an attempt to open it has failed.
@@ -339,8 +325,8 @@ class Primary(ActorService):
                 min(query.seconds, limits.PRIMARY_OPEN_WAIT_SECONDS)
             )
             if query.at:
-                if self.replicator is not None:
-                    self.replicator.renew_lease()
+                if (leader := self._leader_state()) and self.replicator and not leader.holds_lease(began):
+                    self.replicator.refresh_follower_states()
                 execution, goal = await self.time_travel.query_past_state(
                     query, self._cursors.create_cursor_if_batched(query) if self._cursors else None
                 )
@@ -431,7 +417,7 @@ class Primary(ActorService):
     async def current_follower_names(self) -> tuple[str, ...]:
         """Return the names of the followers, or () if the primary has no lease or the membership is changing.
 
-        Unlike `status`, this renews the lease of a primary in a host actor, which lets it expire while idle.
+        Unlike `status`, this renews a hosted primary's lease if it has lapsed.
         """
         leader = self._leader_state()
         if (
@@ -561,7 +547,7 @@ class Primary(ActorService):
         core = create_primary_state_machine(
             config, self._directory, self.settings, hosted=self.runs_in_host_actor
         )
-        self.replicator = Replicator(self, self, core)
+        self.replicator = Replicator(self, self, core, self.process_context)
         self.spawn(
             RaftMembershipDiscovery(
                 core.takeover, self.registry_client(), self.request_over_new_connection

@@ -12,15 +12,17 @@ from raylite.actors.core import primary as core
 from raylite.actors.core.catch_up import FetchChunksFromFollower, ForwardChunksToLaggingPeer, SendResetLogBase
 from raylite.actors.core.entry_writer import NewlyWrittenChunk
 from raylite.actors.core.gate import ResponseAwaitingCommit, SendQueryResponse
+from raylite.actors.core.host_lease import HeldHostLease
 from raylite.actors.core.leader import ProposeMembers
 from raylite.actors.core.progress import PeerReplicationState, follower_peer_id
 from raylite.actors.core.sending import SendAppend
 from raylite.actors.core.takeover import LogChosenAtTakeover, SendPromiseRequest
+from raylite.actors.hosting import SharedProcessResources
 from raylite.actors.primary.compaction import CompactionRequester
 from raylite.actors.primary.evidence import supply_known_commit_to_takeover
+from raylite.actors.primary.follower_link import FollowerLink
 from raylite.actors.primary.log_reader import LogReader
 from raylite.actors.primary.outbox import PeerOutbox, SharedWalReads
-from raylite.actors.service.links import ReconnectingActorLink
 from raylite.actors.service.service import ActorService
 from raylite.protocol import limits
 from raylite.protocol.bookmark import Bookmark
@@ -36,13 +38,6 @@ _RECONNECT_POLL_SECONDS = 0.005
 
 _SendResponseCallback = Callable[[Bookmark, Error | None], None]
 """The callback that sends a response once its log entry is committed. It gets a bookmark, and an error or None."""
-
-
-def _seconds_until_next_tick() -> float:
-    """Return the time until the next multiple of the tick interval, which all primaries of a machine share."""
-    interval = limits.PRIMARY_TICK_SECONDS
-    margin = interval / 10  # a timer can fire early
-    return interval + margin - (boottime() + margin) % interval
 
 
 class ReplicatorCallbacks(Protocol):
@@ -68,34 +63,48 @@ class Replicator:
     """Sends a primary's log to its followers and replicas for one epoch. Call all methods on the event loop.
 
     Attributes:
-        is_heartbeat_timer_paused: Whether the heartbeat timer is paused. A primary in a shared host actor pauses it
-            while there is no work.
+        is_idle: Whether the primary gets no ticks. A hosted primary gets none while it has no work.
         membership_review_wakeups: The events that wake the tasks that rejoin and replace followers.
     """
 
     def __init__(
-        self, service: ActorService, owner: ReplicatorCallbacks, primary_core: core.PrimaryStateMachine
+        self,
+        service: ActorService,
+        owner: ReplicatorCallbacks,
+        primary_core: core.PrimaryStateMachine,
+        process: SharedProcessResources,
     ) -> None:
         self.state_machine = primary_core
         self.write_batcher = service.write_batcher
         self._actor = service
         self._primary = owner
-        self._follower_links: dict[str, ReconnectingActorLink] = {}
+        self._follower_links: dict[str, FollowerLink] = {}
+        self._linked_members: tuple[Member, ...] = ()
         self._outbox_by_peer: dict[str, PeerOutbox] = {}
         self._replica_connections: dict[str, Connection] = {}
         self._replicas_given_epoch_table: set[str] = set()
         self._last_commit_time_us = 0
         self._wal_reads = SharedWalReads()
         self._deferred_send_timer: asyncio.TimerHandle | None = None
-        self.is_heartbeat_timer_paused = False
-        self._tick_loop_wake_event = asyncio.Event()
+        self.is_idle = False
+        self._ticker = process.ticker
+        self._host_links = process.host_links
         self.membership_review_wakeups: list[asyncio.Event] = []
         self._compaction = CompactionRequester(self.state_machine, self._get_follower_link)
         self.read_log_from_followers = LogReader(primary_core, self._get_follower_link).read
         service.spawn(
             supply_known_commit_to_takeover(primary_core.takeover, service, primary_core.database_name)
         )
-        self._tick_task = service.spawn(self._run_tick_loop())
+        self._ticker.add(self._tick)
+        asyncio.get_running_loop().call_soon(self._tick)
+
+    @property
+    def needs_wal(self) -> bool:
+        """Whether an entry awaits its quorum, or is being read from the WAL for a peer."""
+        leader = self.state_machine.leader
+        return bool(leader and leader.commit_index.uncommitted_chunk_count) or any(
+            one.is_reading_wal for one in self._outbox_by_peer.values()
+        )
 
     # Events from the database
 
@@ -119,12 +128,16 @@ class Replicator:
 
     def hold_response_until_committed(self, waiting: ResponseAwaitingCommit) -> None:
         """Hold the response of a finished query until everything that the query may have seen is committed."""
-        self._execute_effects(self.state_machine.on_query_finished(waiting, boottime()))
+        effects = self.state_machine.on_query_finished(waiting, boottime())
+        if len(effects) == 1 and type(sent := effects[0]) is SendQueryResponse:  # an idle primary stays idle
+            cast("_SendResponseCallback", sent.request_token)(sent.bookmark, sent.error)
+        else:
+            self._execute_effects(effects)
 
     def stop(self) -> None:
         """End the epoch, and fail the responses that still wait for their log entries to commit."""
         self._execute_effects(self.state_machine.stop())
-        self._tick_task.cancel()
+        self._ticker.remove(self._tick)
 
     async def release_lease(self) -> None:
         """Release the lease, so that the next primary need not wait for it to expire."""
@@ -133,13 +146,14 @@ class Replicator:
                 self.state_machine.database_id, member.incarnation, self.state_machine.epoch
             )
             if (link := self._follower_links.get(follower_peer_id(member))) is not None:
-                link.send_request_if_connected(release, lambda reply: None)
+                link.send_after_appends(release, lambda reply: None)
         await asyncio.sleep(0)
 
     def compact_follower_logs(self, uploaded: Bookmark) -> None:
         """Ask the followers to compact their logs up to this committed entry, which cold storage holds."""
         self._execute_effects(self.state_machine.broadcast_commit_position(boottime()))
         self._compaction.request_compaction(uploaded)
+        self._execute_effects(self.state_machine.evict_chunks_through(uploaded, boottime()))
 
     async def wait_for_followers_to_reconnect(self) -> None:
         """Wait briefly for followers that were disconnected during an idle period to reconnect and catch up."""
@@ -159,20 +173,12 @@ class Replicator:
                 return
             await asyncio.sleep(_RECONNECT_POLL_SECONDS)
 
-    # Leases on demand
+    # Hosted primaries
 
-    def renew_lease(self) -> None:
-        """Renew the lease of a hosted primary, which lets its lease expire while idle.
+    def refresh_follower_states(self) -> None:
+        """Have a hosted primary contact its followers, for example after it has rejected a query.
 
-        See `PrimaryStateMachine.renew_lease_if_due`.
-        """
-        self._execute_effects(self.state_machine.renew_lease_if_due(boottime()))
-
-    def on_query_rejected(self) -> None:
-        """Refresh the followers' state after a primary in a shared host actor has rejected a query.
-
-        Such a primary sends no heartbeats while idle, so its view of the followers may be stale. The refresh
-        lets it judge the query's retry by their current state.
+        It sends no heartbeats while idle, so its view of them may be stale.
         """
         if self.state_machine.omits_periodic_heartbeats:
             self.resume_replication()
@@ -180,7 +186,7 @@ class Replicator:
     async def has_lease(self) -> bool:
         """Return whether the primary's lease is valid now.
 
-        A primary in a shared host actor lets its lease expire while idle, so it first tries to renew it.
+        A hosted primary whose lease has lapsed first tries to renew it.
         """
         leader = self.state_machine.leader
         now = boottime()
@@ -262,7 +268,7 @@ class Replicator:
                 lambda reply: None,
             )
         elif leader and message.commit_position.epoch > leader.epoch:
-            self.renew_lease()  # this primary is then fenced, or has a lease at the replica's next attempt
+            self.refresh_follower_states()  # this primary is then fenced, or has a lease at the replica's next attempt
         self._disconnect_replica(peer)
         self._replica_connections[peer] = connection
         try:
@@ -273,16 +279,17 @@ class Replicator:
         self._actor.spawn(self._wait_for_replica_disconnect(peer, connection))
         self._execute_effects(effects)
 
-    def _get_follower_link(self, member: Member) -> ReconnectingActorLink:
+    def _get_follower_link(self, member: Member) -> FollowerLink:
         peer = follower_peer_id(member)
         if peer not in self._follower_links:
-            self._follower_links[peer] = ReconnectingActorLink(
+            self._linked_members = ()  # the next tick checks that the link is still needed
+            self._follower_links[peer] = FollowerLink(
                 self._actor,
                 member.follower,
+                self._host_links,
                 on_up=lambda connection: self._on_peer_connected(peer),
                 on_down=lambda: self._on_peer_disconnected(peer),
-                handler=lambda connection, payload: None,
-                on_demand=self.state_machine.omits_periodic_heartbeats,
+                on_reply=partial(self._on_append_reply, peer),
             )
         return self._follower_links[peer]
 
@@ -312,19 +319,21 @@ class Replicator:
         if isinstance(reply, m.FollowerReply):
             self._execute_effects(self.state_machine.on_reply(peer, reply, boottime()))
 
+    def _on_append_reply(self, peer: str, reply: m.FollowerReply | None, lease: HeldHostLease | None) -> None:
+        if reply is not None:
+            effects = self.state_machine.on_reply(peer, reply, boottime(), lease)
+            if effects or self.is_idle:
+                self._execute_effects(effects)
+
     # Effects
 
     def _execute_effects(self, effects: Sequence[core.Effect]) -> None:
-        """Carry out, in order, the actions that `PrimaryStateMachine` has returned, such as sending messages.
-
-        Each append message is written to the network before the next is built.
-        """
+        """Carry out, in order, the actions that `PrimaryStateMachine` has returned, such as sending messages."""
         for effect in effects:
             match effect:
                 case SendQueryResponse():
                     cast("_SendResponseCallback", effect.request_token)(effect.bookmark, effect.error)
                 case SendAppend():
-                    self.write_batcher.flush()
                     if effect.peer_id not in self._outbox_by_peer:
                         assert self.state_machine.leader is not None, "only a leader ships chunks"
                         window = self.state_machine.leader.chunk_window
@@ -337,32 +346,40 @@ class Replicator:
                         )
                         self._outbox_by_peer[effect.peer_id] = outbox
                     self._outbox_by_peer[effect.peer_id].send_or_queue(effect)
-                case SendPromiseRequest():
-                    self._send_epoch_promise_request(effect)
-                case ForwardChunksToLaggingPeer():
-                    self._send_append(effect, list(effect.chunks))
-                case FetchChunksFromFollower():
-                    self._fetch_log_chunks_from_follower(effect)
-                case SendResetLogBase():
-                    self._send_follower_log_rebase(effect)
-                case lead.NotifyReplicaOfDivergence():
-                    self._disconnect_diverged_replica(effect.peer_id)
                 case lead.CommitPositionAdvanced():
                     self._last_commit_time_us = wall_us()
                     self._primary.on_committed()
+                case lead.AnnounceCommit():
+                    for peer in effect.peer_ids:
+                        self._follower_links[peer].announce_commit(
+                            self.state_machine.database_id, effect.position
+                        )
                 case _:
-                    self._forward_effect_to_primary(effect)
-        if self.is_heartbeat_timer_paused and self.state_machine.needs_tick(boottime()):
+                    self._execute_rare_effect(effect)
+        if self.is_idle and self.state_machine.needs_tick(boottime()):
             self._leave_idle_state()
 
     def _leave_idle_state(self) -> None:
-        self.is_heartbeat_timer_paused = False
-        self._tick_loop_wake_event.set()
+        self.is_idle = False
+        self._ticker.add(self._tick)
+        self._reconnect()
+
+    def _reconnect(self) -> None:
         for link in self._follower_links.values():
             link.trigger_reconnect_attempt()
 
-    def _forward_effect_to_primary(self, effect: core.Effect) -> None:
+    def _execute_rare_effect(self, effect: core.Effect) -> None:
         match effect:
+            case SendPromiseRequest():
+                self._send_epoch_promise_request(effect)
+            case ForwardChunksToLaggingPeer():
+                self._send_append(effect, list(effect.chunks))
+            case FetchChunksFromFollower():
+                self._fetch_log_chunks_from_follower(effect)
+            case SendResetLogBase():
+                self._send_follower_log_rebase(effect)
+            case lead.NotifyReplicaOfDivergence():
+                self._disconnect_diverged_replica(effect.peer_id)
             case core.BeginEpoch():
                 self._primary.begin_epoch(effect.adopted)
             case core.ReplayLogIntoDatabase():
@@ -390,11 +407,7 @@ class Replicator:
         if leader is None or peer not in leader.peers or self.state_machine.phase is core.PrimaryPhase.OVER:
             return
         member = leader.peers[peer].follower_member
-        if member is None:
-            connection = self._replica_connections.get(peer)
-        else:
-            connection = (self._follower_links.get(peer) or self._get_follower_link(member)).connection
-        if connection is None:
+        if member is None and peer not in self._replica_connections:
             return
         epochs: tuple[tuple[int, int], ...] = ()
         newest: Bookmark | None = None
@@ -421,7 +434,12 @@ class Replicator:
             newest,
             self.state_machine.omits_periodic_heartbeats,
         )
-        connection.send_with_callback(message, partial(self._on_peer_response, peer))
+        if member is None:
+            self.write_batcher.flush()  # the responses of the commit go first
+            self._replica_connections[peer].send_with_callback(message, partial(self._on_peer_response, peer))
+        else:
+            link = self._follower_links.get(peer) or self._get_follower_link(member)
+            link.send_append(message, may_group=type(effect) is SendAppend)
 
     def _fetch_log_chunks_from_follower(self, effect: FetchChunksFromFollower) -> None:
         request = m.ReadChunksRequest(
@@ -474,43 +492,40 @@ class Replicator:
             self._replica_connections[peer].send_with_callback(diverged, lambda reply: None)
             self._disconnect_replica(peer)
 
-    async def _run_tick_loop(self) -> None:
-        while True:
-            for member in self.state_machine.followers_to_connect:
-                self._get_follower_link(member).trigger_reconnect_attempt()
-            self._close_former_member_links(
-                {follower_peer_id(member) for member in self.state_machine.followers_to_connect}
+    def _tick(self) -> None:
+        try:
+            if self.state_machine.phase is not core.PrimaryPhase.OVER:
+                self._do_timed_work(boottime())
+        except Exception as error:  # noqa: BLE001 - one guest's fault must not end its host
+            self._ticker.remove(self._tick)
+            self._actor.environment.crash_and_restart_actor(error)
+
+    def _do_timed_work(self, now: float) -> None:
+        machine = self.state_machine
+        if (members := machine.followers_to_connect) != self._linked_members:
+            self._link_to(members)
+        self._execute_effects(machine.tick(now))
+        if machine.is_log_chosen_at_takeover_lost(now):
+            raise Unreachable(
+                f"database {machine.database_name!r}",
+                "the primary is restarting, because no follower that responds has the log "
+                "that the primary chose during failover",
             )
-            # A host's primaries tick together, so their messages share one write, and one wake-up of each follower.
-            self.write_batcher.is_multiplexed_flush_paused = True
-            try:
-                self._execute_effects(self.state_machine.tick(boottime()))
-            finally:
-                self.write_batcher.is_multiplexed_flush_paused = False
-            if self.state_machine.is_log_chosen_at_takeover_lost(boottime()):
-                raise Unreachable(
-                    f"database {self.state_machine.database_name!r}",
-                    "the primary is restarting, because no follower that responds has the log "
-                    "that the primary chose during failover",
-                )
-            self._compaction.send_due_retries()
-            leader = self.state_machine.leader
-            if leader is not None and not leader.commit_index.uncommitted_chunk_count:
-                self._wal_reads.clear()
-            if self.state_machine.omits_periodic_heartbeats:
-                await self._wait_until_tick_is_needed()
-            await asyncio.sleep(_seconds_until_next_tick())
+        self._compaction.send_due_retries()
+        leader = machine.leader
+        if leader is not None and not leader.commit_index.uncommitted_chunk_count:
+            self._wal_reads.clear()
+        if not machine.needs_tick(now):
+            self.is_idle = True
+            self._ticker.remove(self._tick)
+        elif machine.omits_periodic_heartbeats:
+            self._reconnect()
+            if leader is not None and leader.is_rejoining_or_replacing_follower:
+                self.request_membership_review()
 
-    async def _wait_until_tick_is_needed(self) -> None:
-        leader = self.state_machine.leader
-        if not self.state_machine.needs_tick(boottime()):
-            self.is_heartbeat_timer_paused = True
-            self._tick_loop_wake_event.clear()
-            await self._tick_loop_wake_event.wait()
-        elif leader is not None and leader.is_rejoining_or_replacing_follower:
-            self.request_membership_review()
-
-    def _close_former_member_links(self, contacts: set[str]) -> None:
-        """Close the links to followers that are neither members nor joining."""
-        for peer in [one for one in self._follower_links if one not in contacts]:
+    def _link_to(self, members: tuple[Member, ...]) -> None:
+        """Open links to these followers, and close the links to all others."""
+        wanted = [self._get_follower_link(one) for one in members]
+        self._linked_members = members
+        for peer in [peer for peer, link in self._follower_links.items() if link not in wanted]:
             self._follower_links.pop(peer).close()

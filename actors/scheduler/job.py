@@ -23,19 +23,16 @@ class ThreadJob(Generic[ResultT]):
     Attributes:
         on_done: Called on the loop with the finished job.
         periodic_watchdog_callback: Called on the loop every `JOB_CHECK_INTERVAL_SECONDS` while the job runs.
-        lock_released_when_done: A lock that the thread releases when the function has returned.
-        must_wake_event_loop_when_done: Whether the thread must wake the loop, because the loop does not block on
-            `lock_released_when_done`.
+        seconds: How long the function ran.
     """
 
     __slots__ = (
         "_error",
         "_function",
         "_result",
-        "lock_released_when_done",
-        "must_wake_event_loop_when_done",
         "on_done",
         "periodic_watchdog_callback",
+        "seconds",
     )
 
     def __init__(
@@ -48,15 +45,16 @@ class ThreadJob(Generic[ResultT]):
         self.on_done = done
         self.periodic_watchdog_callback = watch
         self._error: BaseException | None = None
-        self.lock_released_when_done = machine.current_machine.new_acquired_lock()
-        self.must_wake_event_loop_when_done = False
+        self.seconds = 0.0
 
     def run(self) -> None:
         """Call the function and keep its result or exception."""
+        began = machine.current_machine.boottime()
         try:
             self._result = self._function()
         except BaseException as error:  # noqa: BLE001 - `result` raises it on the loop
             self._error = error
+        self.seconds = machine.current_machine.boottime() - began
 
     def result(self) -> ResultT:
         if self._error is not None:

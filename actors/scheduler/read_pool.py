@@ -77,9 +77,19 @@ class ReadOutcomeHandler(Protocol):
 
 
 class _ReadConnection:
-    """A read-only connection in this process. A worker thread opens it for its first read."""
+    """A read-only connection in this process. A worker thread opens it for its first read.
 
-    def __init__(self, open_engine: Callable[[], Engine], memory: MemoryBudget) -> None:
+    With `idle_engines`, each read borrows an engine from that stack while it runs. The reads that one thread runs in a
+    row therefore share an engine, although they were all started at once.
+    """
+
+    def __init__(
+        self,
+        open_engine: Callable[[], Engine],
+        memory: MemoryBudget,
+        idle_engines: list[Engine] | None = None,
+    ) -> None:
+        self._idle_engines = idle_engines
         self._open_sqlite_engine = open_engine
         self._memory_budget = memory
         self.engine: Engine | None = None
@@ -92,17 +102,27 @@ class _ReadConnection:
         budget: float = math.inf,
         sink: ResultBatchSink | None = None,
     ) -> ExecutionResult:
-        if self.engine is None:
-            try:
-                self.engine = self._memory_budget.open_connection(self._open_sqlite_engine)
-            except Corrupt as error:
-                return ExecutionResult([], False, error)
-        self.engine.set_change_counters(counters)
-        return self._memory_budget.execute(self.engine, query, seconds, None, budget, sink)
+        idle = self._idle_engines
+        try:
+            engine = self.engine = (idle.pop() if idle else self.engine) or self._open()
+        except IndexError:  # another thread has just taken the last one
+            return self.execute(query, seconds, counters, budget, sink)
+        except Corrupt as error:
+            return ExecutionResult([], False, error)
+        try:
+            engine.set_change_counters(counters)
+            return self._memory_budget.execute(engine, query, seconds, None, budget, sink)
+        finally:
+            if idle is not None:
+                self.engine = None
+                idle.append(engine)
+
+    def _open(self) -> Engine:
+        return self._memory_budget.open_connection(self._open_sqlite_engine)
 
     def interrupt(self) -> None:
-        if self.engine is not None:
-            self.engine.interrupt()
+        if (engine := self.engine) is not None:
+            engine.interrupt()
 
     def close(self) -> None:
         engine = self.engine
@@ -166,10 +186,11 @@ class ReadPool:
         self.admission_control = resources.admission_control
         self._may_use_event_loop = resources.allows_sql_on_event_loop
         self.create_connection = partial(_ReadConnection, open_engine, resources.memory_budget)
+        self._idle_engines: list[Engine] = []
         self._free_long_connections = [
-            self.create_connection() for _ in range(limits.MAX_CONCURRENT_SLOW_READS)
+            self.create_connection(self._idle_engines) for _ in range(limits.MAX_CONCURRENT_SLOW_READS)
         ]
-        self._free_short_connections = [self.create_connection()]
+        self._free_short_connections = [self.create_connection(self._idle_engines)]
         self.file = DatabaseFileToOpen(os.fsencode(path), on_primary, extension_import_paths(extensions))
         self._subprocess_count = 0
         self._first_attempt_queue = RequestQueue[ScheduledRequest](self._on_queue_timeout)
@@ -179,7 +200,7 @@ class ReadPool:
         self._known_fast_statements = FastStatementCache(exclude_counts=True)
         self._retry_timer: asyncio.TimerHandle | None = None
         self._is_starting = self._is_closed = False
-        workers.add_idle_callback(self._close_connections)
+        workers.add_connection_owner(self)
 
     @property
     def database_name(self) -> str:
@@ -202,14 +223,12 @@ class ReadPool:
             or not self._known_fast_statements.is_fast(query.statements)
         ):
             return None
-        engine = self._free_long_connections[-1].engine
         source = self._database
-        if (
-            engine is None
-            or self._is_closed
-            or not self._workers.may_block_event_loop
-            or source.is_committing()
-        ):
+        if self._is_closed or not self._workers.may_block_event_loop or source.is_committing():
+            return None
+        try:
+            engine = self._idle_engines.pop()
+        except IndexError:
             return None
         began = boottime()
         engine.is_on_event_loop = True
@@ -218,6 +237,7 @@ class ReadPool:
             execution = engine.execute(query, seconds, None, limits.SLOW_QUERY_THRESHOLD_SECONDS)
         finally:
             engine.is_on_event_loop = False
+            self._idle_engines.append(engine)
         took = boottime() - began
         self._workers.add_loop_blocked_time(took)
         if execution.sql_over_time_budget or took > limits.SLOW_QUERY_THRESHOLD_SECONDS:
@@ -277,13 +297,21 @@ class ReadPool:
         self.stop()
         # `_interrupt_if_overdue_or_closed` interrupts the running reads, or reports one as stuck.
         await wait_until(lambda: not self._running)
-        self._close_connections()
+        self.close_connections()
+        for reader in self._resources.subprocess_readers:
+            reader.close_file(self.file)
 
-    def _close_connections(self) -> None:
-        for connection in (*self._free_long_connections, *self._free_short_connections):
-            connection.close()
-        for reader in self._resources.free_subprocess_readers:
-            reader.kill_child_if_file_open(self.file)
+    def release_caches(self) -> None:
+        """Keep only the connection that the next read gets, without its page cache. No read may be running."""
+        while len(self._idle_engines) > 1:
+            self._idle_engines.pop(0).close()
+        for engine in self._idle_engines:
+            engine.release_memory()
+
+    def close_connections(self) -> None:
+        """Close the connections in this process. No read may be running."""
+        while self._idle_engines:
+            self._idle_engines.pop().close()
 
     def _start_queued_reads(self) -> None:
         if self._is_starting:
@@ -407,7 +435,8 @@ class ReadPool:
 
     def _start_subprocess_read(self, request: ScheduledRequest) -> None:
         free = self._resources.free_subprocess_readers
-        pooled = free.pop()
+        pooled = next((one for one in reversed(free) if one.has_opened(self.file)), free[-1])
+        free.remove(pooled)
         reader = _choose_reader(request, pooled)
         self._subprocess_count += 1
 
@@ -443,6 +472,8 @@ class ReadPool:
 
         request.apply_event(RequestEvent.START)
         self._running[reader] = request
+        if not request.query.only_reads:
+            self._workers.record_use()
         self._workers.start_job(
             read,
             done,
@@ -480,8 +511,8 @@ class ReadPool:
             reader.interrupt()
         if (
             isinstance(reader, _ReadConnection)
-            and reader.engine
-            and (error := interrupt_overdue_statement(reader.engine))
+            and (engine := reader.engine)
+            and (error := interrupt_overdue_statement(engine))
         ):
             self._outcome_handler.fail_request(request, error)
             self._workers.mark_job_stuck()

@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-import asyncio
 import math
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass
-from itertools import islice
 from typing import Final
 
+from raylite.actors.scheduler.connection_budget import ConnectionBudget
 from raylite.actors.scheduler.fairness import MAX_HOST_QUERIES_IN_FLIGHT, AdmissionControl, FairSemaphore
 from raylite.actors.scheduler.memory import MemoryBudget, SharedMemoryBudget
 from raylite.actors.scheduler.subprocess_reader import SubprocessReader
 from raylite.actors.scheduler.thread_pool import ThreadPool
 from raylite.actors.sqlite.connection import STATEMENT_CACHE_SIZE
+from raylite.policies.placement.hosts import max_guests_of_host
 from raylite.protocol import limits
 from raylite.protocol.config import Config
 
@@ -35,70 +35,8 @@ MAX_HOST_LOOP_BLOCK_SECONDS: Final = 0.01
 """Total time for which all hosted databases may block the host's event loop before it handles other events."""
 HOST_STATEMENT_CACHE_SIZE: Final = 48
 """The size of a writer's statement cache in a host. A statement takes a few kilobytes, even in an idle database."""
-IDLE_CACHE_RELEASE_SECONDS: Final = 2.0
-"""Idle time after which a hosted database releases its caches and read connections.
-
-The release can come up to twice this time after the last activity.
-"""
-_IDLE_CALLBACKS_PER_LOOP_ITERATION: Final = 32
-"""The most idle callbacks that one iteration of the event loop calls. Each takes about 0.2 ms."""
-
-
-class IdleDatabaseDetector:
-    """Calls each database's callback once the database has been idle for a while. One timer serves them all.
-
-    Args:
-        seconds: The callback is called between `seconds` and twice `seconds` after the last activity.
-            With None, it is never called.
-    """
-
-    def __init__(self, seconds: float | None) -> None:
-        self._period_seconds = seconds
-        self._loop = asyncio.get_running_loop()
-        self._active_callbacks: dict[Callable[[], None], None] = {}
-        self._inactive_callbacks: dict[Callable[[], None], None] = {}
-        self._timer: asyncio.TimerHandle | None = None
-
-    def record_activity(self, on_idle: Callable[[], None]) -> None:
-        """Restart a database's idle period, at whose end `on_idle` is called.
-
-        The callback also identifies the database. It must not raise.
-        """
-        if self._period_seconds is None:
-            return
-        self._active_callbacks[on_idle] = None
-        self._inactive_callbacks.pop(on_idle, None)
-        if self._timer is None:
-            self._timer = self._loop.call_later(
-                self._period_seconds, self._call_idle_callbacks, self._period_seconds
-            )
-
-    def unregister(self, on_idle: Callable[[], None]) -> None:
-        """Stop tracking a database, so that its `on_idle` callback is not called."""
-        self._active_callbacks.pop(on_idle, None)
-        self._inactive_callbacks.pop(on_idle, None)
-
-    def stop(self) -> None:
-        """Forget all databases and cancel the timer."""
-        self._active_callbacks.clear()
-        self._inactive_callbacks.clear()
-        if self._timer is not None:
-            self._timer.cancel()
-
-    def _call_idle_callbacks(self, seconds: float) -> None:
-        for on_idle in [*islice(self._inactive_callbacks, _IDLE_CALLBACKS_PER_LOOP_ITERATION)]:
-            self._inactive_callbacks.pop(on_idle, None)
-            on_idle()
-        if self._inactive_callbacks:
-            self._timer = self._loop.call_later(0, self._call_idle_callbacks, seconds)
-            return
-        self._inactive_callbacks = self._active_callbacks
-        self._active_callbacks = {}
-        self._timer = (
-            self._loop.call_later(seconds, self._call_idle_callbacks, seconds)
-            if self._inactive_callbacks
-            else None
-        )
+HEAP_TO_IDLE_CONNECTIONS_RATIO: Final = 5
+"""A host's idle connections may take a fifth of SQLite's heap. Page caches stop growing at a quarter."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,7 +57,7 @@ class SqlExecutionResources:
         read_transaction_slots: One slot for each read-only transaction with a connection in this process.
         transaction_process_slots: One slot for each transaction of a read-only token.
         free_transaction_processes: The child processes for those transactions that have none open.
-        idle_database_detector: Makes idle databases release their caches and read connections.
+        connection_budget: Decides which databases keep their connections and caches.
         statement_cache_size: The size of a write connection's statement cache.
         allows_sql_on_event_loop: Whether SQL may run on the event loop.
         stop_timeout_seconds: How long a database that closes waits for its running jobs.
@@ -135,7 +73,7 @@ class SqlExecutionResources:
     read_transaction_slots: FairSemaphore
     transaction_process_slots: FairSemaphore
     free_transaction_processes: list[SubprocessReader]
-    idle_database_detector: IdleDatabaseDetector
+    connection_budget: ConnectionBudget
     statement_cache_size: int
     allows_sql_on_event_loop: bool
     stop_timeout_seconds: float
@@ -166,6 +104,7 @@ class SqlExecutionResources:
                 slow_jobs=0,  # one database has fewer connections than `MAX_CONCURRENT_FAST_JOBS`
                 blocked_seconds=limits.SLOW_QUERY_THRESHOLD_SECONDS,
                 skip_wait_after_seconds=math.inf,
+                batches_jobs=False,
             ),
             memory_budget=memory,
             admission_control=AdmissionControl(sys.maxsize),
@@ -176,7 +115,7 @@ class SqlExecutionResources:
             read_transaction_slots=FairSemaphore(limits.READ_TRANSACTIONS, limits.READ_TRANSACTIONS),
             transaction_process_slots=FairSemaphore(len(for_transactions), limits.READ_TOKEN_TRANSACTIONS),
             free_transaction_processes=for_transactions,
-            idle_database_detector=IdleDatabaseDetector(None),
+            connection_budget=ConnectionBudget(sys.maxsize, sys.maxsize),
             statement_cache_size=STATEMENT_CACHE_SIZE,
             allows_sql_on_event_loop=True,
             stop_timeout_seconds=limits.DATABASE_CLOSE_TIMEOUT_SECONDS,
@@ -191,9 +130,8 @@ class SqlExecutionResources:
         See `for_single_database_actor` for the arguments.
         """
         memory = SharedMemoryBudget(config)
-        # The next query may be another tenant's, so a child closes the file after each query.
         readers = tuple(
-            SubprocessReader(config, keeps_file_open=False) for _ in range(HOST_SUBPROCESS_READER_COUNT)
+            SubprocessReader(config, keeps_file_open=True) for _ in range(HOST_SUBPROCESS_READER_COUNT)
         )
         for_transactions = [
             SubprocessReader(config, keeps_file_open=False) for _ in range(HOST_READ_TOKEN_TRANSACTIONS)
@@ -203,9 +141,10 @@ class SqlExecutionResources:
                 name,
                 memory.stop_query_if_over_budget,
                 crash,
-                slow_jobs=config.host_capacity + MAX_HOST_LONG_READS,
+                slow_jobs=max_guests_of_host(config.host_capacity) + MAX_HOST_LONG_READS,
                 blocked_seconds=MAX_HOST_LOOP_BLOCK_SECONDS,
                 skip_wait_after_seconds=limits.MAX_LOOP_BLOCK_FOR_THREAD_SECONDS,
+                batches_jobs=True,
             ),
             memory_budget=memory,
             admission_control=AdmissionControl(MAX_HOST_QUERIES_IN_FLIGHT),
@@ -216,7 +155,9 @@ class SqlExecutionResources:
             read_transaction_slots=FairSemaphore(HOST_READ_TRANSACTIONS, limits.READ_TRANSACTIONS),
             transaction_process_slots=FairSemaphore(len(for_transactions), limits.READ_TOKEN_TRANSACTIONS),
             free_transaction_processes=for_transactions,
-            idle_database_detector=IdleDatabaseDetector(IDLE_CACHE_RELEASE_SECONDS),
+            connection_budget=ConnectionBudget(
+                config.host_capacity, config.sqlite_heap_bytes // HEAP_TO_IDLE_CONNECTIONS_RATIO
+            ),
             statement_cache_size=HOST_STATEMENT_CACHE_SIZE,
             # Other parameters can make fast SQL slow, and even a short write can wait for the disk. Other databases
             # would wait with it.
@@ -229,7 +170,7 @@ class SqlExecutionResources:
 
         Call this once the databases have stopped or are stuck.
         """
-        self.idle_database_detector.stop()
+        self.connection_budget.stop()
         for reader in self.subprocess_readers:
             reader.close()
         self.memory_budget.close()

@@ -10,8 +10,9 @@ import pkgutil
 import signal
 import time
 from contextlib import suppress
-from typing import NoReturn
+from typing import Final, NoReturn
 
+import apsw
 import msgspec
 
 from raylite.actors.scheduler.subprocess_protocol import (
@@ -23,6 +24,7 @@ from raylite.actors.scheduler.subprocess_protocol import (
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.protocol.errors import Error
+from raylite.runtime.platform import machine
 from raylite.runtime.platform.child import (
     MessageChannel,
     PipeToParent,
@@ -30,6 +32,10 @@ from raylite.runtime.platform.child import (
     exit_child_process,
     set_kill_alarm,
 )
+
+HEAP_TO_IDLE_CONNECTIONS_RATIO: Final = 8
+"""A child's idle connections may take an eighth of SQLite's heap."""
+_DESCRIPTORS_PER_CONNECTION: Final = 4
 
 
 def main(setup_json: str, parent: PipeToParent) -> NoReturn:
@@ -50,15 +56,21 @@ def main(setup_json: str, parent: PipeToParent) -> NoReturn:
 class _ReadOnlyQueryServer:
     def __init__(self, setup: ChildProcessSettings) -> None:
         self._settings = setup
-        self._engine: Engine | None = None
-
-    @property
-    def is_in_transaction(self) -> bool:
-        return self._engine is not None and self._engine.in_transaction
+        self._engines: dict[DatabaseFileToOpen, Engine] = {}  # the least recently used first
+        self._max_engines = machine.current_machine.file_descriptor_limit() // _DESCRIPTORS_PER_CONNECTION
+        self._max_heap_bytes = setup.config.sqlite_heap_bytes // HEAP_TO_IDLE_CONNECTIONS_RATIO
+        self.is_in_transaction = False
 
     def execute(self, request: SubprocessReadRequest) -> ExecutionResult:
+        engines = self._engines
+        for file in request.closed_files:
+            if file in engines:
+                engines.pop(file).close()
+        engine = engines.pop(request.file, None)
+        while engines and (len(engines) >= self._max_engines or apsw.memory_used() > self._max_heap_bytes):
+            engines.pop(next(iter(engines))).close()
         try:
-            engine = self._engine = self._engine or self._open_sqlite_engine(request.file)
+            engine = engine or self._open_sqlite_engine(request.file)
         except Error as error:
             return ExecutionResult([], False, error)
         engine.set_change_counters(request.writer_change_counters)
@@ -66,8 +78,10 @@ class _ReadOnlyQueryServer:
         set_kill_alarm(seconds)
         execution = engine.execute(request.query, seconds)
         clear_kill_alarm()
-        if not (self._settings.keeps_file_open or engine.in_transaction):
-            self._engine = None
+        self.is_in_transaction = engine.in_transaction
+        if self._settings.keeps_file_open or engine.in_transaction:
+            engines[request.file] = engine
+        else:
             engine.close()
         return execution
 

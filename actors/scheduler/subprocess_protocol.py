@@ -38,13 +38,15 @@ def extension_import_paths(extensions: EngineExtensionFactories) -> tuple[str, .
 class SubprocessReadRequest(msgspec.Struct, frozen=True, array_like=True):
     """A request to the child process to run one read-only query. The response is an `ExecutionResult`.
 
-    `deadline` is on the `time.monotonic` clock, which all processes of a machine share.
+    `deadline` is on the `time.monotonic` clock, which all processes of a machine share. The child first closes its
+    connections to `closed_files`, because `file` may be one of them under a new name.
     """
 
     query: Query
     deadline: float
     writer_change_counters: tuple[int, int, int]
     file: DatabaseFileToOpen
+    closed_files: list[DatabaseFileToOpen]
 
 
 def _error_decoding_hook(_kind: type, value: Any) -> errors.Error:

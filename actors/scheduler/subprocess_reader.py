@@ -44,14 +44,15 @@ class SubprocessReader:
 
     Args:
         config: The limits that apply to queries.
-        keeps_file_open: Whether the child keeps its connection between queries, which must then name the same file.
+        keeps_file_open: Whether the child keeps a connection to each file between queries, within a memory budget.
             Otherwise it closes the file before it responds, unless a transaction is open.
     """
 
     def __init__(self, config: Config, *, keeps_file_open: bool) -> None:
         self._config = config
         self._keeps_file_open = keeps_file_open
-        self._file_open_in_child: DatabaseFileToOpen | None = None
+        self._opened_files: set[DatabaseFileToOpen] = set()
+        self._files_to_close: list[DatabaseFileToOpen] = []
         self._lock = threading.Lock()
         self._child_process: ChildProcess | None = None
         self._is_interrupted = self._is_closed = False
@@ -70,16 +71,17 @@ class SubprocessReader:
         Errors are returned in the result, as by `Engine.execute`. The error is `Unreachable` if the child cannot start
         or dies, and `Interrupted` after `close`. For `counters`, see `Engine.set_change_counters`.
 
-        Another connection must keep `file` open in WAL mode.
+        Unless the WAL of `file` is empty, another connection must keep it open.
         """
         seconds = min(max(0.0, seconds), self._config.max_query_seconds)
-        request = SubprocessReadRequest(query, time.monotonic() + seconds, counters, file)
+        deadline = time.monotonic() + seconds
         with self._lock:
             self._is_interrupted = False
-            if self._keeps_file_open:
-                self._file_open_in_child = file
             try:
                 validate_query(query)  # some invalid values cannot be encoded
+                self._raise_if_interrupted(query)
+                closed = [self._files_to_close.pop() for _ in range(len(self._files_to_close))]
+                request = SubprocessReadRequest(query, deadline, counters, file, closed)
                 return self._execute_in_child_process(request, seconds)
             except Error as error:
                 return ExecutionResult([], False, error.with_traceback(None))
@@ -100,11 +102,23 @@ class SubprocessReader:
         """End the running query, if there is one, with `Interrupted`. Any thread may call this."""
         self._is_interrupted = True
 
-    def kill_child_if_file_open(self, file: DatabaseFileToOpen) -> None:
-        """Kill the child process if it may have this file open. The reader must not be running a query."""
-        if self._file_open_in_child == file:
-            with self._lock:
-                self._kill_child()
+    def has_opened(self, file: DatabaseFileToOpen) -> bool:
+        """Return whether the child may have a connection to this file."""
+        return file in self._opened_files
+
+    def close_file(self, file: DatabaseFileToOpen) -> None:
+        """Have the child close a file before its next query, or end the child if it has no other file.
+
+        The reader may be running a query of another file.
+        """
+        if file in self._opened_files:
+            self._opened_files.discard(file)
+            self._files_to_close.append(file)
+            if not self._opened_files and self._lock.acquire(blocking=False):
+                try:
+                    self._kill_child()
+                finally:
+                    self._lock.release()
 
     def close(self) -> None:
         """Interrupt the running query, then kill and reap the child. Any thread may call this, more than once."""
@@ -113,12 +127,13 @@ class SubprocessReader:
             self._kill_child()
 
     def _execute_in_child_process(self, request: SubprocessReadRequest, seconds: float) -> ExecutionResult:
-        self._raise_if_interrupted(request.query)
         if self._child_process is not None and not self._child_process.is_alive():
             self._kill_child()
         while True:
             reused = self._child_process is not None
             child = self._child_process = self._child_process or self._start_child()
+            if self._keeps_file_open:
+                self._opened_files.add(request.file)
             try:
                 return self._send_and_receive(child, request, seconds)
             except (OSError, EOFError):
@@ -164,5 +179,6 @@ class SubprocessReader:
     def _kill_child(self) -> None:
         child = self._child_process
         self._child_process = None
+        self._opened_files.clear()
         if child is not None:
             child.kill()

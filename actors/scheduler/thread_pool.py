@@ -25,9 +25,6 @@ MAX_CONCURRENT_FAST_JOBS: Final = 16
 THREAD_IDLE_EXIT_SECONDS: Final = 5.0
 """Idle time after which a worker thread exits. The exit can come up to twice this time after its last job."""
 
-_ThreadJobQueue = queue.SimpleQueue[ThreadJob[Any] | None]
-"""The queue on which one thread waits for its next job. None ends the thread."""
-
 
 class DatabaseJobState:
     """The state that a shared `ThreadPool` keeps for one database.
@@ -47,6 +44,53 @@ class DatabaseJobState:
         self.has_stuck_job = self.was_last_job_slow = False
 
 
+_TenantJob = tuple[DatabaseJobState, ThreadJob[Any]]
+
+
+class _Batch:
+    """Jobs that one thread runs in order. The event loop can take back those that have not started, except the first.
+
+    Attributes:
+        jobs: The jobs whose `on_done` is still due. Only the loop uses the list.
+        ended: A lock that the thread releases after its last job.
+        must_wake_loop: Whether the thread must then wake the loop, because the loop does not block on `ended`.
+    """
+
+    __slots__ = ("_first", "ended", "jobs", "must_wake_loop", "unstarted")
+
+    def __init__(self, jobs: list[_TenantJob], must_wake_loop: bool) -> None:
+        self.jobs = jobs
+        self.unstarted = deque(jobs)
+        self._first = self.unstarted.popleft()[1]
+        self.ended = machine.current_machine.new_acquired_lock()
+        self.must_wake_loop = must_wake_loop
+
+    def run(self) -> None:
+        self._first.run()
+        while self.unstarted:
+            try:
+                _, job = self.unstarted.popleft()
+            except IndexError:  # the loop has just taken it
+                break
+            job.run()
+        self.ended.release()
+
+    def keep_only_current_job(self) -> tuple[list[_TenantJob], list[_TenantJob]]:
+        """Remove and return the jobs that have ended, and those that the thread will now never start."""
+        jobs = self.jobs
+        started = len(jobs)
+        with contextlib.suppress(IndexError):
+            while True:
+                self.unstarted.pop()
+                started -= 1
+        self.jobs = [jobs[started - 1]]
+        return jobs[: started - 1], jobs[started:]
+
+
+_ThreadJobQueue = queue.SimpleQueue[_Batch | None]
+"""The queue on which one thread waits for its next jobs. None ends the thread."""
+
+
 class ThreadPool:
     """Runs the jobs of one or many databases on threads that start on demand. Call it on the event loop only.
 
@@ -61,6 +105,7 @@ class ThreadPool:
         slow_jobs: The number of threads beyond `MAX_CONCURRENT_FAST_JOBS`.
         blocked_seconds: The time for which SQL may block the loop before the loop handles other events.
         skip_wait_after_seconds: After a longer job, the loop does not block for that database's next job.
+        batches_jobs: Whether the short jobs of one turn of the loop go to one thread together.
 
     Attributes:
         may_block_event_loop: Whether the loop may spend more time on SQL before it handles other events,
@@ -76,7 +121,10 @@ class ThreadPool:
         slow_jobs: int,
         blocked_seconds: float,
         skip_wait_after_seconds: float,
+        batches_jobs: bool,
     ) -> None:
+        self._batches_jobs = batches_jobs
+        self._next_batch: list[_TenantJob] = []
         self._thread_name = name
         self._max_threads = slow_jobs + MAX_CONCURRENT_FAST_JOBS
         self._check_memory_budget = check
@@ -87,8 +135,8 @@ class ThreadPool:
         self._threads: dict[_ThreadJobQueue, threading.Thread] = {}
         self._stopping_threads: list[threading.Thread] = []
         self._idle_threads: list[tuple[_ThreadJobQueue, float]] = []
-        self._running_jobs: dict[ThreadJob[Any], tuple[DatabaseJobState, _ThreadJobQueue, float]] = {}
-        self._jobs_not_yet_slow: set[ThreadJob[Any]] = set()
+        self._running: dict[_Batch, tuple[_ThreadJobQueue, float]] = {}
+        self._jobs_not_yet_slow: set[_Batch] = set()
         self._queued_jobs: dict[DatabaseJobState, deque[ThreadJob[Any]]] = {}
         self._job_check_timer: asyncio.TimerHandle | None = None
         self._idle_timer: asyncio.TimerHandle | None = None
@@ -109,29 +157,64 @@ class ThreadPool:
     def start_job(self, tenant: DatabaseJobState, job: ThreadJob[Any], wait: bool) -> None:
         """Run a job on a worker thread now, or queue it if no thread is free.
 
-        With `wait`, block the event loop briefly, which saves a wake-up if the job ends in that time.
+        With `wait`, the event loop blocks briefly for the job. That is cheaper than a wake-up through the loop, and the
+        two threads do not compete for the GIL.
         """
         tenant.unfinished_job_count += 1
-        inbox = None if self._queued_jobs else self._take_free_thread()
-        job.must_wake_event_loop_when_done = (
-            inbox is None or not (wait and self.may_block_event_loop) or tenant.was_last_job_slow
-        )
-        if inbox is None:
-            self._queued_jobs.setdefault(tenant, deque()).append(job)
+        if not wait or tenant.was_last_job_slow:
+            self._start_separately([(tenant, job)])
+        elif self._batches_jobs:
+            self._add_to_next_batch([(tenant, job)])
+        elif self.may_block_event_loop:
+            self._run_and_wait([(tenant, job)])
         else:
-            started_at = self._dispatch_job(tenant, job, inbox)
-            if not job.must_wake_event_loop_when_done:
-                has_ended = job.lock_released_when_done.acquire(
-                    timeout=limits.MAX_LOOP_BLOCK_FOR_THREAD_SECONDS
-                )
-                self.add_loop_blocked_time(boottime() - started_at)
-                if has_ended:
-                    self._finish_job(job)
-                    return
-                job.must_wake_event_loop_when_done = True
-                # The thread may have read `must_wake_event_loop_when_done` too early.
-                if job.lock_released_when_done.acquire(blocking=False):
-                    self._loop.call_soon(self._finish_job, job)
+            self._start_separately([(tenant, job)])
+
+    def _add_to_next_batch(self, jobs: list[_TenantJob]) -> None:
+        if jobs and not self._next_batch:
+            self._loop.call_soon(self._run_next_batch)
+        self._next_batch += jobs
+
+    def _run_next_batch(self) -> None:
+        jobs, self._next_batch = self._next_batch, []
+        self._run_and_wait(jobs)
+
+    def _run_and_wait(self, jobs: list[_TenantJob]) -> None:
+        """Run jobs on one thread, and block while it makes progress. A slow job keeps the thread to itself."""
+        inbox = None if self._queued_jobs else self._take_free_thread()
+        if inbox is None:
+            self._start_separately(jobs)
+            return
+        batch = _Batch(jobs, must_wake_loop=False)
+        left = len(batch.unstarted)
+        started_at = self._dispatch(batch, inbox)
+        step = limits.MAX_LOOP_BLOCK_FOR_THREAD_SECONDS
+        while not (has_ended := batch.ended.acquire(timeout=step)):
+            if (
+                left == len(batch.unstarted)
+                or boottime() + step > started_at + self._max_loop_blocked_seconds
+            ):
+                break
+            left = len(batch.unstarted)
+        self.add_loop_blocked_time(boottime() - started_at)
+        if has_ended:
+            self._finish(batch)
+            return
+        ended, unstarted = batch.keep_only_current_job()
+        batch.must_wake_loop = True
+        if batch.ended.acquire(blocking=False):  # the thread may have read `must_wake_loop` too early
+            self._loop.call_soon(self._finish, batch)
+        self._add_to_next_batch(unstarted)
+        self._watch_running_jobs()
+        self._report_ended(ended)
+
+    def _start_separately(self, jobs: list[_TenantJob]) -> None:
+        for tenant, job in jobs:
+            self._queued_jobs.setdefault(tenant, deque()).append(job)
+        self._start_queued_jobs()
+        self._watch_running_jobs()
+
+    def _watch_running_jobs(self) -> None:
         if self._job_check_timer is None or self._uses_stuck_interval:
             self._set_job_check_timer(rarely=False)
 
@@ -148,13 +231,12 @@ class ThreadPool:
 
     def _run_worker_thread(self, inbox: _ThreadJobQueue) -> None:
         """Run the jobs that arrive in the inbox. This is the body of a worker thread."""
-        while (job := inbox.get()) is not None:
-            job.run()
-            job.lock_released_when_done.release()
-            if job.must_wake_event_loop_when_done:
+        while (batch := inbox.get()) is not None:
+            batch.run()
+            if batch.must_wake_loop:
                 with contextlib.suppress(RuntimeError):  # the loop is closed
-                    self._loop.call_soon_threadsafe(self._finish_job, job)
-            del job  # its result may be large, and the next job far off
+                    self._loop.call_soon_threadsafe(self._finish, batch)
+            del batch  # its results may be large, and the next job far off
 
     def _take_free_thread(self) -> _ThreadJobQueue | None:
         if len(self._jobs_not_yet_slow) >= MAX_CONCURRENT_FAST_JOBS:
@@ -173,65 +255,67 @@ class ThreadPool:
             return None
         return inbox
 
-    def _dispatch_job(self, tenant: DatabaseJobState, job: ThreadJob[Any], inbox: _ThreadJobQueue) -> float:
-        """Hand a job to a thread, and return its start time."""
+    def _dispatch(self, batch: _Batch, inbox: _ThreadJobQueue) -> float:
+        """Hand jobs to a thread, and return their start time."""
         now = boottime()
-        self._running_jobs[job] = tenant, inbox, now
-        self._jobs_not_yet_slow.add(job)
-        inbox.put(job)
+        self._running[batch] = inbox, now
+        self._jobs_not_yet_slow.add(batch)
+        inbox.put(batch)
         return now
 
     def _start_queued_jobs(self) -> None:
         while self._queued_jobs and (inbox := self._take_free_thread()) is not None:
             tenant = next(iter(self._queued_jobs))
             jobs = self._queued_jobs.pop(tenant)
-            self._dispatch_job(tenant, jobs.popleft(), inbox)
+            self._dispatch(_Batch([(tenant, jobs.popleft())], must_wake_loop=True), inbox)
             if jobs:
                 self._queued_jobs[tenant] = jobs
 
-    def _finish_job(self, job: ThreadJob[Any]) -> None:
-        """Free the job's thread and call its `on_done` callback. A second call for the same job does nothing."""
-        running = self._running_jobs.pop(job, None)
+    def _finish(self, batch: _Batch) -> None:
+        """Free the batch's thread and report its jobs. A second call for the same batch does nothing."""
+        running = self._running.pop(batch, None)
         if running is None:
             return
-        (tenant, inbox, started_at) = running
-        now = boottime()
-        self._jobs_not_yet_slow.discard(job)
-        tenant.unfinished_job_count -= 1
-        tenant.was_last_job_slow = (
-            job.must_wake_event_loop_when_done and now - started_at > self._slow_job_seconds
-        )
+        inbox, _ = running
+        self._jobs_not_yet_slow.discard(batch)
         if self._is_stopped:
             self._stopping_threads.append(self._end_thread(inbox))
         else:
-            self._idle_threads.append((inbox, now))
+            self._idle_threads.append((inbox, boottime()))
             if self._idle_timer is None:
                 self._idle_timer = self._loop.call_later(THREAD_IDLE_EXIT_SECONDS, self._end_idle_threads)
         if self._queued_jobs:
             self._start_queued_jobs()
-        try:
-            job.on_done(job)
-        except Exception as error:  # noqa: BLE001 - the loop would only log it, and requests would wait for ever
-            tenant.on_callback_error(error)
+        self._report_ended(batch.jobs)
+
+    def _report_ended(self, jobs: list[_TenantJob]) -> None:
+        for tenant, job in jobs:
+            tenant.unfinished_job_count -= 1
+            tenant.was_last_job_slow = job.seconds > self._slow_job_seconds
+            try:
+                job.on_done(job)
+            except Exception as error:  # noqa: BLE001 - the loop would only log it, and requests would wait for ever
+                tenant.on_callback_error(error)
 
     def _check_running_jobs(self) -> None:
         self._job_check_timer = None
         slow_since = boottime() - limits.SLOW_QUERY_THRESHOLD_SECONDS
-        for job, (tenant, _, started_at) in [*self._running_jobs.items()]:
+        for batch, (_, started_at) in [*self._running.items()]:
+            [(tenant, job)] = batch.jobs
             if started_at <= slow_since:
-                self._jobs_not_yet_slow.discard(job)
-            if job.periodic_watchdog_callback is not None and job in self._running_jobs:
+                self._jobs_not_yet_slow.discard(batch)
+            if job.periodic_watchdog_callback is not None and batch in self._running:
                 try:
                     job.periodic_watchdog_callback()
-                except Exception as error:  # noqa: BLE001 - as in `_finish_job`
+                except Exception as error:  # noqa: BLE001 - as in `_report_ended`
                     tenant.on_callback_error(error)
         try:
             self._check_memory_budget()
-        except Exception as error:  # noqa: BLE001 - as in `_finish_job`
+        except Exception as error:  # noqa: BLE001 - as in `_report_ended`
             self._on_fatal_error(error)
         self._start_queued_jobs()
-        if self._running_jobs or self._queued_jobs:
-            are_stuck = all(tenant.has_stuck_job for tenant, _, _ in self._running_jobs.values())
+        if self._running or self._queued_jobs:
+            are_stuck = all(tenant.has_stuck_job for batch in self._running for tenant, _ in batch.jobs)
             self._set_job_check_timer(rarely=are_stuck and not self._queued_jobs)
 
     def _set_job_check_timer(self, *, rarely: bool) -> None:

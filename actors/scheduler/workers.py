@@ -11,6 +11,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, TypeVar
 
+from raylite.actors.scheduler.connection_budget import ConnectionOwner
 from raylite.actors.scheduler.job import ThreadJob, wait_until
 from raylite.actors.scheduler.resources import SqlExecutionResources
 from raylite.actors.scheduler.thread_pool import DatabaseJobState
@@ -38,7 +39,7 @@ class DatabaseWorkerThreads:
         self._state_in_thread_pool = DatabaseJobState(crash)
         self._loop = asyncio.get_running_loop()
         self._is_stopped = False
-        self._idle_callbacks: list[Callable[[], None]] = []
+        self._connection_owners: list[ConnectionOwner] = []
 
     @property
     def may_block_event_loop(self) -> bool:
@@ -66,12 +67,11 @@ class DatabaseWorkerThreads:
             function: The work.
             done: Gets the finished job.
             watch: Called every few milliseconds while the job runs.
-            wait: Block the loop briefly. If the job ends in that time, `done` is called before `start_job` returns.
-                That is cheaper than a wake-up through the loop, and the two threads do not compete for the GIL.
+            wait: The job is probably short, so the loop may block for it. `done` can then be called before `start_job`
+                returns. See `ThreadPool.start_job`.
         """
         if self._is_stopped:
             raise Unreachable("the database is closing", f"the SQLite threads of {self._name!r} have stopped")
-        self.resources.idle_database_detector.record_activity(self._call_idle_callbacks)
         self._thread_pool.start_job(self._state_in_thread_pool, ThreadJob(function, done, watch), wait)
 
     def run_on_event_loop(
@@ -79,9 +79,8 @@ class DatabaseWorkerThreads:
     ) -> None:
         """Run `function` on the event loop, then call `done`. The function must be certain to be short."""
         job = ThreadJob(function, done, None)
-        began = boottime()
         job.run()
-        self._thread_pool.add_loop_blocked_time(boottime() - began)
+        self._thread_pool.add_loop_blocked_time(job.seconds)
         done(job)
 
     def run(self, function: Callable[[], ResultT]) -> asyncio.Future[ResultT]:
@@ -90,14 +89,20 @@ class DatabaseWorkerThreads:
         self.start_job(function, lambda job: resolve_future_from_job(future, job))
         return future
 
-    def add_idle_callback(self, callback: Callable[[], None]) -> None:
-        """Register a callback that releases caches when the database is idle. It runs on the loop, between jobs."""
-        self._idle_callbacks.append(callback)
+    def add_connection_owner(self, owner: ConnectionOwner) -> None:
+        """Pass the calls of the `ConnectionBudget` on to `owner`, while the database has no job."""
+        self._connection_owners.append(owner)
 
-    def record_activity(self) -> None:
-        """Restart the database's idle period, at whose end the idle callbacks run."""
+    def record_use(self) -> None:
+        """Tell the `ConnectionBudget` that the database needs its connections."""
         if not self._is_stopped:
-            self.resources.idle_database_detector.record_activity(self._call_idle_callbacks)
+            self.resources.connection_budget.record_use(self)
+
+    def release_caches(self) -> None:
+        self._call_between_jobs([one.release_caches for one in self._connection_owners])
+
+    def close_connections(self) -> None:
+        self._call_between_jobs([one.close_connections for one in self._connection_owners])
 
     def mark_job_stuck(self) -> None:
         """Record that a job cannot be interrupted, so that the thread pool checks the running jobs less often."""
@@ -112,18 +117,18 @@ class DatabaseWorkerThreads:
         seconds = self.resources.stop_timeout_seconds
         self._is_stopped = True
         deadline = boottime() + seconds
-        self.resources.idle_database_detector.unregister(self._call_idle_callbacks)
+        self.resources.connection_budget.remove(self)
         await wait_until(lambda: not self._state_in_thread_pool.unfinished_job_count or boottime() > deadline)
         if self._state_in_thread_pool.unfinished_job_count:
             reason = f"a SQLite thread of {self._name!r} did not stop within {seconds:g} s"
             raise Unreachable("cannot close the database", reason)
 
-    def _call_idle_callbacks(self) -> None:
+    def _call_between_jobs(self, callbacks: list[Callable[[], None]]) -> None:
         if self._state_in_thread_pool.unfinished_job_count:
-            self.record_activity()
+            self.record_use()
             return
         try:
-            for callback in self._idle_callbacks:
+            for callback in callbacks:
                 callback()
         except Exception as error:  # noqa: BLE001 - the loop would only log it
             self._state_in_thread_pool.on_callback_error(error)

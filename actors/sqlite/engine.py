@@ -718,6 +718,17 @@ class Engine:
             self.internal_sql_runner.select_integer("SELECT count(*) FROM sqlite_schema")
         raise Corrupt("the database file", self.path, "SQLite cannot find the database's WAL file")
 
+    def truncate_wal(self) -> None:
+        """Truncate a WAL that is completely checkpointed. Do nothing if a reader uses it."""
+        self.connection.set_busy_timeout(0)
+        try:
+            with contextlib.suppress(apsw.BusyError, apsw.InterruptError):
+                self.connection.wal_checkpoint("main", apsw.SQLITE_CHECKPOINT_TRUNCATE)
+        except apsw.Error as error:
+            raise translate_error(error, self.path) from error
+        finally:
+            self.connection.set_busy_timeout(int(limits.SQLITE_BUSY_TIMEOUT_SECONDS * 1000))
+
     @property
     def deadline(self) -> QueryDeadline:
         """The deadline of the running query, through which any thread can pause or interrupt the query."""

@@ -157,6 +157,11 @@ class OpenSnapshots:
         """Whether any snapshot is still open, which keeps the WAL from restarting."""
         return any(one.is_open for one in self._snapshots)
 
+    @property
+    def has_connections(self) -> bool:
+        """Whether any snapshot has its connection, so that `close` could block."""
+        return not all(one.is_connection_closed for one in self._snapshots)
+
     def add(self, snapshot: Snapshot) -> Snapshot:
         """Track a snapshot so that `close` closes it, and return the same snapshot."""
         self._snapshots = [*(one for one in self._snapshots if not one.is_connection_closed), snapshot]

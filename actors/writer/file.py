@@ -66,6 +66,7 @@ class PrimaryDatabaseFile:
 
     Attributes:
         memory_budget: The memory budget of the process.
+        is_open: Whether `engine` has its connection. A closed engine still has the last size and counters.
     """
 
     def __init__(
@@ -90,18 +91,39 @@ class PrimaryDatabaseFile:
         self._open_snapshots = OpenSnapshots()
         self._page_restorer: PageRestorer | None = None
         self.memory_budget = MemoryBudget()
-        path = generation.database_path
-        # Closing any descriptor of a file drops all locks that this process has on it, SQLite's too: this one stays
-        # open for as long as SQLite's.
-        self._database_fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+        self._wal_path = Path(f"{self.database_path}-wal")
+        self._open_engine = partial(
+            Engine.open_writer,
+            str(self.database_path),
+            self._create_log_entry_for_commit,
+            config,
+            extensions,
+            statements=cached_statements,
+        )
+        self._database_fd = -1
         try:
-            self.engine = Engine.open_writer(
-                str(path), self._create_log_entry_for_commit, config, extensions, statements=cached_statements
-            )
+            self.engine = self.connect()
         except Error:
             os.close(self._database_fd)
             raise
-        self._wal_reader = WalReader(Path(f"{path}-wal"))
+        self._wal_reader = WalReader(self._wal_path)
+        self.is_open = True
+
+    def connect(self) -> Engine:
+        """Open a write connection, for `resume`."""
+        # Closing any descriptor of a file drops all locks that this process has on it, SQLite's too: this one stays
+        # open for as long as SQLite's.
+        self._database_fd = os.open(self.database_path, os.O_RDONLY | os.O_CLOEXEC)
+        return self.memory_budget.open_connection(self._open_engine)
+
+    def resume(self, engine: Engine) -> None:
+        """Continue after `close` with a new connection. Call this on the event loop, which sets the limits."""
+        engine.limits = self.engine.limits
+        engine.query_tracer.read_only_error = self.engine.query_tracer.read_only_error
+        engine.set_change_counters(self.engine.last_rowid_and_change_counts)
+        self.engine = engine
+        self._wal_reader = WalReader(self._wal_path)
+        self.is_open = True
 
     def run_query(
         self, query: Query, seconds: float, refusal: Error | None = None, cursor: Cursor | None = None
@@ -306,6 +328,20 @@ class PrimaryDatabaseFile:
         self._wal_reader.reset_used_wal_bytes()
         return self._wal_reader.used_wal_bytes
 
+    def empty_wal(self, committed: Bookmark) -> None:
+        """Checkpoint the WAL and truncate it, unless it has entries after `committed` or a reader uses it."""
+        if not self.checkpoint(committed):
+            self.engine.truncate_wal()
+
+    @property
+    def is_wal_empty(self) -> bool:
+        """Whether the WAL has no frames at all, not even checkpointed or abandoned ones."""
+        return not (self.wal_bytes or self._wal_path.stat().st_size)
+
+    @property
+    def has_open_snapshot(self) -> bool:
+        return self._open_snapshots.has_connections
+
     def check_integrity(self, actor: str, region: str) -> DatabaseFileCheck:
         return check_file_integrity_and_digest(
             self.engine, actor, region, self._entry_writer.last_chunk_position
@@ -318,11 +354,13 @@ class PrimaryDatabaseFile:
 
     def close(self) -> None:
         """Close the file and its snapshots, without a checkpoint."""
+        self.is_open = False
         self._open_snapshots.close()
         self._wal_reader.close()
         self.engine.close()
         if self._page_restorer is not None:
             self._page_restorer.close()
+            self._page_restorer = None
         pages = self._database_fd
         self._database_fd = -1
         if pages >= 0:

@@ -125,13 +125,15 @@ class WalReader:
     def read_page(self, frame: int) -> bytes:
         """Return the page in a WAL frame. If SQLite has restarted the WAL since, this can be an unrelated page.
 
-        Raises `Corrupt` if the file is too short, and `OSError` after `close`.
+        Raises `Corrupt` if the file is too short or closed.
         """
         recent = self._recent_frames
         offset = (frame - recent.first_frame_number) * FRAME_BYTES + FRAME_HEADER_BYTES
         if 0 <= offset < len(recent.raw_frame_bytes):
             return recent.raw_frame_bytes[offset : offset + PAGE_SIZE]
-        page = os.pread(self._fd, PAGE_SIZE, frame_offset(frame) + FRAME_HEADER_BYTES)
+        page = (
+            os.pread(self._fd, PAGE_SIZE, frame_offset(frame) + FRAME_HEADER_BYTES) if self._fd >= 0 else b""
+        )
         if len(page) != PAGE_SIZE:
             raise Corrupt(
                 "the primary's SQLite WAL file", f"frame {frame}", "the file ends before this frame"

@@ -24,6 +24,7 @@ from raylite.actors.scheduler.request import (
 )
 from raylite.actors.scheduler.watchdog import interrupt_overdue_statement
 from raylite.actors.scheduler.workers import DatabaseWorkerThreads, resolve_future_from_job
+from raylite.actors.sqlite.engine import Engine
 from raylite.actors.writer.file import JobResult, PrimaryDatabaseFile
 from raylite.actors.writer.handoff import LogChunkHandoffQueue
 from raylite.actors.writer.jobs import GroupCommit, InteractiveTransaction, WriteJob
@@ -147,8 +148,6 @@ class Writer:
         self._is_starting = False
         file.memory_budget = workers.resources.memory_budget
         self._may_use_event_loop = workers.resources.allows_sql_on_event_loop
-        workers.add_idle_callback(self._release_memory)
-        workers.record_activity()
 
     @property
     def is_executing(self) -> bool:
@@ -264,10 +263,6 @@ class Writer:
 
         await wait_until(has_ended)
 
-    def _release_memory(self) -> None:
-        if self.state is not WriterState.CLOSED:
-            self._file.release_memory()
-
     # Choosing the next job
 
     def _start_queued_jobs(self) -> None:
@@ -283,7 +278,10 @@ class Writer:
             self._is_starting = False
 
     def _start_next_job(self) -> bool:
-        if (job := self._priority_queue.first()) is not None:
+        if not self._file.is_open and (self._priority_queue or self._maintenance_queue or self._queue):
+            self._workers.record_use()
+            self._run_on_write_connection((), self._file.connect, self._on_file_reopened)
+        elif (job := self._priority_queue.first()) is not None:
             self._priority_queue.remove(job)
             self._start_single_job(job, None)
         elif self.open_transaction is not None:
@@ -417,7 +415,16 @@ class Writer:
         if inline:
             self._workers.run_on_event_loop(function, done)
         else:
+            if jobs:
+                self._workers.record_use()
             self._workers.start_job(function, done, self._poll_running_job, wait=True)
+
+    def _on_file_reopened(self, work: ThreadJob[Engine]) -> None:
+        try:
+            self._file.resume(work.result())
+        except (Error, OSError) as error:  # a new primary rebuilds the file, or reports why it cannot
+            self.stop()
+            self._primary.crash_primary_on_bug(error)
 
     def _on_job_ended(self, job: WriteJob, wal_refusal: Error | None, work: ThreadJob[JobResult]) -> None:
         try:

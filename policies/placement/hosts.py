@@ -16,6 +16,10 @@ GUESTS_PER_HOST_BEFORE_SCALE_OUT: Final = 64
 
 A smaller number would not be worth another process.
 """
+GUESTS_PER_OPEN_GUEST: Final = 4
+"""How many guests a host runs for each that can have its file open. The others are primaries with closed files."""
+MAX_GUESTS_PER_HOST: Final = 2000
+"""The most guests of one host. Even a closed guest takes memory, and needs a takeover if its host is lost."""
 _HOST_HEADROOM_DIVISOR: Final = 8
 """A shared host keeps its capacity divided by this number free, so a waking database rarely waits for an eviction."""
 
@@ -50,6 +54,14 @@ def max_databases_with_own_actors(config: Config, nodes: int) -> int:
     The other databases share host actors.
     """
     return config.dedicated_per_node * max(1, nodes)
+
+
+def max_guests_of_host(open_capacity: int, primaries: int = MAX_GUESTS_PER_HOST) -> int:
+    """Return how many guests fit into a host that now runs this many primaries.
+
+    Only primaries can close their files. The result therefore never leaves room for more than `open_capacity` replicas.
+    """
+    return min(open_capacity + primaries, GUESTS_PER_OPEN_GUEST * open_capacity, MAX_GUESTS_PER_HOST)
 
 
 def choose_host_actor(hosts: Sequence[HostActorOccupancy], node: str = "") -> str:

@@ -107,6 +107,21 @@ class AppendRequest(Message, frozen=True):
     omits_periodic_heartbeats: bool = False
 
 
+class AppendGroupRequest(Message, frozen=True):
+    """A host's message to a follower on behalf of all its primaries. It renews the host's lease, even if it is empty.
+
+    The inherited `database_id` field is empty.
+
+    Attributes:
+        host_id: The random id of the host's process.
+        commit_positions: New commit positions by database id. They get no reply.
+    """
+
+    host_id: str
+    appends: list[AppendRequest]
+    commit_positions: dict[str, Bookmark]
+
+
 class ReadChunksRequest(Message, frozen=True):
     """Ask a follower for the log chunks after `after_position`: about `max_bytes`, but at least one if any."""
 
@@ -414,8 +429,24 @@ FollowerReply = (
     | ReleaseLeaseReply
     | DeleteDatabaseLogReply
 )
+
+
+class AppendGroupReply(Message, frozen=True):
+    """The reply to `AppendGroupRequest`.
+
+    Attributes:
+        lease_generation: The host lease that the request renewed. It covers each log whose reply has `lease_granted`.
+        replies: The reply to each append, or None for a malformed one.
+    """
+
+    lease_generation: int
+    replies: list[FollowerReply | None]
+
+
 ReplicationMessage = (
     FollowerRequest
+    | AppendGroupRequest
+    | AppendGroupReply
     | FollowerReply
     | ReplicaSubscribeRequest
     | ReplicaLogDiverged

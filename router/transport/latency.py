@@ -42,7 +42,7 @@ class PingableConnection(Protocol):
 
 
 class RoundTripSamples:
-    """The latest round-trip times to each actor. `on_change` is called after every change."""
+    """The latest round-trip times to each actor. `on_change` is called when a shortest one may have changed."""
 
     def __init__(self, on_change: Callable[[], None]) -> None:
         self._on_change = on_change
@@ -51,11 +51,12 @@ class RoundTripSamples:
     def record_round_trip(self, actor: str, round_trip_ms: float) -> None:
         """Add a round-trip time for an actor. Only the latest `ROUND_TRIP_SAMPLES_PER_PEER` times are kept."""
         # Replace the window instead of changing it: other threads read it without a lock.
-        samples = (*self._samples_ms.get(actor, ()), round_trip_ms)
-        self._samples_ms[actor] = samples[-limits.ROUND_TRIP_SAMPLES_PER_PEER :]
+        before = self._samples_ms.get(actor, ())
+        samples = self._samples_ms[actor] = (*before, round_trip_ms)[-limits.ROUND_TRIP_SAMPLES_PER_PEER :]
         if len(self._samples_ms) > MAX_ACTORS_WITH_ROUND_TRIP_SAMPLES:
             del self._samples_ms[next(iter(self._samples_ms))]
-        self._on_change()
+        if min(samples) != min(before, default=None):
+            self._on_change()
 
     def discard_round_trips(self, actor: str) -> None:
         """Discard the round-trip times that were recorded for an actor."""

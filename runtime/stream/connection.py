@@ -77,7 +77,7 @@ class WriteBatcher:
     sockets are flushed last, because the connections on their channels write into them.
 
     Attributes:
-        is_multiplexed_flush_paused: Set while a multiplexed socket handles a batch of frames, or a primary ticks.
+        is_multiplexed_flush_paused: Set while a multiplexed socket handles a batch of frames.
             `flush` then leaves all such sockets for later.
     """
 
@@ -278,6 +278,7 @@ class Connection(asyncio.Protocol):
 
     Attributes:
         unanswered_incoming_count: The number of the peer's requests whose replies have not been sent yet.
+        shares_socket: Whether the connection is a channel of a multiplexed socket.
         waits_for_peer_close: Whether `begin_shutdown` waits for the peer to close first. A socket that closes while
             requests still arrive is reset, and the peer may then lose the last replies and the GOAWAY.
     """
@@ -289,7 +290,7 @@ class Connection(asyncio.Protocol):
     ) -> None:  # fmt: skip
         self.peer = peer
         self.unanswered_incoming_count = 0
-        self.waits_for_peer_close = False
+        self.waits_for_peer_close = self.shares_socket = False
         loop = self._loop = asyncio.get_running_loop()
         self._transport = transport
         self._frame_parser = frames
@@ -343,8 +344,9 @@ class Connection(asyncio.Protocol):
         """Write the queued requests now if the peer has no others, and after every few more.
 
         A burst that is written only at its end makes the two processes take turns, instead of working in parallel.
+        A host gets whole bursts, because it hands them to a thread together.
         """
-        if len(self._waiters) % _REQUESTS_PER_EARLY_FLUSH == 1:
+        if not self.shares_socket and len(self._waiters) % _REQUESTS_PER_EARLY_FLUSH == 1:
             self._write_batcher.flush()
 
     async def call(

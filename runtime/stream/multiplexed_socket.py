@@ -334,6 +334,7 @@ class MultiplexedSocket(asyncio.Protocol):
             write_batcher=self._write_batcher,
         )
         channel.connection = connection
+        connection.shares_socket = True
         local_actor.connections.add(connection)
         return connection
 

@@ -13,6 +13,7 @@ from raylite.protocol.errors import Unauthorized, Unreachable
 from raylite.protocol.features.transfer import TransferFormat, TransferReply, TransferRequest
 from raylite.protocol.query import Answer, Failure, Mode, Query, Rows, Statement, error_from_failure
 from raylite.protocol.quorum import Members
+from raylite.protocol.replication import messages as m
 from raylite.protocol.replication.log_base import LogBase
 from raylite.protocol.replication.messages import ReplicationMessage
 from raylite.runtime.stream import channel_codec
@@ -42,6 +43,8 @@ _SAMPLES: dict[object, object] = {
     tuple[tuple[int, int], ...]: ((1, 1), (3, 9)), tuple[str, ...]: ("database",), list[Rows]: [ROWS],
     tuple[tuple[str, str], ...]: (("database", "incarnation"),), float | None: 0.5,
     tuple[Bookmark | None, ...]: (PLACE, None), Failure | None: Failure("CursorLost", ("shop", "text")),
+    list[m.AppendRequest]: [m.AppendRequest("database", "incarnation", 1, 1, "", PLACE, [WRITE], PLACE, PLACE)],
+    list[m.FollowerReply | None]: [m.AppendReply("database", 1, 1, PLACE), None], dict[str, Bookmark]: {"id": PLACE},
 }  # fmt: skip
 
 

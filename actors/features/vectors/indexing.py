@@ -47,16 +47,21 @@ class VectorIndexScheduler:
         self._database_id = database_id
         self._job_runner = runner
         self._spawn_task = spawn
-        self._extension = file.engine.get_extension(VectorExtension)
+        self._file = file
         self._is_running = False
         self._restart_event = asyncio.Event()
         self._status = indexer_status_by_path[file.engine.path] = IndexerStatus()
 
+    @property
+    def _extension(self) -> VectorExtension:
+        return self._file.engine.get_extension(VectorExtension)  # a reopened file has a new engine
+
     def start_if_needed(self) -> None:
         """Start the background indexing task if the indexer has work and the task is not running."""
-        if self._extension.has_new_request:
+        extension = self._extension
+        if extension.has_new_request:
             self.restart()
-        elif self._extension.has_indexing_work and not self._is_running:
+        elif extension.has_indexing_work and not self._is_running:
             self._is_running = True
             self._spawn_task(self._run_index_steps_until_done())
 

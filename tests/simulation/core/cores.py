@@ -9,10 +9,12 @@ import msgspec
 from tests.simulation.core.copies import ReplicaFile
 from tests.simulation.core.entries import Describe
 from tests.simulation.core.followers import FollowerProcess
+from tests.simulation.core.host import Host
 from tests.simulation.core.primaries import Primary
 from tests.simulation.core.sessions import Session
 
 from raylite.actors.core.follower import FollowerLog
+from raylite.actors.core.host_lease import HeldHostLease, HostLeaseGrantor
 from raylite.actors.core.idempotency import IdempotencyKeys
 from raylite.actors.core.primary import PrimaryStateMachine
 from raylite.actors.core.replica import ReplicaLog
@@ -46,6 +48,11 @@ class Cores(msgspec.Struct, frozen=True):
     replica_file: type[ReplicaFile] = ReplicaFile
     session: type[Session] = Session
     keys: type[IdempotencyKeys] = IdempotencyKeys
+    host: type[Host] = Host
+    host_leases: type[HostLeaseGrantor] = HostLeaseGrantor
+    held_host_lease: type[HeldHostLease] = HeldHostLease
+    hosted: bool = False
+    """Whether the primaries run in hosts, whatever the seed."""
 
 
 PRODUCTION = Cores()

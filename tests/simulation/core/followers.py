@@ -31,15 +31,15 @@ class Follower:
         name: str,
         database: str,
         checkers: Checkers,
-        make_log: type[core.FollowerLog],
-        process: type[FollowerProcess],
+        cores,
     ) -> None:
         self.world, self.name, self.database = world, name, database
-        self.checkers, self.make_log = checkers, make_log
+        self.checkers, self.make_log = checkers, cores.follower
+        self.make_host_leases, self.lives = cores.host_leases, 0
         self.disk = Disk(database, world.random)
         self.joins = 0
-        self._make_process = process
-        self.process = process(self)
+        self._make_process = cores.follower_process
+        self.process = self._make_process(self)
 
     @property
     def log(self) -> core.FollowerLog | None:
@@ -68,6 +68,8 @@ class FollowerProcess(Process):
         self._waiting: deque[tuple[int, Action]] = deque()
         self._syncing = False
         self._promises = 0
+        follower.lives += 1
+        self.host_leases = follower.make_host_leases(follower.lives << 32)
         found = self.disk.recover()
         if found is not None:
             self.log = follower.make_log(
@@ -93,6 +95,22 @@ class FollowerProcess(Process):
         else:
             self._handle(self.log, message, answer)
 
+    def receive_group(self, group: m.AppendGroupRequest, answer) -> None:
+        """Handle a host's message, which has at most one append."""
+        lease = self.host_leases.renew(group.host_id, self.now())
+
+        def reply(*replies):
+            answer(m.AppendGroupReply("", lease.generation, [*replies]))
+
+        if not group.appends:
+            self._when_stored(reply)
+        elif self.log is None:
+            self.unknown(*group.appends, reply)
+        else:
+            self._handle(self.log, *group.appends, reply, lease)
+        for position in group.commit_positions.values() if self.log else ():
+            self.carry_out(self.log.learn_commit(position), 0)
+
     def unknown(self, message: m.FollowerRequest, answer: Answer) -> None:
         """An empty disk knows nothing."""
         answer(m.NoSuchLog(self.follower.database, getattr(message, "message_number", 0)))
@@ -110,7 +128,7 @@ class FollowerProcess(Process):
         log = self.start_log(f"{self.name}.{self.follower.joins}")
         self._when_stored(partial(answer, m.CreateLogReply(log.database_id, log.incarnation)))
 
-    def _handle(self, log: core.FollowerLog, message: m.FollowerRequest, answer: Answer) -> None:
+    def _handle(self, log: core.FollowerLog, message: m.FollowerRequest, answer: Answer, lease=None) -> None:
         if self.disk.refuses(message, log.promised_epoch):
             refusal = core.disk_full_reply(message)
             if refusal is not None:
@@ -118,7 +136,8 @@ class FollowerProcess(Process):
             return
         epoch = message.epoch if isinstance(message, m.AppendRequest) else 0
         log.has_disk_space = not self.disk.low
-        effects = log.receive(message, answer, self.now())
+        receive = partial(log.receive_from_host, lease=lease) if lease else log.receive
+        effects = receive(message, answer, self.now())
         self.carry_out(effects, epoch)
         if isinstance(message, m.EpochPromiseRequest) and not effects:
             self._await_lease()

@@ -36,6 +36,7 @@ Effect = (
     | NotifyReplicaOfDivergence
 )
 READ_BYTES = 1500
+MOST_GROUPED_CHUNKS = 5
 LOST_BYTES = 0.02
 """The share of commits after which the bytes of some committed chunks are no longer available."""
 
@@ -45,6 +46,8 @@ class Outgoing:
 
     def __init__(self, primary: Primary) -> None:
         self._primary = primary
+        self.host = primary.around.cores.host(primary) if primary.around.on_demand else None
+        self.notices_connections = True
         self._links: dict[str, Link] = {}
         self._replicas: dict[str, tuple[Replica, Connection]] = {}
         self._informed: set[str] = set()
@@ -56,6 +59,8 @@ class Outgoing:
         for member in members:
             peer = follower_peer_id(member)
             if peer not in self._links:
+                if self.host:
+                    self.host.link(member.follower)
                 self._links[peer] = Link(
                     self._primary.around.network,
                     self._primary,
@@ -65,7 +70,8 @@ class Outgoing:
                 )
 
     def _up(self, peer: str, _: Connection) -> None:
-        self._primary.carry_out(self._primary.core.on_follower_connected(peer, self._primary.now()))
+        if self.notices_connections:
+            self._primary.carry_out(self._primary.core.on_follower_connected(peer, self._primary.now()))
 
     def _down(self, peer: str) -> None:
         self._held_up.pop(peer, None)
@@ -152,8 +158,8 @@ class Outgoing:
         )
         primary.carry_out(primary.core.on_fetch_reply(effect.peer_id, reply, chunks, primary.now()))
 
-    def _received(self, peer: str, reply: m.FollowerReply) -> None:
-        self._primary.carry_out(self._primary.core.on_reply(peer, reply, self._primary.now()))
+    def _received(self, peer: str, reply: m.FollowerReply, lease=None) -> None:
+        self._primary.carry_out(self._primary.core.on_reply(peer, reply, self._primary.now(), lease))
         leader = self._primary.core.leader
         if (
             isinstance(reply, m.LogMismatch | m.StaleEpoch)
@@ -225,10 +231,12 @@ class Outgoing:
             () if member else self._epochs(effect.peer_id),
             omits_periodic_heartbeats=self._primary.core.omits_periodic_heartbeats,
         )
-        if member is not None:
-            self._post(member, message, partial(self._received, effect.peer_id))
-        else:
+        answer = partial(self._received, effect.peer_id)
+        is_grouped = self.host and isinstance(effect, SendAppend) and len(chunks) <= MOST_GROUPED_CHUNKS
+        if member is None:
             self._send(effect.peer_id, message)
+        elif not (is_grouped and self.host.send(member.follower, [message], answer)):
+            self._post(member, message, answer)
 
     def _epochs(self, peer: str) -> tuple[tuple[int, int], ...]:
         history = self._primary.core.log_history

@@ -102,8 +102,6 @@ class Primary(Process):
 
     def query(self, request: Request) -> None:
         """Runs a query on the database thread, if this is the primary."""
-        if request.operation.kind is not Kind.WRITE:
-            self.carry_out(self.core.renew_lease_if_due(self.now()))
         try:
             queries_of(self.core).admit(request.bookmark, self.now())
         except Error as error:
@@ -240,6 +238,9 @@ class Primary(Process):
                     | lead.NotifyReplicaOfDivergence()
                 ):
                     self.outgoing.carry_out(effect)
+                case lead.AnnounceCommit():
+                    for peer in effect.peer_ids:
+                        self.outgoing.host.announce_commit(peer.partition("/")[0], effect.position)
                 case SendQueryResponse():
                     self._respond(effect)
                 case lead.CommitPositionAdvanced():

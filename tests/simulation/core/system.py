@@ -56,7 +56,8 @@ class System:
         )
         if seed % 3 == 2 and cores == Cores():  # the mutants' known seeds run without batches
             self.bounds = msgspec.structs.replace(self.bounds, follower_batch_bytes=3000)
-        self.on_demand = seed % 5 == 4 and cores == Cores()  # mutants replace the ordinary leader
+        # Most mutants replace the ordinary leader.
+        self.on_demand = cores.hosted or (seed % 5 in (1, 4) and cores == Cores())
         self.wall_clocks = self.world.chance(0.9)
         self.lost_disks = self.takeovers = self.rebuilds = 0
         self.healing = self.stopping = False
@@ -81,17 +82,20 @@ class System:
         ]
         self.world.after(0.25, self._watch)
         self._crowd_now_and_then()
+        if self.on_demand and not cores.hosted:
+            self._take_over_a_neighbour()
+
+    def _take_over_a_neighbour(self) -> None:
+        """Revoke a follower's host leases now and then, as the takeover of another database does."""
+        for lease in self.world.random.choice(self.followers).process.host_leases._leases.values():
+            lease.is_revoked = True
+        self.world.after(2 * self.world.random.random(), self._take_over_a_neighbour)
 
     def _start_followers(self) -> None:
         names = [f"follower-{one}" for one in range(FOLLOWERS + SPARE_FOLLOWERS)]
         members = Members(tuple(Member(name, f"{name}.1") for name in names[:FOLLOWERS]))
         self.checkers = Checkers(empty_log_bookmark(DATABASE), members)
-        self.followers = [
-            Follower(
-                self.world, name, DATABASE, self.checkers, self.cores.follower, self.cores.follower_process
-            )
-            for name in names
-        ]
+        self.followers = [Follower(self.world, name, DATABASE, self.checkers, self.cores) for name in names]
         self.members = members
         for follower in self.followers[:FOLLOWERS]:
             follower.process.receive(m.CreateLogRequest(DATABASE), _ignore)

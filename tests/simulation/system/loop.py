@@ -192,6 +192,7 @@ class Loop(asyncio.BaseEventLoop):
         self.random = Random(f"world {seed}")
         self.events, self.most_events = 0, 3_000_000
         self.trace = 0
+        self.clock_rates: dict[str, float] = {}
         self._names: dict[str, int] = {}
         self.log: list[str] | None = None
         self.ready: deque[asyncio.Handle] = deque()
@@ -206,6 +207,11 @@ class Loop(asyncio.BaseEventLoop):
 
     def time(self) -> float:
         return self.now
+
+    def clock_rate(self) -> float:
+        """Return how fast the monotonic clock of the running process's node goes."""
+        process = running.get() if self.clock_rates else None
+        return self.clock_rates.get(process.node, 1.0) if process else 1.0
 
     def create_future(self) -> asyncio.Future[Any]:
         return Future(loop=self)
@@ -247,7 +253,7 @@ class Loop(asyncio.BaseEventLoop):
         *args: *Ts,
         context: contextvars.Context | None = None,
     ) -> asyncio.TimerHandle:
-        return self.call_at(self.now + delay, callback, *args, context=context)
+        return self.call_at(self.now + delay / self.clock_rate(), callback, *args, context=context)
 
     def call_at(
         self,

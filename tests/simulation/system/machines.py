@@ -39,7 +39,7 @@ class Simulated(Machine):
         self._lock_owners: dict[int, object] = {}
 
     def boottime(self) -> float:
-        return self._loop.now
+        return self._loop.now * self._loop.clock_rate()
 
     def wall_us(self) -> int:
         node = self._node()

@@ -30,6 +30,8 @@ from tests.simulation.system.workload import (
 )
 
 from raylite.actors.primary import startup
+from raylite.actors.scheduler import connection_budget, resources
+from raylite.policies.placement import hosts
 from raylite.protocol import limits
 from raylite.protocol.errors import Error
 from raylite.protocol.replication import messages as m
@@ -87,11 +89,19 @@ async def everything(system: System, hosted_share: float = HOSTED) -> Report:  #
         if calm:  # a replica's host may also run a primary
             kinds = [kind for kind in kinds if kind != "replica killed"]
         small = {"hosts_per_node": 1, "host_capacity": 4} if "full hosts" in steps else {}
+        if hosting.random() < SHARE:
+            steps.append("closed files")
+            resources.HEAP_TO_IDLE_CONNECTIONS_RATIO, connection_budget.MIN_IDLE_SECONDS = 1 << 40, 0.1
+        hosts.GUESTS_PER_OPEN_GUEST = hosting.choice((1, 2))  # so that a few tenants fill a host
         config = msgspec.structs.replace(system.settings.config, placement="shared", **small)
         system.settings = msgspec.structs.replace(system.settings, config=config)
     batches = Random(f"batches {system.seed}").random() < SHARE
     steps += ["follower batches"] * batches
     startup.are_followers_equally_near = lambda settings: batches  # each seed has its own process
+    if (clocks := Random(f"clocks {system.seed}")).random() < SHARE:
+        steps.append("clock drift")
+        # No clock may jump back. Leases tolerate rates that differ by a tenth.
+        system.loop.clock_rates = {name: clocks.uniform(1.0, 1.09) for name in system.nodes}
     if rests:
         system.settings = msgspec.structs.replace(system.settings, hibernate_seconds=3.0)
     # A database that wakes after several followers restarted waits for the absent ones. No kinds means kills.

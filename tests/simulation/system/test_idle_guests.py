@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
 from collections.abc import Awaitable, Callable
 from itertools import count
 from typing import Any
@@ -61,6 +60,15 @@ class World:
             if payload.database_id in {one.database_id for one in self.configs.values()}:
                 self.seen.append((logs, payload))
             return receive(logs, payload)
+
+        def record_group(logs: LogStore, group: Any) -> Any:
+            if group.appends:
+                self.groups.append(group)
+            self.seen += [(logs, one) for one in group.appends]
+            return receive_group(logs, group)
+
+        self.groups: list[Any] = []
+        receive_group, LogStore.receive_group = LogStore.receive_group, record_group
 
         async def report_unresponsive_primaries(_: PeerActorClient, database_ids: list[str]) -> list[str]:
             self.reported += database_ids
@@ -126,6 +134,7 @@ class World:
     async def rest(self, seconds: float = 6.0) -> None:
         await asyncio.sleep(seconds)
         self.seen.clear()
+        self.groups.clear()
 
 
 async def until(condition: Callable[[], object]) -> None:
@@ -155,7 +164,7 @@ def test_idle_primary_sends_nothing_and_is_not_missed() -> None:
         status = await world.call(HOST, "call_guest", "primary:shop", "status")
         await asyncio.sleep(1)
         assert (status.answering, status.problems) == (5, ())
-        assert primary.replicator.is_heartbeat_timer_paused
+        assert primary.replicator.is_idle
         assert (
             primary.replicator.state_machine.leader.chunk_window.size_bytes <= IDLE_LEADER_CHUNK_CACHE_BYTES
         )
@@ -163,19 +172,18 @@ def test_idle_primary_sends_nothing_and_is_not_missed() -> None:
         assert primary.config.database_id not in world.reported
         await world.rows("shop")
         await asyncio.sleep(2)
-        assert Counter(type(one) for _, one in world.seen) == {m.AppendRequest: 5}
+        assert not world.seen
         assert len(await world.call(HOST, "call_guest", "primary:shop", "current_follower_names")) == 5
 
     hosted(use)
 
 
 @pytest.mark.slow
-def test_continuous_reads_keep_the_lease() -> None:
+def test_idle_primary_keeps_the_lease() -> None:
     async def use(world: World) -> None:
         for _ in range(10):
             await asyncio.sleep(0.5)
             assert world.primary("shop").replicator.state_machine.leader.holds_lease(world.system.loop.time())
-            await world.rows("shop")
 
     hosted(use)
 
@@ -198,10 +206,12 @@ def test_returning_follower_resumes_only_the_databases_that_it_lacks(monkeypatch
     async def use(world: World) -> None:
         await world.create("other")
         await world.rest(3.0)
+        await world.rows("shop", "INSERT INTO t VALUES (0)")  # its fsync covers the other's commit position
+        await world.rest(3.0)
         world.system.power_off("node-4")
         await world.rows("shop", "INSERT INTO t VALUES (1)")
         await world.rest()
-        assert world.primary("shop").replicator.is_heartbeat_timer_paused
+        assert world.primary("shop").replicator.is_idle
         assert not (await world.call(HOST, "report", 0.0)).troubles
         assert (await world.call(HOST, "call_guest", "primary:other", "status")).answering == 4
         world.system.power_on("node-4")
@@ -330,7 +340,7 @@ def test_replicas_do_not_miss_an_idle_primary_and_a_fenced_one_serves_nothing() 
         await world.rows("shop", "INSERT INTO t VALUES (1)")
         await world.rest()
         assert replica.position == system.actors["own"].service.position == world.primary("shop").position
-        assert world.primary("shop").replicator.is_heartbeat_timer_paused
+        assert world.primary("shop").replicator.is_idle
         assert not missed
         system.end("own")
         await world.close("shop")
@@ -376,25 +386,21 @@ def test_primary_keeps_working_until_it_owes_nothing(losing: int) -> None:
 
     async def use(world: World) -> None:
         await world.rest(3.0)
-        receive, loop, primary = LogStore.receive, world.system.loop, world.primary("shop")
+        receive, loop, primary = LogStore.receive_group, world.system.loop, world.primary("shop")
         deaf = [world.system.actors[follower_actor_name(one)].service._log_store for one in range(losing)]
         before, lost_until = primary.position, loop.time() + 0.2
 
         def lose(logs: LogStore, payload: Any) -> Any:
-            if (
-                payload.database_id == primary.config.database_id
-                and logs in deaf
-                and loop.time() < lost_until
-            ):
+            if payload.appends and logs in deaf and loop.time() < lost_until:
                 raise Unreachable("the follower", "the message is lost")
             return receive(logs, payload)
 
-        LogStore.receive = lose
+        LogStore.receive_group = lose
         await world.rows("shop", "INSERT INTO t VALUES (1)")
         await world.rest(3.0)
         assert primary.position != before
         assert all(world.log(one, "shop").commit_position == primary.position for one in range(5))
-        assert primary.replicator.is_heartbeat_timer_paused
+        assert primary.replicator.is_idle
 
     hosted(use)
 

@@ -111,15 +111,15 @@ def test_replicas_start_on_demand_unless_listed_and_hibernation_forgets_them():
 @pytest.mark.slow
 def test_full_hosts_hibernate_idle_databases_and_then_refuse():
     async def use(system, driver):
-        databases = [await created(driver, f"db{number}") for number in range(10)]
+        databases = [await created(driver, f"db{number}") for number in range(34)]
         nodes = [system.actors[name].node.name for name in hosts(system) if name.startswith("host:enam:")]
         assert sorted(nodes) == ["node-0", "node-3"]
-        assert len(guests(system)) <= 8
+        assert 8 < len(guests(system)) <= 32
         await insert(databases[0], 1)
         hibernation.MIN_IDLE_SECONDS_BEFORE_EVICTION = 1000.0  # every database counts as in use
         await asyncio.sleep(1)
         with pytest.raises(Overloaded, match="hosts of region 'enam' are full"):
-            await asyncio.gather(*(ask(driver, "wake", f"db{number}") for number in range(10)))
+            await asyncio.gather(*(ask(driver, "wake", f"db{number}") for number in range(34)))
 
     used(use, config=Config(placement="shared", host_capacity=4, hosts_per_node=1))
 

@@ -17,6 +17,7 @@ pytestmark = pytest.mark.slow
 def become_quiet_soon():
     load.QUIET_AFTER_SECONDS = 1.0
     limits.METRICS_SECONDS = 1.0
+    limits.DRILL_SECONDS = 1e9
 
 
 def host_of(system, name):
@@ -58,7 +59,6 @@ async def calls_with(ids, seconds):
 def test_idle_database_has_no_periodic_work():
     async def use(system, driver):
         become_quiet_soon()
-        limits.DRILL_SECONDS = 1e9
         limits.LOG_COMPACTION_DELAY_SECONDS = 1000.0
         followers.MISSING_LOG_CHECK_INTERVAL_SECONDS = 1000.0
         # A host reads a fixed number of its guests, however many it has.
@@ -69,7 +69,9 @@ def test_idle_database_has_no_periodic_work():
         for name in ("primary:a", "replica:a:weur"):
             ids |= parts_of(system.service(name)) - parts_of(host_of(system, name))
         for member in core_of(system, "a").members.current:
-            ids |= parts_of(system.service(member.follower)._log_store._logs[database.executor.database_id])
+            log = system.service(member.follower)._log_store._logs[database.executor.database_id]
+            ids |= parts_of(log) - {id(log.epoch_promise_and_lease.host_lease)}
+        ids -= {id(peer.host_lease) for peer in core_of(system, "a").leader.peers.values()}
         calls = await calls_with(ids, followers.FOLLOWER_LIST_REFRESH_SECONDS)
         # Only the host's watch on the followers looks at the database, once. The registry's audit may check each log.
         assert calls.pop("FollowerLog.commit_position", 0) <= 5

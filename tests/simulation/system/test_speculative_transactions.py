@@ -119,8 +119,9 @@ def test_queued_transactions_share_quorum_rounds(placement):
         database, sizes, send = await prepared(driver, "shop"), [], Connection.send_with_callback
 
         def count(connection, message, callback):
-            if isinstance(message, AppendRequest) and message.incarnation and message.chunks:
-                sizes.append(len(message.chunks))
+            for one in getattr(message, "appends", [message]):
+                if isinstance(one, AppendRequest) and one.incarnation and one.chunks:
+                    sizes.append(len(one.chunks))
             send(connection, message, callback)
 
         async def work(tx):

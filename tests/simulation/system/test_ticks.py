@@ -34,20 +34,20 @@ def test_idle_follower_ticks_rarely_but_marks_a_write_as_synced_soon():
     used(use)
 
 
-def test_hosted_primaries_tick_together():
+def test_hosted_primaries_tick_together_and_only_after_a_write():
     async def use(system, driver):
         names = [f"tenant-{number}" for number in range(12)]
         databases = [await prepared(driver, name) for name in names]
         await asyncio.sleep(2)
         by_host = {}
-        for name, database in zip(names, databases, strict=True):
+        for name in names:
             host = system.service(f"primary:{name}").write_batcher
             by_host.setdefault(host, []).append(record_ticks(core_of(system, name)))
-            await insert(database, 1)
-            await asyncio.sleep(0.017)
+        await asyncio.gather(*(insert(database, 1) for database in databases))
         await asyncio.sleep(1)
-        first, *others = (ticks[0] for ticks in max(by_host.values(), key=len))
-        assert others
-        assert all(abs((at - first + 0.05) % 0.1 - 0.05) < 0.003 for at in others)
+        guests = max(by_host.values(), key=len)
+        assert len(guests) > 1
+        assert len({ticks[0] for ticks in guests}) == 1
+        assert all(len(ticks) <= 2 for ticks in guests)
 
     used(use, config=Config(placement="shared"))

@@ -277,24 +277,52 @@ def test_one_database_cannot_use_up_admission(tmp_path: Path, monkeypatch: pytes
 
 
 @pytest.mark.slow
-def test_shared_child_keeps_no_file_between_queries(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_shared_child_keeps_a_file_open_until_its_primary_stops(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async def main() -> None:
         async with tenants(tmp_path, monkeypatch) as host:
             for primary in (host.shop, host.blog):
                 found = await host.run(primary, "SELECT a FROM t", only_reads=True)
                 assert found.results[0].rows == [(primary.config.database,)]
             [pid] = [one.pid for one in host.resources.subprocess_readers if one.pid]
-            assert not open_files(tmp_path, pid)
+            assert open_files(tmp_path / "primary", pid)
             assert not has_numpy(pid)
+            await host.system.end(host.shop.name)
+            found = await host.run(host.blog, "SELECT a FROM t", only_reads=True)
+            assert found.results[0].rows == [("blog",)]
+            assert open_files(tmp_path, pid)
+            assert not open_files(tmp_path / "primary", pid)
+
+    asyncio.run(main())
+
+
+def test_read_token_sees_the_writes_after_its_file_was_closed(tmp_path, monkeypatch):
+    async def main():
+        async with tenants(tmp_path, monkeypatch) as host:
+            for count in range(1, 4):
+                await until(
+                    lambda: (
+                        host.resources.connection_budget.remove(host.shop._workers)
+                        or host.shop._workers.close_connections()
+                        or not host.shop._file.is_open
+                    )
+                )
+                assert len(open_files(tmp_path / "primary")) == 1  # the directory's lock
+                found = await host.run(host.shop, "SELECT count(*) FROM t", only_reads=True)
+                assert found.results[0].rows == [(count,)]
+                await host.run(host.shop, "INSERT INTO t VALUES (1)")
+                found = await host.run(host.shop, "SELECT count(*) FROM t", only_reads=True)
+                assert found.results[0].rows == [(count + 1,)]
 
     asyncio.run(main())
 
 
 @pytest.mark.slow
-def test_idle_database_releases_connections_and_threads(
+def test_idle_database_releases_its_caches_above_the_budget_and_its_threads(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(shared, "IDLE_CACHE_RELEASE_SECONDS", 0.02)
+    monkeypatch.setattr("raylite.actors.scheduler.connection_budget.MIN_IDLE_SECONDS", 0.02)
     monkeypatch.setattr("raylite.actors.scheduler.thread_pool.THREAD_IDLE_EXIT_SECONDS", 0.02)
 
     async def main() -> None:
@@ -304,8 +332,12 @@ def test_idle_database_releases_connections_and_threads(
                 host.shop, f"{COUNT} INSERT INTO t SELECT zeroblob(999) FROM n LIMIT 1500", expect_read=False
             )
             await host.run(host.shop, "SELECT count(a) FROM t")
-            await until(lambda: len(open_files(tmp_path / "primary")) <= 7)
+            await asyncio.sleep(0.1)
+            assert apsw.memory_used() > before + 1_000_000
+            host.resources.connection_budget.max_heap_bytes = before + 300_000
+            await host.run(host.blog, "SELECT 1")
             await until(lambda: apsw.memory_used() < before + 300_000)
+            assert host.shop._file.is_open
             await until(lambda: not any(one.name == "host" for one in threading.enumerate()))
             (await host.shop.time_travel.take_current_snapshot()).snapshot.close()
             await host.run(host.shop, "INSERT INTO t VALUES (1)")

@@ -147,9 +147,9 @@ def test_child_sees_new_commits(reader: Reader, writer: Engine) -> None:
 @pytest.mark.slow
 def test_close_file_ends_only_a_child_that_has_the_file_open(reader: Reader) -> None:
     pid = serving_pid(reader)
-    reader.kill_child_if_file_open(DatabaseFileToOpen(b"another", True))
+    reader.close_file(DatabaseFileToOpen(b"another", True))
     assert serving_pid(reader) == pid
-    reader.kill_child_if_file_open(reader.file)
+    reader.close_file(reader.file)
     assert is_reaped(pid)
     serving_pid(reader)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import threading
+import time
 from collections.abc import AsyncGenerator, Callable, Coroutine
 from functools import partial
 
@@ -12,6 +13,7 @@ import pytest
 
 from raylite.actors.scheduler.job import ThreadJob
 from raylite.actors.scheduler.resources import SqlExecutionResources
+from raylite.actors.scheduler.thread_pool import ThreadPool
 from raylite.actors.scheduler.workers import DatabaseWorkerThreads, SerialJobQueue
 from raylite.protocol import limits
 from raylite.protocol.config import DEFAULT_CONFIG
@@ -200,3 +202,57 @@ def test_blocked_queue_does_not_delay_another_on_the_same_workers() -> None:
         assert (await first, await second) == (True, True)
 
     assert not run(case)
+
+
+def run_in_host(functions):
+    """Start one job for each of several databases in one turn of the loop, and return the results as they end."""
+
+    async def main():
+        resources = SqlExecutionResources.for_shared_host_actor("host", DEFAULT_CONFIG, pytest.fail)
+        ended = asyncio.Queue()
+        for function in functions:
+            DatabaseWorkerThreads("tenant", pytest.fail, resources).start_job(
+                function, ended.put_nowait, wait=True
+            )
+        try:
+            async with asyncio.timeout(WAIT_SECONDS):
+                return [(await ended.get()).result() for _ in functions]
+        finally:
+            await resources.stop()
+
+    return asyncio.run(main())
+
+
+def test_host_hands_one_thread_all_waiting_jobs(monkeypatch):
+    monkeypatch.setattr(limits, "MAX_LOOP_BLOCK_FOR_THREAD_SECONDS", WAIT_SECONDS)
+    sizes, dispatch = [], ThreadPool._dispatch
+    monkeypatch.setattr(
+        ThreadPool,
+        "_dispatch",
+        lambda pool, batch, inbox: sizes.append(len(batch.jobs)) or dispatch(pool, batch, inbox),
+    )
+    assert run_in_host([partial(int, number) for number in range(20)]) == [*range(20)]
+    assert sizes == [20]
+
+
+def test_slow_job_does_not_hold_back_the_rest_of_its_batch():
+    release = threading.Event()
+    assert set(run_in_host([lambda: "first", partial(release.wait, WAIT_SECONDS), release.set])) == {
+        "first",
+        True,
+        None,
+    }
+
+
+def test_each_job_runs_once_however_its_batch_is_split(monkeypatch):
+    monkeypatch.setattr(limits, "MAX_LOOP_BLOCK_FOR_THREAD_SECONDS", 0.00002)
+    runs = []
+
+    def job(number):
+        time.sleep(number % 3 * 0.00001)
+        runs.append(number)
+        return number
+
+    assert (
+        sorted(run_in_host([partial(job, number) for number in range(500)])) == sorted(runs) == [*range(500)]
+    )
