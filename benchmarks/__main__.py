@@ -7,6 +7,8 @@ import os
 import sys
 
 BENCHMARKS = {
+    "headline": "the README's table: one database, many tenants and a lost machine, beside PostgreSQL",
+    "fleet": "requests by URL to 300 tenants, beside a Python floor and PostgreSQL",
     "queries": "latency and throughput, beside PostgreSQL, Redis and etcd where they are installed",
     "compare": "latency and CPU time, beside another installation of raylite",
     "http": "the HTTP clients, beside the direct client and D1 in workerd, which `just compat` installs",

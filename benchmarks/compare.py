@@ -1,7 +1,7 @@
 """Compare this raylite with another installation, such as an earlier commit, in alternating rounds.
 
-Each round starts a new system in a new process, so only one Ray cluster runs at a time. A round uses only the public
-API, because the other installation runs it too.
+Lone queries first take short turns, with both systems running. Each round then starts one new system in a new process.
+A round uses only the public API, because the other installation runs it too.
 """
 
 from __future__ import annotations
@@ -276,11 +276,25 @@ def run_round(python: str, *options: str) -> dict[str, float]:
         return dict(json.loads(Path(folder, "figures.json").read_text()))
 
 
+def compare_in_short_turns(python: str, turns: int) -> None:
+    """Print the times of lone queries, and the quartiles of the turns' ratios."""
+    from benchmarks import short_turns  # noqa: PLC0415 - the other installation runs this file without the package
+
+    other, this = short_turns.measure([python, sys.executable], turns)
+    table = Table("", "other", "this", "this ÷ other", "quartiles", caption="Times are in milliseconds.")
+    for name in this:
+        low, ratio, high = statistics.quantiles(a / b for a, b in zip(this[name], other[name], strict=True))
+        medians = (f"{statistics.median(one[name]):.2f}" for one in (other, this))
+        table.add_row(name, *medians, f"{ratio:.2f}", f"{low:.2f}-{high:.2f}")
+    Console().print(table)
+
+
 def main() -> None:
     """Print the medians of both installations, and the median and range of the rounds' ratios."""
     parser = argparse.ArgumentParser(prog="just bench compare", description=__doc__)
     parser.add_argument("python", help="the interpreter of the other installation")
-    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--rounds", type=int, default=5, help="with 0, only the short turns run")
+    parser.add_argument("--turns", type=int, default=100)
     parser.add_argument("--round-in", type=Path, help=argparse.SUPPRESS)
     parser.add_argument("--bare", action="store_true", help=argparse.SUPPRESS)
     given = parser.parse_args()
@@ -288,8 +302,10 @@ def main() -> None:
         figures = measure_bare_ray() if given.bare else measure_round(given.round_in)
         (given.round_in / "figures.json").write_text(json.dumps(figures))
         return
+    if given.turns > 1:
+        compare_in_short_turns(given.python, given.turns)
     if given.rounds < 1:
-        parser.error("--rounds must be at least 1")
+        return
     other, this = list[dict[str, float]](), list[dict[str, float]]()
     order = [(given.python, other), (sys.executable, this)]
     for _ in range(given.rounds):

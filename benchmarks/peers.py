@@ -162,10 +162,16 @@ class Postgres:
         await connection.execute("CREATE TABLE t (a bigint)")
         await connection.close()
 
-    async def _prepared(self, number: int, sql: str) -> Any:
-        connection = await asyncpg.connect(host=str(self.folder), port=5432 + number, user="postgres")
+    async def connect(self, number: int = 0, **options: Any) -> asyncpg.Connection:
+        """Return a new connection to the primary, or to the standby with this number."""
+        connection = await asyncpg.connect(
+            host=str(self.folder), port=5432 + number, user="postgres", **options
+        )
         self._connections.append(connection)
-        return await connection.prepare(sql)
+        return connection
+
+    async def _prepared(self, number: int, sql: str) -> Any:
+        return await (await self.connect(number)).prepare(sql)
 
     def stop(self) -> None:
         """Ends all that was started."""

@@ -109,11 +109,11 @@ async def one_round_ms(once: Once) -> float:
     return statistics.median(taken)
 
 
-async def per_second(many: Sequence[Once]) -> float:
+async def per_second(many: Sequence[Once], seconds: float = SECONDS) -> float:
     """Calls a second when each of `many` calls without pause."""
-    until = time.monotonic() + SECONDS
-    counts = await asyncio.gather(*(_repeat(once, until) for once in many))
-    return sum(counts) / SECONDS
+    began = time.monotonic()
+    counts = await asyncio.gather(*(_repeat(once, began + seconds) for once in many))
+    return sum(counts) / (time.monotonic() - began)
 
 
 async def lag_ms(write: Once, count: Once) -> float:

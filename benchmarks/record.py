@@ -1,4 +1,4 @@
-"""Stores a benchmark's figures in a result file, with the command and the machine that produced them.
+"""Stores a benchmark's figures in a result file, with the command, commit and machine that produced them.
 
 `just reference` builds the tables of docs/performance.md from benchmarks/results.json.
 """
@@ -10,6 +10,7 @@ import os
 import platform
 import re
 import shlex
+import subprocess
 import sys
 from datetime import UTC, datetime
 from importlib import metadata
@@ -26,6 +27,7 @@ class Recorder:
         parser.add_argument("--json", type=Path, help="replace this benchmark's figures in a result file")
         self.arguments = parser.parse_args()
         self._name, self._load = name, os.getloadavg()[0]
+        self._commit = _commit()
 
     def save(self, **figures: object) -> None:
         """Write the figures if `--json` was given. Other benchmarks' sections are kept."""
@@ -36,11 +38,25 @@ class Recorder:
         sections[self._name] = {
             "command": shlex.join(["just", "bench", self._name, *sys.argv[1:]]),
             "date": datetime.now(UTC).date().isoformat(),
+            "commit": self._commit,
             "machine": _machine(),
             "load": round(self._load, 1),
             **figures,
         }
         path.write_bytes(msgspec.json.format(msgspec.json.encode(sections)) + b"\n")
+
+
+def _commit() -> str:
+    """Return the checkout's commit, with a mark if code has changed since."""
+
+    def git(*arguments: str) -> str:
+        root = Path(__file__).parents[1]
+        return subprocess.run(
+            ["git", *arguments], cwd=root, capture_output=True, text=True, check=False
+        ).stdout
+
+    changes = git("status", "--porcelain", "--", "*.py")
+    return git("rev-parse", "--short", "HEAD").strip() + " with changes" * bool(changes)
 
 
 def _machine() -> str:

@@ -1,0 +1,1 @@
+"""Requests that are spread over many tenants."""
