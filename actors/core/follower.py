@@ -167,6 +167,8 @@ class FollowerLog:
         A malformed append raises `Corrupt` and changes nothing.
         """
         match message:
+            case m.AppendRequest():
+                return self.receive_append(message, to, now)
             case m.CreateLogRequest():
                 self._last_join_request_at = now
                 return [self._reply_to_create_log(to)]
@@ -180,8 +182,6 @@ class FollowerLog:
                 return self._handle_bootstrap(message, to)
             case m.EpochPromiseRequest():
                 return self._handle_promise_request(PendingEpochPromiseRequest(message, to), now)
-            case m.AppendRequest():
-                return self._handle_append(message, to, now)
             case m.ReadChunksRequest():
                 return [self._handle_read_chunks(message, to)]
             case m.ResetLogBaseRequest():
@@ -194,14 +194,6 @@ class FollowerLog:
             case m.ReleaseLeaseRequest():
                 self.epoch_promise_and_lease.release_lease(message.epoch, now)
                 return [SendReply(to, m.ReleaseLeaseReply(self.database_id)), *self.tick(now)]
-
-    def receive_from_host(
-        self, message: m.AppendRequest, to: object, now: float, lease: GrantedHostLease
-    ) -> list[Effect]:
-        """Handle an append from a host's group. The last effect is its reply."""
-        if not self._is_current_log_incarnation(message.incarnation):
-            return [SendReply(to, self._no_such_log_reply(message.message_number))]
-        return self._handle_append(message, to, now, lease)
 
     def learn_commit(self, position: Bookmark) -> list[JournalWriteEffect]:
         """Handle a leader's announcement of its commit position."""
@@ -348,9 +340,12 @@ class FollowerLog:
 
     # Appends and reads
 
-    def _handle_append(
+    def receive_append(
         self, message: m.AppendRequest, to: object, now: float, host_lease: GrantedHostLease | None = None
     ) -> list[Effect]:
+        """Handle an append, whose reply is the last effect. `host_lease` is the lease that its group has renewed."""
+        if not self._is_current_log_incarnation(message.incarnation):
+            return [SendReply(to, self._no_such_log_reply(message.message_number))]
         if message.epoch < self.epoch_promise_and_lease.promised_epoch:
             return [
                 SendReply(

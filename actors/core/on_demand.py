@@ -14,6 +14,7 @@ from raylite.actors.core.progress import PeerProgress, PeerReplicationState
 from raylite.actors.core.quorum import Voters
 from raylite.actors.core.sending import ReplicationFlowLimits
 from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.limits import PEER_UNRESPONSIVE_SECONDS
 from raylite.protocol.quorum import Member, Members
 
 IDLE_LEADER_CHUNK_CACHE_BYTES: Final = 128 << 10
@@ -45,6 +46,13 @@ class OnDemandPeerProgress(PeerProgress):
     def silent_seconds(self, now: float) -> float:
         """Return for how many seconds the leader has waited for this peer's reply, or 0 if it expects none."""
         return max(0.0, now - self._awaiting_reply_since)
+
+    def is_responsive(self, now: float) -> bool:
+        # The same as the base class's result, in one call, because most queries of a host ask for it.
+        return (
+            now - self._awaiting_reply_since < PEER_UNRESPONSIVE_SECONDS
+            and self.conflicting_commit_position is None
+        )
 
     def count_as_silent_since(self, since: float) -> None:
         """Count this peer as silent from the time `since`, unless it has replied after that time."""

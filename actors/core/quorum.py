@@ -106,7 +106,10 @@ class Voters:
 
     def has_responsive_quorum(self, now: float) -> bool:
         """Return whether a quorum has replied recently."""
-        return self._has_responsive_quorum_where(lambda peer: True, now)
+        for peer in self._followers.values():
+            if not peer.is_responsive(now):
+                return self._has_responsive_quorum_where(lambda peer: True, now)
+        return True
 
     def has_quorum_with_disk_space(self, now: float) -> bool:
         """Return whether a responsive quorum has enough disk space for new writes."""

@@ -199,8 +199,11 @@ class Journal:
 
         Raises `StorageFull` if they do not fit, and `StorageFailed` if the journal is broken.
         """
-        parts = [encode_record_fields(record) for record in records]
-        if not self._current_segment.has_space_for(size := sum(one.size_bytes for one in parts)):
+        parts = [*map(encode_record_fields, records)]
+        size = 0
+        for one in parts:
+            size += one.size_bytes
+        if not self._current_segment.has_space_for(size):
             self.reserve_space(size)
         if self._failure_reason:
             raise StorageFailed(str(self._directory), self._failure_reason)

@@ -296,7 +296,7 @@ class LogStore:
             self.journal.reserve_space(_max_journal_bytes_for_request(message, log))
             log.has_disk_space = self.journal.has_disk_space
             log.wall_clock_us = clock_us
-            *changes, reply = log.receive_from_host(message, None, now, lease)
+            *changes, reply = log.receive_append(message, None, now, lease)
             if changes:
                 self._write_changes(log, cast("list[JournalWriteEffect]", changes))
         except StorageFull as error:

@@ -139,11 +139,14 @@ def encode_record_fields(record: JournalRecord) -> EncodedRecordFields:
         raise ValueError(
             f"database id is too long: {len(database_id)} bytes (limit: {MAX_DATABASE_ID_BYTES})"
         )
-    match record.change:
-        case StoreChunk(chunk, encoded):
-            return EncodedRecordFields(RecordKind.CHUNK, database_id, chunk.position.pack(), encoded)
-        case StoreCommitPosition(position):
-            return EncodedRecordFields(RecordKind.COMMIT_POSITION_SET, database_id, position.pack())
+    change = record.change
+    if isinstance(change, StoreChunk):  # a class pattern is slower
+        return EncodedRecordFields(
+            RecordKind.CHUNK, database_id, change.chunk.position.pack(), change.encoded
+        )
+    if isinstance(change, StoreCommitPosition):
+        return EncodedRecordFields(RecordKind.COMMIT_POSITION_SET, database_id, change.commit_position.pack())
+    match change:
         case StorePromisedEpoch(epoch):
             return EncodedRecordFields(RecordKind.EPOCH_PROMISED, database_id, _EPOCH_STRUCT.pack(epoch))
         case StoreLogTruncation(position):

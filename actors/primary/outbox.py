@@ -73,13 +73,15 @@ class PeerOutbox:
             ship.first_chunk_ordinal >= self._recent_chunks.first_chunk_ordinal
             or ship.first_chunk_ordinal == ship.end_chunk_ordinal
         ):
-            made = self._recent_chunks.chunks_in_range(ship.first_chunk_ordinal, ship.end_chunk_ordinal)
-            chunks = [
-                one.encoded_bytes_or_wal_chunk
-                for one in made
-                if isinstance(one, NewlyWrittenChunk) and isinstance(one.encoded_bytes_or_wal_chunk, bytes)
-            ]
-            if len(chunks) == len(made):
+            chunks = []
+            for ordinal in range(ship.first_chunk_ordinal, ship.end_chunk_ordinal):
+                made = self._recent_chunks.chunk_at_ordinal(ordinal)
+                if not (
+                    isinstance(made, NewlyWrittenChunk) and isinstance(made.encoded_bytes_or_wal_chunk, bytes)
+                ):
+                    break
+                chunks.append(made.encoded_bytes_or_wal_chunk)
+            else:
                 self._send_append(ship, chunks)
                 return
         self._queued_appends.append(ship)

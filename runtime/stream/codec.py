@@ -31,7 +31,7 @@ from raylite.protocol.query import (
     SpeculativeQuery,
     check_value_types,
 )
-from raylite.protocol.replication.messages import ReplicationMessage
+from raylite.protocol.replication.messages import Message, ReplicationMessage
 from raylite.runtime.platform.signals import reraise_if_from_signal_handler
 from raylite.runtime.stream.compression import FrameDecompressor
 
@@ -122,6 +122,10 @@ class FrameParser:
 
         Raises `ProtocolViolation` if the frame's declared length is too small or exceeds `max_frame_bytes`.
         """
+        if self._parse_offset == len(self._received_bytes) and self._decompression is None:
+            self._received_bytes = b""
+            self._parse_offset = 0
+            return None
         while True:
             if self._decompression is not None and (frame := self._decompression[1].next_frame()) is not None:
                 return frame
@@ -156,7 +160,8 @@ class FrameParser:
             return None
         _, kind, number = FRAME_HEADER_STRUCT.unpack_from(data, at)
         self._parse_offset = end = at + _FRAME_LENGTH_FIELD_BYTES + length
-        return Frame(kind, number, memoryview(data)[at + FRAME_HEADER_STRUCT.size : end])
+        # The constructor of a named tuple is a Python function.
+        return tuple.__new__(Frame, (kind, number, memoryview(data)[at + FRAME_HEADER_STRUCT.size : end]))
 
 
 def append_frame(
@@ -205,6 +210,8 @@ def decode_wire_message(encoded: bytes | memoryview) -> WireMessage:
     """Decode a request or reply from MessagePack. Raise `ProtocolViolation` if it is invalid."""
     try:
         payload = _DECODER.decode(encoded)
+        if isinstance(payload, Message):
+            return payload
         if isinstance(payload, Answer):
             for one in payload.results:
                 check_value_types(one.rows)
@@ -216,7 +223,7 @@ def decode_wire_message(encoded: bytes | memoryview) -> WireMessage:
                 raise ValueError(
                     f"idempotency key has {len(payload.key)} bytes, expected {IDEMPOTENCY_KEY_BYTES}"
                 )
-        if isinstance(payload, Query | StartExportRequest | RunImportRequest) and math.isnan(payload.seconds):
+        if isinstance(payload, (Query, StartExportRequest, RunImportRequest)) and math.isnan(payload.seconds):
             raise ValueError("timeout is NaN")
     except (ValueError, TypeError, RecursionError) as error:
         raise ProtocolViolation(f"invalid message: {error}") from error

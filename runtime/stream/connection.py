@@ -82,41 +82,41 @@ class WriteBatcher:
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        self.is_multiplexed_flush_paused = False
+        self.is_multiplexed_flush_paused = self._is_scheduled = False
         self._sockets_to_flush: deque[Flushable] = deque()
         self._loop = loop
-        self._buffers_to_flush: list[SendBuffer] = []
+        self._buffers_to_flush: deque[SendBuffer] = deque()
 
     def add_send_buffer(self, outgoing: SendBuffer) -> None:
         """Schedule a flush of a connection's send buffer."""
-        if not self._buffers_to_flush:
-            self._loop.call_soon(self.flush)
+        if not self._is_scheduled:
+            self._schedule()
         self._buffers_to_flush.append(outgoing)
 
     def add_multiplexed_socket(self, shared_socket: Flushable) -> None:
         """Schedule a flush of a multiplexed socket, which follows the flushes of all send buffers."""
-        if not self._sockets_to_flush:
-            self._loop.call_soon(self.flush)
+        if not self._is_scheduled:
+            self._schedule()
         self._sockets_to_flush.append(shared_socket)
+
+    def _schedule(self) -> None:
+        self._is_scheduled = True
+        self._loop.call_soon(self._flush_when_scheduled)
+
+    def _flush_when_scheduled(self) -> None:
+        try:
+            self.flush()
+        finally:
+            self._is_scheduled = False
+            if self._buffers_to_flush or self._sockets_to_flush:
+                self._schedule()
 
     def flush(self) -> None:
         """Write all queued frames. If one connection raises, the others are flushed in the next turn of the loop."""
-        if self._buffers_to_flush:
-            queued = deque(self._buffers_to_flush)
-            self._buffers_to_flush = []
-            try:
-                while queued:
-                    queued.popleft().flush()
-            finally:
-                for outgoing in queued:
-                    self.add_send_buffer(outgoing)
-        if self._sockets_to_flush and not self.is_multiplexed_flush_paused:
-            try:
-                while self._sockets_to_flush:
-                    self._sockets_to_flush.popleft().flush()
-            finally:
-                if self._sockets_to_flush:
-                    self._loop.call_soon(self.flush)
+        while self._buffers_to_flush:
+            self._buffers_to_flush.popleft().flush()
+        while self._sockets_to_flush and not self.is_multiplexed_flush_paused:
+            self._sockets_to_flush.popleft().flush()
 
 
 class SendBuffer:

@@ -136,7 +136,7 @@ class FollowerProcess(Process):
             return
         epoch = message.epoch if isinstance(message, m.AppendRequest) else 0
         log.has_disk_space = not self.disk.low
-        receive = partial(log.receive_from_host, lease=lease) if lease else log.receive
+        receive = partial(log.receive_append, host_lease=lease) if lease else log.receive
         effects = receive(message, answer, self.now())
         self.carry_out(effects, epoch)
         if isinstance(message, m.EpochPromiseRequest) and not effects:
