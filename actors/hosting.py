@@ -64,8 +64,13 @@ class SharedProcessResources:
         resources = SqlExecutionResources.for_shared_host_actor(
             host.name, config, host.environment.crash_and_restart_actor
         )
+        ticker = Ticker()
         return cls(
-            host, resources, FunctionProcessPool(config, limits.CALL_PROCESSES), host_links=HostLinks(host)
+            host,
+            resources,
+            FunctionProcessPool(config, limits.CALL_PROCESSES),
+            ticker=ticker,
+            host_links=HostLinks(host, ticker),
         )
 
     async def stop_unless_owned_by_host(self) -> None:

@@ -285,6 +285,11 @@ class Leader:
         return self.commit_index.position
 
     @property
+    def batched_followers(self) -> list[PeerProgress]:
+        """The followers that get no entries until the next tick, because the others form a quorum."""
+        return self._sender.batched_followers
+
+    @property
     def followers_with_matching_log(self) -> list[Member]:
         """The followers that have acknowledged all of the log before the chunks that the leader has in memory."""
         return self.voters.followers_that_acked_chunks(self.chunk_window.first_chunk_ordinal)

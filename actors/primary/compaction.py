@@ -74,7 +74,7 @@ class CompactionRequester:
             self._state_machine.log_history.epoch_table,
         )
         self._get_follower_link(peer.follower_member).send_after_appends(
-            request, partial(self._on_response, peer.id, uploaded if is_complete else None)
+            request, partial(self._on_response, peer.id, uploaded if is_complete else None), may_wait=True
         )
 
     def _on_response(self, peer_id: str, uploaded: Bookmark | None, reply: object) -> None:

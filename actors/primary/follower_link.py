@@ -57,14 +57,14 @@ class FollowerLink(ReconnectingActorLink):
             on_demand=host_links is not None,
         )
 
-    def send_append(self, message: m.AppendRequest, *, may_group: bool = True) -> None:
-        """Send an append, or drop it if there is no connection."""
+    def send_append(self, message: m.AppendRequest, *, may_group: bool, may_wait: bool) -> None:
+        """Send an append, or drop it if there is no connection. With `may_wait`, it may join the host's batch."""
         shared = self._usable_host_link() if may_group else None
         size = sum(map(len, message.chunks))
         if shared is not None and self._grouped_bytes + size <= MAX_GROUPED_BYTES:
             self._grouped_count += 1
             self._grouped_bytes += size
-            shared.append(message, size, partial(self._on_grouped_reply, size))
+            shared.append(message, size, partial(self._on_grouped_reply, size), may_wait and size > 0)
         elif self.connection is not None:
             self._direct_count += 1
             self._send_directly(message, self._on_direct_reply)
@@ -74,12 +74,12 @@ class FollowerLink(ReconnectingActorLink):
         if self._host_links is not None and (shared := self._host_links[self.remote_actor_name]).connection:
             shared.announce_commit(database_id, position)
 
-    def send_after_appends(self, message: WireMessage, on_reply: ReplyCallback) -> None:
+    def send_after_appends(
+        self, message: WireMessage, on_reply: ReplyCallback, *, may_wait: bool = False
+    ) -> None:
         """Send a request that must not overtake the earlier appends, or drop it if there is no connection."""
-        shared = self._usable_host_link()
-        if shared is not None and shared.connection is not None:
-            shared.flush()
-            shared.connection.send_with_callback(message, on_reply)
+        if (shared := self._usable_host_link()) is not None:
+            shared.send_after_appends(message, on_reply, may_wait)
         else:
             self._send_directly(message, on_reply)
 
@@ -90,8 +90,9 @@ class FollowerLink(ReconnectingActorLink):
         return None if shared.connection is None else shared
 
     def _send_directly(self, message: WireMessage, on_reply: ReplyCallback) -> None:
-        if self._grouped_count:  # the leader's flow control bounds the list
-            self._held.append((message, on_reply))
+        if self._grouped_count and self._host_links is not None:
+            self._held.append((message, on_reply))  # the leader's flow control bounds the list
+            self._host_links[self.remote_actor_name].flush()
         elif self.connection is not None:
             self.connection.send_with_callback(message, on_reply)
             self._local_actor.write_batcher.flush()  # this follower starts while the next message is built

@@ -349,6 +349,7 @@ class Replicator:
                 case lead.CommitPositionAdvanced():
                     self._last_commit_time_us = wall_us()
                     self._primary.on_committed()
+                    self._share_batch_with_host()
                 case lead.AnnounceCommit():
                     for peer in effect.peer_ids:
                         self._follower_links[peer].announce_commit(
@@ -358,6 +359,13 @@ class Replicator:
                     self._execute_rare_effect(effect)
         if self.is_idle and self.state_machine.needs_tick(boottime()):
             self._leave_idle_state()
+
+    def _share_batch_with_host(self) -> None:
+        leader = self.state_machine.leader
+        if self._host_links is not None and leader is not None and (batched := leader.batched_followers):
+            self._host_links.start_batch(
+                one.follower_member.follower for one in batched if one.follower_member
+            )
 
     def _leave_idle_state(self) -> None:
         self.is_idle = False
@@ -439,7 +447,10 @@ class Replicator:
             self._replica_connections[peer].send_with_callback(message, partial(self._on_peer_response, peer))
         else:
             link = self._follower_links.get(peer) or self._get_follower_link(member)
-            link.send_append(message, may_group=type(effect) is SendAppend)
+            # During a batch of its own, the primary needs every follower to which it sends.
+            link.send_append(
+                message, may_group=type(effect) is SendAppend, may_wait=not leader.batched_followers
+            )
 
     def _fetch_log_chunks_from_follower(self, effect: FetchChunksFromFollower) -> None:
         request = m.ReadChunksRequest(

@@ -3,24 +3,27 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Final
 
 from raylite.actors.core.host_lease import HeldHostLease
 from raylite.actors.service.links import ReconnectingActorLink
 from raylite.actors.service.service import ActorService
+from raylite.actors.service.ticker import Ticker
 from raylite.protocol import limits
 from raylite.protocol.bookmark import Bookmark
 from raylite.protocol.errors import Error, Unreachable
 from raylite.protocol.replication import messages as m
 from raylite.runtime.platform.machine import boottime, token_hex
 from raylite.runtime.stream.codec import WireMessage
-from raylite.runtime.stream.connection import Connection
+from raylite.runtime.stream.connection import Connection, ReplyCallback
 from raylite.runtime.stream.server import reject_all_requests
 
 FULL_GROUP_BYTES: Final = 256 << 10
 """The size of log chunks at which a group is sent without waiting for more."""
+MAX_DEFERRED_REQUESTS: Final = 64
+"""The number of requests at which they stop waiting for the next heartbeat."""
 
 AppendCallback = Callable[[m.FollowerReply | None, HeldHostLease | None], None]
 """Receives an append's reply and the lease that came with it, or None for both if it was lost. It must not raise."""
@@ -34,11 +37,13 @@ class HostLink:
 
     Attributes:
         on_connected: Called for each new connection.
+        is_batched: Whether other followers form the quorums, so that appends which may wait do so until `flush`.
     """
 
     def __init__(self, host: ActorService, host_id: str, follower: str) -> None:
         self.on_connected: Callable[[], None] = lambda: None
         self.connection: Connection | None = None
+        self.is_batched = False
         self._host_id = host_id
         self._write_batcher = host.write_batcher
         self._loop = asyncio.get_running_loop()
@@ -46,23 +51,34 @@ class HostLink:
         self._appends: list[m.AppendRequest] = []
         self._callbacks: list[AppendCallback] = []
         self._commits: dict[str, Bookmark] = {}
+        self._deferred: list[tuple[WireMessage, ReplyCallback]] = []
         self._group_bytes = self._groups_in_flight = 0
         self._timer: asyncio.Handle | None = None
         self._link = ReconnectingActorLink(
             host, follower, on_up=self._on_up, on_down=self._on_down, handler=reject_all_requests
         )
 
-    def append(self, message: m.AppendRequest, size_bytes: int, on_reply: AppendCallback) -> None:
+    def append(
+        self, message: m.AppendRequest, size_bytes: int, on_reply: AppendCallback, may_wait: bool
+    ) -> None:
         """Add an append to the next group. The link must be connected."""
         self._appends.append(message)
         self._callbacks.append(on_reply)
         self._group_bytes += size_bytes
         if self._group_bytes >= FULL_GROUP_BYTES:
             self.flush()
-        elif self._timer is None and self._groups_in_flight:
-            self._timer = self._loop.call_later(limits.GROUP_COMMIT_WAIT_SECONDS, self.flush)
-        elif self._timer is None:
-            self._timer = self._loop.call_soon(self.flush)
+        elif self._timer is None and not (may_wait and self.is_batched):
+            self._timer = (
+                self._loop.call_later(limits.GROUP_COMMIT_WAIT_SECONDS, self.flush)
+                if self._groups_in_flight
+                else self._loop.call_soon(self.flush)
+            )
+
+    def send_after_appends(self, message: WireMessage, on_reply: ReplyCallback, may_wait: bool) -> None:
+        """Send a request. Those that may wait go with the next heartbeat, and share one fsync on the follower."""
+        self._deferred.append((message, on_reply))
+        if not may_wait or len(self._deferred) >= MAX_DEFERRED_REQUESTS:
+            self._send_deferred()
 
     def announce_commit(self, database_id: str, position: Bookmark) -> None:
         """Let a commit position ride on the next group or heartbeat. The link must be connected."""
@@ -81,17 +97,30 @@ class HostLink:
         """Renew the lease. Raises an `Error` if the follower does not respond in time."""
         if self.connection is None:
             raise Unreachable(self._link.remote_actor_name, "the host has no connection to this follower")
+        connection = self.connection
+        self._send_deferred()
         message = m.AppendGroupRequest("", self._host_id, [], self._commits)
         self._commits = {}
         sent_at = boottime()
-        reply = await self.connection.call(message, limits.PEER_UNRESPONSIVE_SECONDS)
+        reply = await connection.call(message, limits.PEER_UNRESPONSIVE_SECONDS)
         if isinstance(reply, m.AppendGroupReply):
             self._lease = self._lease.after_reply(reply.lease_generation, sent_at)
 
     def close(self) -> None:
+        self._send_deferred()
         self.flush()
         self._link.close()
         self._on_down()
+
+    def _send_deferred(self) -> None:
+        requests, self._deferred = self._deferred, []
+        if requests:
+            self.flush()
+        for message, on_reply in requests:
+            if self.connection is None:
+                on_reply(None)
+            else:
+                self.connection.send_with_callback(message, on_reply)
 
     def _start_next_group(self) -> None:
         self._appends, self._callbacks, self._commits = [], [], {}
@@ -104,7 +133,7 @@ class HostLink:
         self, callbacks: list[AppendCallback], sent_at: float, reply: WireMessage | Error | None
     ) -> None:
         self._groups_in_flight -= 1
-        if self._appends:
+        if self._timer is not None:
             self.flush()
         if isinstance(reply, m.AppendGroupReply):
             lease = self._lease = self._lease.after_reply(reply.lease_generation, sent_at)
@@ -120,6 +149,7 @@ class HostLink:
 
     def _on_down(self) -> None:
         self.connection = None
+        self._send_deferred()
         lost = self._callbacks
         self._start_next_group()
         for callback in lost:
@@ -129,8 +159,10 @@ class HostLink:
 class HostLinks(dict[str, HostLink]):
     """A host's links by the name of the follower. A link is created when it is first looked up."""
 
-    def __init__(self, host: ActorService) -> None:
+    def __init__(self, host: ActorService, ticker: Ticker) -> None:
         super().__init__()
+        self._ticker = ticker
+        self._batched: list[HostLink] = []
         self._host = host
         # A restarted host must not renew the leases of its predecessor's primaries, which would delay their successors.
         self._host_id = token_hex(8)
@@ -138,3 +170,18 @@ class HostLinks(dict[str, HostLink]):
     def __missing__(self, follower: str) -> HostLink:
         link = self[follower] = HostLink(self._host, self._host_id, follower)
         return link
+
+    def start_batch(self, followers: Iterable[str]) -> None:
+        """Collect appends until the next tick for the followers that a commit did not need, unless a batch is open."""
+        if not self._batched:
+            self._batched = [self[name] for name in followers]
+            for link in self._batched:
+                link.is_batched = True
+            self._ticker.add(self._end_batch)
+
+    def _end_batch(self) -> None:
+        self._ticker.remove(self._end_batch)
+        batched, self._batched = self._batched, []
+        for link in batched:
+            link.is_batched = False
+            link.flush()
