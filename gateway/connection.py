@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sized
 from typing import Any, Final, cast
 
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 
 from raylite.protocol import limits
 
+_MAX_HELD_BODY_BYTES: Final = 4 << 10
 _TOO_LARGE_MESSAGE: Final = b"the request's URL and headers are too large. Nothing was run."
 _TOO_LARGE_RESPONSE: Final = (
     b"HTTP/1.1 431 Request Header Fields Too Large\r\ncontent-type: text/plain\r\nconnection: close\r\n"
@@ -23,7 +25,7 @@ class HttpConnection(HttpToolsProtocol):
     """The bytes since the parser last completed a head, or delivered a part of a body."""
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
-        self._joining = _JoiningTransport(transport)
+        self._joining = _JoiningTransport(transport, self.tasks)
         super().connection_made(cast("asyncio.Transport", self._joining))
 
     def data_received(self, data: bytes) -> None:
@@ -53,33 +55,47 @@ class HttpConnection(HttpToolsProtocol):
         self.transport.close()
 
     def on_response_complete(self) -> None:
-        self._joining.flush()  # the response to HEAD has no body
+        self._joining.flush_head()  # the response to HEAD has no body
         super().on_response_complete()
 
 
 class _JoiningTransport:
     """Holds the head of a successful response until its body begins. A stream has no length, and so is not held.
 
-    A second write would cost the gateway a system call, and its client a packet and a wake-up.
+    A second write would cost the gateway a system call, and its client a packet and a wake-up. While the server has
+    several `requests`, a small response waits for the end of the loop's turn. Building all responses in a row is faster
+    than alternating with the kernel and the clients.
     """
 
-    def __init__(self, transport: asyncio.Transport) -> None:
+    def __init__(self, transport: asyncio.Transport, requests: Sized = ()) -> None:
         self._transport = transport
-        self._head = b""
+        self._requests = requests
+        self._head = self._response = b""
         self.is_closing = transport.is_closing
 
     def write(self, data: bytes) -> None:
-        if self._head or data[:12] != b"HTTP/1.1 200" or b"\ncontent-length" not in data:
-            if not self.is_closing():  # uvicorn tells only the last pipelined request of a disconnect
-                self._transport.write(self._head + data)
-            self._head = b""
-        else:
+        if self._response:
+            self._send_response()
+        if not self._head and data[:12] == b"HTTP/1.1 200" and b"\ncontent-length" in data:
             self._head = bytes(data)
+            return
+        self._response = self._head + data
+        if self._head and len(self._requests) > 1 and len(data) <= _MAX_HELD_BODY_BYTES:
+            asyncio.get_running_loop().call_soon(self._send_response)
+        else:
+            self._send_response()
+        self._head = b""
 
-    def flush(self) -> None:
-        if self._head and not self.is_closing():
+    def flush_head(self) -> None:
+        if self._head:
             self.write(b"")
 
+    def _send_response(self) -> None:
+        data, self._response = self._response, b""
+        if data and not self.is_closing():  # uvicorn tells only the last pipelined request of a disconnect
+            self._transport.write(data)
+
     def __getattr__(self, name: str) -> Any:
-        self.flush()  # `close` must not drop the head
+        self.flush_head()  # `close` must not drop what is held
+        self._send_response()
         return getattr(self._transport, name)

@@ -82,6 +82,20 @@ def test_head_and_body_are_one_write_and_the_head_of_a_stream_is_not_held():
     joining.close()
     assert written[2:] == [head, "closed"]
 
+    async def beside_another_request():
+        joining = _JoiningTransport(written := Transport(), "two")
+        for data in (head, b"1st.", head, b"2nd."):
+            joining.write(data)
+        assert written == [head + b"1st."]
+        await asyncio.sleep(0)
+        assert written[1:] == [head + b"2nd."]
+        joining.write(head)
+        joining.write(b"3rd.")
+        joining.close()
+        assert written[2:] == [head + b"3rd.", "closed"]
+
+    asyncio.run(beside_another_request())
+
 
 def test_response_without_a_body_is_not_held():
     async def case():
