@@ -86,7 +86,7 @@ class Replicator:
         self._last_commit_time_us = 0
         self._wal_reads = SharedWalReads()
         self._deferred_send_timer: asyncio.TimerHandle | None = None
-        self.is_idle = False
+        self.is_idle = self._skips_tick = False
         self._ticker = process.ticker
         self._host_links = process.host_links
         self.membership_review_wakeups: list[asyncio.Event] = []
@@ -120,6 +120,7 @@ class Replicator:
         elif self._deferred_send_timer is not None:
             self._deferred_send_timer.cancel()
             self._deferred_send_timer = None
+        self._skips_tick = self.is_idle  # a tick later, even the batched followers have replied
         self._execute_effects(self.state_machine.replicate(chunks, boottime(), defer=defer))
 
     def on_replay_finished(self) -> None:
@@ -505,7 +506,9 @@ class Replicator:
 
     def _tick(self) -> None:
         try:
-            if self.state_machine.phase is not core.PrimaryPhase.OVER:
+            if self._skips_tick:
+                self._skips_tick = False
+            elif self.state_machine.phase is not core.PrimaryPhase.OVER:
                 self._do_timed_work(boottime())
         except Exception as error:  # noqa: BLE001 - one guest's fault must not end its host
             self._ticker.remove(self._tick)

@@ -9,7 +9,7 @@ from tests.simulation.core.cores import Cores
 from tests.simulation.core.host import Host
 from tests.simulation.core.mutant_logs import promising
 from tests.simulation.core.run import run
-from tests.simulation.core.steering import at, client, crash, cut, heal, names, nth_time, steered
+from tests.simulation.core.steering import at, client, crash, nth_time, steered
 from tests.simulation.core.system import Moment
 
 from raylite.actors.core.follower import EpochPromiseAndLease
@@ -89,14 +89,15 @@ def rival(before=lambda system, old: None, *, start_after=0.0, read_after=0.2):
 
         def opened(old, new):
             client(system, new, writes=1.0)
-            at(system, 0.2, partial(heal, system))
             at(system, 0.2, old.resume)
+            at(system, read_after, partial(delattr, old, "query"))
             at(system, read_after, partial(client, system, old, writes=0.0))
 
         def begin():
             old = system.newest
-            for session in system.sessions:  # their reads would make the first primary ask its followers
+            for session in system.sessions:
                 session.pause()
+            old.query = lambda request: None  # a query would make it ask its followers
             old.outgoing.notices_connections = False  # an idle primary does not dial
             before(system, old)
             at(system, start_after, system.start_primary)
@@ -117,8 +118,8 @@ def restart_followers(system, old):
     crash(system, *range(5), seconds=0.05)
 
 
-def cut_off(system, old):
-    cut(system, [old.name], names(*range(5)))
+def pause(system, old):
+    old.pause()
 
 
 def pause_with_replies_in_flight(system, old):
@@ -141,7 +142,7 @@ MUTANTS = {
     "a takeover does not wait out the last heartbeat": (Cores(follower=promising(DoesNotWait)), rival()),
     "a takeover does not revoke an expired lease": (
         Cores(follower=promising(SparesExpiredLease), host_leases=KeepsExpiredLeases),
-        rival(cut_off, start_after=2.5, read_after=2.0),
+        rival(pause, start_after=2.5, read_after=2.0),
     ),
     "a restart keeps the generation": (
         Cores(host_leases=RepeatsGenerations),

@@ -7,6 +7,7 @@ from tests.simulation.system.helpers import give_up
 from tests.simulation.system.test_idle_guests import HOST, OTHER, hosted
 
 from raylite.actors.core.leader import Leader
+from raylite.actors.primary import startup
 from raylite.actors.primary.follower_link import MAX_GROUPED_BYTES
 from raylite.protocol import limits
 from raylite.protocol.query import Failure
@@ -49,6 +50,30 @@ def test_lone_writes_wait_neither_for_a_group_nor_for_slow_followers():
         for _ in range(3):
             await world.rows("shop", INSERT)
         assert world.system.loop.time() - began < 0.5
+
+    hosted(use)
+
+
+def test_followers_beyond_the_quorum_get_batches_and_stand_in_within_a_tick():
+    async def use(world):
+        startup.are_followers_equally_near = lambda settings: True
+        names = [f"tenant-{number}" for number in range(12)]
+        for name in names:
+            await world.create(name)
+        await world.rest(3.0)
+        for name in names:
+            await world.rows(name, INSERT)
+        await asyncio.sleep(1.0)
+        assert len(world.seen) == 5 * len(names)
+        assert len(world.groups) < 4 * len(names)
+
+        await world.rows(names[0], INSERT)
+        links = world.system.service(HOST)._process_context.host_links
+        needed = next(name for name, link in links.items() if not link.is_batched)
+        world.system.service(needed)._log_store._fsync_and_send_replies = lambda: None
+        for name in names:
+            async with asyncio.timeout(1.5 * limits.PRIMARY_TICK_SECONDS):
+                await world.rows(name, INSERT)
 
     hosted(use)
 
