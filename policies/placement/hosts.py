@@ -18,8 +18,8 @@ A smaller number would not be worth another process.
 """
 GUESTS_PER_OPEN_GUEST: Final = 4
 """How many guests a host runs for each that can have its file open. The others are primaries with closed files."""
-MAX_GUESTS_PER_HOST: Final = 2000
-"""The most guests of one host. Even a closed guest takes memory, and needs a takeover if its host is lost."""
+MAX_GUESTS_PER_HOST: Final = 1000
+"""The most guests of a host with a smaller capacity. A closed guest still takes memory, and lengthens a failover."""
 _HOST_HEADROOM_DIVISOR: Final = 8
 """A shared host keeps its capacity divided by this number free, so a waking database rarely waits for an eviction."""
 
@@ -61,7 +61,8 @@ def max_guests_of_host(open_capacity: int, primaries: int = MAX_GUESTS_PER_HOST)
 
     Only primaries can close their files. The result therefore never leaves room for more than `open_capacity` replicas.
     """
-    return min(open_capacity + primaries, GUESTS_PER_OPEN_GUEST * open_capacity, MAX_GUESTS_PER_HOST)
+    with_closed = min(open_capacity + primaries, GUESTS_PER_OPEN_GUEST * open_capacity, MAX_GUESTS_PER_HOST)
+    return max(open_capacity, with_closed)
 
 
 def choose_host_actor(hosts: Sequence[HostActorOccupancy], node: str = "") -> str:

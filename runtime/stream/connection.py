@@ -145,7 +145,7 @@ class SendBuffer:
         self._delay_seconds = delay
         self._buffer = bytearray()
         self._last_queued = 0
-        self._delayed_writes: deque[tuple[float, int, bytearray]] = deque()
+        self._delayed_writes: list[tuple[float, int, bytearray]] = []  # an empty deque takes 760 bytes
         self.bytes_in_simulated_delay = 0
         self._delay_timer: asyncio.TimerHandle | None = None
         transport.set_write_buffer_limits(high=limits.SOCKET_WRITE_BUFFER_BYTES)
@@ -239,7 +239,7 @@ class SendBuffer:
         self._delay_timer = None
         now = self._loop.time() + _TIMER_RESOLUTION_SECONDS
         while self._delayed_writes and self._delayed_writes[0][0] <= now:
-            _, self.last_sent_request_number, data = self._delayed_writes.popleft()
+            _, self.last_sent_request_number, data = self._delayed_writes.pop(0)
             self.bytes_in_simulated_delay -= len(data)
             self._transport.write(self._compressed(data))
         if self._delayed_writes:
@@ -301,7 +301,7 @@ class Connection(asyncio.Protocol):
         self._last_sent = self._last_handled = 0
         self._waiters: dict[int, _ReplyCallbackOrFuture] = {}
         self._pong_futures: dict[int, asyncio.Future[None]] = {}
-        self._blocked_replies: deque[tuple[int, WireMessage | None, int]] = deque()
+        self._blocked_replies: list[tuple[int, WireMessage | None, int]] = []
         self._handler_tasks: dict[asyncio.Future[WireMessage | None], None] = {}
         self._is_reading = True
         self._rejects_requests = False
@@ -426,7 +426,7 @@ class Connection(asyncio.Protocol):
 
         if not self._rejects_requests:
             while self._blocked_replies:
-                self._send_reply(*self._blocked_replies.popleft())
+                self._send_reply(*self._blocked_replies.pop(0))
         self._request_handler = reject
         self._rejects_requests = True
 
@@ -496,7 +496,7 @@ class Connection(asyncio.Protocol):
         """Send the replies that were held back, because the transport's buffer has drained."""
         self._send_buffer.is_writing_paused = False
         while self._blocked_replies and not self._send_buffer.is_writing_paused:
-            self._send_or_queue_reply(*self._blocked_replies.popleft())
+            self._send_or_queue_reply(*self._blocked_replies.pop(0))
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Fail pending requests, because the transport has closed."""
