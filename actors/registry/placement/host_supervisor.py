@@ -72,7 +72,7 @@ class HostSupervisorDependencies:
 class HostSupervisor:
     """Keeps one host actor running, with its guests: the primaries and replicas that share its process.
 
-    Guests are not supervised individually, because an idle guest is alive but holds no lease.
+    Guests are not supervised individually, because an idle guest sends nothing.
 
     Attributes:
         is_retiring: Whether the host actor is empty and about to be killed.

@@ -20,8 +20,8 @@ def test_takeover_succeeds_with_a_new_follower_that_missed_the_joint_membership(
         store = system.service(name)._log_store
         joined = await store.receive(CreateLogRequest(core.database_id))
         log = store._logs[core.database_id]
-        append = log._handle_append
-        log._handle_append = lambda *request: [] if core.members.incoming else append(*request)
+        append = log.receive_append
+        log.receive_append = lambda *request: [] if core.members.incoming else append(*request)
         former, *lost = elsewhere(system)[:3]
         for member in lost:
             system.service(member.follower)._log_store._logs[core.database_id].receive = lambda *_: []
@@ -29,7 +29,7 @@ def test_takeover_succeeds_with_a_new_follower_that_missed_the_joint_membership(
         await until(lambda: core.members.incoming)
         await asyncio.sleep(0.3)
         system.kill("primary:shop")
-        log._handle_append = lambda request, *rest: (
+        log.receive_append = lambda request, *rest: (
             append(request, *rest) if request.epoch > core.epoch else []
         )
         assert await rows(database) == [1]
