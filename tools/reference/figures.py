@@ -29,7 +29,28 @@ _RATES = {"writes": "Writes/s", "reads": "Reads/s", "transactions": "Transfers/s
 
 def fill(text: str, results: Results) -> str:
     """Return the page with all its tables up to date."""
-    return _MARKED.sub(lambda found: f"{found[1]}\n{_TABLES[found[2]](results)}\n\n{found[3]}", text)
+    return _MARKED.sub(lambda found: f"{found[1]}\n{_build(found[2], results)}\n\n{found[3]}", text)
+
+
+class _TrackedResults(dict[str, dict[str, Any]]):
+    """Notes the machine of each run that a table looks up."""
+
+    def __init__(self, results: Results) -> None:
+        super().__init__(results)
+        self.machines: set[str] = set()
+
+    def __getitem__(self, name: str) -> dict[str, Any]:
+        run = super().__getitem__(name)
+        self.machines.add(run["machine"])
+        return run
+
+
+def _build(name: str, results: Results) -> str:
+    tracked = _TrackedResults(results)
+    text = _TABLES[name](tracked)
+    if len(tracked.machines) > 1:
+        raise ValueError(f"the table {name!r} mixes machines: {sorted(tracked.machines)}")
+    return text
 
 
 def _number(value: float) -> str:
@@ -60,72 +81,66 @@ def _cell(key: str, value: float | None) -> str:
 
 
 def _headline(results: Results) -> str:
-    bench, calls, awake = results["queries"], results["calls"], results["awake"]
-    systems = {one["system"]: one for one in bench["systems"]}
-    transfers = {way["name"]: f"{_number(median(way['per_second']))}/s" for way in calls["ways"]}
+    run = results["headline"]
+    clients, tenants = f"{run['clients']} clients", f"{run['tenants']} tenants"
+    rows = {
+        "read_ms": ("One database: read one row", " ms"),
+        "write_ms": ("One database: update one row", " ms"),
+        "reads": (f"One database: reads by {clients}", "/s"),
+        "writes": (f"One database: updates by {clients}", "/s"),
+        "transfers": (f"One database: interactive transactions by {clients}", "/s"),
+        "tenant_reads": (f"{tenants}: reads by {clients}", "/s"),
+        "tenant_writes": (f"{tenants}: updates by {clients}", "/s"),
+        "lost_machine_seconds": ("A machine loses power: pause of writes", " s"),
+    }
 
-    def compared(key: str, ours: str = "raylite", unit: str = "") -> list[str]:
-        return [_cell(key, median(systems[name][key])) + unit for name in (ours, "PostgreSQL")]
+    def cell(key: str, column: str, unit: str) -> str:
+        rounds = run["figures"].get(key, {}).get(column)
+        return _number(median(rounds)) + unit if rounds else "not measured"
 
     return table(
-        ("Measurement", "raylite", "PostgreSQL"),
+        (f"Medians at commit {run['commit']}", "raylite in the cluster", "raylite by URL", "PostgreSQL"),
+        (
+            (label, *(cell(key, column, unit) for column in ("direct", "url", "postgres")))
+            for key, (label, unit) in rows.items()
+        ),
+    )
+
+
+def _fleet(results: Results) -> str:
+    systems = ("raylite", "Python floor", "PostgreSQL")
+    return table(
+        ("Requests per second", *systems),
+        (
+            (load, *(_number(median(rates[one])) if one in rates else "n/a" for one in systems))
+            for load, rates in results["fleet"]["rates"].items()
+        ),
+    )
+
+
+def _cost(kind: str, memory_mb: float, create_ms: float, wake_ms: float) -> str:
+    return table(
+        (f"A {kind} database", "Result"),
         [
-            ("Insert one row", *compared("write_ms")),
-            ("Read one row by key from a replica's process", *compared("read_ms", "raylite, remote reads")),
-            ("Read that row directly from a replica's file on the same node", compared("read_ms")[0], "n/a"),
-            (f"Inserts of one row, by {bench['sessions']} clients", *compared("writes", unit="/s")),
-            (
-                f"Transactions that read one account and update two, by {calls['callers']} clients",
-                transfers["raylite, `db.transaction()`"],
-                transfers["PostgreSQL, interactive"],
-            ),
-            (
-                "The same transactions on the server, with `db.call` or a stored procedure",
-                transfers["raylite, `db.call`"],
-                transfers["PostgreSQL, stored procedure"],
-            ),
-            ("Start-up time, including Ray", f"{awake['start_seconds']:.1f} s", "not measured"),
-            (
-                "Idle system without databases, including Ray",
-                f"{awake['base_processes']} processes, {awake['base_mb']:,.0f} MB",
-                "not measured",
-            ),
-            (
-                "Each idle database with three replicas",
-                f"{results['tenants']['memory_mb_with_replicas']:.1f} MB in shared processes, "
-                f"{awake['mb_each']:.0f} MB in its own",
-                "not measured",
-            ),
+            ("Private memory when idle, with three replicas", f"{_number(memory_mb)} MB"),
+            ("Creating it and writing to it", f"{create_ms:.0f} ms"),
+            ("First query after hibernation", f"{wake_ms:.0f} ms"),
         ],
     )
 
 
-def _cost(results: Results) -> str:
-    hosted, dedicated = results["tenants"], results["awake"]
-    return table(
-        ("Measurement", "Hosted", "Dedicated"),
-        [
-            (
-                "Private memory when idle, with three replicas",
-                f"{hosted['memory_mb_with_replicas']:.1f} MB",
-                f"{dedicated['mb_each']:.0f} MB",
-            ),
-            (
-                "Creating a database and writing to it",
-                f"{hosted['create_ms']:.0f} ms",
-                f"{dedicated['first_write_seconds'] * 1000:.0f} ms",
-            ),
-            (
-                "First query of a hibernating database",
-                f"{hosted['wake_ms']:.0f} ms",
-                f"{median(results['hibernation']['wake_seconds']) * 1000:.0f} ms",
-            ),
-        ],
-    )
+def _hosted_cost(results: Results) -> str:
+    run = results["tenants"]
+    return _cost("hosted", run["memory_mb_with_replicas"], run["create_ms"], run["wake_ms"])
+
+
+def _dedicated_cost(results: Results) -> str:
+    run, wakes = results["awake"], results["hibernation"]["wake_seconds"]
+    return _cost("dedicated", run["mb_each"], run["first_write_seconds"] * 1000, median(wakes) * 1000)
 
 
 def _durability(results: Results) -> str:
-    systems = [*results["queries"]["systems"], *results["http"]["systems"]]
+    systems = [one for name, run in results.items() if name in ("queries", "http") for one in run["systems"]]
     stored = {one["system"].partition(",")[0]: one["acknowledged"] for one in systems}
     return table(("System", "An acknowledged write is"), stored.items())
 
@@ -420,34 +435,14 @@ def _calls(results: Results) -> str:
     )
 
 
-def _headline_by_url(results: Results) -> str:
-    run = results["http"]
-    systems = {one["system"]: one for one in run["systems"]}
-    labels = {
-        "write_ms": "Insert one row",
-        "read_ms": "Read one row by key",
-        "writes": f"Inserts per second, by {run['sessions']} clients",
-        "reads": f"Reads per second, by {run['sessions']} clients",
-        "transactions": f"Those transactions per second, by {run['sessions']} clients",
-    }
-    compared = (systems["raylite, by URL"], systems["D1 in workerd"])
-    return table(
-        ("By URL", "raylite", "D1 in workerd"),
-        (
-            (label, *(_cell(key, median(one[key]) if one[key] else None) for one in compared))
-            for key, label in labels.items()
-        ),
-    )
-
-
 def _runs(results: Results) -> str:
     rows_by_machine: dict[str, list[tuple[str, ...]]] = {}
     for run in results.values():
         machine, _, ray_version = run["machine"].partition(", Ray ")
-        row = (f"`{run['command']}`", run["date"], ray_version, str(run["load"]))
+        row = (f"`{run['command']}`", run["date"], run.get("commit", ""), ray_version, str(run["load"]))
         rows_by_machine.setdefault(machine, []).append(row)
     return "\n\n".join(
-        f"Machine: {machine}.\n\n{table(('Command', 'Date', 'Ray', 'Load average at start'), rows)}"
+        f"Machine: {machine}.\n\n{table(('Command', 'Date', 'Commit', 'Ray', 'Load average at start'), rows)}"
         for machine, rows in rows_by_machine.items()
     )
 
@@ -481,8 +476,9 @@ def _vectors(results: Results) -> str:
 
 _TABLES: dict[str, Callable[[Results], str]] = {
     "headline": _headline,
-    "headline-by-url": _headline_by_url,
-    "cost": _cost,
+    "fleet": _fleet,
+    "hosted-cost": _hosted_cost,
+    "dedicated-cost": _dedicated_cost,
     "durability": _durability,
     "latency": lambda results: _systems(results["queries"], _QUERY_LATENCIES, "PostgreSQL"),
     "cpu": lambda results: _systems(results["queries"], _CPU_TIMES, "PostgreSQL"),
