@@ -251,6 +251,8 @@ class Campaign:
 
     async def expect_hibernation(self, database):
         primary = f"primary:{database.name}"
+        # The client stands in for the registry, which needs no head to call a host.
+        self.system._handles |= {(self.client.process, called) for _, called in self.system._handles}
 
         async def quiesce():
             if not await self.client.peers.call(
