@@ -48,7 +48,7 @@ _TenantJob = tuple[DatabaseJobState, ThreadJob[Any]]
 
 
 class _Batch:
-    """Jobs that one thread runs in order. The event loop can take back those that have not started, except the first.
+    """Jobs that one thread runs in order. The event loop can remove the unstarted ones, except the first.
 
     Attributes:
         jobs: The jobs whose `on_done` is still due. Only the loop uses the list.
