@@ -7,7 +7,7 @@ iteration of the event loop. Replies are sent after that fsync.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import chain, repeat
@@ -276,15 +276,24 @@ class LogStore:
             with self.journal.combine_writes():
                 clock_us = wall_us()
                 replies = [self._append_from_group(one, lease, now, clock_us) for one in group.appends]
-                for database, position in group.commit_positions.items():
-                    if (log := self._logs.get(database)) and (changes := log.learn_commit(position)):
-                        self._write_changes(log, changes)
+                if group.commit_positions:
+                    self._learn_commits(group.commit_positions)
         except StorageFailed as error:
             self._crash_follower(error)
             raise
         reply: DeferredReply[WireMessage] = DeferredReply(loop=self._loop)
         self._queue_reply_until_fsync(reply, m.AppendGroupReply("", lease.generation, replies))
         return reply
+
+    def _learn_commits(self, positions: Mapping[str, Bookmark]) -> None:
+        records = [
+            JournalRecord(database, change)
+            for database, position in positions.items()
+            if (log := self._logs.get(database))
+            for change in log.learn_commit(position)
+        ]
+        with suppress(StorageFull):  # an older commit position is still correct
+            self.journal.write(records)
 
     def _append_from_group(
         self, message: m.AppendRequest, lease: GrantedHostLease, now: float, clock_us: int
@@ -298,13 +307,14 @@ class LogStore:
             log.wall_clock_us = clock_us
             *changes, reply = log.receive_append(message, None, now, lease)
             if changes:
-                self._write_changes(log, cast("list[JournalWriteEffect]", changes))
+                self._write_changes(log, changes)  # type: ignore[arg-type]  # only the last is a reply
         except StorageFull as error:
             self.disk_full_error = error
             return core.disk_full_reply(message)
         except Corrupt:  # the append is malformed, and has changed nothing
             return None
-        return cast("core.SendReply", reply).message
+        assert type(reply) is core.SendReply, "the last effect is the reply"
+        return reply.message
 
     def _reply_for_missing_log(self, payload: m.FollowerRequest) -> m.FollowerReply:
         if isinstance(payload, m.DeleteDatabaseLogRequest):
@@ -420,17 +430,15 @@ class LogStore:
                 # This is a bug: too little was reserved, and memory is ahead of the journal.
                 self._crash_follower(error)
                 raise
-            # An older commit position is still correct.
-            records = []
-            locations = []
-        for record, location in zip(records, locations, strict=True):
-            if isinstance(record.change, StoreChunk):
-                log.stored_log.log_index.chunk_journal_locations.append(location)
+            return  # an older commit position is still correct
+        for number, change in enumerate(changes):
+            if type(change) is StoreChunk:
+                log.stored_log.log_index.chunk_journal_locations.append(locations[number])
                 self._indexed_logs[log.database_id] = log
-            elif isinstance(record.change, StoreLogBase):
-                log.stored_log.segment_recording_log_start = location.segment_number
+            elif isinstance(change, StoreLogBase):
+                log.stored_log.segment_recording_log_start = locations[number].segment_number
                 self._may_delete_segments = True
-            elif isinstance(record.change, (StoreDatabaseDeleted, StoreLogDiscarded)):
+            elif isinstance(change, (StoreDatabaseDeleted, StoreLogDiscarded)):
                 self._may_delete_segments = True
                 self._on_log_deleted_or_corrupt(log)
         if not log.is_database_deleted:
@@ -560,13 +568,10 @@ def _max_journal_bytes_for_request(payload: m.FollowerRequest, log: core.Followe
     It is 0 for a request that only updates the commit position, as that record is skipped on a full disk.
     """
     record = RECORD_HEADER_BYTES + len(payload.database_id.encode()) + ENCODED_LOG_POSITION_BYTES
+    if type(payload) is m.AppendRequest and (payload.chunks or (log and payload.epoch > log.promised_epoch)):
+        chunks = payload.chunks
+        return record * (_MAX_NON_CHUNK_RECORDS_PER_REQUEST + len(chunks)) + sum(map(len, chunks))
     match payload:
-        case m.AppendRequest() if payload.chunks or (
-            log and payload.epoch > log.epoch_promise_and_lease.promised_epoch
-        ):
-            return record * (_MAX_NON_CHUNK_RECORDS_PER_REQUEST + len(payload.chunks)) + sum(
-                map(len, payload.chunks)
-            )
         case m.AppendRequest() | m.LogStatusRequest() | m.ReadChunksRequest():
             return 0
         case m.BootstrapLogRequest() | m.ResetLogBaseRequest():

@@ -18,9 +18,10 @@ from __future__ import annotations
 
 import enum
 import struct
-import zlib
+from zlib import crc32
 
 import msgspec
+from msgspec.structs import astuple
 
 from raylite.actors.core.log_effects import (
     StoreChunk,
@@ -238,21 +239,20 @@ class RecordEncoder:
 
     def add(self, parts: EncodedRecordFields) -> JournalRecordLocation:
         """Encode one more record, and return the location that it will have."""
-        if parts.database_id:
-            self._segment_database_ids.add(parts.database_id)
-        checksum = zlib.crc32(parts.payload_body, zlib.crc32(parts.payload_prefix))
-        size = len(parts.payload_prefix) + len(parts.payload_body)
+        kind, database_id, prefix, body = astuple(parts)
+        if database_id:
+            self._segment_database_ids.add(database_id)
+        start = self.end_offset
+        payload_bytes = len(prefix) + len(body)
         fixed = _FIXED_HEADER_STRUCT.pack(
-            RECORD_MAGIC, self._segment_salt, RECORD_FORMAT_VERSION, parts.kind, len(parts.database_id), size, checksum,
-            len(self._segment_database_ids), self._fsynced_offset,
+            RECORD_MAGIC, self._segment_salt, RECORD_FORMAT_VERSION, kind, len(database_id), payload_bytes,
+            crc32(body, crc32(prefix)), len(self._segment_database_ids), self._fsynced_offset,
         )  # fmt: skip
-        location = JournalRecordLocation(
-            self._segment_number, self.end_offset, RECORD_HEADER_BYTES + len(parts.database_id) + size
-        )
-        own = CHECKSUM_STRUCT.pack(zlib.crc32(parts.database_id, zlib.crc32(fixed, self.end_offset)))
-        self._encoded_parts += (fixed, own, parts.database_id, parts.payload_prefix, parts.payload_body)
-        self.end_offset += location.size_bytes
-        return location
+        checksum = CHECKSUM_STRUCT.pack(crc32(fixed + database_id, start))
+        self._encoded_parts += (fixed, checksum, database_id, prefix, body)
+        size = RECORD_HEADER_BYTES + len(database_id) + payload_bytes
+        self.end_offset = start + size
+        return JournalRecordLocation(self._segment_number, start, size)
 
     def to_bytes(self, *, zeros: int = 0) -> bytes:
         """Return the encoded records, followed by `zeros` zero bytes."""
@@ -275,7 +275,7 @@ def decode_record_header(data: memoryview, index: int, offset: int, salt: bytes)
         return None
     database_id = data[index + RECORD_HEADER_BYTES : index + RECORD_HEADER_BYTES + id_size]
     (own,) = CHECKSUM_STRUCT.unpack_from(data, index + _FIXED_HEADER_STRUCT.size)
-    if own != zlib.crc32(database_id, zlib.crc32(fixed, offset)):
+    if own != crc32(database_id, crc32(fixed, offset)):
         return None
     check_stored_format_version("a journal record", version, RECORD_FORMAT_VERSION)
     payload = offset + RECORD_HEADER_BYTES + id_size

@@ -37,6 +37,7 @@ from raylite.protocol.versions import check_stored_format_version
 _HEADER_VERSION = 1
 _HEADER_MAGIC = b"RLJS"
 DISK_BLOCK_BYTES = 4096
+_SYNC_MARK_BYTES = SYNC_MARK_RECORD.size_bytes
 FIRST_RECORD_OFFSET = 2 * DISK_BLOCK_BYTES
 """The offset of the first record in a segment, after the two copies of the header."""
 _HEADER_STRUCT = struct.Struct(f">4sB3x{SEGMENT_SALT_BYTES}sQQIIII")
@@ -134,7 +135,7 @@ class WritableSegment:
 
     def has_space_for(self, size: int) -> bool:
         """Return whether `size` bytes of records fit, together with the record that later marks them as fsynced."""
-        return self.end_offset + size + SYNC_MARK_RECORD.size_bytes <= self.capacity_bytes
+        return self.end_offset + size + _SYNC_MARK_BYTES <= self.capacity_bytes
 
     def append(
         self, records: Sequence[EncodedRecordFields], *, flush: bool = True
@@ -145,13 +146,11 @@ class WritableSegment:
                 self.header.number, self.header.salt, self.end_offset, self.fsynced_offset, self._database_ids
             )
         locations = []
-        needs_fsync = False
         for record in records:
             locations.append(encoder.add(record))
-            needs_fsync = needs_fsync or record.kind not in RECORD_KINDS_WITHOUT_FSYNC
+            if record.kind not in RECORD_KINDS_WITHOUT_FSYNC:
+                self.end_of_records_needing_fsync = encoder.end_offset
         self.end_offset = encoder.end_offset
-        if needs_fsync:
-            self.end_of_records_needing_fsync = self.end_offset
         if flush:
             self.flush()
         return locations
