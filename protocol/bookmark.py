@@ -20,12 +20,12 @@ LOG_DIGEST_BYTES = 12
 DATABASE_ID_HASH_BYTES = 4
 _PACKED_BOOKMARK_STRUCT = struct.Struct(f">IQ{DATABASE_ID_HASH_BYTES}s{LOG_DIGEST_BYTES}s")
 PACKED_BOOKMARK_BYTES = _PACKED_BOOKMARK_STRUCT.size
-_PARSE_AND_FORMAT_CACHE_ENTRIES = 256
+_PARSE_AND_FORMAT_CACHE_ENTRIES = 1024
 """Size of the caches for parsing and formatting bookmarks. Consecutive queries often carry the same bookmark."""
 _BOOKMARK_PATTERN = re.compile(r"([0-9a-f]{8})-([0-9a-f]{8})-([0-9a-f]{8})-([0-9a-f]{8})([0-9a-f]{24})")
 
 
-class Bookmark(msgspec.Struct, frozen=True, order=True, array_like=True):
+class Bookmark(msgspec.Struct, frozen=True, order=True, array_like=True, gc=False):
     """The position of a log entry. Positions increase strictly along a log.
 
     Two bookmarks with the same history and digest stand for the same prefix of the log.

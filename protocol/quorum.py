@@ -10,14 +10,14 @@ from collections.abc import Callable, Iterable
 import msgspec
 
 
-class Member(msgspec.Struct, frozen=True, order=True, array_like=True):
+class Member(msgspec.Struct, frozen=True, order=True, array_like=True, gc=False):
     """A follower in a database's Raft membership: its actor name, and the incarnation id it chose on joining."""
 
     follower: str
     incarnation: str
 
 
-class Members(msgspec.Struct, frozen=True, array_like=True):
+class Members(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The followers that vote on a database's log: the current set and, during a membership change, the new set."""
 
     current: tuple[Member, ...]

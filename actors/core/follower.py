@@ -472,7 +472,7 @@ class FollowerLog:
         )
 
 
-class Lease(msgspec.Struct, frozen=True):
+class Lease(msgspec.Struct, frozen=True, gc=False):
     """A leader lease that this follower granted to the primary of `epoch`. It expires at `expires_at`.
 
     `leader_data_directory_id` is the id of the data directory that this primary has locked.
@@ -501,6 +501,8 @@ class EpochPromiseAndLease:
         host_lease: The lease of the leader's host, which extends the leader's own until it is revoked.
     """
 
+    __slots__ = ("_lease", "_lease_seconds", "host_lease", "promised_epoch", "requests_awaiting_lease_expiry")
+
     def __init__(
         self, promised: int, started: float, lease_seconds: float = DEFAULT_CONFIG.lease_seconds
     ) -> None:
@@ -508,7 +510,7 @@ class EpochPromiseAndLease:
         self.promised_epoch = promised
         self.host_lease: GrantedHostLease | None = None
         self._lease = self._lease_assumed_after_restart(started)
-        self.requests_awaiting_lease_expiry: list[PendingEpochPromiseRequest] = []
+        self.requests_awaiting_lease_expiry: Sequence[PendingEpochPromiseRequest] = ()
 
     def _lease_assumed_after_restart(self, started: float) -> Lease:
         """Return the lease to assume at startup, which outlasts any lease that was granted before the restart.
@@ -544,12 +546,12 @@ class EpochPromiseAndLease:
         leader_directory_id = request.message.leader_directory_id
         if now >= self._lease.expires_at or leader_directory_id == self._lease.leader_data_directory_id:
             return False
-        self.requests_awaiting_lease_expiry = [
+        others = [
             one
             for one in self.requests_awaiting_lease_expiry
             if one.message.leader_directory_id != leader_directory_id
         ]
-        self.requests_awaiting_lease_expiry.append(request)
+        self.requests_awaiting_lease_expiry = (*others, request)
         return True
 
     def pop_requests_if_lease_expired(self, now: float) -> list[PendingEpochPromiseRequest]:
@@ -557,7 +559,7 @@ class EpochPromiseAndLease:
         if not self.requests_awaiting_lease_expiry or now < self._lease.expires_at:
             return []
         waiting = self.requests_awaiting_lease_expiry
-        self.requests_awaiting_lease_expiry = []
+        self.requests_awaiting_lease_expiry = ()
         return sorted(waiting, key=lambda request: request.message.epoch, reverse=True)
 
     def renew_lease(self, epoch: int, directory: str, now: float) -> bool:
@@ -581,7 +583,7 @@ class EpochPromiseAndLease:
         """End the lease and drop the deferred requests, because the database has been deleted."""
         self.revoke_host_lease()
         self._lease = Lease(self.promised_epoch, "", now)
-        self.requests_awaiting_lease_expiry = []
+        self.requests_awaiting_lease_expiry = ()
 
     @property
     def lease_expires_at(self) -> float:

@@ -51,6 +51,14 @@ class StoredLog:
         segment_recording_log_start: The number of the segment that records where the log starts.
     """
 
+    __slots__ = (
+        "commit_position",
+        "log_index",
+        "segment_recording_log_creation",
+        "segment_recording_log_start",
+        "unindexed_ranges",
+    )
+
     def __init__(self, index: LogIndex, committed: Bookmark | None = None, *, join_segment: int = 0) -> None:
         self.log_index = index
         self.unindexed_ranges = list[UnindexedLogRange]()
@@ -209,21 +217,23 @@ class StoredLog:
         a committed chunk would be truncated.
         """
         index = self.log_index
-        effects = list[JournalWriteEffect]()
-        kept = self._count_chunks_to_keep(start, chunks) if start < len(index.chunks) else start
-        if kept < len(index.chunks):
-            committed = index.count_chunks_through(self.commit_position)
-            if committed is None or kept < committed:
-                raise Corrupt(
-                    "the database's log",
-                    f"entry {self.commit_position}",
-                    "the primary's log conflicts with entries that are already committed",
-                )
-            index.truncate(kept)
-            effects.append(StoreLogTruncation(index.position_after_chunks(kept)))
-        for chunk, data in zip(chunks[kept - start :], encoded[kept - start :], strict=True):
+        effects: list[JournalWriteEffect] = []
+        if start < len(index.chunks):
+            kept = self._count_chunks_to_keep(start, chunks)
+            chunks, encoded = chunks[kept - start :], encoded[kept - start :]
+            if kept < len(index.chunks):
+                committed = index.count_chunks_through(self.commit_position)
+                if committed is None or kept < committed:
+                    raise Corrupt(
+                        "the database's log",
+                        f"entry {self.commit_position}",
+                        "the primary's log conflicts with entries that are already committed",
+                    )
+                index.truncate(kept)
+                effects.append(StoreLogTruncation(index.position_after_chunks(kept)))
+        for number, chunk in enumerate(chunks):
             index.append(chunk)
-            effects.append(StoreChunk(chunk, data))
+            effects.append(StoreChunk(chunk, encoded[number]))
         return effects
 
     def would_truncate_committed(self, start: int, chunks: Sequence[Chunk]) -> bool:

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from sys import intern
 
 import msgspec
 
 from raylite.protocol.bookmark import Bookmark
 from raylite.protocol.errors import Corrupt
-from raylite.protocol.quorum import Members
+from raylite.protocol.quorum import Member, Members
 from raylite.protocol.replication.chunk import Chunk, EntryKind
 from raylite.protocol.replication.log_base import LogBase, record_epoch_start
 
@@ -29,6 +30,18 @@ class LogIndex:
     `chunk_journal_locations`.
     """
 
+    __slots__ = (
+        "_base_timestamp_us",
+        "_compacted_chunk_count",
+        "_complete_chunk_count",
+        "_count_by_digest",
+        "_membership_history",
+        "base_position",
+        "chunk_journal_locations",
+        "chunks",
+        "epoch_table",
+    )
+
     def __init__(
         self,
         base: Bookmark,
@@ -44,7 +57,9 @@ class LogIndex:
         self.chunk_journal_locations: list[JournalRecordLocation] = []
         self._complete_chunk_count = self._compacted_chunk_count = 0
         self._count_by_digest: dict[bytes, int] = {base.digest: 0}
-        self._membership_history: list[tuple[int, Members]] = [] if members is None else [(-1, members)]
+        self._membership_history: list[tuple[int, Members]] = (
+            [] if members is None else [(-1, _share_names(members))]
+        )
         self.epoch_table: list[tuple[int, int]] = list(epochs)
         for chunk in chunks:
             self.append(chunk)
@@ -75,7 +90,7 @@ class LogIndex:
 
     def set_initial_members(self, members: Members) -> None:
         """Set the initial membership. Chunks that arrived earlier are kept."""
-        self._membership_history.insert(0, (-1, members))
+        self._membership_history.insert(0, (-1, _share_names(members)))
 
     def position_after_chunks(self, count: int) -> Bookmark:
         return self.chunks[count - 1].position if count else self.base_position
@@ -169,3 +184,10 @@ class LogIndex:
         end = self.position_after_chunks(count)
         while self.epoch_table and self.epoch_table[-1][1] > end.sequence:
             self.epoch_table.pop()
+
+
+def _share_names(members: Members) -> Members:
+    """Return equal members with interned names. A follower keeps a membership for each of thousands of idle logs."""
+    return Members(
+        tuple(Member(intern(one.follower), one.incarnation) for one in members.current), members.incoming
+    )

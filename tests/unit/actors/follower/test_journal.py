@@ -88,10 +88,14 @@ def test_chunks_are_read_back_at_once_after_a_rotation_and_after_a_start() -> No
     assert reopened(disk, journal).read_chunks(locations[3:]) == expected
 
 
+def slots(value):
+    return {name: getattr(value, name) for name in value.__slots__}
+
+
 def shown(state: RecoveredLog) -> object:
     """All that a state says now."""
     return deepcopy(
-        vars(state) | {"stored_log": vars(state.stored_log) | {"log_index": vars(state.log_index)}}
+        vars(state) | {"stored_log": slots(state.stored_log) | {"log_index": slots(state.log_index)}}
     )
 
 
