@@ -21,7 +21,7 @@ from raylite.actors.core.catch_up import (
     PeerCatchUp,
     SendResetLogBase,
 )
-from raylite.actors.core.progress import PeerProgress, PeerReplicationState, follower_peer_id
+from raylite.actors.core.progress import STREAMING, PeerProgress, PeerReplicationState, follower_peer_id
 from raylite.actors.core.quorum import CommitIndex, Voters
 from raylite.actors.core.sending import DEFAULT_FLOW_LIMITS, AppendSender, ReplicationFlowLimits, SendAppend
 from raylite.actors.core.takeover import LogChosenAtTakeover
@@ -323,6 +323,12 @@ class Leader:
             position, matched
         )
 
+    def can_commit(self, now: float) -> bool:
+        """Return whether a quorum responds and has disk space."""
+        if self.has_follower_low_on_space:
+            return self.voters.has_quorum_with_disk_space(now)
+        return self.voters.has_responsive_quorum(now)
+
     def holds_lease(self, now: float) -> bool:
         """Return whether the lease is valid, which proves that no other leader has committed anything yet."""
         return not self.is_fenced and self.voters.grant_lease(now)
@@ -444,9 +450,13 @@ class Leader:
         peer = self.peers.get(peer_id)
         if peer is None or self.is_fenced:
             return []
+        if (
+            type(reply) is m.AppendReply
+            and reply.epoch == self.epoch
+            and peer.conflicting_commit_position is None
+        ):
+            return self._on_append_reply(peer, reply, now)
         match reply:
-            case m.AppendReply() if reply.epoch == self.epoch and peer.conflicting_commit_position is None:
-                return self._on_append_reply(peer, reply, now)
             case m.LogMismatch() if reply.epoch == self.epoch:
                 return self._on_log_mismatch(peer, reply, now)
             case m.ResetLogBaseReply() if reply.epoch == self.epoch:
@@ -528,9 +538,7 @@ class Leader:
             peer.acked_position_while_lagging = reply.match_position
             return self._catch_up.on_append_acknowledged(peer, reply, now)
         peer.acked_chunk_ordinal = max(peer.acked_chunk_ordinal, ordinal)
-        if peer.state is not PeerReplicationState.STREAMING and peer.was_message_sent_since_probe(
-            reply.message_number
-        ):
+        if peer.state is not STREAMING and peer.was_message_sent_since_probe(reply.message_number):
             peer.start_streaming_from(ordinal, reply.match_position)
         effects: list[Effect] = []
         if peer.follower_member is not None and ordinal > self.commit_index.committed_chunk_ordinal:
@@ -557,7 +565,7 @@ class Leader:
             )
             effects += self._catch_up.start_fetches_for_lagging_peers(now)
         for peer in self.peers.values():
-            if peer.follower_member is None and peer.state is PeerReplicationState.STREAMING:
+            if peer.follower_member is None and peer.state is STREAMING:
                 effects += self._sender.send_chunks_or_heartbeat(peer, now)
         if not self.is_changing_members:
             self._sender.start_batch(self.peers.values())
@@ -589,9 +597,7 @@ class Leader:
             and peer.was_message_sent_since_probe(reply.message_number)
         ):
             return self._catch_up.start_fetching_chunks(peer, peer.catch_up_fetch_start_position, now)
-        if peer.state is PeerReplicationState.STREAMING and peer.was_message_sent_since_probe(
-            reply.message_number
-        ):
+        if peer.state is STREAMING and peer.was_message_sent_since_probe(reply.message_number):
             return [self._sender.send_log_match_probe(peer, now)]
         return []
 

@@ -10,11 +10,10 @@ import math
 from typing import Final
 
 from raylite.actors.core.leader import AnnounceCommit, Effect, Leader
-from raylite.actors.core.progress import PeerProgress, PeerReplicationState
+from raylite.actors.core.progress import STREAMING, PeerProgress
 from raylite.actors.core.quorum import Voters
 from raylite.actors.core.sending import ReplicationFlowLimits
 from raylite.protocol.bookmark import Bookmark
-from raylite.protocol.limits import PEER_UNRESPONSIVE_SECONDS
 from raylite.protocol.quorum import Member, Members
 
 IDLE_LEADER_CHUNK_CACHE_BYTES: Final = 128 << 10
@@ -34,30 +33,14 @@ class OnDemandPeerProgress(PeerProgress):
     The peer counts as silent only while the leader is waiting for a reply from it.
     """
 
-    def __init__(self, peer_id: str, member: Member | None, position: Bookmark, now: float) -> None:
-        super().__init__(peer_id, member, position, now)
-        self._awaiting_reply_since = now
-
-    @property
-    def is_awaiting_reply(self) -> bool:
-        """Whether the leader is waiting for this peer to reply or to connect."""
-        return self._awaiting_reply_since < math.inf
-
     def silent_seconds(self, now: float) -> float:
         """Return for how many seconds the leader has waited for this peer's reply, or 0 if it expects none."""
-        return max(0.0, now - self._awaiting_reply_since)
-
-    def is_responsive(self, now: float) -> bool:
-        # The same as the base class's result, in one call, because most queries of a host ask for it.
-        return (
-            now - self._awaiting_reply_since < PEER_UNRESPONSIVE_SECONDS
-            and self.conflicting_commit_position is None
-        )
+        return max(0.0, now - self.awaiting_reply_since)
 
     def count_as_silent_since(self, since: float) -> None:
         """Count this peer as silent from the time `since`, unless it has replied after that time."""
         if self.last_reply_at <= since:
-            self._awaiting_reply_since = min(self._awaiting_reply_since, since)
+            self.awaiting_reply_since = min(self.awaiting_reply_since, since)
 
     def stop_counting_as_silent(self) -> None:
         """Stop counting this peer as silent, because it answers the heartbeats of the primary's host process.
@@ -65,30 +48,16 @@ class OnDemandPeerProgress(PeerProgress):
         Does nothing if a message to the peer is still unanswered, or if the peer has no log.
         """
         if not self._inflight_messages and not self.has_no_log:
-            self._awaiting_reply_since = math.inf
-
-    def record_send(self, number: int, size: int, now: float) -> None:
-        """Record that a message was sent to this peer, and start to wait for its reply."""
-        super().record_send(number, size, now)
-        self._awaiting_reply_since = min(self._awaiting_reply_since, now)
-
-    def record_ack(
-        self, number: int, now: float, *, lease_granted: bool, has_space: bool = True, wall_us: int = 0
-    ) -> None:
-        """Record the peer's acknowledgement. Keep waiting for a reply only if more messages are in flight."""
-        super().record_ack(number, now, lease_granted=lease_granted, has_space=has_space, wall_us=wall_us)
-        self._awaiting_reply_since = now if self._inflight_messages else math.inf
-
-    def record_reply(self, now: float) -> None:
-        """Record a reply that is not an acknowledgement, such as a rejection.
-
-        The leader still awaits an acknowledgement, so it counts the peer's silence from `now`.
-        """
-        super().record_reply(now)
-        self._awaiting_reply_since = now
+            self.awaiting_reply_since = math.inf
 
 
 class _OnDemandHeartbeatVoters(Voters):
+    def has_responsive_quorum(self, now: float) -> bool:
+        for peer in self._followers.values():  # most queries of a host find their primary idle
+            if peer.awaiting_reply_since < now or peer.conflicting_commit_position:
+                return super().has_responsive_quorum(now)
+        return True
+
     def _make_follower_progress(self, member: Member, now: float) -> PeerProgress:
         return OnDemandPeerProgress(
             super()._make_follower_progress(member, now).id, member, self._window.start_position, now
@@ -134,7 +103,11 @@ class OnDemandHeartbeatLeader(Leader):
     def start_follower_connect_timeouts(self, now: float) -> None:
         """Start to count each disconnected follower as silent, because the leader now has data to send to it."""
         for peer in self.peers.values():
-            if peer.state is PeerReplicationState.DISCONNECTED and isinstance(peer, OnDemandPeerProgress):
+            if (
+                peer.state is not STREAMING
+                and not peer.is_connected
+                and isinstance(peer, OnDemandPeerProgress)
+            ):
                 peer.count_as_silent_since(now)
 
     def broadcast_commit_position(self, now: float) -> list[Effect]:
@@ -143,8 +116,7 @@ class OnDemandHeartbeatLeader(Leader):
         return batches + [
             self._sender.send_heartbeat(peer, now)
             for peer in self.peers.values()
-            if peer.state is PeerReplicationState.STREAMING
-            and peer.sent_commit_position != self.commit_position
+            if peer.state is STREAMING and peer.sent_commit_position != self.commit_position
         ]
 
     def peer_progress_by_follower_name(self, name: str) -> list[OnDemandPeerProgress]:
@@ -191,7 +163,7 @@ class OnDemandHeartbeatLeader(Leader):
                 peer.sent_commit_position is not position
                 and peer.acked_chunk_ordinal >= ordinal
                 and peer.host_lease is not None
-                and peer.state is PeerReplicationState.STREAMING
+                and peer.state is STREAMING
             ):
                 peer.sent_commit_position = position
                 peer_ids.append(peer.id)
@@ -204,11 +176,12 @@ class OnDemandHeartbeatLeader(Leader):
 
     def _has_pending_work_for_peer(self, peer: PeerProgress) -> bool:
         """Return whether the peer owes a reply, lacks an entry or the commit position, or is short of disk space."""
-        if isinstance(peer, OnDemandPeerProgress) and peer.is_awaiting_reply:
+        if peer.awaiting_reply_since < math.inf:
             return True
-        return peer.is_connected and (
-            peer.state is not PeerReplicationState.STREAMING
-            or peer.sent_commit_position != self.commit_position
+        if peer.state is not STREAMING:
+            return peer.is_connected
+        return (
+            peer.sent_commit_position != self.commit_index.position
             or peer.has_low_disk_space
             or peer in self._sender.batched_followers
         )

@@ -116,9 +116,7 @@ class PrimaryStateMachine:
         """The followers to connect to, including those that are about to become members."""
         if self.leader is None:
             return self.takeover.members.all_members
-        return tuple(
-            peer.follower_member for peer in self.leader.peers.values() if peer.follower_member is not None
-        )
+        return self.leader.voters.followers
 
     @property
     def commit_position(self) -> Bookmark | None:
@@ -241,7 +239,7 @@ class PrimaryStateMachine:
         The primary stops if the reply says that the database was deleted. `host_lease` is the lease that came with the
         reply, if the append travelled in a group.
         """
-        if isinstance(reply, m.NoSuchLog) and reply.is_database_deleted:
+        if type(reply) is m.NoSuchLog and reply.is_database_deleted:
             return [lead.FencedByHigherEpoch(self.epoch), *self._stop_and_fail_responses()]
         if self.phase is PrimaryPhase.OVER:
             return []
@@ -254,7 +252,13 @@ class PrimaryStateMachine:
             ):
                 self.leader.stop_replicating_to_follower(peer_id, lost, now)
                 return []
-            return self._process_leader_effects(self.leader.on_reply(peer_id, reply, now), now)
+            effects = self.leader.on_reply(peer_id, reply, now)
+            gate = self.query_response_gate
+            return (
+                self._process_leader_effects(effects, now)
+                if effects or (gate and gate.responses_awaiting_lease)
+                else []
+            )
         found = [one for one in self.members.all_members if follower_peer_id(one) == peer_id]
         for member in found:
             adopted = self.takeover.on_reply(member, reply, now)

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import enum
-from collections import deque
+import math
+from typing import Final
 
 from raylite.actors.core.host_lease import HeldHostLease
 from raylite.protocol.bookmark import Bookmark
@@ -31,6 +32,10 @@ class PeerReplicationState(enum.Enum):
     CATCHING_UP = enum.auto()
 
 
+STREAMING: Final = PeerReplicationState.STREAMING
+"""A write tests for this state about 30 times, and Python 3.11 is slow to look up a member in its enum."""
+
+
 def follower_peer_id(member: Member) -> str:
     """Return the key under which a leader tracks a follower.
 
@@ -50,6 +55,7 @@ class PeerProgress:
         position_before_next_chunk: The position before that chunk.
         acked_chunk_ordinal: The peer holds all chunks below this ordinal. A follower has also fsynced them.
         min_non_stale_message_number: The message number of the latest probe, or of the latest forwarded chunks.
+        awaiting_reply_since: Since when the leader has waited for a reply or a connection, or infinity.
         host_lease: The lease of the leader's host under which the follower last renewed the leader's own.
         has_no_log: The peer does not know the database, or has discarded its log.
         has_low_disk_space: The peer reports low disk space.
@@ -72,13 +78,13 @@ class PeerProgress:
         self.acked_chunk_ordinal = -1
         self.clock_offset_us: int | None = None
         self.min_non_stale_message_number = 0
-        self.last_reply_at = now
+        self.last_reply_at = self.awaiting_reply_since = now
         self.lease_started_at = float("-inf")
         self.host_lease: HeldHostLease | None = None
         self.catch_up_fetch_start_position: Bookmark | None = None
         self.last_catch_up_position_sent: Bookmark | None = None
         self._last_sent_at = float("-inf")
-        self._inflight_messages: deque[tuple[int, int, float]] = deque()
+        self._inflight_messages: list[tuple[int, int, float]] = []
         self._inflight_bytes = 0
         self._has_fetch_failed = False
         self.log_has_membership = False
@@ -98,11 +104,7 @@ class PeerProgress:
 
         The next chunk's size does not count, so even a chunk above that limit can be sent.
         """
-        return (
-            self.state is PeerReplicationState.STREAMING
-            and self._inflight_bytes < inflight_bytes
-            and not self.is_disk_full
-        )
+        return self.state is STREAMING and self._inflight_bytes < inflight_bytes and not self.is_disk_full
 
     def was_message_sent_since_probe(self, number: int) -> bool:
         """Return whether a reply to message `number` is current rather than stale.
@@ -137,7 +139,7 @@ class PeerProgress:
 
         Only a streaming peer gets heartbeats, or a lagging one whose full disk can take no log chunks.
         """
-        idle = self.state is PeerReplicationState.STREAMING or (
+        idle = self.state is STREAMING or (
             self.is_disk_full and self.state is PeerReplicationState.CATCHING_UP
         )
         return idle and now - self._last_sent_at >= LEADER_HEARTBEAT_INTERVAL_SECONDS
@@ -171,7 +173,7 @@ class PeerProgress:
 
     def start_streaming_from(self, ordinal: int, position: Bookmark) -> None:
         """Start streaming chunks to the peer from chunk number `ordinal`. The peer holds the log up to `position`."""
-        self.state = PeerReplicationState.STREAMING
+        self.state = STREAMING
         self.next_chunk_ordinal = ordinal
         self.position_before_next_chunk = position
         self.catch_up_fetch_start_position = self.last_catch_up_position_sent = None
@@ -202,6 +204,8 @@ class PeerProgress:
         self._inflight_messages.append((number, size, now))
         self._inflight_bytes += size
         self._last_sent_at = now
+        if self.awaiting_reply_since == math.inf:
+            self.awaiting_reply_since = now
 
     def record_catch_up_chunks_sent(self, number: int, position: Bookmark, now: float) -> None:
         """Record that chunks read from another follower were sent to this peer, up to `position`."""
@@ -221,13 +225,16 @@ class PeerProgress:
         self.has_no_log = False
         self.has_low_disk_space = not has_space
         self.is_disk_full = self.is_disk_full and not has_space
-        while self._inflight_messages and self._inflight_messages[0][0] <= number:
-            answered, size, sent_at = self._inflight_messages.popleft()
+        inflight = self._inflight_messages
+        while inflight and inflight[0][0] <= number:
+            answered, size, sent_at = inflight.pop(0)
             self._inflight_bytes -= size
-            if answered == number and lease_granted:
-                self.lease_started_at = max(self.lease_started_at, sent_at)
-            if answered == number and wall_us and now - sent_at < MAX_FOLLOWER_CLOCK_SKEW_SECONDS / 2:
-                self.clock_offset_us = wall_us - int(sent_at * 1e6)
+            if answered == number:
+                if lease_granted and sent_at > self.lease_started_at:
+                    self.lease_started_at = sent_at
+                if wall_us and now - sent_at < MAX_FOLLOWER_CLOCK_SKEW_SECONDS / 2:
+                    self.clock_offset_us = wall_us - int(sent_at * 1e6)
+        self.awaiting_reply_since = now if inflight else math.inf
 
     def record_disk_full(self, now: float) -> None:
         """Record that the peer rejected a message because its disk is full."""
@@ -235,8 +242,8 @@ class PeerProgress:
         self.has_low_disk_space = self.is_disk_full = True
 
     def record_reply(self, now: float) -> None:
-        """Record that the peer replied, with any kind of message, and so is alive."""
-        self.last_reply_at = now
+        """Record that the peer replied with another message, and so is alive. It still owes an acknowledgement."""
+        self.last_reply_at = self.awaiting_reply_since = now
         self.has_no_log = False
 
     def _reset_to_state(self, state: PeerReplicationState) -> None:

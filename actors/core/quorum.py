@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable
+from operator import attrgetter
 
 from raylite.actors.core.progress import PeerProgress, follower_peer_id
 from raylite.actors.core.window import RecentLogChunkWindow
@@ -11,6 +12,8 @@ from raylite.protocol import limits
 from raylite.protocol.bookmark import Bookmark
 from raylite.protocol.quorum import Member, Members, highest_value_reached_by_quorum, is_quorum
 from raylite.protocol.replication.messages import MIN_LEASE_SECONDS
+
+_get_acked_chunk_ordinal = attrgetter("acked_chunk_ordinal")
 
 
 class Voters:
@@ -23,17 +26,16 @@ class Voters:
     def __init__(
         self, members: Members, peers: dict[str, PeerProgress], window: RecentLogChunkWindow, now: float
     ) -> None:
-        self.members = members
         self._peers = peers
         self._window = window
         self._followers: dict[Member, PeerProgress] = {}
-        self._lease_valid_until = -math.inf
-        self.add_followers(members.all_members, now)
+        self.set_members(members, now)
 
     def set_members(self, members: Members, now: float) -> None:
         self.members = members
         self._lease_valid_until = -math.inf
         self.add_followers(members.all_members, now)
+        self._current_peers = [self._followers[one] for one in members.current]
 
     def add_followers(self, members: Iterable[Member], now: float) -> None:
         """Start tracking the replication progress of each of these followers that is not tracked yet."""
@@ -41,6 +43,10 @@ class Voters:
             if member not in self._followers:
                 peer = self._make_follower_progress(member, now)
                 self._followers[member] = self._peers[peer.id] = peer
+
+    @property
+    def followers(self) -> tuple[Member, ...]:
+        return tuple(self._followers)
 
     def _make_follower_progress(self, member: Member, now: float) -> PeerProgress:
         return PeerProgress(follower_peer_id(member), member, self._window.start_position, now)
@@ -56,6 +62,13 @@ class Voters:
     def acked_chunk_ordinal(self, member: Member) -> int:
         """Return this follower's match index: it has acknowledged every log chunk whose ordinal is lower."""
         return self._followers[member].acked_chunk_ordinal
+
+    def quorum_acked_chunk_ordinal(self) -> int:
+        """Return the highest match index that a quorum has reached."""
+        if self.members.incoming:
+            return int(highest_value_reached_by_quorum(self.members, self.acked_chunk_ordinal))
+        ordinals: list[int] = sorted(map(_get_acked_chunk_ordinal, self._current_peers))
+        return ordinals[(len(ordinals) - 1) // 2]
 
     def can_join_takeover(self, member: Member) -> bool:
         """Return whether the follower's log has a membership. Without one, the follower promises no epoch."""
@@ -167,7 +180,7 @@ class CommitIndex:
     def advance(self, now: float) -> bool:
         """Recompute the commit position from the followers' acknowledgements. Return whether it advanced."""
         former = self.quorum_acked_chunk_ordinal
-        ordinal = int(highest_value_reached_by_quorum(self._voters.members, self._voters.acked_chunk_ordinal))
+        ordinal = self._voters.quorum_acked_chunk_ordinal()
         if ordinal <= former:
             return False
         self.quorum_acked_chunk_ordinal = ordinal

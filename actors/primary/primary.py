@@ -173,7 +173,7 @@ class Primary(ActorService):
     ) -> WireMessage | Awaitable[WireMessage | None] | None:
         """Handle a request from a client or replica. Raises `NotPrimary` if the request has another database id."""
         match payload:
-            case Query():
+            case _ if isinstance(payload, Query):  # a class pattern is slower
                 if payload.watch is not None:
                     return self._submit_live_query(payload, payload.watch)
                 is_usual = payload.database == self.config.database_id and not payload.at

@@ -331,35 +331,36 @@ class Replicator:
     def _execute_effects(self, effects: Sequence[core.Effect]) -> None:
         """Carry out, in order, the actions that `PrimaryStateMachine` has returned, such as sending messages."""
         for effect in effects:
-            match effect:
-                case SendQueryResponse():
-                    cast("_SendResponseCallback", effect.request_token)(effect.bookmark, effect.error)
-                case SendAppend():
-                    if effect.peer_id not in self._outbox_by_peer:
-                        assert self.state_machine.leader is not None, "only a leader ships chunks"
-                        window = self.state_machine.leader.chunk_window
-                        outbox = PeerOutbox(
-                            window,
-                            self._send_append,
-                            self._on_log_chunks_unavailable,
-                            self._actor.spawn,
-                            self._wal_reads,
-                        )
-                        self._outbox_by_peer[effect.peer_id] = outbox
-                    self._outbox_by_peer[effect.peer_id].send_or_queue(effect)
-                case lead.CommitPositionAdvanced():
-                    self._last_commit_time_us = wall_us()
-                    self._primary.on_committed()
-                    self._share_batch_with_host()
-                case lead.AnnounceCommit():
-                    for peer in effect.peer_ids:
-                        self._follower_links[peer].announce_commit(
-                            self.state_machine.database_id, effect.position
-                        )
-                case _:
-                    self._execute_rare_effect(effect)
+            if type(effect) is SendAppend:  # a class pattern is several times slower
+                (self._outbox_by_peer.get(effect.peer_id) or self._add_outbox(effect.peer_id)).send_or_queue(
+                    effect
+                )
+            elif type(effect) is SendQueryResponse:
+                cast("_SendResponseCallback", effect.request_token)(effect.bookmark, effect.error)
+            elif type(effect) is lead.CommitPositionAdvanced:
+                self._last_commit_time_us = wall_us()
+                self._primary.on_committed()
+                self._share_batch_with_host()
+            elif type(effect) is lead.AnnounceCommit:
+                for peer in effect.peer_ids:
+                    self._follower_links[peer].announce_commit(
+                        self.state_machine.database_id, effect.position
+                    )
+            else:
+                self._execute_rare_effect(effect)
         if self.is_idle and self.state_machine.needs_tick(boottime()):
             self._leave_idle_state()
+
+    def _add_outbox(self, peer: str) -> PeerOutbox:
+        assert self.state_machine.leader is not None, "only a leader ships chunks"
+        outbox = self._outbox_by_peer[peer] = PeerOutbox(
+            self.state_machine.leader.chunk_window,
+            self._send_append,
+            self._on_log_chunks_unavailable,
+            self._actor.spawn,
+            self._wal_reads,
+        )
+        return outbox
 
     def _share_batch_with_host(self) -> None:
         leader = self.state_machine.leader
@@ -411,29 +412,27 @@ class Replicator:
         self._execute_effects(self.state_machine.on_chunks_unavailable(peer, first, boottime()))
 
     def _send_append(self, effect: SendAppend | ForwardChunksToLaggingPeer, chunks: list[bytes]) -> None:
-        leader = self.state_machine.leader
+        machine = self.state_machine
+        leader = machine.leader
         peer = effect.peer_id
-        if leader is None or peer not in leader.peers or self.state_machine.phase is core.PrimaryPhase.OVER:
+        if leader is None or peer not in leader.peers or machine.phase is core.PrimaryPhase.OVER:
             return
         member = leader.peers[peer].follower_member
-        if member is None and peer not in self._replica_connections:
-            return
         epochs: tuple[tuple[int, int], ...] = ()
         newest: Bookmark | None = None
-        if (
-            member is None
-            and peer not in self._replicas_given_epoch_table
-            and self.state_machine.log_history is not None
-        ):
-            self._replicas_given_epoch_table.add(peer)
-            epochs = self.state_machine.log_history.epoch_table
-            newest = leader.commit_position
+        if member is None:
+            if peer not in self._replica_connections:
+                return
+            if peer not in self._replicas_given_epoch_table and machine.log_history is not None:
+                self._replicas_given_epoch_table.add(peer)
+                epochs = machine.log_history.epoch_table
+                newest = leader.commit_position
         message = m.AppendRequest(
-            self.state_machine.database_id,
+            machine.database_id,
             member.incarnation if member else "",
             effect.message_number,
             leader.epoch,
-            self.state_machine.primary_data_directory_id,
+            machine.primary_data_directory_id,
             effect.previous_position,
             chunks,
             effect.end_position,
@@ -441,7 +440,7 @@ class Replicator:
             self._last_commit_time_us,
             epochs,
             newest,
-            self.state_machine.omits_periodic_heartbeats,
+            machine.omits_periodic_heartbeats,
         )
         if member is None:
             self.write_batcher.flush()  # the responses of the commit go first

@@ -27,7 +27,7 @@ def primary_trouble(
         takeover = core.takeover
         if core.leader is None and (takeover.awaited_absent_members or takeover.followers_with_diverged_log):
             return Trouble(Fault.BLOCKED)
-        if core.leader is not None and not core.leader.voters.has_quorum_with_disk_space(now):
+        if core.leader is not None and not core.leader.can_commit(now):
             return Trouble(Fault.NO_QUORUM)
     if open_error is not None:
         return Trouble(Fault.CANNOT_OPEN, open_error.summary)

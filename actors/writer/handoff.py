@@ -34,7 +34,8 @@ class LogChunkHandoffQueue:
         """Queue new log chunks for the event loop. Blocks the writer's thread while too many await a quorum."""
         if not self._is_closed:
             self._pending_chunks.append(chunks)
-            self._put_allowed.wait(limits.CONFIRM_SECONDS)
+            if not self._put_allowed.is_set():
+                self._put_allowed.wait(limits.CONFIRM_SECONDS)
 
     def update_backpressure(self, leader: Leader | None) -> None:
         """Make `put` block while too many chunks await a quorum, and unblock it otherwise.
@@ -48,7 +49,7 @@ class LogChunkHandoffQueue:
             > limits.MAX_UNCOMMITTED_LOG_CHUNKS
         ):
             self._put_allowed.clear()
-        else:
+        elif not self._put_allowed.is_set():
             self._put_allowed.set()
 
     def flush(self) -> None:
