@@ -22,6 +22,10 @@ from raylite.runtime.stream.server import reject_all_requests
 
 FULL_GROUP_BYTES: Final = 256 << 10
 """The size of log chunks at which a group is sent without waiting for more."""
+MAX_GROUP_GROWTH_SECONDS: Final = 0.015
+"""The longest time for which a busy host's further writes delay a group."""
+_TURNS_PER_WRITE: Final = 3
+"""The turns of the event loop that a write needs from the socket to its append."""
 MAX_DEFERRED_REQUESTS: Final = 64
 """The number of requests at which they stop waiting for the next heartbeat."""
 
@@ -32,8 +36,8 @@ AppendCallback = Callable[[m.FollowerReply | None, HeldHostLease | None], None]
 class HostLink:
     """Sends one follower the appends and commit positions of a host's primaries, and renews the host's lease.
 
-    A group has the appends of one turn of the event loop. While an earlier group awaits its reply, the next one keeps
-    growing for up to `GROUP_COMMIT_WAIT_SECONDS`.
+    A group waits for the writes that the host is already working on. While an earlier group awaits its reply, the next
+    one keeps growing for up to `GROUP_COMMIT_WAIT_SECONDS`.
 
     Attributes:
         on_connected: Called for each new connection.
@@ -52,7 +56,7 @@ class HostLink:
         self._callbacks: list[AppendCallback] = []
         self._commits: dict[str, Bookmark] = {}
         self._deferred: list[tuple[WireMessage, ReplyCallback]] = []
-        self._group_bytes = self._groups_in_flight = 0
+        self._group_bytes = self._groups_in_flight = self._last_group_count = 0
         self._timer: asyncio.Handle | None = None
         self._link = ReconnectingActorLink(
             host, follower, on_up=self._on_up, on_down=self._on_down, handler=reject_all_requests
@@ -68,11 +72,19 @@ class HostLink:
         if self._group_bytes >= FULL_GROUP_BYTES:
             self.flush()
         elif self._timer is None and not (may_wait and self.is_batched):
-            self._timer = (
-                self._loop.call_later(limits.GROUP_COMMIT_WAIT_SECONDS, self.flush)
-                if self._groups_in_flight
-                else self._loop.call_soon(self.flush)
-            )
+            if self._groups_in_flight:
+                self._timer = self._loop.call_later(limits.GROUP_COMMIT_WAIT_SECONDS, self.flush)
+            else:
+                self._timer = self._loop.call_soon(self._flush_unless_growing, boottime(), 0, 0)
+
+    def _flush_unless_growing(self, started_at: float, last_count: int, quiet_turns: int) -> None:
+        count = len(self._appends)
+        quiet_turns = quiet_turns + 1 if count == last_count else 0
+        is_lone = count == 1 and self._last_group_count <= 1
+        if is_lone or quiet_turns == _TURNS_PER_WRITE or boottime() - started_at > MAX_GROUP_GROWTH_SECONDS:
+            self.flush()
+        else:
+            self._timer = self._loop.call_soon(self._flush_unless_growing, started_at, count, quiet_turns)
 
     def send_after_appends(self, message: WireMessage, on_reply: ReplyCallback, may_wait: bool) -> None:
         """Send a request. Those that may wait go with the next heartbeat, and share one fsync on the follower."""
@@ -88,6 +100,7 @@ class HostLink:
         """Send what waits, so that a request on `connection` cannot overtake it."""
         if self.connection is not None and (self._appends or self._commits):
             self._groups_in_flight += 1
+            self._last_group_count = len(self._appends)
             message = m.AppendGroupRequest("", self._host_id, self._appends, self._commits)
             self.connection.send_with_callback(message, partial(self._on_reply, self._callbacks, boottime()))
             self._start_next_group()
