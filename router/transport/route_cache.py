@@ -20,7 +20,8 @@ from raylite.router.transport.routing_table import RoutingTableWatcher
 class RouteCache:
     """A cache of routes whose actors are ranked by the routing policy for one client region.
 
-    A route is ranked on first use, and again after its record, the policy or a round trip has changed.
+    A route is ranked on first use, and again after its record or the policy has changed. Round trips change every few
+    seconds, and affect only the routes with replicas.
 
     Attributes:
         ranked_routes_by_database: The ranked routes by database name. Any thread may look one up, and call
@@ -32,6 +33,7 @@ class RouteCache:
         self._client_region = region
         self._latencies = regions
         self.ranked_routes_by_database: dict[str, DatabaseRoute] = {}
+        self._names_with_replicas: set[str] = set()
         self._invalidation_count = 0
         self._round_trips_ms: list[Mapping[str, float]] = []
         self.round_trip_samples = RoundTripSamples(self._on_round_trip_change)
@@ -50,6 +52,8 @@ class RouteCache:
         record.is_recently_used = True
         ranked = self.ranked_routes_by_database
         route = ranked[name] = self._build_ranked_route(entry, record.health_by_actor)
+        if len(replicas_and_primary(entry)) > 1:
+            self._names_with_replicas.add(name)
         if changes != self._invalidation_count:
             # The event loop may have invalidated the route before it was stored.
             ranked.pop(name, None)
@@ -88,13 +92,16 @@ class RouteCache:
 
     def _on_round_trip_change(self) -> None:
         self._round_trips_ms = []
-        self._invalidate(None)
+        self._invalidation_count += 1
+        while self._names_with_replicas:
+            self.ranked_routes_by_database.pop(self._names_with_replicas.pop(), None)
 
     def _invalidate(self, name: str | None) -> None:
         self._invalidation_count += 1
         if name is None:
             self.ranked_routes_by_database = {}
         else:
+            self._names_with_replicas.discard(name)
             self.ranked_routes_by_database.pop(name, None)
 
 
