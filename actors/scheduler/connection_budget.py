@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import OrderedDict
 from typing import Final, Protocol
 
@@ -33,9 +34,11 @@ class ConnectionBudget:
     Args:
         max_databases: The most databases with open connections.
         max_heap_bytes: The size of SQLite's heap above which idle databases free their caches, and then close.
+        cache_seconds: The idle time after which a database frees its caches in any case.
     """
 
-    def __init__(self, max_databases: int, max_heap_bytes: int) -> None:
+    def __init__(self, max_databases: int, max_heap_bytes: int, cache_seconds: float = math.inf) -> None:
+        self._cache_seconds = cache_seconds
         self.max_databases = max_databases
         self.max_heap_bytes = max_heap_bytes
         self._loop = asyncio.get_running_loop()
@@ -78,20 +81,22 @@ class ConnectionBudget:
         self._timer = None
         if all(self._release_one() for _ in range(_RELEASES_PER_STEP)):
             self._set_timer(_STEP_SECONDS)
-        elif self and apsw.memory_used() > self.max_heap_bytes:
+        elif (self._with_caches and self._cache_seconds < math.inf) or (
+            self and apsw.memory_used() > self.max_heap_bytes
+        ):
             self._set_timer(MIN_IDLE_SECONDS)
 
     def _release_one(self) -> bool:
         """Take the next step towards the limits, and return whether there was one."""
+        is_heap_full = apsw.memory_used() > self.max_heap_bytes
+        idle_since = boottime() - (MIN_IDLE_SECONDS if is_heap_full else self._cache_seconds)
         if len(self) > self.max_databases:
             (self._without_caches or self._with_caches).popitem(last=False)[0].close_connections()
-        elif apsw.memory_used() <= self.max_heap_bytes:
-            return False
-        elif self._with_caches and boottime() - next(iter(self._with_caches.values())) >= MIN_IDLE_SECONDS:
+        elif self._with_caches and next(iter(self._with_caches.values())) <= idle_since:
             owner, _ = self._with_caches.popitem(last=False)
             self._without_caches[owner] = None
             owner.release_caches()
-        elif self._without_caches:
+        elif self._without_caches and is_heap_full:
             self._without_caches.popitem(last=False)[0].close_connections()
         else:
             return False

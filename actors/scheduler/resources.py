@@ -35,6 +35,8 @@ MAX_HOST_LOOP_BLOCK_SECONDS: Final = 0.01
 """Total time for which all hosted databases may block the host's event loop before it handles other events."""
 HOST_STATEMENT_CACHE_SIZE: Final = 48
 """The size of a writer's statement cache in a host. A statement takes a few kilobytes, even in an idle database."""
+HOST_PAGE_CACHE_SECONDS: Final = 20.0
+"""Idle time after which a guest frees its page caches. The kernel still caches its file."""
 HEAP_TO_IDLE_CONNECTIONS_RATIO: Final = 5
 """A host's idle connections may take a fifth of SQLite's heap. Page caches stop growing at a quarter."""
 
@@ -156,7 +158,9 @@ class SqlExecutionResources:
             transaction_process_slots=FairSemaphore(len(for_transactions), limits.READ_TOKEN_TRANSACTIONS),
             free_transaction_processes=for_transactions,
             connection_budget=ConnectionBudget(
-                config.host_capacity, config.sqlite_heap_bytes // HEAP_TO_IDLE_CONNECTIONS_RATIO
+                config.host_capacity,
+                config.sqlite_heap_bytes // HEAP_TO_IDLE_CONNECTIONS_RATIO,
+                HOST_PAGE_CACHE_SECONDS,
             ),
             statement_cache_size=HOST_STATEMENT_CACHE_SIZE,
             # Other parameters can make fast SQL slow, and even a short write can wait for the disk. Other databases
