@@ -22,6 +22,8 @@ from raylite.runtime.platform.machine import boottime
 
 MAX_CONCURRENT_FAST_JOBS: Final = 16
 """The most jobs that run at a time, not counting those that have already run for `SLOW_QUERY_THRESHOLD_SECONDS`."""
+_SLOW_JOBS_TO_SKIP_WAIT: Final = 2
+"""One slow job says little about the next: it may have been a checkpoint, or have lost its core to another process."""
 THREAD_IDLE_EXIT_SECONDS: Final = 5.0
 """Idle time after which a worker thread exits. The exit can come up to twice this time after its last job."""
 
@@ -33,15 +35,15 @@ class DatabaseJobState:
         on_callback_error: Called with an exception that one of the database's callbacks raised.
         unfinished_job_count: The number of its jobs that are queued or running.
         has_stuck_job: Whether one of its jobs cannot be stopped.
-        was_last_job_slow: Whether its last job was so slow that blocking the loop for the next is probably in vain.
+        slow_job_streak: How many of its latest jobs were slow in a row.
     """
 
-    __slots__ = ("has_stuck_job", "on_callback_error", "unfinished_job_count", "was_last_job_slow")
+    __slots__ = ("has_stuck_job", "on_callback_error", "slow_job_streak", "unfinished_job_count")
 
     def __init__(self, crash: Callable[[BaseException], None]) -> None:
         self.on_callback_error = crash
-        self.unfinished_job_count = 0
-        self.has_stuck_job = self.was_last_job_slow = False
+        self.unfinished_job_count = self.slow_job_streak = 0
+        self.has_stuck_job = False
 
 
 _TenantJob = tuple[DatabaseJobState, ThreadJob[Any]]
@@ -104,7 +106,7 @@ class ThreadPool:
         crash: Called with an exception that `check` raised.
         slow_jobs: The number of threads beyond `MAX_CONCURRENT_FAST_JOBS`.
         blocked_seconds: The time for which SQL may block the loop before the loop handles other events.
-        skip_wait_after_seconds: After a longer job, the loop does not block for that database's next job.
+        skip_wait_after_seconds: After longer jobs, the loop does not block for that database's next job.
         batches_jobs: Whether the short jobs of one turn of the loop go to one thread together.
 
     Attributes:
@@ -161,7 +163,7 @@ class ThreadPool:
         two threads do not compete for the GIL.
         """
         tenant.unfinished_job_count += 1
-        if not wait or tenant.was_last_job_slow:
+        if not wait or tenant.slow_job_streak >= _SLOW_JOBS_TO_SKIP_WAIT:
             self._start_separately([(tenant, job)])
         elif self._batches_jobs:
             self._add_to_next_batch([(tenant, job)])
@@ -291,7 +293,7 @@ class ThreadPool:
     def _report_ended(self, jobs: list[_TenantJob]) -> None:
         for tenant, job in jobs:
             tenant.unfinished_job_count -= 1
-            tenant.was_last_job_slow = job.seconds > self._slow_job_seconds
+            tenant.slow_job_streak = tenant.slow_job_streak + 1 if job.seconds > self._slow_job_seconds else 0
             try:
                 job.on_done(job)
             except Exception as error:  # noqa: BLE001 - the loop would only log it, and requests would wait for ever
