@@ -69,6 +69,7 @@ class QueryMemoryMeter:
     def __init__(self, deadline: QueryDeadline, results: ResultSizeLimiter) -> None:
         self.deadline = deadline
         self.result_limits = results
+        self.start_number = 0
         self.heap_bytes_at_start = apsw.memory_used()
         self.attributed_heap_bytes = self.memory_pressure_check_count = self.heap_bytes_when_aborted = 0
         self.is_paused = self.is_paused_until_next_memory_check = self.ran_alongside_other_query = False
@@ -156,8 +157,11 @@ class SharedMemoryBudget(MemoryBudget):
         while True:
             commits = engine.commit_notifier.started_commit_count
             attempts = attempts + 1
-            with self.track_query_memory(engine) as meter:
+            meter = self._start_meter(engine)
+            try:
                 execution = engine.execute(query, ends_at - boottime(), refusal, budget_seconds, sink)
+            finally:
+                self._stop_meter(meter)
             if (
                 not is_out_of_memory(execution.error)
                 or engine.commit_notifier.started_commit_count != commits
@@ -179,25 +183,31 @@ class SharedMemoryBudget(MemoryBudget):
     @contextlib.contextmanager
     def track_query_memory(self, engine: Engine) -> Generator[QueryMemoryMeter]:
         """Meter the memory that one connection uses until the block exits."""
+        meter = self._start_meter(engine)
+        try:
+            yield meter
+        finally:
+            self._stop_meter(meter)
+
+    def _start_meter(self, engine: Engine) -> QueryMemoryMeter:
         deadline = engine.deadline
         while self._aborted_meter is not None and boottime() < self._abort_wait_deadline:
             machine.current_machine.sleep(_MEMORY_POLL_SECONDS)
         meter = QueryMemoryMeter(deadline, engine.result_limits)
         meter.ran_alongside_other_query = bool(self._meters)
         self._started_query_count += 1
-        started = self._started_query_count
+        meter.start_number = self._started_query_count
         self._meters[meter] = None
         deadline.pause_under_memory_pressure = lambda: self._pause_while_other_query_runs(meter)
-        try:
-            yield meter
-        finally:
-            deadline.pause_under_memory_pressure = None
-            del self._meters[meter]
-            meter.ran_alongside_other_query = (
-                meter.ran_alongside_other_query or self._started_query_count != started
-            )
-            if self._aborted_meter is meter:
-                self._aborted_meter = None
+        return meter
+
+    def _stop_meter(self, meter: QueryMemoryMeter) -> None:
+        meter.deadline.pause_under_memory_pressure = None
+        del self._meters[meter]
+        if self._started_query_count != meter.start_number:
+            meter.ran_alongside_other_query = True
+        if self._aborted_meter is meter:
+            self._aborted_meter = None
 
     def _should_retry_after_out_of_memory(self, meter: QueryMemoryMeter, seconds: float) -> bool:
         """Return whether a query that lacked memory should run again. If so, wait up to `seconds` for memory."""

@@ -263,6 +263,8 @@ class ReadPool:
         elif waiting >= limit:
             what = f"the read queue of database {self._name!r} is full ({limit:,} reads)"
             self._outcome_handler.fail_request(request, Overloaded(what, limit, SEE_QUERIES_COMMAND_HINT))
+        elif not (waiting or is_untrusted or self._is_starting) and self._take_slot_for_first_attempt():
+            self._start_long_read(request)
         else:
             (self._subprocess_queue if is_untrusted else self._first_attempt_queue).push(request)
             self._start_queued_reads()
@@ -332,12 +334,7 @@ class ReadPool:
         ):
             self._slow_queue.remove(request)
             self._start_long_read(request)
-        elif (
-            (request := self._first_attempt_queue.first())
-            and self._free_long_connections
-            and not self._database.needs_wal_restart()
-            and self._resources.long_read_slots.try_acquire(self._start_queued_reads)
-        ):
+        elif (request := self._first_attempt_queue.first()) and self._take_slot_for_first_attempt():
             self._first_attempt_queue.remove(request)
             self._start_long_read(request)
         elif request and self._free_short_connections:
@@ -354,6 +351,13 @@ class ReadPool:
         else:
             return False
         return True
+
+    def _take_slot_for_first_attempt(self) -> bool:
+        return (
+            bool(self._free_long_connections)
+            and not self._database.needs_wal_restart()
+            and self._resources.long_read_slots.try_acquire(self._start_queued_reads)
+        )
 
     def _may_start_long_read(self, request: ScheduledRequest) -> bool:
         """Return whether a slow read may start now. If not, set a timer to try again.

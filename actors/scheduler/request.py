@@ -120,7 +120,7 @@ class RequestQueue(Generic[RequestT]):
 
     def first(self) -> RequestT | None:
         """Return the request at the front without removing it."""
-        return next(iter(self._requests), None)
+        return next(iter(self._requests)) if self._requests else None
 
     def remove(self, request: RequestT) -> bool:
         return self._requests.pop(request, True) is None

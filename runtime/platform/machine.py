@@ -22,6 +22,7 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
 
 from raylite.runtime.platform import kernel
@@ -41,9 +42,10 @@ _MAX_SOCKET_PATH_BYTES: Final = 103
 class Machine:
     """The clocks, threads, file locks, randomness and system calls of the real machine."""
 
-    def boottime(self) -> float:
-        """Return seconds on the monotonic clock that leases use. It keeps counting while the machine is suspended."""
-        return time.clock_gettime(_BOOTTIME_CLOCK_ID)
+    boottime: Callable[[], float] = staticmethod(
+        time.monotonic if sys.platform == "win32" else partial(time.clock_gettime, _BOOTTIME_CLOCK_ID)
+    )
+    """See the function `boottime`. A query reads this clock 20 to 40 times, so it is no Python method."""
 
     def wall_us(self) -> int:
         """Return the wall clock in microseconds since 1970. It can be wrong, and can jump."""
@@ -206,9 +208,6 @@ class Machine:
 
 class WindowsMachine(Machine):
     """Replaces the system calls that a client by URL makes. The others fail, because no server runs on Windows."""
-
-    def boottime(self) -> float:
-        return time.monotonic()
 
     def fsync(self, descriptor: int) -> None:
         os.fsync(descriptor)

@@ -65,6 +65,7 @@ HANDSHAKE_REFUSAL: Final = 19
 FRAME_HEADER_STRUCT: Final = struct.Struct(">IBQ")
 _FRAME_LENGTH_STRUCT: Final = struct.Struct(">I")
 _FRAME_LENGTH_FIELD_BYTES: Final = 4
+_FRAME_HEADER_BYTES = FRAME_HEADER_STRUCT.size
 _FRAME_HEADER_PLACEHOLDER: Final = bytes(FRAME_HEADER_STRUCT.size)
 _MIN_FRAME_LENGTH: Final = FRAME_HEADER_STRUCT.size - _FRAME_LENGTH_FIELD_BYTES
 
@@ -145,23 +146,24 @@ class FrameParser:
     def _split_next_frame(self) -> Frame | None:
         data = self._received_bytes
         at = self._parse_offset
-        available = len(data) - at
-        if available < _FRAME_LENGTH_FIELD_BYTES:
-            if not available:
+        if len(data) - at >= _FRAME_HEADER_BYTES:
+            length, kind, number = FRAME_HEADER_STRUCT.unpack_from(data, at)
+        elif len(data) - at >= _FRAME_LENGTH_FIELD_BYTES:
+            (length,) = _FRAME_LENGTH_STRUCT.unpack_from(data, at)
+        else:
+            if at == len(data):
                 self._received_bytes = b""
                 self._parse_offset = 0
             return None
-        (length,) = _FRAME_LENGTH_STRUCT.unpack_from(data, at)
         if not _MIN_FRAME_LENGTH <= length <= self.max_frame_bytes:
             raise ProtocolViolation(
                 f"invalid frame length: {length} bytes (allowed: {_MIN_FRAME_LENGTH} to {self.max_frame_bytes})"
             )
-        if available < _FRAME_LENGTH_FIELD_BYTES + length:
+        if (end := at + _FRAME_LENGTH_FIELD_BYTES + length) > len(data):
             return None
-        _, kind, number = FRAME_HEADER_STRUCT.unpack_from(data, at)
-        self._parse_offset = end = at + _FRAME_LENGTH_FIELD_BYTES + length
+        self._parse_offset = end
         # The constructor of a named tuple is a Python function.
-        return tuple.__new__(Frame, (kind, number, memoryview(data)[at + FRAME_HEADER_STRUCT.size : end]))
+        return tuple.__new__(Frame, (kind, number, memoryview(data)[at + _FRAME_HEADER_BYTES : end]))
 
 
 def append_frame(
@@ -186,7 +188,7 @@ def append_message_frame(buffer: bytearray, kind: int, number: int, payload: Wir
             check_value_types([one.params for one in payload.statements])
             if payload.mode is Mode.MANY:
                 check_value_types(chain.from_iterable([one.rows for one in payload.statements]))
-        _ENCODER.encode_into(payload, buffer, start + FRAME_HEADER_STRUCT.size)
+        _ENCODER.encode_into(payload, buffer, start + _FRAME_HEADER_BYTES)
     except (ValueError, TypeError, OverflowError) as error:
         del buffer[start:]
         reraise_if_from_signal_handler(error)
@@ -194,7 +196,7 @@ def append_message_frame(buffer: bytearray, kind: int, number: int, payload: Wir
             cause = "an integer does not fit in 64 bits" if "serialize ints" in str(error) else error
             raise ParameterError(f"the query cannot be sent: {cause}") from error
         raise
-    size = len(buffer) - start - FRAME_HEADER_STRUCT.size
+    size = len(buffer) - start - _FRAME_HEADER_BYTES
     FRAME_HEADER_STRUCT.pack_into(buffer, start, _MIN_FRAME_LENGTH + size, kind, number)
     return size
 
@@ -203,7 +205,7 @@ def encode_wire_message(payload: WireMessage) -> bytes:
     """Encode a message as MessagePack, without a frame header. Raises the errors of `append_message_frame`."""
     buffer = bytearray()
     append_message_frame(buffer, REQUEST_FRAME_KIND, 0, payload)
-    return bytes(memoryview(buffer)[FRAME_HEADER_STRUCT.size :])
+    return bytes(memoryview(buffer)[_FRAME_HEADER_BYTES:])
 
 
 def decode_wire_message(encoded: bytes | memoryview) -> WireMessage:
