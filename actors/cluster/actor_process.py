@@ -26,8 +26,11 @@ from raylite.runtime.platform.paths import node_data_directory
 ray: Any = _ray  # Ray leaves parts of its API untyped
 
 _MEMORY_RELEASE_SECONDS: Final = 30.0
-_GC_YOUNG_OBJECTS: Final = 10_000
-"""New objects per garbage collection. With Python's 700, the requests in flight age into the oldest generation."""
+_GC_THRESHOLDS: Final = (10_000, 2, 1)
+"""With Python's 700 new objects per collection, the requests in flight age into the oldest generation.
+
+The other two keep full collections as frequent as by default. Only those free a closed guest or connection.
+"""
 _ACTOR_MODULES_TO_PRELOAD: Final = ("raylite.actors.cluster.launch", "raylite.actors.registry.registry")
 """Modules that import all actor classes. The restarter loads them early, so that no restart waits for an import."""
 
@@ -39,7 +42,7 @@ def prepare_actor_process(name: str, failure: str = "") -> None:
     reconnect timeout. In the routing actor, it also starts the thread that restarts failed actors. `failure` says why
     the actor's previous process ended, if it failed.
     """
-    gc.set_threshold(_GC_YOUNG_OBJECTS)
+    gc.set_threshold(*_GC_THRESHOLDS)
     ray_private.keep_output_from_drivers()
     ray_private.hide_warning_about_blocking_get()
     log.start_actor_log(name)
