@@ -52,7 +52,7 @@ class RouteCache:
         record.is_recently_used = True
         ranked = self.ranked_routes_by_database
         route = ranked[name] = self._build_ranked_route(entry, record.health_by_actor)
-        if len(replicas_and_primary(entry)) > 1:
+        if entry.replicas:
             self._names_with_replicas.add(name)
         if changes != self._invalidation_count:
             # The event loop may have invalidated the route before it was stored.

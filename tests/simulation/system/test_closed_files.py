@@ -62,6 +62,20 @@ def test_host_runs_more_primaries_than_open_files_without_the_registry():
     used(use, config=Config(placement="shared", host_capacity=4, hosts_per_node=1))
 
 
+def test_idle_guest_frees_its_page_cache_and_stays_open():
+    async def use(system, driver):
+        await insert(await prepared(driver, "shop"), 1)
+        releases = []
+        file_of(system).release_memory = lambda: releases.append(None)
+        await asyncio.sleep(resources.HOST_PAGE_CACHE_SECONDS / 2)
+        assert not releases
+        await asyncio.sleep(2 * resources.HOST_PAGE_CACHE_SECONDS)
+        assert releases
+        assert file_of(system).is_open
+
+    used(use, config=Config(placement="shared"))
+
+
 def test_read_does_not_open_the_writer_and_sees_its_counters():
     async def use(system, driver, database):
         assert await database.prepare("SELECT n, last_insert_rowid() FROM t").raw() == [[1, 1]]

@@ -7,6 +7,7 @@ from tests.simulation.system.helpers import give_up
 from tests.simulation.system.test_idle_guests import HOST, OTHER, hosted
 
 from raylite.actors.core.leader import Leader
+from raylite.actors.core.on_demand import OnDemandHeartbeatLeader
 from raylite.actors.primary import startup
 from raylite.actors.primary.follower_link import MAX_GROUPED_BYTES
 from raylite.protocol import limits
@@ -40,6 +41,38 @@ def test_concurrent_writes_share_messages_and_commit_positions_need_none():
     hosted(use)
 
 
+def test_group_waits_for_the_writes_of_the_following_turns():
+    async def use(world):
+        await world.rest(3.0)
+        link = world.system.service(HOST)._process_context.host_links["follower:0"]
+        at = world.primary("shop").position
+        append = m.AppendRequest("0" * 32, "", 1, 1, "", at, [], at, at, 0)
+        for counts, sizes in ([1, 0, 1, 1], [1, 2]), ([2, 0, 1, 1], [4]):
+            for count in counts:
+                for _ in range(count):
+                    link.append(append, 0, lambda *_: None, False)
+                await asyncio.sleep(0)
+            await asyncio.sleep(0.5)
+            assert [len(one.appends) for one in world.groups] == sizes
+            await world.rest(0.1)
+
+    hosted(use)
+
+
+def test_requests_to_compact_leave_with_the_heartbeat():
+    async def use(world):
+        await world.rest(3.0)
+        link = world.system.service(HOST)._process_context.host_links["follower:0"]
+        primary = world.primary("shop")
+        in_flight = link.connection.pending_request_count
+        primary.replicator.compact_follower_logs(primary.position)
+        assert link.connection.pending_request_count == in_flight
+        await asyncio.sleep(1.5)
+        assert sum(type(one) is m.CompactLogRequest for _, one in world.seen) == 5
+
+    hosted(use)
+
+
 def test_lone_writes_wait_neither_for_a_group_nor_for_slow_followers():
     async def use(world):
         limits.GROUP_COMMIT_WAIT_SECONDS = 1.0
@@ -61,9 +94,12 @@ def test_followers_beyond_the_quorum_get_batches_and_stand_in_within_a_tick():
         for name in names:
             await world.create(name)
         await world.rest(3.0)
+        ticks, tick = [], OnDemandHeartbeatLeader.tick
+        OnDemandHeartbeatLeader.tick = lambda leader, now: ticks.append(leader) or tick(leader, now)
         for name in names:
             await world.rows(name, INSERT)
         await asyncio.sleep(1.0)
+        assert len(ticks) == len(names)
         assert len(world.seen) == 5 * len(names)
         assert len(world.groups) < 4 * len(names)
 
