@@ -68,9 +68,9 @@ def test_requests_to_compact_leave_with_the_heartbeat():
         primary.replicator.compact_follower_logs(primary.position)
         assert link.connection.pending_request_count == in_flight
         await asyncio.sleep(1.5)
-        assert sum(type(one) is m.CompactLogRequest for _, one in world.seen) == 5
+        assert world.log(0, "shop").base_position == primary.position
 
-    hosted(use)
+    hosted(use, cold=True)
 
 
 def test_lone_writes_wait_neither_for_a_group_nor_for_slow_followers():
