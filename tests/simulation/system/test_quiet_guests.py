@@ -9,13 +9,14 @@ from tests.simulation.system.helpers import core_of, insert, rows, until, used
 from tests.simulation.system.test_placement import SHARED, ask, created, guests
 
 from raylite.actors.host import followers, load, monitor
+from raylite.actors.scheduler import resources
 from raylite.protocol import limits
 
 pytestmark = pytest.mark.slow
 
 
 def become_quiet_soon():
-    load.QUIET_AFTER_SECONDS = 1.0
+    load.QUIET_AFTER_SECONDS = resources.HOST_PAGE_CACHE_SECONDS = 1.0
     limits.METRICS_SECONDS = 1.0
     limits.DRILL_SECONDS = 1e9
 
