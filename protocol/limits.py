@@ -163,7 +163,7 @@ The event loop, which can retry, then takes over the read.
 BLOCKING_WRITE_WAIT_SECONDS = 0.05
 """Time that a thread waits for a write on a blocking socket, before the event loop takes over the wait."""
 MAX_BLOCKING_SOCKETS = 32
-"""Number of blocking sockets to one actor at which a client sends further queries through its event loop."""
+"""Number of blocking sockets to one actor or gateway at which a client sends further queries through its event loop."""
 READ_ATTEMPT_SECONDS = 5.0
 """Time without a response after which the client also sends a read to another replica or the primary."""
 ROUTE_LOOKUP_TIMEOUT_SECONDS = 1.0
@@ -392,6 +392,12 @@ HRANA_STORED_CHARACTERS = 250_000
 """Maximum total length of those texts."""
 URL_CLIENT_QUERIES = 64
 """Number of queries that a Python client sends to one database's URL at a time. Further ones wait in the client."""
+KNOWN_DATABASES = 10_000
+"""Number of databases that a process remembers, so that a new DB-API connection to one of them costs no request."""
+DEFAULT_MIGRATION_PROCESSES = 4
+"""Default number of processes that run Django's or Alembic's migrations for many databases."""
+MIGRATION_STATEMENT_SECONDS = 600.0
+"""Timeout of one statement in a Django or Alembic migration, unless the connection has a longer one."""
 URL_KEEPALIVE_SECONDS = 4.0
 """Time for which a Python client reuses an idle HTTP connection. Gateways before 0.4 close it after 5 s."""
 D1_SQL_BYTES = 100_000
