@@ -1,7 +1,6 @@
 """SQL functions that applications normally register on their own connection: Django's, and Airflow's `uuid4`.
 
-Every connection of an actor has them, because a table's indexes and checks may call them. The first call imports
-Django.
+Every connection of an actor has them, because a table's indexes and checks may call them.
 """
 
 from __future__ import annotations
@@ -10,24 +9,17 @@ import importlib
 import random
 import re
 from collections.abc import Callable
-from functools import cache, partial
+from functools import partial
 from typing import Any, Final
 from uuid import uuid4
 
 import apsw
 
-from raylite.actors.sqlite.apsw_types import Connection, cast_to_typed_connection
+from raylite.actors.sqlite.apsw_types import Connection
+from raylite.actors.sqlite.django_functions import SCALAR_FUNCTIONS
 from raylite.protocol import limits
-from raylite.protocol.errors import MissingExtra
 from raylite.runtime.platform.machine import token_hex, wall_seconds
 
-_DJANGO_SCALAR_ARGUMENT_COUNTS: Final = {
-    "django_date_extract": 2, "django_date_trunc": 4, "django_datetime_cast_date": 3, "django_datetime_cast_time": 3,
-    "django_datetime_extract": 4, "django_datetime_trunc": 4, "django_time_extract": 2, "django_time_trunc": 4,
-    "django_time_diff": 2, "django_timestamp_diff": 2, "django_format_dtdelta": 3, "bitxor": 2, "cot": 1, "lpad": 3,
-    "md5": 1, "repeat": 2, "reverse": 1, "rpad": 3, "sha1": 1, "sha224": 1, "sha256": 1, "sha384": 1, "sha512": 1,
-}  # fmt: skip
-"""Django's scalar functions that SQLite lacks, with their numbers of arguments."""
 _REDUCERS_BY_AGGREGATE_NAME: Final[dict[str, Callable[[Any, Any], Any]]] = {
     "any_value": lambda result, _: result,
     "bit_and": lambda result, value: result & value,
@@ -35,8 +27,6 @@ _REDUCERS_BY_AGGREGATE_NAME: Final[dict[str, Callable[[Any, Any], Any]]] = {
     "bit_xor": lambda result, value: result ^ value,
 }
 """Django's aggregate functions by name, each with the function that combines the result so far with the next value."""
-_PAD_AND_REPEAT_FUNCTIONS: Final = frozenset(("lpad", "repeat", "rpad"))
-"""Functions whose argument sets the length of the result. Without a limit, Python would use up all memory."""
 _DETERMINISTIC_INNOCUOUS_FLAGS: Final = apsw.SQLITE_DETERMINISTIC | apsw.SQLITE_INNOCUOUS
 """Flags that allow a function in a schema, even in an untrusted one."""
 _REGEX_SYNTAX_TO_ESCAPE_PATTERN: Final = re.compile(
@@ -105,9 +95,12 @@ def _uuid7() -> str:
 
 def register_sql_functions(connection: Connection) -> None:
     """Register all of this module's SQL functions on a connection."""
-    for name, count in _DJANGO_SCALAR_ARGUMENT_COUNTS.items():
+    for name, function in SCALAR_FUNCTIONS.items():
         connection.create_scalar_function(
-            name, partial(_call_django_with_size_limit, name), count, flags=_DETERMINISTIC_INNOCUOUS_FLAGS
+            name,
+            partial(_call_raising_sqlite_errors, function),
+            function.argument_count,
+            flags=_DETERMINISTIC_INNOCUOUS_FLAGS,
         )
     connection.create_scalar_function(
         "django_regexp",
@@ -125,47 +118,6 @@ def register_sql_functions(connection: Connection) -> None:
         for end, sample in (("pop", False), ("samp", True)):
             factory = partial(_VarianceAggregate, sample=sample, root=root)
             connection.create_aggregate_function(f"{name}_{end}", factory, 1)
-
-
-@cache
-def _load_django_sql_functions() -> dict[str, Callable[..., Any]]:
-    """Return the scalar functions that Django registers on a `sqlite3` connection, by name."""
-    collector = _DjangoFunctionCollector()
-    importlib.import_module("django.db.backends.sqlite3._functions").register(collector)
-    return collector.functions
-
-
-class _DjangoFunctionCollector:
-    """A stand-in for a `sqlite3` connection that collects the functions which Django registers."""
-
-    def __init__(self) -> None:
-        self.functions: dict[str, Callable[..., Any]] = {}
-
-    def create_function(self, name: str, _count: int, function: Callable[..., Any], **_: object) -> None:
-        self.functions[name.lower()] = function
-
-    def create_aggregate(self, *_: object) -> None:
-        """Ignore an aggregate that Django registers.
-
-        Django's aggregates keep every value in memory, so this module has its own.
-        """
-
-    def execute(self, sql: str) -> Any:
-        """Run the query with which Django asks which functions SQLite has."""
-        return cast_to_typed_connection(apsw.Connection(":memory:")).execute(sql)
-
-
-def _call_django_with_size_limit(name: str, *values: Any) -> Any:
-    if name in _PAD_AND_REPEAT_FUNCTIONS:
-        count = max([one for one in values if isinstance(one, int)], default=0)
-        longest = max([len(one) for one in values if isinstance(one, str | bytes)], default=0)
-        if count * longest > limits.VALUE_BYTES:
-            raise apsw.TooBigError("string or blob too big")
-    return _call_raising_sqlite_errors(_call_django_function, name, *values)
-
-
-def _call_django_function(name: str, *values: Any) -> Any:
-    return _load_django_sql_functions()[name](*values)
 
 
 def _regexp_matches(text: object, pattern: str | None) -> bool | None:
@@ -211,8 +163,8 @@ def _call_raising_sqlite_errors(function: Callable[..., Any], *values: Any) -> A
     """
     try:
         result = function(*values)
-    except ModuleNotFoundError as error:
-        raise apsw.SQLError(str(MissingExtra("the database's node", "django", str(error.name)))) from error
+    except apsw.TooBigError:
+        raise
     except Exception as error:
         raise apsw.SQLError(f"user-defined function raised exception: {error!r}") from error
     if result is None or isinstance(result, float | str | bytes):

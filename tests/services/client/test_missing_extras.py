@@ -51,10 +51,3 @@ def test_function_names_the_extra(db, monkeypatch, tmp_path, package, extra, use
 def test_command_names_the_extra(monkeypatch, package, command):
     monkeypatch.setitem(sys.modules, package, None)
     assert refusal(command) == f"MissingExtra: `raylite {command}`{message(package, command)}"
-
-
-def test_sql_function_names_the_extra(db, monkeypatch):
-    monkeypatch.setitem(sys.modules, "regex", None)
-    with pytest.raises(raylite.StatementError) as raised:
-        db.execute("SELECT django_regexp('a', 'a')")
-    assert raised.value.message == f"the database's node{message('regex', 'django')}"

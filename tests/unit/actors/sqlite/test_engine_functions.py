@@ -99,6 +99,7 @@ def test_indexes_and_checks_may_call_them(engine: Engine, path: Path) -> None:
         ("var_pop('x')", "raised exception"),
         ("repeat(9223372036854775807, 4)", "cannot store"),
         ("repeat('abc', 99999999999)", "too big"),
+        ("django_format_dtdelta('*', 99999999999, 'abc')", "too big"),
         ("repeat(x'00', 99999999999)", "too big"),
         ("lpad('a', 99999999999, x'62')", "too big"),
         ("django_regexp(repeat('a', 60) || '!', '^(a|aa)+$')", "TimeoutError"),
