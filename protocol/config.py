@@ -38,6 +38,7 @@ RANGES_BY_SETTING = {
     # An open transaction blocks every other write.
     "transaction_seconds": SettingRange(1, 3600),
     "transaction_idle_seconds": SettingRange(1, 3600),
+    "max_transaction_seconds": SettingRange(1, _DAY_SECONDS),
     # The page caches of a process's connections share the heap.
     "sqlite_heap_bytes": SettingRange(64 << 20, 1 << 40),
     "result_rows": SettingRange(1, 1_000_000_000),
@@ -74,6 +75,8 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     """Maximum duration of an interactive transaction. Other writes wait while one is open."""
     transaction_idle_seconds: float = 10.0
     """Time without a statement after which an interactive transaction is rolled back."""
+    max_transaction_seconds: float = 3600.0
+    """Maximum duration that a connection may ask for in place of `transaction_seconds`, as migrations do."""
     sqlite_heap_bytes: int = 512 << 20
     """Maximum memory that SQLite may allocate in one process."""
     result_rows: int = 1_000_000

@@ -132,6 +132,7 @@ class Query(msgspec.Struct, frozen=True, array_like=True, tag=True):
         expect_read: Run on a read-only connection. If the query would write, the response is
             `RESEND_AS_WRITE_RESPONSE`. With `transaction`, the transaction is read-only, and a write fails.
         watch: Set if the query is a long poll.
+        transaction_seconds: In step 0, a longer time limit that the client wants for the transaction, or 0.
     """
 
     database: str
@@ -153,6 +154,7 @@ class Query(msgspec.Struct, frozen=True, array_like=True, tag=True):
     recalls: tuple[int, int] | None = None
     expect_read: bool = False
     watch: LongPollOptions | None = None
+    transaction_seconds: float = 0.0
 
 
 class SpeculativeQuery(Query, frozen=True):

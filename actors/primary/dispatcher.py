@@ -103,7 +103,7 @@ class QueryDispatcher:
         self.rejects_queries_until = 0.0
         self._job_factories = job_factories
         self._on_write_job_ended = after_write
-        self.writer = Writer(core.database_name, file, workers, handoff, self, config.transaction_seconds)
+        self.writer = Writer(core.database_name, file, workers, handoff, self)
         self.read_pool = ReadPool(
             core.database_name,
             str(file.database_path),
@@ -361,6 +361,9 @@ class QueryDispatcher:
         error = result.execution_result.error
         if request.transaction is not None:
             self.transaction_manager.on_transaction_query_ended(request.transaction, error)
+            if (named := self.transaction_manager.name_time_limit(request.transaction, error)) is not error:
+                execution = msgspec.structs.replace(result.execution_result, error=named)
+                result = msgspec.structs.replace(result, execution_result=execution)
             is_open = self.writer.open_transaction is request.transaction
             if type(request.query) is SpeculativeQuery and is_open and error is None:
                 # The response's bookmark must survive a failover too, because the session keeps it.

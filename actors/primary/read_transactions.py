@@ -20,6 +20,7 @@ from raylite.actors.scheduler.request import SEE_QUERIES_COMMAND_HINT, RequestQu
 from raylite.actors.scheduler.subprocess_reader import SubprocessReader
 from raylite.actors.scheduler.workers import DatabaseWorkerThreads
 from raylite.actors.service.idle_timer import IdleTimer
+from raylite.actors.writer.transactions import idle_reason, time_limit_reason
 from raylite.protocol import limits
 from raylite.protocol.bookmark import Bookmark
 from raylite.protocol.config import Config
@@ -228,9 +229,9 @@ class ReadTransactions:
             if one.end_reason:  # an interrupt is lost if it precedes the statement
                 self._end(key, one.end_reason)
             elif now >= one.began_at + config.transaction_seconds:
-                self._end(key, f"the transaction reached the time limit of {config.transaction_seconds:g} s")
+                self._end(key, time_limit_reason(config.transaction_seconds))
             elif one.request is None and now >= one.used_at + config.transaction_idle_seconds:
-                self._end(key, f"the transaction was idle for {config.transaction_idle_seconds:g} s")
+                self._end(key, idle_reason(config))
             elif now >= one.wal_fitted_at + limits.READ_TRANSACTION_GRACE_SECONDS:
                 self._end(
                     key, f"other clients' writes grew the WAL to {limits.READ_TRANSACTION_WAL_BYTES:,} bytes"

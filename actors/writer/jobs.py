@@ -44,6 +44,7 @@ class InteractiveTransaction:
             closes.
         first_query: The first query, as `raylite queries` shows it.
         latest_query_job: The job of the transaction's newest query.
+        seconds: The time limit.
         deadline: When the transaction times out. The clock starts when the transaction gets the writer.
         idle_deadline: When the transaction times out unless its next query has arrived.
         timeout_timer: Fires no later than the timeout of an idle transaction. It is kept between steps.
@@ -52,11 +53,14 @@ class InteractiveTransaction:
         end_reason: Why the transaction ended or must end, or "".
     """
 
-    def __init__(self, transaction_id: str, caller: Connection | None, first: Query, job: WriteJob) -> None:
+    def __init__(
+        self, transaction_id: str, caller: Connection | None, first: Query, job: WriteJob, seconds: float
+    ) -> None:
         self.transaction_id = transaction_id
         self.client_connection = caller
         self.first_query = first
         self.latest_query_job = job
+        self.seconds = seconds
         self.state = TransactionState.BUSY
         self.deadline = self.idle_deadline = math.inf
         self.timeout_timer: asyncio.TimerHandle | None = None

@@ -11,7 +11,7 @@ from raylite.actors.writer.jobs import InteractiveTransaction, TransactionState,
 from raylite.actors.writer.writer import Writer
 from raylite.protocol import limits
 from raylite.protocol.config import Config
-from raylite.protocol.errors import Error, TransactionLost
+from raylite.protocol.errors import Error, LimitExceeded, TransactionLost
 from raylite.protocol.lru import BoundedStringKeyCache
 from raylite.protocol.query import Mode, Query, Statement
 from raylite.runtime.platform.machine import boottime
@@ -21,6 +21,17 @@ _UNKNOWN_TRANSACTION_REASON = (
     "the current primary has no record of the transaction, probably because of a failover"
 )
 _ROLLED_BACK_REASON = "the client requested a rollback"
+
+
+def time_limit_reason(seconds: float, source: str = "the setting `transaction_seconds`") -> str:
+    """Return the `TransactionLost.reason` of a transaction that took too long."""
+    return f"the transaction reached the time limit of {seconds:g} s ({source})"
+
+
+def idle_reason(config: Config) -> str:
+    """Return the `TransactionLost.reason` of a transaction whose client sent nothing."""
+    seconds = config.transaction_idle_seconds
+    return f"the transaction was idle for {seconds:g} s (the setting `transaction_idle_seconds`)"
 
 
 class TransactionManager:
@@ -84,6 +95,8 @@ class TransactionManager:
             return
         if transaction.end_reason or self._writer.open_transaction is not transaction:
             reason = f"a statement failed: {error.summary}" if error else "the transaction is no longer open"
+            if boottime() >= transaction.deadline:
+                reason = self._time_limit_reason(transaction)
             self._close_transaction(transaction, reason)
             return
         transaction.state = TransactionState.IDLE
@@ -92,6 +105,14 @@ class TransactionManager:
         )
         if transaction.timeout_timer is None:
             self._set_timeout_timer(transaction)
+
+    def name_time_limit(self, transaction: InteractiveTransaction, error: Error | None) -> Error | None:
+        """Return a query's error, with the setting at fault if the transaction's time limit interrupted the query."""
+        if isinstance(error, LimitExceeded) and boottime() >= transaction.deadline:
+            what, value, limit, unit = error.args[:4]
+            advice = f"The statement had no more time, because {self._time_limit_reason(transaction)}."
+            return LimitExceeded(what, value, limit, unit, advice)
+        return error
 
     def restart_idle_timeout(self, transaction: InteractiveTransaction) -> None:
         """Restart the idle timeout, because the client is reading a cursor of the transaction."""
@@ -114,7 +135,7 @@ class TransactionManager:
     def idle_transactions(self) -> list[tuple[Query, float]]:
         """The first query and the start time of each transaction that waits for its client."""
         return [
-            (one.first_query, one.deadline - self._config.transaction_seconds)
+            (one.first_query, one.deadline - one.seconds)
             for one in self._open.values()
             if one.state is TransactionState.IDLE
         ]
@@ -133,7 +154,11 @@ class TransactionManager:
         statements = job.query.statements
         sql = f"(idle in a transaction that began with) {statements[0].sql if statements else ''}"
         first = msgspec.structs.replace(job.query, statements=(Statement(sql),))
-        transaction = self._open[name] = InteractiveTransaction(name, caller, first, job)
+        config = self._config
+        seconds = max(
+            config.transaction_seconds, min(config.max_transaction_seconds, first.transaction_seconds)
+        )
+        transaction = self._open[name] = InteractiveTransaction(name, caller, first, job, seconds)
         self._idle_timer.adjust_operations_in_progress(1)
         if caller is not None and caller not in self._watched_clients:
             self._watched_clients.add(caller)
@@ -153,10 +178,18 @@ class TransactionManager:
         if transaction.idle_deadline > due:
             self._set_timeout_timer(transaction)
             return
-        reason = f"the transaction reached the time limit of {self._config.transaction_seconds:g} s"
-        if due < transaction.deadline:
-            reason = f"the transaction was idle for {self._config.transaction_idle_seconds:g} s"
-        self._abort(transaction, reason)
+        is_idle = due < transaction.deadline
+        self._abort(
+            transaction, idle_reason(self._config) if is_idle else self._time_limit_reason(transaction)
+        )
+
+    def _time_limit_reason(self, transaction: InteractiveTransaction) -> str:
+        wanted = transaction.first_query.transaction_seconds
+        if wanted > transaction.seconds:
+            return time_limit_reason(transaction.seconds, "the setting `max_transaction_seconds`")
+        if wanted == transaction.seconds:
+            return time_limit_reason(wanted, "the connection's `transaction_seconds`")
+        return time_limit_reason(transaction.seconds)
 
     def _on_client_disconnected(self, caller: Connection) -> None:
         self._watched_clients.discard(caller)

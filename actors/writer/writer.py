@@ -125,14 +125,12 @@ class Writer:
         workers: DatabaseWorkerThreads,
         handoff: LogChunkHandoffQueue,
         owner: WriterToPrimaryCallbacks,
-        transaction_seconds: float,
     ) -> None:
         self._name = name
         self._file = file
         self._workers = workers
         self._primary = owner
         self._outbox = handoff
-        self._transaction_timeout_seconds = transaction_seconds
         self._loop = asyncio.get_running_loop()
         self.state = WriterState.IDLE
         self.open_transaction: InteractiveTransaction | None = None
@@ -353,7 +351,7 @@ class Writer:
         refusal = self._primary.write_rejection_error() or wal_refusal
         if (transaction := job.transaction) is not None:
             self.open_transaction = transaction
-            transaction.deadline = min(transaction.deadline, boottime() + self._transaction_timeout_seconds)
+            transaction.deadline = min(transaction.deadline, boottime() + transaction.seconds)
             deadline = min(deadline, transaction.deadline)
 
         def run() -> JobResult:

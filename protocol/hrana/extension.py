@@ -107,6 +107,7 @@ class RunQuery(msgspec.Struct, tag="raylite_query", omit_defaults=True):
     expect_read: bool = False
     last_rowid_and_changes: tuple[_Integer, _Integer] | None = None
     watch: Watch | None = None
+    transaction_seconds: _Seconds = 0.0
 
     @classmethod
     def from_query(cls, query: Query, query_id: str) -> RunQuery:
@@ -121,7 +122,7 @@ class RunQuery(msgspec.Struct, tag="raylite_query", omit_defaults=True):
             query.database, query.mode, stmts, query.seconds, query_id, query.bookmark, query.primary, query.at,
             query.key, query.since, query.repeated, query.trace, query.transaction, query.step,
             isinstance(query, SpeculativeQuery), query.only_reads, query.expect_read, query.recalls,
-            Watch(*msgspec.structs.astuple(query.watch)) if query.watch else None,
+            Watch(*msgspec.structs.astuple(query.watch)) if query.watch else None, query.transaction_seconds,
         )  # fmt: skip
 
     def to_query(self, number: int, max_seconds: float) -> Query:
@@ -145,6 +146,7 @@ class RunQuery(msgspec.Struct, tag="raylite_query", omit_defaults=True):
             primary=self.primary, at=self.at, key=self.key, since=self.since, repeated=self.repeated, number=number,
             trace=self.traceparent, transaction=self.transaction, step=self.step, only_reads=self.read_only,
             recalls=self.last_rowid_and_changes, expect_read=self.expect_read, watch=poll,
+            transaction_seconds=self.transaction_seconds,
         )  # fmt: skip
 
 
