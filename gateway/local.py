@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import signal
 import socket
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -24,6 +24,7 @@ def serve_locally(
     data_dir: Path,
     token: str,
     databases: Sequence[str],
+    overrides: Mapping[str, float | str],
     on_ready: Callable[[], None],
 ) -> None:
     """Create the missing `databases`, and serve until SIGINT or SIGTERM."""
@@ -39,7 +40,11 @@ def serve_locally(
     # uvicorn raises the signal again when it has stopped.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
-        with open_listening_socket(options) as bound, api.local(data_dir), suppress(KeyboardInterrupt):
+        with (
+            open_listening_socket(options) as bound,
+            api.local(data_dir, settings=overrides),
+            suppress(KeyboardInterrupt),
+        ):
             for name in databases:
                 api.connect(name, create=True)
             uvloop.run(serve(bound))

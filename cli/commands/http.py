@@ -119,6 +119,13 @@ _PEM_FILE_PARAM_TYPE = click.Path(exists=True, dir_okay=False, resolve_path=True
     help="With --local, create this database if it does not exist. Repeat the option for more databases.",
 )
 @click.option(
+    "--set",
+    "assignments",
+    multiple=True,
+    metavar="NAME=VALUE",
+    help="With --local, change a setting, as `raylite up --set` does. Repeat the option to change several.",
+)
+@click.option(
     "--every-node",
     is_flag=True,
     help="Keep a gateway on every storage node, also after restarts and on nodes that join later. With --stop, "
@@ -144,6 +151,7 @@ def serve(
     advertise_url: str,
     local: bool,
     databases: tuple[str, ...],
+    assignments: tuple[str, ...],
     every_node: bool,
     stop: bool,
     data_dir: Path | None,
@@ -187,8 +195,10 @@ def serve(
             raise click.UsageError("--local runs in one process, so it cannot be used with --workers.")
         if stop or every_node:
             raise click.UsageError("--local cannot be used together with --stop or --every-node.")
-        _serve_locally(listen, data_dir, databases, as_json=as_json)
+        _serve_locally(listen, data_dir, databases, assignments, as_json=as_json)
         return
+    if assignments:
+        raise click.UsageError("--set requires --local. Otherwise use `raylite upgrade --set`.")
     if databases:
         raise click.UsageError("--database requires --local. Otherwise use `raylite create`.")
     with open_cli_session(data_dir):
@@ -207,8 +217,14 @@ def serve(
 
 
 def _serve_locally(
-    listen: GatewayOptions, data_dir: Path | None, databases: tuple[str, ...], *, as_json: bool
+    listen: GatewayOptions,
+    data_dir: Path | None,
+    databases: tuple[str, ...],
+    assignments: tuple[str, ...],
+    *,
+    as_json: bool,
 ) -> None:
+    from raylite.cli.lifecycle.settings import parse_setting_overrides
     from raylite.gateway.local import serve_locally
     from raylite.router.remote.address import TOKEN_VARIABLE
     from raylite.runtime.platform.paths import data_directory
@@ -220,7 +236,12 @@ def _serve_locally(
     if not (given or listen.allows_unauthenticated):
         facts["token"] = secret
     serve_locally(
-        listen, folder, secret, databases, lambda: output.print_key_value_pairs(facts, as_json=as_json)
+        listen,
+        folder,
+        secret,
+        databases,
+        parse_setting_overrides(assignments),
+        lambda: output.print_key_value_pairs(facts, as_json=as_json),
     )
 
 
