@@ -21,6 +21,7 @@ from raylite.protocol.errors import NotAllowed
 from raylite.router import backends
 from raylite.router.background import background
 from raylite.router.transport.caller import USED_AFTER_FORK_ERROR_ARGS
+from raylite.runtime.platform.green_threads import refuse_greenlets
 from raylite.runtime.platform.paths import data_directory
 from raylite.runtime.ports.client import LocalBackend
 
@@ -95,6 +96,7 @@ def local(
     """
     if process.is_forked:
         raise NotAllowed(*USED_AFTER_FORK_ERROR_ARGS)
+    refuse_greenlets("calling `raylite.local()`")
     overrides = setting_overrides(settings, placement)
     with process.connect_disconnect_lock, ExitStack() as undo:
         clean_up_after_ray_shutdown()

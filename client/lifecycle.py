@@ -25,6 +25,7 @@ from raylite.router.background import background
 from raylite.router.exit_order import postpone_ray_shutdown
 from raylite.router.transport.caller import USED_AFTER_FORK_ERROR_ARGS
 from raylite.runtime.platform.executor import run_in_daemon_thread
+from raylite.runtime.platform.green_threads import refuse_greenlets
 from raylite.runtime.platform.paths import data_directory
 from raylite.runtime.ports.client import RayBackend, RayNodeOptions, SystemStartOptions
 
@@ -163,6 +164,7 @@ def _connect_to_ray(address: str | None, path: Path, options: InitOptions) -> Ra
 
     `options` are saved, so that the process can reconnect after `ray.shutdown()`.
     """
+    refuse_greenlets("connecting to raylite on Ray")
     if process.pid_that_connected_to_ray not in (0, os.getpid()):
         # Ray's threads outlive `ray.shutdown()`, but not a fork.
         raise NotAllowed(*USED_AFTER_FORK_ERROR_ARGS)

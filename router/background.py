@@ -16,6 +16,7 @@ from raylite.protocol import limits
 from raylite.protocol.errors import OutcomeUnknown, Unreachable
 from raylite.router.exit_order import register_exit_handler
 from raylite.router.query import calling_thread
+from raylite.runtime.platform import green_threads
 from raylite.runtime.platform.event_loop import new_event_loop
 from raylite.runtime.platform.executor import DaemonThreadPoolExecutor
 from raylite.runtime.platform.signals import reraise_if_from_signal_handler
@@ -33,7 +34,8 @@ class BackgroundLoop:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._thread: threading.Thread | None = None
+        self._thread: threading.Thread | green_threads.LoopThread | None = None
+        self._thread_id: int | None = None
         if sys.platform != "win32":
             os.register_at_fork(after_in_child=self._reset_after_fork)
         register_exit_handler(self.stop)
@@ -41,13 +43,20 @@ class BackgroundLoop:
     @property
     def loop(self) -> asyncio.AbstractEventLoop:
         """The background event loop. The first access starts it."""
+        if (loop := self._loop) is not None:
+            return loop
         with self._lock:
             if self._loop is None:
-                self._loop = new_event_loop(DaemonThreadPoolExecutor(_EXECUTOR_THREAD_COUNT, "raylite"))
-                self._thread = threading.Thread(
-                    target=_run_loop, args=(self._loop,), name="raylite", daemon=True
-                )
-                self._thread.start()
+                new_executor = partial(DaemonThreadPoolExecutor, _EXECUTOR_THREAD_COUNT, "raylite")
+                if green_threads.are_threads_greenlets():
+                    self._thread = green_threads.LoopThread(self._run_on_this_thread, new_executor)
+                    self._loop = self._thread.loop
+                else:
+                    self._loop = new_event_loop(new_executor())
+                    self._thread = threading.Thread(
+                        target=self._run_on_this_thread, args=(self._loop,), name="raylite", daemon=True
+                    )
+                    self._thread.start()
             return self._loop
 
     @property
@@ -58,7 +67,7 @@ class BackgroundLoop:
     @property
     def is_caller_on_loop_thread(self) -> bool:
         """Whether the calling thread is the loop's own thread, which would deadlock if it waited for the loop."""
-        return threading.current_thread() is self._thread
+        return threading.get_ident() == self._thread_id
 
     def run(
         self, work: Coroutine[object, object, ResultT], seconds: float | None = None, *, eager: bool = False
@@ -98,15 +107,21 @@ class BackgroundLoop:
         with self._lock:
             loop = self._loop
             thread = self._thread
-            self._loop = self._thread = None
+            self._loop = self._thread = self._thread_id = None
         if loop is not None and thread is not None:
             loop.call_soon_threadsafe(loop.stop)
             thread.join(limits.CONNECTION_CLOSE_TIMEOUT_SECONDS)
 
+    def _run_on_this_thread(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._thread_id = own = threading.get_ident()
+        _run_loop(loop)
+        if self._thread_id == own:  # a later thread can get the same id
+            self._thread_id = None
+
     def _reset_after_fork(self) -> None:
         """Discard the loop in a forked child, which inherits the loop but not its thread."""
         self._lock = threading.Lock()
-        self._loop = self._thread = None
+        self._loop = self._thread = self._thread_id = None
 
 
 class _BlockingCall(Generic[ResultT]):
@@ -127,6 +142,7 @@ class _BlockingCall(Generic[ResultT]):
         self._task: asyncio.Task[ResultT] | None = None
         self._has_ended = threading.Lock()
         self._has_ended.acquire()
+        self._wake_caller = green_threads.callable_from_any_thread(self._has_ended.release)
 
     def start_task(self) -> None:
         """Run the coroutine as a task, unless the caller has abandoned it. Call this on the event loop."""
@@ -171,7 +187,7 @@ class _BlockingCall(Generic[ResultT]):
             self._error = error
         else:
             self._result = task.result()
-        self._has_ended.release()
+        self._wake_caller()
 
 
 def _run_loop(loop: asyncio.AbstractEventLoop) -> None:

@@ -1,6 +1,6 @@
 """Lets a blocking call run the start of its coroutine on the calling thread, and the rest on the event loop.
 
-A write whose first attempt succeeds never needs the loop, and so wakes no other thread. Both APIs still run the same
+A query whose first attempt succeeds never needs the loop, and so wakes no other thread. Both APIs still run the same
 coroutine. That coroutine must await `move_to_event_loop` before it uses asyncio, and be thread-safe up to that point.
 Until it has moved, it can get a signal handler's exception or `GeneratorExit` where a task would be cancelled.
 """
@@ -9,9 +9,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
+import sys
 import threading
 import types
 from collections.abc import Callable, Generator
+from contextvars import ContextVar
+from typing import Final
 
 from raylite.runtime.platform.signals import reraise_if_from_signal_handler
 
@@ -23,55 +27,62 @@ class Interrupt(BaseException):
         self.error = error
 
 
-class _ThreadState(threading.local):
-    loop: asyncio.AbstractEventLoop | None = None
-    may_block = True
+_loops_by_thread: Final[dict[int, asyncio.AbstractEventLoop]] = {}
+"""The loop of each coroutine that still runs on its calling thread.
 
+All greenlets would share a `threading.local` if gevent patches the process after this import, as gunicorn can.
+"""
+_may_block: Final = ContextVar("may_block", default=True)
 
-_state = _ThreadState()
+if sys.platform != "win32":
+    os.register_at_fork(after_in_child=_loops_by_thread.clear)  # the child reuses the threads' ids
 
 
 def run_step(loop: asyncio.AbstractEventLoop, step: Callable[[], object]) -> None:
     """Call `step`, which starts or closes a coroutine that belongs to `loop`, on this thread."""
-    outer = _state.loop  # a finalizer or a signal handler can run a query inside another one
+    thread = threading.get_ident()
+    is_nested = (
+        thread in _loops_by_thread
+    )  # a finalizer or a signal handler can run a query inside another one
     try:
-        _state.loop = loop
+        _loops_by_thread[thread] = loop
         step()
     except Interrupt as interrupt:
         raise interrupt.error from interrupt.error.__cause__
     finally:
-        _state.loop = outer
+        if not is_nested:
+            _loops_by_thread.pop(thread, None)
 
 
 def may_block() -> bool:
     """Return whether the current coroutine still runs on its calling thread, and may block there."""
-    return _state.loop is not None and _state.may_block
+    return threading.get_ident() in _loops_by_thread and _may_block.get()
 
 
 @contextlib.contextmanager
 def writes_on_event_loop() -> Generator[None]:
     """Send this thread's writes from the event loop, which receives a response even after an interrupt."""
-    outer = _state.may_block
+    outer = _may_block.get()
     try:
-        _state.may_block = False
+        _may_block.set(False)
         yield
     finally:
-        _state.may_block = outer
+        _may_block.set(outer)
 
 
 @types.coroutine
 def move_to_event_loop() -> Generator[None, None, None]:
     """Continue the current coroutine on its event loop. Do nothing if it already runs there."""
-    if _state.loop is not None:
+    if threading.get_ident() in _loops_by_thread:
         yield
 
 
 def call_on_event_loop(callback: Callable[[], object]) -> None:
     """Call a function on the current coroutine's event loop, at once if the coroutine already runs there."""
-    if _state.loop is None:
+    if (loop := _loops_by_thread.get(threading.get_ident())) is None:
         callback()
     else:
-        call_soon_unless_closed(_state.loop, callback)
+        call_soon_unless_closed(loop, callback)
 
 
 def call_soon_unless_closed(loop: asyncio.AbstractEventLoop, callback: Callable[[], object]) -> None:

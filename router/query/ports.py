@@ -66,7 +66,11 @@ class BlockingSocket(Protocol):
         """Send the query within `seconds`."""
 
     def receive(self, seconds: float) -> Answer | Failure | None:
-        """Return the response, or None if it has not arrived within `seconds`. A later call may still get it."""
+        """Return the response, or None if it has not arrived within `seconds`. A later call may still get it.
+
+        A socket to a gateway waits until the query's deadline instead. The gateway watches the primary and hedges
+        reads, so the event loop would have nothing to do meanwhile.
+        """
 
     def release(self) -> None:
         """Give the connection back, or end it if the response is outstanding. Safe to repeat on any thread."""

@@ -21,6 +21,7 @@ from raylite.protocol.errors import (
     Error,
     Interrupted,
     NoQuorum,
+    NoReply,
     NotPrimary,
     OutcomeUnknown,
     Unavailable,
@@ -29,9 +30,11 @@ from raylite.protocol.errors import (
 from raylite.protocol.query import Answer, Failure, Query
 from raylite.protocol.sql.hints import FastStatementCache
 from raylite.router.query import calling_thread
-from raylite.router.query.ports import DatabaseRoute, QueryReply, RouteDirectory, Transport
+from raylite.router.query.ports import BlockingSocket, DatabaseRoute, QueryReply, RouteDirectory, Transport
 from raylite.runtime.platform import machine, tracing
+from raylite.runtime.platform.executor import run_in_daemon_thread
 from raylite.runtime.platform.machine import boottime
+from raylite.runtime.platform.signals import is_from_signal_handler
 
 if TYPE_CHECKING:
     from opentelemetry.trace import Span
@@ -82,7 +85,8 @@ class QueryRequest(abc.ABC):
     """One query and all attempts to send it.
 
     Most queries need one message on an open connection. A callback handles that case, which is cheaper than a task.
-    A task takes over if there is no connection, or if the first attempt fails or is slow.
+    A task takes over if there is no connection, or if the first attempt fails or is slow. A blocking caller can make
+    the first attempt on its own thread, and has the same retries.
 
     Attributes:
         reply: The response, or an `Error` if none arrived. It is set shortly after the deadline at the latest.
@@ -99,6 +103,7 @@ class QueryRequest(abc.ABC):
     _silence_report: asyncio.Task[None] | None = None
     _last_error: Error | None = None
     _span: Span | None = None
+    _socket: BlockingSocket | None = None
     _loop: asyncio.AbstractEventLoop
     reply: asyncio.Future[QueryReply]
     _started_at_loop_time: float
@@ -118,6 +123,14 @@ class QueryRequest(abc.ABC):
         """Whether an attempt has begun."""
         return self._attempt_count > 0
 
+    def use_blocking_socket(self) -> None:
+        """Let `begin` make the first attempt on the calling thread, if a socket to the primary is free."""
+        state = self._routing_state
+        route = state.route_directory.cached_route(state.database_name)
+        if route is not None and route.database_id == self._query.database:
+            self._socket = state.transport.borrow_blocking_socket(route.primary)
+            self._route = route if self._socket else None
+
     async def begin(self) -> QueryReply | None:
         """Send the query, from a coroutine that may still run on its calling thread.
 
@@ -125,12 +138,15 @@ class QueryRequest(abc.ABC):
             The successful reply, if it arrived on the calling thread. Otherwise None: the coroutine has then moved to
             the event loop, and the request continues as after `start`.
         """
+        if self._socket is not None:
+            return await self._begin_on_calling_thread(self._socket)
         await calling_thread.move_to_event_loop()
         self.start()
         return None
 
     def start(self) -> None:
         """Send the query from the event loop. The request then continues even if its caller stops waiting."""
+        self._claim_permit()
         self._start_clock_and_span()
         self._create_reply_future()
         query = self._query
@@ -146,11 +162,13 @@ class QueryRequest(abc.ABC):
             self._attempt_count = 1
             self._watch_first_attempt(attempt)
 
-    def release_connection(self) -> None:  # noqa: B027 - only a blocking write borrows a connection
+    def release_connection(self) -> None:
         """Call this on the first request of a transaction that has ended.
 
         That request keeps a borrowed connection, because the primary rolls back when the connection closes.
         """
+        if self._socket is not None:
+            self._socket.release()
 
     def _start_clock_and_span(self) -> None:
         self._started_at_boottime = boottime()  # uvloop's clock has a resolution of one millisecond
@@ -213,7 +231,68 @@ class QueryRequest(abc.ABC):
             self._first_attempt.cancel()
             await asyncio.gather(self._first_attempt, return_exceptions=True)
 
+    # A first attempt on the calling thread
+
+    async def _begin_on_calling_thread(self, socket: BlockingSocket) -> QueryReply | None:
+        self._claim_permit()
+        self._start_clock_and_span()
+        query = self._query
+        self._attempt_count = 1
+        outcome: Answer | Failure | Error | None
+        try:
+            try:
+                socket.send(query, query.seconds)
+                outcome = socket.receive(min(query.seconds, limits.BLOCKING_WRITE_WAIT_SECONDS))
+            except Error as error:
+                if is_from_signal_handler(error):
+                    raise calling_thread.Interrupt(error) from None
+                outcome = error
+            if isinstance(outcome, Answer):
+                self._on_blocking_attempt_ended()
+                if self._span is not None:
+                    self._span.end()
+                return self._build_reply(outcome)
+            await calling_thread.move_to_event_loop()
+        except BaseException:  # the caller was interrupted
+            socket.release()
+            calling_thread.call_on_event_loop(self._cancel_interrupted_attempt)
+            raise
+        self._create_reply_future(boottime() - self._started_at_boottime)
+        attempt = self._loop.create_task(self._finish_blocking_attempt(socket, outcome))
+        attempt.add_done_callback(lambda _: self._on_blocking_attempt_ended())
+        self._watch_first_attempt(attempt)
+        return None
+
+    async def _finish_blocking_attempt(
+        self, socket: BlockingSocket, outcome: Answer | Failure | Error | None
+    ) -> Answer | Failure:
+        if isinstance(outcome, Error):
+            raise outcome
+        if outcome is None:
+            # The request's own deadline comes first, and cancels this task.
+            seconds = self._seconds_left() + limits.SYNC_CALL_WAIT_PAST_TIMEOUT_SECONDS
+            outcome = await run_in_daemon_thread(partial(socket.receive, seconds))
+        if outcome is None:
+            raise NoReply("the primary", f"no response within {self._query.seconds:g} s")
+        return outcome
+
+    def _on_blocking_attempt_ended(self) -> None:
+        if not self._query.transaction or self._query.step:
+            self.release_connection()
+
+    def _cancel_interrupted_attempt(self) -> None:
+        assert self._route is not None, "the attempt used this route"
+        asyncio.get_running_loop().call_later(
+            max(0.0, self._started_at_boottime + limits.LONG_QUERY_SECONDS - boottime()),
+            self._routing_state.transport.cancel_query,
+            [self._route.primary],
+            self._query.number,
+        )
+
     # What reads and writes do differently
+
+    def _claim_permit(self) -> None:  # noqa: B027 - a read needs none
+        """Raise `Cancelled` if the caller has revoked its permission to send the query."""
 
     @abc.abstractmethod
     def _choose_first_actor(self, route: DatabaseRoute) -> str:

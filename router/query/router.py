@@ -3,19 +3,22 @@
 from __future__ import annotations
 
 import asyncio
+from typing import Final
 
 from raylite.protocol.bookmark import Bookmark
 from raylite.protocol.config import DEFAULT_CONFIG, Config
 from raylite.protocol.features.transfer import TransferReply, TransferRequest
-from raylite.protocol.query import Query
+from raylite.protocol.query import Mode, Query
 from raylite.protocol.sql.hints import FastStatementCache, looks_like_read
 from raylite.router.query import calling_thread
-from raylite.router.query.blocking_write import BLOCKING_WRITE_MODES, BlockingWriteRequest
 from raylite.router.query.forwarding import ForwardedRead, ForwardedWrite
 from raylite.router.query.ports import QueryReply, RouteDirectory, Transport
 from raylite.router.query.read import ReadRequest, try_read_on_calling_thread
 from raylite.router.query.request import DatabaseRoutingState, QueryRequest
 from raylite.router.query.write import RevocableWritePermit, WriteRequest
+
+_BLOCKING_WRITE_MODES: Final = frozenset((Mode.RUN, Mode.BATCH, Mode.COMMIT))
+"""The kinds of query that are usually short, and whose outcome can be resolved after an interrupt."""
 
 
 class Router:
@@ -47,6 +50,11 @@ class Router:
         self._transport = transport
         self._route_directory = directory
         self._routing_state = DatabaseRoutingState(name, transport, directory, FastStatementCache())
+
+    @property
+    def newest_seen_bookmark(self) -> str:
+        """The newest bookmark in any response so far, or ""."""
+        return self._routing_state.newest_seen_bookmark
 
     async def run_query(self, query: Query, permit: RevocableWritePermit | None = None) -> QueryReply:
         """Run a query within `query.seconds`. An error that an actor reports is returned as a `Failure`.
@@ -90,19 +98,20 @@ class Router:
         """Return the request for a query, without sending it."""
         needs_writer = query.transaction or query.key
         state = self._routing_state
+        request: QueryRequest
         if query.transaction and query.expect_read:
-            return ReadRequest(query, state)
-        if not needs_writer and (query.at or query.only_reads or query.watch or looks_like_read(query)):
-            return ReadRequest(query, state, permit)
-        if calling_thread.may_block() and query.mode in BLOCKING_WRITE_MODES:
-            route = state.route_directory.cached_route(self.name)
-            if (
-                route is not None
-                and route.database_id == query.database
-                and (socket := state.transport.borrow_blocking_socket(route.primary))
-            ):
-                return BlockingWriteRequest(query, state, permit, route, socket)
-        return WriteRequest(query, state, permit)
+            request = ReadRequest(query, state)
+        elif not needs_writer and (query.at or query.only_reads or query.watch or looks_like_read(query)):
+            request = ReadRequest(query, state, permit)
+        else:
+            request = WriteRequest(query, state, permit)
+        if calling_thread.may_block() and self._suits_blocking_socket(request):
+            request.use_blocking_socket()
+        return request
+
+    def _suits_blocking_socket(self, request: QueryRequest) -> bool:
+        """A read needs the event loop for hedging, unless `try_read_on_calling_thread` finds it fast."""
+        return isinstance(request, WriteRequest) and request.query.mode in _BLOCKING_WRITE_MODES
 
     def try_read_on_calling_thread(
         self, query: Query, seen: Bookmark | None, *, waits: bool

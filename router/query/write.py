@@ -104,11 +104,6 @@ class WriteRequest(QueryRequest):
         query = msgspec.structs.replace(query, key=key, since=since, number=number, expect_read=False)
         super().__init__(query, destination)
 
-    def start(self) -> None:
-        """Send the write. Raise `Cancelled` if its permit has been revoked."""
-        self._claim_permit()
-        super().start()
-
     def _claim_permit(self) -> None:
         if self._permit is not None and not self._permit.try_claim():
             raise Cancelled("the query")

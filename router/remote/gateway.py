@@ -19,12 +19,16 @@ from raylite.protocol.hrana.extension import ExtensionRequest, ExtensionResponse
 from raylite.protocol.hrana.messages import Close
 from raylite.protocol.hrana.values import json_decoder
 from raylite.router.remote.address import TOKEN_VARIABLE
+from raylite.router.remote.blocking_http import BROKEN_RESPONSE_ERRORS, BlockingPost
 from raylite.router.remote.connections import HttpConnections
 from raylite.runtime.platform.retry import retry
+from raylite.runtime.platform.signals import reraise_if_from_signal_handler
 
 ResultT = TypeVar("ResultT")
 
 _REST_PATH: Final = "/client/v4/accounts/raylite/d1"
+_PIPELINE_PATH: Final = "/db/{}/v3/pipeline"
+_NOT_RUNNING_ADVICE: Final = "Check the URL, and that its gateway is running."
 _LOOPBACK_HOSTS: Final = ("localhost", "127.0.0.1", "::1")
 
 
@@ -74,7 +78,34 @@ class GatewayClient:
         self, name: str, request: ExtensionRequest, kind: type[ResultT], seconds: float
     ) -> ResultT | ErrorDetails:
         """Send one request in a stream of its own. Return its response, or the error with which it failed."""
-        body = await self._send("POST", f"/db/{name}/v3/pipeline", {"requests": [request, Close()]}, seconds)
+        body = await self._send(
+            "POST", _PIPELINE_PATH.format(name), {"requests": [request, Close()]}, seconds
+        )
+        return self._first_result(body, kind)
+
+    def reserve_blocking_post(self, name: str) -> BlockingPost | None:
+        """Return the argument for `blocking_pipeline`, or None if the event loop must send the request."""
+        return None if self._proxy else BlockingPost.to(self.url + _PIPELINE_PATH.format(name))
+
+    def blocking_pipeline(
+        self, post: BlockingPost, request: ExtensionRequest, kind: type[ResultT], seconds: float
+    ) -> ResultT | ErrorDetails:
+        """Do what `pipeline` does, on the calling thread."""
+        data = _encode({"requests": [request, Close()]})
+        try:
+            post.connect(seconds)
+        except OSError as error:
+            reraise_if_from_signal_handler(error)
+            raise Unreachable(self.url, f"cannot connect: {error}", _NOT_RUNNING_ADVICE) from None
+        try:
+            post.send(self._token, data)
+            response = post.receive()
+        except BROKEN_RESPONSE_ERRORS as error:
+            reraise_if_from_signal_handler(error)
+            raise self._lost_response(error, seconds) from None
+        return self._first_result(self._decode(*response), kind)
+
+    def _first_result(self, body: _SuccessBody, kind: type[ResultT]) -> ResultT | ErrorDetails:
         for result in body.results[:1]:
             if isinstance(result.response, kind):
                 return result.response
@@ -100,31 +131,39 @@ class GatewayClient:
         raise self._malformed_response()
 
     async def _send(self, method: str, path: str, body: object, seconds: float) -> _SuccessBody:
-        data = b"" if body is None else msgspec.json.encode(body)
-        if len(data) > limits.HRANA_BODY_BYTES:
-            raise LimitExceeded("the request", len(data), limits.HRANA_BODY_BYTES, "bytes of JSON")
-        connections = await HttpConnections.of_running_loop()
+        data = b"" if body is None else _encode(body)
+        connections = HttpConnections.of_running_loop()
         failure: Error
         try:
             async with asyncio.timeout(seconds):
                 status, content = await connections.request(
                     method, self.url + path, self._token, data, self._proxy
                 )
-            if status != 200:
-                raise self._error_from_status(status, content)
-            return _DECODER.decode(content)
+            return self._decode(status, content)
         except aiohttp.InvalidURL:  # its text has the proxy's password
             advice = "Check the URL, and the variables HTTP_PROXY and HTTPS_PROXY."
             failure = Unreachable(self.url, "the URL or its proxy is malformed", advice)
         except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as error:
-            failure = Unreachable(self.url, str(error), "Check the URL, and that its gateway is running.")
-        except TimeoutError:
-            failure = NoReply(self.url, f"no response within {seconds:g} s")
+            failure = Unreachable(self.url, str(error), _NOT_RUNNING_ADVICE)
         except (aiohttp.ClientError, OSError) as error:
-            failure = NoReply(self.url, f"the connection failed ({type(error).__name__})")
+            failure = self._lost_response(error, seconds)
         except ValueError:
             failure = self._malformed_response()
         raise failure  # without a context, because aiohttp's errors hold the request's headers
+
+    def _decode(self, status: int, content: bytes) -> _SuccessBody:
+        if status != 200:
+            raise self._error_from_status(status, content)
+        try:
+            return _DECODER.decode(content)
+        except ValueError as error:
+            reraise_if_from_signal_handler(error)
+            raise self._malformed_response() from None
+
+    def _lost_response(self, error: Exception, seconds: float) -> NoReply:
+        if isinstance(error, TimeoutError):
+            return NoReply(self.url, f"no response within {seconds:g} s")
+        return NoReply(self.url, f"the connection failed ({type(error).__name__})")
 
     def _error_from_status(self, status: int, content: bytes) -> Error:
         try:
@@ -148,6 +187,13 @@ class GatewayClient:
 
     def _malformed_response(self) -> NoReply:
         return NoReply(self.url, "the response is not that of a raylite gateway")
+
+
+def _encode(body: object) -> bytes:
+    data = msgspec.json.encode(body)
+    if len(data) > limits.HRANA_BODY_BYTES:
+        raise LimitExceeded("the request", len(data), limits.HRANA_BODY_BYTES, "bytes of JSON")
+    return data
 
 
 async def retry_read(attempt: Callable[[], Awaitable[ResultT]]) -> ResultT:

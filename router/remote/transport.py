@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import TypeVar, cast
@@ -11,6 +11,7 @@ from typing import TypeVar, cast
 import msgspec
 
 from raylite.protocol import limits
+from raylite.protocol.bookmark import Bookmark
 from raylite.protocol.config import Config
 from raylite.protocol.errors import (
     DatabaseNotFound,
@@ -34,12 +35,16 @@ from raylite.protocol.query import (
     Statement,
     error_to_failure,
 )
-from raylite.router.query.ports import DatabaseRoute
+from raylite.router.background import background
+from raylite.router.query.ports import BlockingSocket, DatabaseRoute
+from raylite.router.query.request import QueryRequest
 from raylite.router.query.router import Router
 from raylite.router.remote.address import DatabaseUrl
+from raylite.router.remote.blocking_http import BlockingPost
 from raylite.router.remote.connections import HttpConnections
 from raylite.router.remote.gateway import GatewayClient, retry_read
 from raylite.runtime.platform.machine import boottime
+from raylite.runtime.platform.signals import reraise_if_from_signal_handler
 
 ResponseT = TypeVar("ResponseT")
 
@@ -60,24 +65,39 @@ async def _call(
     return response
 
 
+class _GatewaySocket:
+    """A `BlockingSocket` that holds a connection only during `receive`, because no transaction depends on it."""
+
+    _query: Query
+
+    def __init__(self, exchange: Callable[[Query], Answer | Failure]) -> None:
+        self._exchange = exchange
+
+    def send(self, query: Query, seconds: float) -> None:
+        self._query = query
+
+    def receive(self, seconds: float) -> Answer | Failure:
+        return self._exchange(self._query)
+
+    def release(self) -> None:
+        """Do nothing."""
+
+
 class GatewayTransport:
     """Sends one database's requests to a gateway, which is the only actor on the database's route."""
 
     def __init__(self, gateway: GatewayClient, name: str, database_id: str) -> None:
         self._gateway = gateway
         self._name = name
+        self._database_id = database_id
+        self._opened_at = boottime()
         self._route: DatabaseRoute | None = DatabaseRoute(database_id, gateway.url, [gateway.url])
         self._cancellations: set[asyncio.Task[None]] = set()
 
     async def send_query(self, actor: str, query: Query, seconds: float) -> Answer | Failure:
-        if type(query) not in (Query, SpeculativeQuery):
-            raise NotAllowed(
-                "`call` on a database that was opened by URL",
-                "A gateway never runs a client's code. Use `transaction()` or `batch()`, or connect by name.",
-            )
-        connections = await HttpConnections.of_running_loop()
+        connections = HttpConnections.of_running_loop()
         if query.step or query.watch:  # the queued queries may be waiting for this transaction to end
-            return await self._send_and_track(connections, query)
+            return await self._send(connections, query)
         slots = connections.query_slots(query.database)
         if slots.locked():
             until = boottime() + seconds
@@ -89,45 +109,73 @@ class GatewayTransport:
         else:
             await slots.acquire()
         try:
-            return await self._send_and_track(connections, query)
+            return await self._send(connections, query)
         finally:
             slots.release()
 
-    async def _send_and_track(self, connections: HttpConnections, query: Query) -> Answer | Failure:
-        """Send a query, and keep the pool's list of open transactions current."""
-        if not query.transaction:
-            return await self._send(connections, query)
-        rollback = Query(
-            query.database, Mode.ROLLBACK, (Statement("ROLLBACK"),), "", limits.CONNECTION_CLOSE_TIMEOUT_SECONDS,
-            primary=True, transaction=query.transaction, step=query.step + 1, only_reads=query.only_reads,
-            expect_read=query.expect_read,
-        )  # fmt: skip
-        connections.rollbacks[query.transaction] = partial(self._send, connections, rollback)
-        if len(connections.rollbacks) > limits.WAITING_QUERIES:  # the program has abandoned the oldest
-            del connections.rollbacks[next(iter(connections.rollbacks))]
-        answer = await self._send(connections, query)
-        is_lost = isinstance(answer, Failure) and answer.error_class_name == TransactionLost.__name__
-        if is_lost or query.mode in (Mode.COMMIT, Mode.ROLLBACK):
-            connections.rollbacks.pop(query.transaction, None)
-        return answer
-
     async def _send(self, connections: HttpConnections, query: Query) -> Answer | Failure:
-        request = x.RunQuery.from_query(query, f"{connections.client_id}.{query.number}")
+        request = self._begin_attempt(connections, query)
         seconds = query.seconds + limits.CLIENT_WAIT_PAST_TIMEOUT_SECONDS
         try:
             response = await self._gateway.pipeline(self._name, request, x.QueryResponse, seconds)
-        except DatabaseNotFound:
-            self._route = None  # the retry's lookup then ends the request
-            raise
         except Invalid as error:
-            if query.repeated:  # only the primary knows what became of the earlier attempt
-                raise Unreachable(self._gateway.url, error.summary) from error
+            self._on_refused(query, error)
             raise
+        return self._end_attempt(connections, query, response)
+
+    def _send_blocking(self, post: BlockingPost, query: Query) -> Answer | Failure:
+        connections = HttpConnections.of(background.loop)  # that loop retries, cancels and rolls back
+        seconds = query.seconds + limits.CLIENT_WAIT_PAST_TIMEOUT_SECONDS
+        try:
+            request = self._begin_attempt(connections, query)
+            response = self._gateway.blocking_pipeline(post, request, x.QueryResponse, seconds)
+        except Invalid as error:
+            self._on_refused(query, error)
+            raise
+        finally:
+            post.close()
+        return self._end_attempt(connections, query, response)
+
+    def _begin_attempt(self, connections: HttpConnections, query: Query) -> x.RunQuery:
+        """Encode a query, and add its transaction to those that the pool rolls back when it closes."""
+        if type(query) not in (Query, SpeculativeQuery):
+            raise NotAllowed(
+                "`call` on a database that was opened by URL",
+                "A gateway never runs a client's code. Use `transaction()` or `batch()`, or connect by name.",
+            )
+        if query.transaction:
+            rollback = Query(
+                query.database, Mode.ROLLBACK, (Statement("ROLLBACK"),), "", limits.CONNECTION_CLOSE_TIMEOUT_SECONDS,
+                primary=True, transaction=query.transaction, step=query.step + 1, only_reads=query.only_reads,
+                expect_read=query.expect_read,
+            )  # fmt: skip
+            connections.rollbacks.put(query.transaction.hex(), partial(self._send, connections, rollback))
+        return x.RunQuery.from_query(query, f"{connections.client_id}.{query.number}")
+
+    def _on_refused(self, query: Query, error: Invalid) -> None:
+        if isinstance(error, DatabaseNotFound):
+            self._route = None  # the retry's lookup then ends the request
+        elif query.repeated:  # only the primary knows what became of the earlier attempt
+            raise Unreachable(self._gateway.url, error.summary) from error
+
+    def _end_attempt(
+        self, connections: HttpConnections, query: Query, response: x.QueryResponse | ErrorDetails
+    ) -> Answer | Failure:
+        answer = self._decode(response)
+        error_name = answer.error_class_name if isinstance(answer, Failure) else ""
+        if error_name == TransactionLost.__name__ or query.mode in (Mode.COMMIT, Mode.ROLLBACK):
+            connections.rollbacks.pop(query.transaction.hex(), None)
+        if error_name == DatabaseNotFound.__name__:
+            self._route = None
+        return answer
+
+    def _decode(self, response: x.QueryResponse | ErrorDetails) -> Answer | Failure:
         if isinstance(response, ErrorDetails):
             return error_to_failure(response.to_error(), response.bookmark)
         try:
             return RESEND_AS_WRITE_RESPONSE if response.needs_writer else response.to_answer()
         except (Invalid, ValueError) as error:
+            reraise_if_from_signal_handler(error)
             raise NoReply(self._gateway.url, "the response is malformed") from error
 
     async def send_transfer_request(
@@ -148,7 +196,7 @@ class GatewayTransport:
         task.add_done_callback(self._cancellations.discard)
 
     async def _cancel(self, number: int) -> None:
-        request = x.Cancel(f"{(await HttpConnections.of_running_loop()).client_id}.{number}")
+        request = x.Cancel(f"{HttpConnections.of_running_loop().client_id}.{number}")
         with suppress(Error):  # the query then stops at its timeout
             await self._gateway.pipeline(self._name, request, x.Cancel, limits.CONNECT_TIMEOUT_SECONDS)
 
@@ -158,10 +206,16 @@ class GatewayTransport:
 
     async def get_route(self, name: str) -> DatabaseRoute:
         """Return the route, and look up the database if it may have been deleted."""
-        if self._route is None:
+        if (route := self._route) is None:
             found = await look_up(self._gateway, self._name)
-            self._route = DatabaseRoute(found.database_id, self._gateway.url, [self._gateway.url])
-        return self._route
+            route = DatabaseRoute(found.database_id, self._gateway.url, [self._gateway.url])
+            if found.database_id == self._database_id:
+                self._route = route
+            elif (
+                boottime() > self._opened_at + limits.CONFIRM_SECONDS
+            ):  # until then, this gateway may be behind
+                raise DatabaseNotFound(self._name, found.database_id)
+        return route
 
     async def wait_for_route_change(self, name: str, failed: DatabaseRoute | None, seconds: float) -> None:
         await asyncio.sleep(seconds)
@@ -170,8 +224,9 @@ class GatewayTransport:
         """Start the first attempt, which connects if necessary."""
         return asyncio.create_task(self.send_query(actor, query, query.seconds))
 
-    def borrow_blocking_socket(self, actor: str) -> None:
-        """Return None, because the event loop sends all HTTP requests."""
+    def borrow_blocking_socket(self, actor: str) -> BlockingSocket | None:
+        post = self._gateway.reserve_blocking_post(self._name)
+        return None if post is None else _GatewaySocket(partial(self._send_blocking, post))
 
     def local_replica_file(self, route: DatabaseRoute) -> None:
         """Return None, because this process has no access to replicas' files."""
@@ -197,6 +252,13 @@ class GatewayRouter(Router):
         self.gateway = gateway
         self.database_id = database_id
         self.url = str(DatabaseUrl(gateway.url, name))
+
+    def try_read_on_calling_thread(self, query: Query, seen: Bookmark | None, *, waits: bool) -> None:
+        """Return None, because `run_query` already begins every blocking query on its calling thread."""
+
+    def _suits_blocking_socket(self, request: QueryRequest) -> bool:
+        """The event loop keeps waiting for an interrupted script, whose outcome has no key to resolve it by."""
+        return request.query.mode is not Mode.SCRIPT
 
     async def look_up(self, *, locate: bool = False) -> x.Opened:
         """Look up the database. Raise `DatabaseNotFound` if another one has its name now."""

@@ -7,7 +7,8 @@ import sys
 from collections.abc import Callable
 from concurrent.futures import Executor
 from contextlib import suppress
-from typing import TypeVar, TypeVarTuple
+from selectors import BaseSelector
+from typing import Any, TypeVar, TypeVarTuple
 
 if sys.platform == "win32":
     from asyncio import ProactorEventLoop as _PlatformLoop
@@ -21,8 +22,8 @@ ArgumentsT = TypeVarTuple("ArgumentsT")
 class _AsyncioLoop(_PlatformLoop):
     """A loop with any default executor. `set_default_executor` accepts only a `ThreadPoolExecutor`."""
 
-    def __init__(self, executor: Executor) -> None:
-        super().__init__()
+    def __init__(self, executor: Executor, *selector: Any) -> None:
+        super().__init__(*selector)
         self._own_executor = executor
 
     def run_in_executor(
@@ -41,3 +42,10 @@ def new_event_loop(default_executor: Executor) -> asyncio.AbstractEventLoop:
             loop.set_default_executor(default_executor)
             return loop
     return _AsyncioLoop(default_executor)
+
+
+def new_selector_loop(selector: BaseSelector, default_executor: Executor) -> asyncio.AbstractEventLoop:
+    """Return a new loop of asyncio's own kind, which waits with the given selector."""
+    if sys.platform == "win32":
+        return asyncio.SelectorEventLoop(selector)
+    return _AsyncioLoop(default_executor, selector)

@@ -7,9 +7,10 @@ from contextlib import asynccontextmanager, closing, suppress
 import pytest
 
 from raylite.protocol.errors import NoReply
+from raylite.protocol.hrana.extension import Cancel
 from raylite.router.remote.gateway import GatewayClient
 
-BODY = b'{"result": "fine"}'
+BODY = b'{"results": [{"response": {"type": "raylite_cancel", "query_id": "fine"}}]}'
 OK = b"HTTP/1.1 200 OK\r\n"
 
 
@@ -25,7 +26,7 @@ async def server(*responses):
     async def serve(reader, writer):
         with closing(writer), suppress(EOFError, ConnectionError, asyncio.CancelledError):
             while True:
-                requests.append((writer, await reader.readuntil(b"\r\n\r\n{}")))
+                requests.append((writer, await reader.readuntil(b"}]}")))
                 for part in left.pop(0):
                     if part is None:
                         return
@@ -35,8 +36,16 @@ async def server(*responses):
         yield f"http://127.0.0.1:{listening.sockets[0].getsockname()[1]}", requests
 
 
-def post(url, token="t", seconds=30):
-    return GatewayClient(url, token).rest("POST", "/x", str, seconds, {})
+@pytest.fixture(params=["event loop", "blocking socket"])
+def post(request):
+    async def send(url, token="t", seconds=30):
+        client, arguments = GatewayClient(url, token), (Cancel(""), Cancel, seconds)
+        if request.param == "event loop" or (blocking := client.reserve_blocking_post("x")) is None:
+            return (await client.pipeline("x", *arguments)).query_id
+        with closing(blocking):
+            return (await asyncio.to_thread(client.blocking_pipeline, blocking, *arguments)).query_id
+
+    return send
 
 
 @pytest.mark.parametrize(
@@ -51,7 +60,7 @@ def post(url, token="t", seconds=30):
         ([b"HTTP/1.0 200 OK\r\n\r\n", BODY, None], 2),
     ],
 )
-def test_valid_response_is_read_whole(parts, connections):
+def test_valid_response_is_read_whole(post, parts, connections):
     async def case():
         async with server(parts, parts) as (url, requests):
             assert [await post(url), await post(url)] == ["fine", "fine"]
@@ -62,9 +71,16 @@ def test_valid_response_is_read_whole(parts, connections):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "parts", [[None], [b"SSH-2.0\r\n\r\n"], [sized(BODY)[:-1], None], [0.6, sized(b'{"result": "late"}')]]
+    "parts",
+    [
+        [None],
+        [b"SSH-2.0\r\n\r\n"],
+        [sized(BODY)[:-1], None],
+        [0.6, sized(BODY.replace(b"fine", b"late"))],
+        [OK, *[0.2, b"A: b\r\n"] * 4, sized(BODY)[len(OK) :]],
+    ],
 )
-def test_broken_or_late_response_does_not_reach_the_next_request(parts):
+def test_broken_or_late_response_does_not_reach_the_next_request(post, parts):
     async def case():
         async with server(parts, [sized(BODY)]) as (url, requests):
             with pytest.raises(NoReply):
@@ -75,7 +91,7 @@ def test_broken_or_late_response_does_not_reach_the_next_request(parts):
     asyncio.run(case())
 
 
-def test_each_request_has_its_own_token_and_a_quoted_path():
+def test_each_request_has_its_own_token_and_a_quoted_path(post):
     async def case():
         async with server(*[[sized(BODY)]] * 3) as (url, requests):
             for token in ("a", "b", ""):
@@ -83,17 +99,28 @@ def test_each_request_has_its_own_token_and_a_quoted_path():
         return [head for _, head in requests]
 
     first, second, third = asyncio.run(case())
-    assert first.startswith(b"POST /%C3%BC%20ber/client/")
+    assert first.startswith(b"POST /%C3%BC%20ber/db/x/")
     assert first.replace(b"Bearer a", b"Bearer b") == second != first
     assert b"Bearer" not in third
 
 
-def test_proxy_gets_the_whole_url(monkeypatch):
+def test_proxy_gets_the_whole_url(post, monkeypatch):
     async def case():
         async with server([sized(BODY)]) as (url, requests):
             monkeypatch.setenv("http_proxy", url)
             monkeypatch.setenv("no_proxy", "")
             assert await post("http://127.0.0.2:1") == "fine"
-        assert requests[0][1].startswith(b"POST http://127.0.0.2:1/client/")
+        assert requests[0][1].startswith(b"POST http://127.0.0.2:1/db/x/")
+
+    asyncio.run(case())
+
+
+def test_connection_that_the_server_has_closed_is_not_reused(post):
+    async def case():
+        async with server([sized(BODY), None], [sized(BODY)]) as (url, requests):
+            await post(url)
+            await requests[0][0].wait_closed()
+            await asyncio.sleep(0.01)
+            assert await post(url) == "fine"
 
     asyncio.run(case())

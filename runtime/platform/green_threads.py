@@ -1,0 +1,87 @@
+"""Runs an event loop beside gevent, whose monkey patching turns every new thread into a greenlet.
+
+In a greenlet, uvloop would block all others, and asyncio's loop would count as running in all of them.
+"""
+
+# ruff: noqa: PLC0415 - only a program that has imported gevent reaches these imports
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Callable
+from concurrent.futures import Executor
+from functools import partial
+
+from raylite.protocol import limits
+from raylite.protocol.errors import NotAllowed, Unreachable
+from raylite.runtime.platform.event_loop import new_selector_loop
+
+_CONNECT_BY_URL = "Connect by URL, or use real threads, such as gunicorn's `gthread` workers."
+
+
+def _is_patched(module: str) -> bool:
+    monkey = sys.modules.get("gevent.monkey")
+    return monkey is not None and bool(monkey.is_module_patched(module))
+
+
+def are_threads_greenlets() -> bool:
+    """Return whether gevent has patched `threading`."""
+    return _is_patched("threading")
+
+
+def refuse_greenlets(what: str, advice: str = _CONNECT_BY_URL) -> None:
+    """Raise `NotAllowed` if the operation would hang, because it needs threads and would get greenlets."""
+    if are_threads_greenlets():
+        raise NotAllowed(f"{what} in a process that gevent has patched", advice)
+
+
+def socket_owner() -> int:
+    """Return a number that is the same for all callers that can share a socket. gevent binds it to one thread."""
+    return id(sys.modules["gevent"].get_hub()) if _is_patched("socket") else 0
+
+
+def callable_from_any_thread(wake: Callable[[], object]) -> Callable[[], object]:
+    """Wrap a function that wakes the caller, so that it runs on the caller's thread if the caller is a greenlet."""
+    if not are_threads_greenlets():
+        return wake
+    import gevent
+
+    return partial(gevent.get_hub().loop.run_callback_threadsafe, wake)
+
+
+class LoopThread:
+    """Creates a loop on a new thread of the operating system, and calls `run` with it there.
+
+    The threads of the loop's executor are greenlets on that thread, and run while the loop waits. The executor is
+    created there too, because gevent binds a queue to the thread that creates it.
+    """
+
+    loop: asyncio.AbstractEventLoop
+
+    def __init__(
+        self, run: Callable[[asyncio.AbstractEventLoop], None], new_executor: Callable[[], Executor]
+    ) -> None:
+        from gevent import monkey, selectors
+
+        start_thread, allocate_lock = monkey.get_original("_thread", ["start_new_thread", "allocate_lock"])
+        started, self._ended, never = locks = [allocate_lock() for _ in range(3)]
+        for lock in locks:
+            lock.acquire()
+
+        def create_and_run() -> None:
+            try:
+                self.loop = new_selector_loop(selectors.GeventSelector(), new_executor())
+            finally:
+                started.release()
+            run(self.loop)
+            self._ended.release()
+            never.acquire()  # the process crashes if a thread with greenlets ends while the interpreter exits
+
+        start_thread(create_and_run, ())
+        if not (started.acquire(timeout=limits.ACTOR_START_TIMEOUT_SECONDS) and hasattr(self, "loop")):
+            raise Unreachable("raylite client", "its event loop did not start")
+
+    def join(self, seconds: float) -> None:
+        """Wait until `run` has returned."""
+        self._ended.acquire(timeout=seconds)
