@@ -69,6 +69,11 @@ class TransactionExecutor:
         self.has_ended = self._is_commit_sent = False
 
     @property
+    def has_begun(self) -> bool:
+        """Whether the primary may have the transaction's first query."""
+        return self._sent_query_count > 0
+
+    @property
     def rollback_seconds(self) -> float:
         """How long `roll_back_and_confirm` may wait for the primary."""
         return self._timeout_seconds if self._has_unconfirmed_results else 0.0
@@ -263,7 +268,8 @@ class TransactionExecutor:
                 raise
             is_first = self._sent_query_count == 1
             self._has_applied_writes = False
-            if not isinstance(error, TransactionLost):  # otherwise the primary has already rolled back
+            # The primary refuses a repeated statement with `TransactionLost`, but keeps the transaction open.
+            if not (isinstance(error, TransactionLost) and self._is_commit_sent):
                 self._send_rollback()
             if is_first and not error.may_have_applied:  # a retry begins a new transaction
                 self._start_over()

@@ -44,7 +44,7 @@ def run_program(source, url, token):
         env={**os.environ, "RAYLITE_URL": url, "RAYLITE_TOKEN": token},
         capture_output=True, text=True, timeout=100, check=False,
     )  # fmt: skip
-    assert (done.returncode, done.stderr) == (0, "")
+    assert (done.returncode, done.stderr) == (0, ""), done.stderr
     return done.stdout
 
 
@@ -303,6 +303,16 @@ def test_write_applies_once_through_another_gateway(balanced, faults):
     with pytest.raises(raylite.OutcomeUnknown):
         db.exec(INSERT)  # a script has no key
     assert count(db) == 3
+
+
+def test_lost_response_in_a_transaction_frees_the_writer(balanced, direct):
+    balancer, db = balanced
+    transaction = db.transaction()
+    balancer.faults.append(502)
+    with pytest.raises(raylite.TransactionLost):
+        transaction.execute(INSERT)
+    direct.execute(INSERT, timeout=5)  # less than the primary's idle timeout
+    assert count(direct) == 1
 
 
 @pytest.mark.slow
