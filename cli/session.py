@@ -10,8 +10,6 @@ from raylite.cli.printing.progress import reserve_stdout_for_results, show_progr
 from raylite.client import api
 from raylite.client.monitoring.system import (
     SystemStatus,
-    cancel_query,
-    fetch_running_queries,
     fetch_status_with_busiest_databases,
     fetch_system_status,
 )
@@ -21,7 +19,6 @@ from raylite.client.system.followers import (
     replace_follower,
 )
 from raylite.protocol.rebuilt import RebuiltDatabase
-from raylite.protocol.status import QueryInFlight
 from raylite.router.background import background
 
 
@@ -50,14 +47,6 @@ class CliSession:
         database name matches the GLOB `pattern`.
         """
         return background.run(fetch_status_with_busiest_databases(pattern))
-
-    def running_queries(self) -> list[QueryInFlight]:
-        """Return the running queries of all primaries and replicas, longest-running first. Each is listed once."""
-        return background.run(fetch_running_queries())
-
-    def cancel_query(self, number: int) -> QueryInFlight:
-        """Cancel a query and return its description. Raise `QueryNotFound` if it is not running."""
-        return background.run(cancel_query(number))
 
     def replace_follower(self, follower: str, other: str) -> dict[str, str]:
         """Replace a follower actor in every database whose log it stores.

@@ -20,7 +20,7 @@ from raylite.protocol.errors import ParameterError
 from raylite.protocol.features.usage import Usage
 from raylite.protocol.hosting import PlacementMode
 from raylite.protocol.names import checked_database_name, checked_region_name
-from raylite.protocol.status import Restored, TimeSpan, Verified
+from raylite.protocol.status import QueryInFlight, Restored, RunningQueries, TimeSpan, Verified
 from raylite.protocol.tokens import Grant, NewToken, Rule, Scope, TokenInfo, checked_token_name
 
 ResultT_co = TypeVar("ResultT_co", covariant=True)
@@ -341,6 +341,29 @@ class Verify(Operation[Verified], frozen=True):
     route = "POST /verify"
     rule = Rule("verifying a database", _ADMIN, audit="verify")
     effect = Effect.READS
+
+
+class ListQueries(Operation[RunningQueries], frozen=True):
+    """List the running queries and open transactions of the databases whose names match a GLOB pattern."""
+
+    pattern: str = ""
+
+    route = "GET /queries"
+    collection = ""
+    rule = Rule("listing running queries", on_all=Scope.ADMIN)
+    effect = Effect.READS
+
+
+class CancelQuery(Operation[QueryInFlight], frozen=True):
+    """Cancel a running query or an open transaction, if its database's name matches a GLOB pattern."""
+
+    query_id: int
+    pattern: str = ""
+
+    route = "POST /queries/cancel"
+    collection = ""
+    rule = Rule("cancelling another client's query", on_all=Scope.ADMIN, audit="cancel")
+    effect = Effect.ACTS_ONCE
 
 
 # A tenant must not lift its own limits, or choose its neighbours and nodes.

@@ -67,6 +67,12 @@ class QueryInFlight(msgspec.Struct, frozen=True):
     seconds: float
 
 
+class RunningQueries(msgspec.Struct, frozen=True):
+    """The queries in progress, longest-running first."""
+
+    queries: list[QueryInFlight]
+
+
 @make_json_encodable
 class ActorStatus(msgspec.Struct, frozen=True):
     """The status of one raylite actor. A field that does not apply to the actor's role has its default value.

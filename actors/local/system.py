@@ -58,6 +58,7 @@ from raylite.runtime.platform import machine
 from raylite.runtime.ports.actors import (
     HostActorMethods,
     PrimaryMethods,
+    QueryServerMethods,
     RegistryMethods,
     RegistryMethodsForActors,
     RoutingActorMethods,
@@ -469,6 +470,11 @@ if TYPE_CHECKING:  # calls by name rely on each actor class implementing its int
     def _interfaces(
         registry: Registry, primary: Primary, host: Host, routing: Routing
     ) -> tuple[
-        RegistryMethods, RegistryMethodsForActors, PrimaryMethods, HostActorMethods, RoutingActorMethods
+        RegistryMethods,
+        RegistryMethodsForActors,
+        PrimaryMethods,
+        HostActorMethods,
+        RoutingActorMethods,
+        QueryServerMethods,
     ]:
-        return registry, registry, primary, host, routing
+        return registry, registry, primary, host, routing, host

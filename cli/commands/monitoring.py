@@ -222,30 +222,51 @@ def prometheus(folder: Path | None, data_dir: Path | None) -> None:
     click.echo(configuration, nl=False)
 
 
-@click.command(cls=Command, examples=["raylite queries"])
+@click.command(
+    cls=DatabaseCommand,
+    examples=["raylite queries", "raylite queries 'tenant-*' --url http://127.0.0.1:8787"],
+)
+@database_pattern_argument
 @data_dir_option
 @json_option
-def queries(data_dir: Path | None, as_json: bool) -> None:
+def queries(pattern: str, data_dir: Path | None, as_json: bool) -> None:
     """List the running queries, longest-running first.
 
-    The list covers all databases and includes open transactions. To stop a query, pass its id to `raylite cancel`.
+    The list includes open transactions. To stop a query, pass its id to `raylite cancel`. By URL, both commands need an
+    `admin` token for all databases.
     """
     from raylite.cli.status import reports
+    from raylite.client.catalogue import choose_admin
+    from raylite.protocol.operations import ListQueries
+    from raylite.router.background import background
 
-    with open_cli_session(data_dir) as session:
-        reports.print_running_queries(session.running_queries(), as_json=as_json)
+    with open_target(pattern, data_dir):
+        admin, pattern = choose_admin(pattern)
+        reports.print_running_queries(
+            background.run(admin.send(ListQueries(pattern))).queries, as_json=as_json
+        )
 
 
-@click.command(cls=Command, examples=["raylite cancel 5f3a9c01"])
+@click.command(cls=DatabaseCommand, target="pattern", examples=["raylite cancel 5f3a9c01"])
 @argument("query", "The id of the query or transaction, as shown by `raylite queries`.", metavar="ID")
+@click.option(
+    "--database",
+    "pattern",
+    default="",
+    metavar="NAME",
+    help="Cancel the query only if this database runs it.",
+)
 @data_dir_option
 @json_option
-def cancel(query: str, data_dir: Path | None, as_json: bool) -> None:
+def cancel(query: str, pattern: str, data_dir: Path | None, as_json: bool) -> None:
     """Cancel a running query and roll back its writes.
 
     The client that sent the query receives the error `Cancelled`.
     """
     from raylite.cli.status import reports
+    from raylite.client.catalogue import choose_admin
+    from raylite.protocol.operations import CancelQuery
+    from raylite.router.background import background
 
     try:
         number = int(query, 16)
@@ -253,8 +274,11 @@ def cancel(query: str, data_dir: Path | None, as_json: bool) -> None:
         raise click.UsageError(
             f"{query!r} is not a valid query id. Run `raylite queries` to see the ids."
         ) from None
-    with open_cli_session(data_dir) as session:
-        reports.print_running_queries([session.cancel_query(number)], as_json=as_json)
+    with open_target(pattern, data_dir):
+        admin, pattern = choose_admin(pattern)
+        reports.print_running_queries(
+            [background.run(admin.send(CancelQuery(number, pattern)))], as_json=as_json
+        )
 
 
 @click.command(

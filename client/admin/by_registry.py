@@ -10,6 +10,7 @@ from typing import Any, Final, Self, TypeVar, cast
 from msgspec.structs import asdict, replace
 
 from raylite.client.admin.primaries import PrimaryCaller, fetch_actor_statuses, wait_while_downloading
+from raylite.client.admin.running_queries import cancel_query, fetch_running_queries
 from raylite.client.features.usage.report import fetch_usage
 from raylite.client.handle_router import HandleRouter, attached_router
 from raylite.client.moments import format_time_us, parse_period_us
@@ -31,6 +32,7 @@ from raylite.protocol.errors import (
 )
 from raylite.protocol.features.usage import Usage, UsageQuery, UsageRows
 from raylite.protocol.names import format_database_uuid
+from raylite.protocol.status import RunningQueries
 from raylite.runtime.platform.machine import boottime, token_hex, wall_us
 from raylite.runtime.platform.retry import retry
 from raylite.runtime.ports.actors import RegistryMethods
@@ -101,12 +103,20 @@ class RegistryAdmin:
                 return await (await _primary(runtime, operation)).restore(bookmark)
             case ops.Fork():
                 return await _fork(runtime, operation)
+            case ops.DeleteDatabase():
+                deleted = await _send_to_registry(runtime, operation)
+                runtime.routing_table_watcher.forget_deleted_database(operation.database)
+                return deleted
             case ops.CreateToken():
                 return await _create_token(runtime, operation)
             case ops.ListTokens():
                 return await _list_tokens(runtime, operation)
             case ops.RevokeToken() if operation.database:
                 operation = replace(operation, database_id=(await _look_up(runtime, operation)).database_id)
+            case ops.ListQueries(pattern):
+                return RunningQueries(await fetch_running_queries(runtime.actor_client.call, pattern))
+            case ops.CancelQuery(number, pattern):
+                return await cancel_query(runtime.actor_client.call, number, pattern)
             case ops.GetAccess():
                 return tokens.Grant(tokens.Scope.ADMIN, "")
             case ops.CreateDatabase():

@@ -1,10 +1,9 @@
-"""Fetches the status and the running queries of all actors of a system on Ray."""
+"""Fetches the status of all actors of a system on Ray."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection, Iterable
-from operator import attrgetter
 
 import msgspec
 
@@ -13,17 +12,14 @@ from raylite.actors.cluster.head import run_head_request
 from raylite.actors.cluster.nodes import ActorLocation
 from raylite.actors.host.host import Host
 from raylite.actors.registry.registry import Registry
-from raylite.actors.service.service import ActorService
 from raylite.client.admin.primaries import fetch_actor_statuses
 from raylite.policies.placement.node_report import NodeReport
 from raylite.protocol import limits
 from raylite.protocol.config import non_default_settings
-from raylite.protocol.errors import QueryNotFound
 from raylite.protocol.gateways import GatewayOptions, gateway_name
 from raylite.protocol.head import HeadStatus
-from raylite.protocol.hosting import HOST_ACTOR_NAME_PREFIX, is_primary_or_replica
 from raylite.protocol.restarts import Restart
-from raylite.protocol.status import ActorStatus, DrainStatus, QueryInFlight, Survival
+from raylite.protocol.status import ActorStatus, DrainStatus, Survival
 from raylite.protocol.system import REGISTRY_ACTOR_NAME
 from raylite.runtime.ports.rpc import make_actor_proxy
 
@@ -79,36 +75,6 @@ class SystemStatus(msgspec.Struct, frozen=True):
 def unstarted_replicas(missing: Iterable[str], homes: Collection[str]) -> tuple[str, ...]:
     """Return the replicas among the `missing` actors that have no process, and so are not in `homes`."""
     return tuple(actor for actor in missing if actor.startswith("replica:") and actor not in homes)
-
-
-async def fetch_running_queries() -> list[QueryInFlight]:
-    """Return the running queries of all primaries and replicas, longest-running first. Each is listed once."""
-    overview = await make_actor_proxy(
-        Registry, ray_calls.call, REGISTRY_ACTOR_NAME, limits.ACTOR_START_TIMEOUT_SECONDS
-    ).overview()
-    copies = [
-        one for one in overview.actors if is_primary_or_replica(one) or one.startswith(HOST_ACTOR_NAME_PREFIX)
-    ]
-    asked = [
-        make_actor_proxy(
-            ActorService, ray_calls.call, one, limits.ACTOR_STATUS_TIMEOUT_SECONDS
-        ).list_running_queries()
-        for one in copies
-    ]
-    answers = await asyncio.gather(*asked, return_exceptions=True)
-    found = [one for answer in answers if not isinstance(answer, BaseException) for one in answer]
-    # A forwarded query is listed twice. Keep the entry of the actor that runs it, which is the younger one.
-    runs = {one.query_id or id(one): one for one in sorted(found, key=attrgetter("seconds"), reverse=True)}
-    return [*runs.values()]
-
-
-async def cancel_query(number: int) -> QueryInFlight:
-    """Cancel a query and return its description. Raise `QueryNotFound` if it is not running."""
-    for one in await fetch_running_queries():
-        if one.query_id == number:
-            await make_actor_proxy(ActorService, ray_calls.call, one.actor).cancel_query(number)
-            return one
-    raise QueryNotFound(f"{number:x}")
 
 
 async def fetch_system_status() -> SystemStatus:

@@ -16,7 +16,7 @@ from raylite.gateway.http.models import AccountIdParameter, DatabaseNameOrIdPara
 from raylite.gateway.http.ports import DatabaseManager
 from raylite.gateway.http.reading import normalize_database_name_or_id
 from raylite.protocol.errors import InvalidName, ParameterError
-from raylite.protocol.operations import ListSizes, Operation, all_operations
+from raylite.protocol.operations import CancelQuery, ListQueries, ListSizes, Operation, all_operations
 from raylite.protocol.tokens import Rule
 
 ResultT = TypeVar("ResultT")
@@ -25,7 +25,7 @@ ResultT = TypeVar("ResultT")
 def register_operations(endpoints: EndpointRegistry, manager: DatabaseManager) -> None:
     """Register an endpoint for each operation that has a route of raylite's own, except those on tokens."""
     for kind in all_operations():
-        if (kind.rule.on_database or kind is ListSizes) and not kind.is_d1:
+        if (kind.rule.on_database or kind in (ListSizes, ListQueries, CancelQuery)) and not kind.is_d1:
             endpoints.add_operation(kind, _make_endpoint(kind, manager), Answered[dict[str, Any]])
 
 

@@ -142,6 +142,11 @@ class RoutingTableWatcher:
             entry.name, self._get_or_create_route_record(entry.name), _route_from_catalog_entry(entry)
         )
 
+    def forget_deleted_database(self, name: str) -> None:
+        """Drop the route of a database that this client has deleted, before the routing actor reports that."""
+        if (record := self.route_records_by_name.get(name)) is not None:
+            self._apply_registry_route(name, record, None)
+
     async def get_route(self, name: str) -> RouteEntry:
         """Return a database's route. Without one, ask the registry to wake the database.
 

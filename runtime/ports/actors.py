@@ -24,6 +24,7 @@ from raylite.protocol.status import (
     DrainStatus,
     FollowerRepairProgress,
     LocationStatus,
+    QueryInFlight,
     Restored,
     SystemOverview,
     TimeSpan,
@@ -43,6 +44,16 @@ class CommonActorMethods(Protocol):
 
     async def status(self) -> ActorStatus:
         """Return the actor's status."""
+
+
+class QueryServerMethods(Protocol):
+    """The methods of primaries, replicas and hosts that `raylite queries` and `raylite cancel` call."""
+
+    async def list_running_queries(self) -> list[QueryInFlight]:
+        """Return the queries in progress."""
+
+    async def cancel_query(self, number: int, /) -> None:
+        """Cancel the query with this number."""
 
 
 class PrimaryMethods(CommonActorMethods, Protocol):
