@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
+from raylite.client import known_databases
 from raylite.client.admin.by_registry import RegistryAdmin, ask_registry
 from raylite.client.admin.port import Admin
 from raylite.client.lifecycle import init, system_settings_async
@@ -132,6 +133,7 @@ def delete_database(name: str, *, missing_ok: bool = False, token: str | None = 
     """
     try:
         admin, name = _admin_and_name(name, token)
+        known_databases.forget(name)
         background.run(admin.send(ops.DeleteDatabase(database=name)))
     except DatabaseNotFound:
         if not missing_ok:

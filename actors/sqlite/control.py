@@ -36,6 +36,7 @@ class Control(NamedTuple):
     action: Action
     savepoint: str | None = None
     is_read_only: bool = False
+    is_immediate: bool = False
 
 
 COMMIT: Final = Control(Action.COMMIT)
@@ -67,13 +68,14 @@ def parse_control(sql: str) -> Control | None:
 def _parse(sql: str) -> Control:
     reader = TokenReader(sql)
     start = reader.current.start
-    is_read_only = False
+    is_read_only = is_immediate = False
     if reader.accept("BEGIN"):
         reader.accept("TRANSACTION")  # libSQL's drivers put the mode on either side of this word
         mode = reader.current
         if (is_read_only := reader.accept("READONLY")) or reader.accept("CONCURRENT"):
             sql = f"{sql[: mode.start]}DEFERRED{sql[mode.end :]}"
-    return _compile(sql[start:])._replace(is_read_only=is_read_only)
+        is_immediate = reader.accept("IMMEDIATE") or reader.accept("EXCLUSIVE")
+    return _compile(sql[start:])._replace(is_read_only=is_read_only, is_immediate=is_immediate)
 
 
 _parse_cached: Final = lru_cache(64)(_parse)

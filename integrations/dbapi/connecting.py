@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from raylite.client import api
+from raylite.client import api, known_databases
 from raylite.client.sync import Database
 from raylite.integrations.dbapi import errors
 from raylite.integrations.dbapi.connection import (
@@ -15,6 +15,7 @@ from raylite.integrations.dbapi.connection import (
 )
 from raylite.integrations.dbapi.seen import Seen
 from raylite.policies.session import FIRST_PRIMARY, FIRST_UNCONSTRAINED
+from raylite.protocol.hosting import PlacementMode
 
 
 def connect(
@@ -30,10 +31,14 @@ def connect(
     autocommit: bool | int = LEGACY_TRANSACTION_CONTROL,
     factory: Callable[..., Connection] = Connection,
     token: str | None = None,
+    transaction_seconds: float | None = None,
 ) -> Connection:
     """Open a DB-API connection to a database.
 
     For a name, `connect` calls `raylite.init` if this process is not yet connected to raylite.
+
+    Only a process's first connection to a database looks it up. If another process has deleted the database since, a
+    later connection finds that out at its first statement, which then connects again.
 
     Args:
         name: The database's name or URL, or a `raylite.Database` handle. The default is `RAYLITE_URL`.
@@ -49,6 +54,7 @@ def connect(
         autocommit: The initial value of `Connection.autocommit`. True commits each statement separately.
         factory: A subclass of `Connection` to instantiate.
         token: The API token for a URL. The default is the environment variable `RAYLITE_TOKEN`.
+        transaction_seconds: The initial value of `Connection.transaction_seconds`.
 
     Raises:
         OperationalError: The database does not exist, or raylite did not respond.
@@ -65,13 +71,21 @@ def connect(
         connection.close()
         ```
     """
+
+    def look_up() -> Database:
+        if not (name is None or isinstance(name, str)):
+            return name
+        database = api.connect(name, create=create, region=region, placement=placement, token=token)
+        known_databases.add(name, region, token, database)
+        return database
+
     with errors.translate_to_dbapi_errors():
-        database = (
-            api.connect(name, create=create, region=region, placement=placement, token=token)
-            if name is None or isinstance(name, str)
-            else name
-        )
-        session = database.with_session(consistency)
+        PlacementMode.parse(placement)
+        known = known_databases.find(name, region, token) if name is None or isinstance(name, str) else None
+        session = (known or look_up()).with_session(consistency)
         made = factory(session, resolve_timeout(session, timeout), seen, isolation_level, autocommit)
     made.is_current = consistency == FIRST_PRIMARY
+    made.transaction_seconds = transaction_seconds
+    if known is not None:
+        made._reconnect = lambda: look_up().with_session(consistency)
     return made

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+import math
 import threading
 import warnings
 import weakref
@@ -16,11 +17,13 @@ import msgspec
 
 from raylite.actors.sqlite.control import Action, Control, parse_control
 from raylite.actors.sqlite.pragmas import parse_busy_timeout_ms
+from raylite.client import known_databases
 from raylite.client.execution.cursors import RowBatch, ServerCursorReader, with_server_cursor_enabled
 from raylite.client.execution.json_encoding import NotJsonEncodable
+from raylite.client.execution.long_transactions import LongTransactionExecutor
 from raylite.client.execution.parameters import build_validated_statement
 from raylite.client.execution.session_order import SessionExecutor
-from raylite.client.sessions import AsyncSession
+from raylite.client.sessions import AsyncSession, AsyncTransaction
 from raylite.client.sync import Session, Transaction
 from raylite.integrations.dbapi import errors
 from raylite.integrations.dbapi.chunks import (
@@ -37,8 +40,9 @@ from raylite.integrations.dbapi.savepoints import Savepoints
 from raylite.integrations.dbapi.seen import Seen
 from raylite.integrations.dbapi.uncommitted import UncommittedWriteTracker
 from raylite.policies.session import FIRST_PRIMARY, initial_session_state
+from raylite.protocol import limits
 from raylite.protocol.config import DEFAULT_CONFIG
-from raylite.protocol.errors import BookmarkError, NotAllowed
+from raylite.protocol.errors import BookmarkError, DatabaseNotFound, NotAllowed
 from raylite.protocol.query import Answer, Mode, Rows, Statement
 from raylite.protocol.sql.splitting import split_sql_statements
 from raylite.protocol.sql.tokens import first_word, is_empty_sql, statement_type_keyword
@@ -319,7 +323,7 @@ class Connection:
     A connection is a raylite session, so reads outside a transaction run on the nearest replica. As in `sqlite3`, a
     transaction starts by default at the first `INSERT`, `UPDATE`, `DELETE` or `REPLACE`, and lasts until `commit` or
     `rollback`. Other writes to the database wait during that time. By default, raylite rolls back a transaction after
-    60 seconds in total or after 10 idle seconds.
+    60 seconds in total or after 10 idle seconds. See `transaction_seconds`.
 
     As a context manager, the connection commits at the end of the block, or rolls back after an exception. The block
     does not close the connection. The exception classes of PEP 249 are also available as attributes.
@@ -338,6 +342,7 @@ class Connection:
     #     so a rollback can interrupt one.
     # _cursors: the server-side cursors that may be open.
     # _latest_request: identifies the latest request in a transaction.
+    # _reconnect: opens another session. It is set until a statement has shown that the database still exists.
     # _commit_lock: held while a commit is in flight.
     # _last_commit_error: the error of the latest commit.
     # _resolved_unknown_writes: the value of `Seen.unsure` at the last query. A difference sends a query to the primary.
@@ -363,6 +368,7 @@ class Connection:
         "_last_commit_error",
         "_latest_request_in_transaction",
         "_pragma_settings",
+        "_reconnect",
         "_row_factory",
         "_savepoints",
         "_server_cursors",
@@ -370,6 +376,7 @@ class Connection:
         "_shared_bookmark",
         "_transaction",
         "_transaction_lock",
+        "_transaction_seconds",
         "_uncommitted",
         "is_current",
         "text_factory",
@@ -405,6 +412,8 @@ class Connection:
         self._row_factory: RowFactory | None = None
         self._isolation_level = _normalize_isolation_level(isolation_level)
         self._autocommit = autocommit
+        self._transaction_seconds: float | None = None
+        self._reconnect: Callable[[], Session] | None = None
 
     def __repr__(self) -> str:
         state = ", closed" if self._closed else ", in a transaction" if self.in_transaction else ""
@@ -467,6 +476,23 @@ class Connection:
         if wanted is True:
             self._commit()
         self._autocommit = wanted
+
+    @property
+    def transaction_seconds(self) -> float | None:
+        """A longer time limit for later transactions, or None for the system's `transaction_seconds` setting.
+
+        The setting `max_transaction_seconds` caps the value, so `math.inf` asks for that maximum. Such a transaction
+        does not count as idle while this process is alive. `BEGIN READONLY` keeps the system's limits.
+        """
+        return self._transaction_seconds
+
+    @transaction_seconds.setter
+    def transaction_seconds(self, wanted: float | None) -> None:
+        if not (wanted is None or (type(wanted) in (int, float) and wanted > 0)):
+            raise errors.ProgrammingError(
+                f"transaction_seconds must be a positive number or None, not {wanted!r}"
+            )
+        self._transaction_seconds = wanted
 
     @property
     def in_transaction(self) -> bool:
@@ -717,6 +743,8 @@ class Connection:
         """
         private = Connection(self._session, self.timeout, self._shared_bookmark)
         private._pragma_settings = self._pragma_settings
+        private._transaction_seconds = self._transaction_seconds
+        private._reconnect = self._reconnect
         with private:
             private.run_one("BEGIN", ())
             changes = private._run_executemany_chunks(texts, word, keeps_earlier=False)
@@ -783,6 +811,24 @@ class Connection:
             raise errors.ProgrammingError("the connection is closed. Nothing was run. Open a new connection")
 
     # Transactions
+
+    @contextmanager
+    def migrating(self) -> Generator[None]:
+        """Internal: lengthen the time limits of transactions and statements for the block."""
+        before = self._transaction_seconds, self.timeout
+        self._transaction_seconds = math.inf
+        longest = min(limits.MIGRATION_STATEMENT_SECONDS, self._router.config.max_query_seconds)
+        self.timeout = max(self.timeout, longest)
+        try:
+            yield
+        finally:
+            self._transaction_seconds, self.timeout = before
+
+    def _new_transaction(self, *, read_only: bool = False) -> Transaction:
+        if read_only or self._transaction_seconds is None:
+            return self._session.transaction(read_only=read_only)
+        executor = LongTransactionExecutor(self._session._inner._executor, self._transaction_seconds)
+        return Transaction(AsyncTransaction(executor), self._session._seconds)
 
     def _commit_or_raise_earlier_failure(self) -> None:
         if self._last_commit_error is not None:
@@ -854,6 +900,9 @@ class Connection:
             return
         own = self._session._executor
         with errors.translate_to_dbapi_errors():
+            if bookmark <= (newest := own.router.newest_seen_bookmark):
+                self._session.see(newest)
+                return
             try:
                 executor = SessionExecutor(
                     own.router, own.database_id, self.timeout, initial_session_state(bookmark)
@@ -861,7 +910,7 @@ class Connection:
                 trial = Session(AsyncSession(executor), self.timeout)
                 trial.execute("SELECT 1")
                 self._session.see(trial.bookmark)
-            except BookmarkError:
+            except (BookmarkError, DatabaseNotFound):
                 self._session.see(FIRST_PRIMARY)
 
     def catch_up(self) -> None:
@@ -879,14 +928,19 @@ class Connection:
         Their later queries then see at least what this connection has seen. If the block raises
         `OutcomeUnknown`, their next queries go to the primary. raylite errors become DB-API errors.
         """
+        is_gone = False
         try:
             with errors.translate_to_dbapi_errors():
                 yield
         except errors.OutcomeUnknown:
             self._shared_bookmark.unsure += 1
             raise
+        except errors.Error as error:
+            is_gone = isinstance(error.__cause__, DatabaseNotFound)
+            raise
         finally:
-            self._shared_bookmark.note(self.bookmark)
+            if not is_gone:  # a database that has taken the name would reject this bookmark
+                self._shared_bookmark.note(self.bookmark)
 
     def _run_control(self, text: Statement, control: Control) -> None:
         action = control.action
@@ -901,8 +955,13 @@ class Connection:
         elif action is Action.BEGIN:
             if self._transaction is not None:
                 raise errors.OperationalError("cannot start a transaction within a transaction")
-            word = "BEGIN READONLY" if control.is_read_only else "BEGIN"
-            self._run_statements([Statement("SELECT 1")], Mode.RUN, word)
+            if control.is_read_only or control.is_immediate:
+                word = "BEGIN READONLY" if control.is_read_only else "BEGIN"
+                self._run_statements([Statement("SELECT 1")], Mode.RUN, word)
+            else:
+                self._clear_commit_error()
+                with self._transaction_lock:  # the first statement begins it on the primary
+                    self._transaction = self._transaction or self._new_transaction()
         elif not self.in_transaction:
             raise errors.OperationalError(f"cannot {action.lower()} - no transaction is active")
         elif action is Action.ROLLBACK:
@@ -939,15 +998,37 @@ class Connection:
         return self._run_statements(texts, Mode.BATCH, "").results if texts else []
 
     def _run_statements(self, texts: list[Statement], mode: Mode, word: str) -> Answer:
+        try:
+            answer = self._send_statements(texts, mode, word)
+        except errors.Error as error:
+            if errors.needs_new_connection(error):
+                known_databases.forget(self._router.name)
+            if self._reconnect is None or not isinstance(error.__cause__, DatabaseNotFound):
+                raise
+            with errors.translate_to_dbapi_errors():
+                self._session = self._reconnect()
+            self._session.see(FIRST_PRIMARY)
+            with self._transaction_lock:
+                self._transaction = self._transaction and self._new_transaction()
+            self._reconnect = None
+            return self._send_statements(texts, mode, word)
+        self._reconnect = None
+        return answer
+
+    def _clear_commit_error(self) -> None:
+        """Forget a failed commit, unless `sqlite3` would have kept its transaction open."""
+        if isinstance(self._last_commit_error, errors.IntegrityError):
+            raise errors.OperationalError(_PREVIOUS_COMMIT_FAILED_MESSAGE) from self._last_commit_error
+        self._last_commit_error = None
+
+    def _send_statements(self, texts: list[Statement], mode: Mode, word: str) -> Answer:
         if self._pragma_settings.is_like_case_sensitive:
             texts = [rewrite_like_to_glob(one) for one in texts]
         texts = [*map(self._pragma_settings.with_sqlite_default, texts)]
         if self.text_factory is not str:
             texts = [msgspec.structs.replace(one, raw_text=True) for one in texts]
         with self._commit_lock:  # wait for another thread's commit, so that this query sees its writes
-            if isinstance(self._last_commit_error, errors.IntegrityError):
-                raise errors.OperationalError(_PREVIOUS_COMMIT_FAILED_MESSAGE) from self._last_commit_error
-            self._last_commit_error = None
+            self._clear_commit_error()
             alone = self._transaction is None and not self._should_begin_transaction(word)
         seen = self._shared_bookmark.bookmark
         unsure = self._shared_bookmark.unsure
@@ -977,11 +1058,12 @@ class Connection:
             is_new = self._transaction is None
             is_own = is_new and not self._should_begin_transaction(word)
             if transaction is None:
-                transaction = self._session.transaction(read_only=word == "BEGIN READONLY")
+                transaction = self._new_transaction(read_only=word == "BEGIN READONLY")
             if not is_own:
                 self._transaction = transaction
             self._latest_request_in_transaction = mine = object()
-            settings = [*self._pragma_settings.changed_pragma_sql_by_name.values()] if is_new else []
+            has_begun = transaction._inner.executor.has_begun
+            settings = [] if has_begun else [*self._pragma_settings.changed_pragma_sql_by_name.values()]
         try:
             for text in settings:
                 transaction.answer([Statement(text)], mode=Mode.RUN, timeout=self.timeout)

@@ -1,4 +1,4 @@
-"""SQLAlchemy dialects for `raylite:///NAME`: the SQLite dialect on `raylite.dbapi` (docs/guides/python-tools.md).
+"""SQLAlchemy dialects for `raylite:///NAME`: the SQLite dialect on `raylite.dbapi` (docs/guides/sqlalchemy.md).
 
 A transaction begins with its first write, as in Python's `sqlite3`.
 """
@@ -6,8 +6,9 @@ A transaction begins with its first write, as in Python's `sqlite3`.
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Executor
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
@@ -24,6 +25,7 @@ from raylite.policies.session import FIRST_PRIMARY
 from raylite.protocol import limits
 from raylite.protocol.features.vectors import is_vector_index_object
 from raylite.protocol.query import Answer, Mode, Statement
+from raylite.runtime.platform.executor import ConcurrencyLimitedExecutor, DaemonThreadPoolExecutor
 
 if TYPE_CHECKING:
     from sqlalchemy.engine.interfaces import ConnectArgsType, DBAPIConnection, DBAPIModule, IsolationLevel
@@ -36,9 +38,15 @@ _URL_OPTION_PARSERS: Final[dict[str, Callable[[Any], object]]] = {
     "placement": str,
     "consistency": str,
     "timeout": float,
+    "transaction_seconds": float,
 }
 """The options in the URL's query string, which are arguments of `raylite.dbapi.connect`."""
 _SCHEMES_BY_DRIVER: Final = {"http": "http", "https": "https", "aiohttp": "http", "aiohttps": "https"}
+_THREADS: Final = DaemonThreadPoolExecutor(sys.maxsize, "raylite.dbapi", idle_seconds=1.0)
+"""The threads of all async connections. Each uses one at most, so the engines' pools limit their number.
+
+With a limit here, the statements that wait for a transaction could take the thread that it needs for its commit.
+"""
 
 
 def get_bookmark(source: Any) -> str:
@@ -216,9 +224,7 @@ class RayliteDialect(SQLiteDialect):
         return cast("Sequence[Any]", rows.fetchall())
 
 
-def _run_on_thread(
-    thread: ThreadPoolExecutor | None, work: Callable[..., ResultT], *arguments: Any
-) -> ResultT:
+def _run_on_thread(thread: Executor | None, work: Callable[..., ResultT], *arguments: Any) -> ResultT:
     """Run a function on a thread and return its result, without blocking the event loop of SQLAlchemy's greenlet."""
     if not util.concurrency.in_greenlet():  # an unclosed connection is being garbage collected
         return work(*arguments)
@@ -240,14 +246,14 @@ class _AsyncCursor(dbapi.Cursor):
 class _AsyncConnection(dbapi.Connection):
     """A DB-API connection for SQLAlchemy's asyncio mode, which waits without blocking the event loop.
 
-    Each connection has its own thread, so a connection with an open transaction never waits for a free thread.
+    Its calls run in order, each on a thread that the connection holds only for that call.
     """
 
     __slots__ = ("_thread",)
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
-        self._thread = ThreadPoolExecutor(1, "raylite.dbapi")
+        self._thread = ConcurrencyLimitedExecutor(_THREADS)
 
     def cursor(self, factory: Callable[[dbapi.Connection], dbapi.Cursor] = _AsyncCursor) -> dbapi.Cursor:
         """Create a cursor, by default one that suits SQLAlchemy's asyncio mode."""
@@ -273,11 +279,6 @@ class _AsyncConnection(dbapi.Connection):
             super()._end_transaction(end, since)
         else:
             _run_on_thread(self._thread, super()._end_transaction, end)
-
-    def close(self) -> None:
-        """Close the connection and stop its thread."""
-        super().close()
-        self._thread.shutdown(wait=False)
 
 
 class AsyncRayliteDialect(RayliteDialect):
