@@ -102,7 +102,7 @@ def offset_row_numbers_in_errors(done: int) -> Generator[None]:
         error.message = _ERROR_ROW_NUMBER_PATTERN.sub(
             lambda found: f"row {done + int(found[1])}: ", error.message
         )
-        error.args = (error.message, *error.args[1:])
+        error.args = (error.message,)
         raise
 
 
@@ -117,7 +117,7 @@ def add_applied_row_count_to_error(error: errors.Error, done: int) -> None:
     if not isinstance(error, errors.IntegrityError):  # programs parse that message
         rest = error.message.replace(" Nothing was run.", "").removesuffix(" Nothing was run").rstrip(".")
         error.message = f"{rest}. The changes of the first {done:,} rows remain in the open transaction."
-    error.args = (error.message, error.sqlite_errorcode, True)
+    error.args = (error.message,)
 
 
 def _build_executemany_chunk(sql: str, chunk: list[tuple[Value, ...]], done: int) -> Statement:

@@ -1,14 +1,15 @@
-"""The Django backend `raylite.django`: Django's SQLite backend on `raylite.dbapi` (docs/guides/python-tools.md)."""
+"""The Django backend `raylite.django`: Django's SQLite backend on `raylite.dbapi` (docs/guides/django.md)."""
 
 # The stubs of Django's backends are incomplete.
 # pyright: basic
 
 from __future__ import annotations
 
+import math
 import sqlite3
 import sys
-from collections.abc import Iterable, Mapping
-from contextlib import suppress
+from collections.abc import Generator, Iterable, Mapping
+from contextlib import ExitStack, contextmanager, suppress
 from typing import Any, Final, Self
 
 from django.core.exceptions import ImproperlyConfigured
@@ -18,6 +19,7 @@ from django.db.backends.sqlite3.client import DatabaseClient
 from django.db.backends.sqlite3.features import DatabaseFeatures
 from django.db.backends.sqlite3.introspection import DatabaseIntrospection
 from django.db.backends.sqlite3.operations import DatabaseOperations
+from django.db.backends.sqlite3.schema import DatabaseSchemaEditor
 
 from raylite import dbapi
 from raylite.client import api
@@ -28,7 +30,9 @@ from raylite.protocol.errors import DatabaseNotFound
 from raylite.protocol.features.vectors import is_vector_index_object
 from raylite.router.remote.address import TOKEN_VARIABLE, URL_VARIABLE, beside, database_name, is_url
 
-_SUPPORTED_OPTIONS: Final = frozenset(("region", "create", "placement", "consistency", "timeout", "token"))
+_SUPPORTED_OPTIONS: Final = frozenset(
+    ("region", "create", "placement", "consistency", "timeout", "token", "transaction_seconds")
+)
 """The supported keys of OPTIONS, which are arguments of `raylite.dbapi.connect`."""
 
 _FOREIGN_KEY_CHILD_TABLES_SQL: Final = """
@@ -69,6 +73,7 @@ class RayliteDatabaseFeatures(DatabaseFeatures):
     """The database features that Django may rely on."""
 
     test_db_allows_multiple_connections = True
+    supports_json_field = True  # Django would ask in a transaction, on each new thread
 
     @property
     def max_query_params(self) -> int:  # type: ignore[override]  # Django's is one, too
@@ -109,7 +114,7 @@ class Introspection(DatabaseIntrospection):
         ]
 
 
-def _token(settings: Mapping[str, Any]) -> str | None:
+def token_of(settings: Mapping[str, Any]) -> str | None:
     """Return the token for a NAME that is a URL. Django's error pages hide both of its possible keys."""
     token = settings["OPTIONS"].get("token") or settings.get("PASSWORD")
     return token if token and is_url(settings["NAME"]) else None
@@ -120,37 +125,38 @@ class TestDatabaseCreation(BaseDatabaseCreation):
 
     @property
     def _token(self) -> str | None:
-        return _token(self.connection.settings_dict)
+        return token_of(self.connection.settings_dict)
 
     def _get_test_db_name(self) -> str:
         settings = self.connection.settings_dict
         name: str = settings["TEST"]["NAME"] or f"test_{database_name(settings['NAME'])}"
+        if name.startswith(prefixed := f"test_{settings['NAME']}"):  # pytest-django's name for a worker
+            name = f"test_{database_name(settings['NAME'])}{name.removeprefix(prefixed)}"
         return name if is_url(name) else beside(settings["NAME"], name)
 
     def _create_test_db(self, verbosity: int, autoclobber: bool, keepdb: bool = False) -> str:
         name = self._get_test_db_name()
-        if not (keepdb or autoclobber or self._confirm_test_db_deletion(name)):
-            sys.exit(1)
+        if not (keepdb or autoclobber) and self._exists(name):
+            question = f"Type 'yes' if you would like to delete the database '{name}', or 'no' to cancel: "
+            if input(question) != "yes":
+                sys.exit(1)
         if not keepdb:
             self._destroy_test_db(name, verbosity)
-        api.connect(
-            name,
-            create=True,
-            token=self._token,
-            placement=self.connection.settings_dict["OPTIONS"].get("placement", "auto"),
-        )
+        self._create_database(name)
+        # A `TestCase` class is one transaction, and may stop at a breakpoint.
+        self.connection.settings_dict["OPTIONS"].setdefault("transaction_seconds", math.inf)
         return name
 
-    def _confirm_test_db_deletion(self, name: str) -> bool:
-        """Ask the user before an existing test database is destroyed, as Django's other backends do."""
+    def _create_database(self, name: str) -> None:
+        placement = self.connection.settings_dict["OPTIONS"].get("placement", "auto")
+        api.connect(name, create=True, token=self._token, placement=placement)
+
+    def _exists(self, name: str) -> bool:
         try:
             api.connect(name, token=self._token)
         except DatabaseNotFound:
-            return True
-        return (
-            input(f"Type 'yes' if you would like to delete the database '{name}', or 'no' to cancel: ")
-            == "yes"
-        )
+            return False
+        return True
 
     def _clone_test_db(self, suffix: str, verbosity: int, keepdb: bool = False) -> None:
         clone = self.get_test_db_clone_settings(suffix)["NAME"]
@@ -165,18 +171,59 @@ class TestDatabaseCreation(BaseDatabaseCreation):
 
 
 class DbshellClient(DatabaseClient):
-    """The client for `manage.py dbshell -- --command "SELECT 1"`. Arguments after `--` go to `raylite execute`."""
+    """The client for `manage.py dbshell`: `raylite shell`, or `raylite execute` if arguments follow `--`."""
 
     executable_name = "raylite"
 
     @classmethod
     def settings_to_cmd_args_env(cls, settings_dict: Any, parameters: Any) -> tuple[list[str], Any]:
-        """Return the `raylite execute` command line, and its extra environment variables."""
-        token = _token(settings_dict)
-        return ["raylite", "execute", settings_dict["NAME"], *parameters], {
+        """Return the command line, and its extra environment variables."""
+        token = token_of(settings_dict)
+        return ["raylite", "execute" if parameters else "shell", settings_dict["NAME"], *parameters], {
             URL_VARIABLE: "",
             **({TOKEN_VARIABLE: token} if token else {}),
         }
+
+
+@contextmanager
+def changing_schema(wrapper: Any) -> Generator[None]:
+    """Switch foreign keys off and lengthen the time limits, for transactions that begin in the block."""
+    wrapper.ensure_connection()
+    connection: dbapi.Connection = wrapper.connection
+    with connection.migrating():
+        with wrapper.wrap_database_errors:
+            connection.execute("PRAGMA foreign_keys = OFF")
+        try:
+            yield
+        finally:
+            with suppress(dbapi.ProgrammingError):  # Django has closed the connection
+                connection.execute("PRAGMA foreign_keys = ON")
+
+
+class SchemaEditor(DatabaseSchemaEditor):
+    """Gives a migration the longest time limits, and ends its transaction whatever fails."""
+
+    def __enter__(self) -> Self:
+        with ExitStack() as cleanup:
+            cleanup.enter_context(changing_schema(self.connection))
+            super().__enter__()
+            cleanup.push(self._end_open_transaction)
+            self._cleanup = cleanup.pop_all()
+        return self
+
+    def __exit__(self, *error: Any) -> None:
+        if (
+            error[0] is not None
+        ):  # Django would check the foreign keys first, and hide this error with another
+            self._cleanup.__exit__(*error)
+            return
+        with self._cleanup:
+            super().__exit__(*error)
+
+    def _end_open_transaction(self, *error: Any) -> None:
+        """Django leaves it open if a foreign key or a deferred statement fails. It would block all other writes."""
+        if self.atomic_migration and self.atomic in self.connection.atomic_blocks:
+            self.atomic.__exit__(*error)
 
 
 class DatabaseWrapper(sqlite.DatabaseWrapper):
@@ -189,6 +236,7 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
     operators = {  # noqa: RUF012  # Django reads it from the class
         name: form for name, form in sqlite.DatabaseWrapper.operators.items() if "regex" not in name
     }
+    SchemaEditorClass = SchemaEditor
     client_class = DbshellClient
     creation_class = TestDatabaseCreation  # type: ignore[assignment]  # SQLite's own is about files
     features_class = RayliteDatabaseFeatures
@@ -207,7 +255,7 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
                 f"DATABASES[{self.alias!r}]['OPTIONS'] has unsupported keys: {', '.join(unknown)}. "
                 f"The supported keys are {', '.join(sorted(_SUPPORTED_OPTIONS))}, transaction_mode and init_command."
             )
-        return {"name": name, "consistency": FIRST_PRIMARY, **given, "token": _token(self.settings_dict)}
+        return {"name": name, "consistency": FIRST_PRIMARY, **given, "token": token_of(self.settings_dict)}
 
     def get_new_connection(self, conn_params: dict[str, Any]) -> dbapi.Connection:
         """Open a DB-API connection and run the configured initial commands."""

@@ -33,7 +33,7 @@ class Error(sqlite3.Error):
     """
 
     def __init__(self, message: str, sqlite_errorcode: int = 0, may_have_applied: bool = False) -> None:
-        super().__init__(message, sqlite_errorcode, may_have_applied)
+        super().__init__(message)  # as in `sqlite3`; Django builds its own error from `args`
         self.message = message
         self.sqlite_errorcode = sqlite_errorcode
         self.may_have_applied = may_have_applied
