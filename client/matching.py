@@ -5,17 +5,19 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator
+from functools import partial
 from itertools import count
 from typing import Final, TypeVar
 
 from raylite.client import api
-from raylite.client.catalogue import DATABASES_PER_PAGE
+from raylite.client.catalogue import DATABASES_PER_PAGE, check_is_string, uses_gateway
+from raylite.client.database import AsyncDatabase
 from raylite.policies.backoff import Backoff
 from raylite.protocol import limits
 from raylite.protocol.catalogue import DatabaseEntry
 from raylite.protocol.errors import OutcomeUnknown, ParameterError, StorageFull, Unauthorized, Unavailable
 from raylite.router.background import background
-from raylite.router.remote.address import is_url
+from raylite.router.remote.address import DatabaseUrl, database_name, is_url
 from raylite.runtime.platform import machine
 
 _DatabaseT = TypeVar("_DatabaseT")
@@ -34,18 +36,47 @@ def is_glob_pattern(text: str) -> bool:
     return any(character in text for character in "*?[")
 
 
-async def count_matching_databases(pattern: str) -> int:
+async def count_matching_databases(pattern: str, token: str | None = None) -> int:
     """Return the number of databases whose names match a GLOB pattern. Raise `ParameterError` if none does."""
     if is_url(pattern):
-        total = len(await asyncio.to_thread(api.list_databases, pattern))
+        total = len(await asyncio.to_thread(api.list_databases, pattern, token=token))
     else:  # the registry reads "" as "*"
         total = (await api.fetch_database_list_page(pattern, "", 1)).total_matches if pattern else 0
     if not total:
-        raise ParameterError(
-            f"no database matches the pattern {pattern!r}",
-            "See `raylite list` for existing databases. For a remote system, add `--url`.",
-        )
+        raise no_match_error(pattern)
     return total
+
+
+def no_match_error(pattern: str) -> ParameterError:
+    """Return the error for a pattern that selects no database."""
+    return ParameterError(
+        f"no database matches the pattern {pattern!r}",
+        "See `raylite list` for existing databases. For a remote system, add `--url`.",
+    )
+
+
+def check_pattern(pattern: str, token: str | None) -> None:
+    """Raise `ParameterError` unless there is a pattern. A gateway's URL alone would select all databases."""
+    check_is_string(pattern, "the pattern")
+    if not (database_name(pattern) if uses_gateway(pattern, token) else pattern):
+        raise ParameterError("no pattern was given", "Write tenant-*, or end the URL with /db/tenant-*.")
+
+
+async def matching_databases(pattern: str, token: str | None) -> AsyncGenerator[DatabaseEntry | DatabaseUrl]:
+    """Yield the databases that match a pattern, which may be the end of a URL."""
+    if is_url(pattern):
+        for name in await asyncio.to_thread(api.list_databases, pattern, token=token):
+            yield DatabaseUrl(DatabaseUrl.parse(pattern).gateway, name)
+    else:
+        async for entry in iterate_databases_matching_glob(pattern):
+            yield entry
+
+
+async def open_match(match: DatabaseEntry | DatabaseUrl, token: str | None) -> AsyncDatabase:
+    """Return a handle for a database that `matching_databases` has yielded."""
+    if isinstance(match, DatabaseUrl):
+        return await with_retries(partial(api.connect_async, str(match), token=token))
+    return await api.open_database_from_entry(match)
 
 
 async def iterate_databases_matching_glob(

@@ -10,20 +10,22 @@ from typing import Final
 import msgspec
 
 from raylite.client import api
+from raylite.client.execution.executors import PrimaryExecutor
+from raylite.client.execution.parameters import resolve_timeout_seconds
 from raylite.client.execution.results import response_or_raise
-from raylite.client.execution.session_order import SessionExecutor
 from raylite.client.matching import (
     count_matching_databases,
     iterate_async_generator_blocking,
     iterate_databases_matching_glob,
     map_databases_concurrently,
+    open_match,
     with_retries,
 )
 from raylite.integrations.ray_data.schema import FanOutSummary, check_distinct_column_names
-from raylite.policies.session import ALWAYS_PRIMARY
 from raylite.protocol.catalogue import DatabaseEntry
 from raylite.protocol.errors import DatabaseNotFound, Error
 from raylite.protocol.query import Mode, Query, Rows, Statement, Value
+from raylite.router.remote.address import DatabaseUrl
 
 MAX_RESULT_CHUNK_BYTES: Final = 4 << 20
 """The maximum size of the encoded rows in one `EncodedResultChunk`, unless a single row is larger.
@@ -39,12 +41,12 @@ MIN_DATABASES_PER_TASK: Final = 16
 class FanOutQuery(msgspec.Struct, frozen=True):
     """A query to run on every database whose name matches a pattern.
 
-    `per_database_timeout_seconds` is the timeout on one database.
+    `per_database_timeout_seconds` is the timeout on one database, or None for the default.
     """
 
     database_name_pattern: str
     statement: Statement
-    per_database_timeout_seconds: float
+    per_database_timeout_seconds: float | None
     skip_failed_databases: bool = False
 
 
@@ -112,9 +114,7 @@ def query_databases_in_name_range(
     )
     with closing(
         iterate_async_generator_blocking(
-            map_databases_concurrently(
-                entries, partial(_query_database, fan_out), CONCURRENT_QUERIES_PER_TASK
-            )
+            map_databases_concurrently(entries, partial(query_database, fan_out), CONCURRENT_QUERIES_PER_TASK)
         )
     ) as results:
         for database, result in results:
@@ -142,29 +142,27 @@ def decode_rows(encoded: bytes) -> list[RowsFromOneDatabase]:
     return msgspec.msgpack.decode(encoded, type=list[RowsFromOneDatabase])
 
 
-async def _query_database(fan_out: FanOutQuery, entry: DatabaseEntry) -> tuple[str, Rows | Error]:
-    # The server enforces `only_reads`. A read at the primary is current, and starts no on-demand replica.
-    query = Query(
-        entry.database_id,
-        Mode.RUN,
-        (fan_out.statement,),
-        "",
-        fan_out.per_database_timeout_seconds,
-        primary=True,
-        only_reads=True,
-    )
-    session = (await api.open_database_from_entry(entry)).with_session(ALWAYS_PRIMARY).executor
-    assert isinstance(session, SessionExecutor)
+async def query_database(
+    fan_out: FanOutQuery, match: DatabaseEntry | DatabaseUrl, token: str | None = None
+) -> tuple[str, Rows | Error]:
+    """Return a database's name, and its rows or its error."""
 
-    async def attempt() -> Rows:
-        rows = response_or_raise(await session.router.run_query(query)).answer.results[0]
+    async def attempt(executor: PrimaryExecutor) -> Rows:
+        seconds = resolve_timeout_seconds(
+            fan_out.per_database_timeout_seconds, executor.seconds, executor.config
+        )
+        # The server enforces `only_reads`. A read at the primary is current, and starts no on-demand replica.
+        query = Query(
+            executor.database_id, Mode.RUN, (fan_out.statement,), "", seconds, primary=True, only_reads=True
+        )
+        rows = response_or_raise(await executor.router.run_query(query)).answer.results[0]
         check_distinct_column_names(rows.columns)
         return rows
 
     try:
-        return entry.name, await with_retries(attempt)
+        return match.name, await with_retries(partial(attempt, (await open_match(match, token)).executor))
     except Error as error:
-        return entry.name, error
+        return match.name, error
 
 
 def _encode_rows(database: str, columns: tuple[str, ...], rows: list[tuple[Value, ...]]) -> Iterator[bytes]:

@@ -1,27 +1,32 @@
-"""`raylite.query_all`: one read-only query over many databases, as a Ray Dataset."""
+"""`raylite.query_all`: one read-only query over many databases."""
 
 from __future__ import annotations
 
 import warnings
 from collections.abc import Mapping, Sequence
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from raylite.client import api
+from raylite.client.catalogue import uses_gateway
 from raylite.client.execution.conversion import Bindable
 from raylite.client.execution.parameters import (
     build_validated_statement,
     resolve_timeout_seconds,
     to_sqlite_values,
 )
-from raylite.integrations.ray_data.fan_out import FanOutQuery, split_into_name_ranges
+from raylite.client.matching import check_pattern
+from raylite.integrations.ray_data import fan_out_result
+from raylite.integrations.ray_data.fan_out import (
+    CONCURRENT_QUERIES_PER_TASK,
+    FanOutQuery,
+    split_into_name_ranges,
+)
 from raylite.protocol.errors import Error, NotAllowed, ParameterError
 from raylite.protocol.errors.extras import require_extra
 from raylite.protocol.query import Mode
 from raylite.router.background import background
-
-if TYPE_CHECKING:
-    import ray.data
+from raylite.runtime.platform.machine import boottime
 
 MAX_READ_TASKS: Final = 64
 """The maximum number of read tasks of one `query_all`.
@@ -41,21 +46,26 @@ def query_all(
     database_column: str = "database",
     skip_failed: bool = False,
     timeout: float | None = None,
+    token: str | None = None,
     **options: Any,
-) -> ray.data.Dataset:
-    """Run a read-only query on every database that matches a pattern, and return all rows as a Ray Dataset.
+) -> Any:
+    """Run a read-only query on every database that matches a pattern, and return all rows.
 
-    This function needs raylite's `data` extra. The query runs during the call, on each database's primary, and wakes
-    hibernating databases. The rows are kept in Ray's object store, in no particular order.
+    The query runs during the call, on each database's primary, and wakes hibernating databases.
+
+    For a pattern of names, the result is a Ray Dataset, which needs raylite's `data` extra. Its rows are kept in Ray's
+    object store, in no particular order. For a URL, the result is a `Result` in the order of the databases' names. It
+    needs no Ray, and can have the default `result_rows` and `result_bytes` in all.
 
     Each database is read in one snapshot, which includes every write acknowledged before the call. There is no common
     snapshot across databases. A database that is created or deleted during the call may be left out.
 
-    Columns are matched by name, and a column that a database does not return is NULL in that database's rows. Each
-    column must have one type in all databases, although NULL fits any type, and integers and reals may mix.
+    Columns are matched by name, and a column that a database does not return is NULL in that database's rows. In a
+    Dataset, each column must have one type in all databases, but NULL fits any type, and integers and reals may mix.
 
     Args:
         pattern: A case-sensitive GLOB pattern for the databases' names, with the wildcards `*`, `?` and `[...]`.
+            It can be the end of a URL, as in `http://HOST:8787/db/tenant-*`.
         sql: One statement. A statement that would write is rejected.
         params: The values for the statement's parameters.
         parallelism: The maximum number of read tasks, from 1 to 64. Each task queries four databases at a time.
@@ -65,6 +75,7 @@ def query_all(
             the call still raises an error.
         timeout: The time limit for one attempt on one database, in seconds. The default is 30. Transient errors are
             retried for up to a minute.
+        token: For a URL, an API token for all databases. The default is the environment variable `RAYLITE_TOKEN`.
         **options: Keyword arguments for `ray.data.read_datasource`, such as `num_cpus`.
 
     Raises:
@@ -79,7 +90,6 @@ def query_all(
         print(orders.sort("n", descending=True).take(10))
         ```
     """
-    require_extra("`raylite.query_all`", "data", "pyarrow", "pandas")
     if not isinstance(pattern, str):
         raise ParameterError(f"the pattern must be a str, not {pattern!r}")
     if not isinstance(parallelism, int) or not 1 <= parallelism <= MAX_READ_TASKS:
@@ -87,6 +97,21 @@ def query_all(
     if not isinstance(database_column, str) or not database_column:
         raise ParameterError(f"database_column must be a column name, not {database_column!r}")
     statement = build_validated_statement(Mode.RUN, sql, to_sqlite_values(params))
+    if uses_gateway(pattern, token):
+        check_pattern(pattern, token)
+        if options:
+            raise ParameterError(f"Ray Data's options do not apply to a URL: {', '.join(options)}")
+        began = boottime()
+        found, errors = background.run(
+            fan_out_result.collect(
+                FanOutQuery(pattern, statement, timeout, skip_failed),
+                parallelism * CONCURRENT_QUERIES_PER_TASK,
+                token,
+            )
+        )
+        _raise_or_warn_about_failures(errors, skip=skip_failed and bool(found))
+        return fan_out_result.merge(found, database_column, 1000 * (boottime() - began))
+    require_extra("`raylite.query_all`", "data", "pyarrow", "pandas")
     config = api.settings().config
     fan_out = FanOutQuery(
         pattern, statement, resolve_timeout_seconds(timeout, config.query_seconds, config), skip_failed

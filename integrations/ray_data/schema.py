@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Final
 
 import msgspec
@@ -87,15 +87,20 @@ class FanOutSummary(msgspec.Struct):
         Raises:
             ParameterError: The query returns a column named `database_column`, or a column has no common type.
         """
-        if database_column in self.columns:
-            raise ParameterError(
-                f"the query returns a column named {database_column!r}, which is reserved for the database's name",
-                "Rename the column with AS, or choose another name with the `database_column` argument.",
-            )
+        check_database_column_is_free(database_column, self.columns)
         columns = (
             TypedResultColumn(name, _common_column_kind(name, found)) for name, found in self.columns.items()
         )
         return (TypedResultColumn(database_column, ColumnKind.TEXT), *columns)
+
+
+def check_database_column_is_free(database_column: str, names: Collection[str]) -> None:
+    """Raise `ParameterError` if the query returns a column of that name."""
+    if database_column in names:
+        raise ParameterError(
+            f"the query returns a column named {database_column!r}, which is reserved for the database's name",
+            "Rename the column with AS, or choose another name with the `database_column` argument.",
+        )
 
 
 def check_distinct_column_names(names: Sequence[str]) -> None:
