@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 
 import click
@@ -12,6 +13,7 @@ from raylite.cli.commands.help import Group, argument
 from raylite.cli.commands.target import open_target, resolve_target, url_option
 from raylite.cli.printing import output
 from raylite.protocol import limits
+from raylite.protocol.errors.extras import require_extra
 
 database_or_pattern_argument = argument(
     "name",
@@ -121,6 +123,74 @@ def apply(
     is skipped with a warning, and so is 0001_users.down.sql if 0001_users.sql or 0001_users.up.sql exists.
     """
     _migrate(resolve_target(name, url, data_dir), folder, parallel, data_dir, apply=True, as_json=as_json)
+
+
+@migrations.command(
+    examples=[
+        "raylite migrations alembic template",
+        "raylite migrations alembic 'tenant-*' --parallel 8",
+        "raylite migrations alembic 'tenant-*' --downgrade --revision 27c6a30d7c24",
+    ]
+)
+@database_or_pattern_argument
+@click.option("--revision", default="head", show_default=True, metavar="ID", help="The revision to reach.")
+@click.option("--downgrade", is_flag=True, help="Revert the revisions after --revision.")
+@click.option(
+    "--config",
+    type=click.Path(exists=True, dir_okay=False, resolve_path=True, path_type=Path),
+    default="alembic.ini",
+    show_default=True,
+    help="Alembic's configuration file.",
+)
+@click.option(
+    "--section", default="alembic", show_default=True, metavar="NAME", help="The section of that file."
+)
+@click.option(
+    "-x", "x_arguments", multiple=True, metavar="TEXT", help="An argument for env.py, as with `alembic -x`."
+)
+@click.option(
+    "--parallel",
+    type=click.IntRange(1, limits.MAX_MULTI_DATABASE_CONCURRENCY),
+    default=limits.DEFAULT_MIGRATION_PROCESSES,
+    show_default=True,
+    metavar="N",
+    help="The number of processes.",
+)
+@url_option
+@data_dir_option
+@json_option
+def alembic(
+    name: str | None,
+    revision: str,
+    downgrade: bool,
+    config: Path,
+    section: str,
+    x_arguments: tuple[str, ...],
+    parallel: int,
+    url: str | None,
+    data_dir: Path | None,
+    as_json: bool,
+) -> None:
+    """Run a project's Alembic revisions on many databases.
+
+    The command runs the project's env.py for each database, and gives Alembic a connection to that database in place
+    of the one that env.py opens. A database's pending revisions are one transaction.
+
+    A database that fails does not stop the others. The command then lists the failures, and the exit status is 1. To
+    resume after a failure or an interruption, run the command again.
+    """
+    require_extra("`raylite migrations alembic`", "alembic", "alembic")
+    from raylite.cli.migrations.report import run_framework_rollout_and_report
+    from raylite.integrations.migrations.alembic_runner import AlembicRunner, load_config
+
+    if downgrade and revision == "head":
+        raise click.UsageError("--downgrade requires --revision.")
+    target = resolve_target(name, url, data_dir)
+    runner = AlembicRunner(
+        partial(load_config, config, section, x_arguments), revision, downgrade=downgrade, token=None
+    )
+    with open_target(target, data_dir):
+        run_framework_rollout_and_report(target, runner, parallel, None, as_json=as_json)
 
 
 def _migrate(

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import sys
 import tempfile
-from collections.abc import Iterable, Sequence
-from contextlib import closing
+from collections.abc import AsyncGenerator, Iterable, Sequence
+from contextlib import closing, redirect_stdout
 from operator import attrgetter
 from pathlib import Path
 from typing import Any
@@ -16,6 +17,7 @@ from raylite.cli.printing import output
 from raylite.cli.printing.progress import console, stderr_console
 from raylite.client.matching import count_matching_databases, iterate_async_generator_blocking
 from raylite.integrations.migrations import migrations
+from raylite.integrations.migrations.frameworks import Migrate, roll_out_with_framework
 from raylite.integrations.migrations.report import build_report, changed_file_warnings
 from raylite.integrations.migrations.rollout import MigrationOutcome, roll_out_migrations
 from raylite.protocol.wording import count_with_noun
@@ -32,12 +34,24 @@ def run_rollout_and_report(pattern: str, folder: Path, parallel: int, *, apply: 
             else migrations.migrations_with_checksums(found)
         )
         total = background.run(count_matching_databases(pattern))
-        with closing(
-            iterate_async_generator_blocking(roll_out_migrations(pattern, staged, parallel, apply=apply))
-        ) as results:
-            outcomes = sorted(
-                _collect_migration_outcomes(results, total, apply=apply), key=attrgetter("database")
-            )
+        _report(
+            roll_out_migrations(pattern, staged, parallel, apply=apply), total, apply=apply, as_json=as_json
+        )
+
+
+def run_framework_rollout_and_report(
+    pattern: str, migrate: Migrate, parallel: int, token: str | None, *, as_json: bool
+) -> None:
+    """Run Django's or Alembic's migrations on all matching databases. Exit with status 1 if a database fails."""
+    total = background.run(count_matching_databases(pattern, token))
+    _report(roll_out_with_framework(pattern, migrate, parallel, token), total, apply=True, as_json=as_json)
+
+
+def _report(rollout: AsyncGenerator[MigrationOutcome], total: int, *, apply: bool, as_json: bool) -> None:
+    with redirect_stdout(sys.stderr), closing(iterate_async_generator_blocking(rollout)) as results:
+        outcomes = sorted(
+            _collect_migration_outcomes(results, total, apply=apply), key=attrgetter("database")
+        )
     for warning in changed_file_warnings(outcomes):
         output.print_note(warning)
     if over := [one.database for one in outcomes if one.is_over_limit]:
@@ -93,12 +107,8 @@ def _describe_outcome(outcome: MigrationOutcome) -> str:
     if outcome.was_database_deleted:
         return "skipped, because the database was deleted"
     if outcome.error is not None:
-        failed = (
-            f"{outcome.pending_migrations[0]} failed"
-            if outcome.pending_migrations
-            else "cannot find the pending migrations"
-        )
-        return f"{failed}: {type(outcome.error).__name__}: {outcome.error}"
+        failed = f"{outcome.pending_migrations[0]} failed" if outcome.pending_migrations else "failed"
+        return f"{failed}: {': '.join(outcome.error)}"
     if outcome.pending_migrations:
         return f"pending {', '.join(outcome.pending_migrations)}"
     return f"applied {', '.join(outcome.applied_migrations)}" if outcome.applied_migrations else "up to date"

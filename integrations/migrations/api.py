@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import warnings
-from contextlib import aclosing
+from collections.abc import Callable
+from contextlib import aclosing, closing
+from functools import partial
 from operator import attrgetter
 from os import PathLike
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from typing import Any
 
-from raylite.client.catalogue import check_is_string, uses_gateway
 from raylite.client.database import AsyncDatabase
+from raylite.client.matching import check_pattern, iterate_async_generator_blocking
 from raylite.client.sync import Database
+from raylite.integrations.migrations.frameworks import roll_out_with_framework
 from raylite.integrations.migrations.migrations import (
     apply_migration,
     find_pending_migrations,
@@ -20,11 +24,11 @@ from raylite.integrations.migrations.migrations import (
     stage_migration_files,
 )
 from raylite.integrations.migrations.report import MigrationReport, build_report, changed_file_warnings
-from raylite.integrations.migrations.rollout import roll_out_migrations
+from raylite.integrations.migrations.rollout import check_parallel, roll_out_migrations
 from raylite.protocol import limits
-from raylite.protocol.errors import Error, ParameterError, PartlyApplied
+from raylite.protocol.errors import Error, PartlyApplied
+from raylite.protocol.errors.extras import require_extra
 from raylite.router.background import background, run_read_only_coroutine
-from raylite.router.remote.address import database_name
 
 
 def apply(database: Database, folder: str | PathLike[str] = "migrations") -> list[str]:
@@ -136,13 +140,8 @@ async def apply_all_async(
     token: str | None = None,
 ) -> MigrationReport:
     """Apply the pending migrations to every matching database from asyncio code. See `apply_all`."""
-    check_is_string(pattern, "the pattern")
-    if not (database_name(pattern) if uses_gateway(pattern, token) else pattern):
-        raise ParameterError("no pattern was given", "Write tenant-*, or end the URL with /db/tenant-*.")
-    if type(parallel) is not int or not 1 <= parallel <= limits.MAX_MULTI_DATABASE_CONCURRENCY:
-        raise ParameterError(
-            f"parallel must be from 1 to {limits.MAX_MULTI_DATABASE_CONCURRENCY}, not {parallel!r}"
-        )
+    check_pattern(pattern, token)
+    check_parallel(parallel)
     with TemporaryDirectory(prefix="raylite-migration-") as temporary:
         staged = await asyncio.to_thread(
             lambda: stage_migration_files(list_migration_files(Path(folder)), Path(temporary))
@@ -155,6 +154,51 @@ async def apply_all_async(
     for warning in (*skipped, *changed_file_warnings(outcomes)):
         _warn(warning)
     return build_report(outcomes)
+
+
+def apply_alembic(
+    pattern: str,
+    config: str | PathLike[str] | Callable[[], Any] = "alembic.ini",
+    revision: str = "head",
+    *,
+    downgrade: bool = False,
+    parallel: int = limits.DEFAULT_MIGRATION_PROCESSES,
+    token: str | None = None,
+    progress: Callable[[str], object] | None = None,
+) -> MigrationReport:
+    """Run a project's Alembic revisions on every matching database, as `raylite migrations alembic` does.
+
+    A database that fails does not stop the others, and raises no error, so check the report's `failed`. To resume, call
+    again. The worker processes import the program's main module, which therefore needs `if __name__ == "__main__"`.
+
+    Args:
+        pattern: A name or a GLOB pattern, which can be the end of a URL.
+        config: The path of Alembic's configuration file, or a function that returns its `Config` in each process.
+        revision: The revision to reach.
+        downgrade: Whether to revert the revisions after `revision`.
+        parallel: The number of processes. With 1, or with `raylite.local`, the revisions run in this process.
+        token: For a URL, an API token with the `write` scope for all databases. The default is `RAYLITE_TOKEN`.
+        progress: A function that gets the name of each database that has finished or failed.
+
+    Raises:
+        ParameterError: No database matches, or the project or the revision does not exist. Nothing was changed.
+    """
+    require_extra("`apply_alembic`", "alembic", "alembic")
+    from raylite.integrations.migrations import alembic_runner  # noqa: PLC0415 - Alembic is an extra
+
+    check_pattern(pattern, token)
+    check_parallel(parallel)
+    get_config = config if callable(config) else partial(alembic_runner.load_config, Path(config).resolve())
+    runner = alembic_runner.AlembicRunner(get_config, revision, downgrade=downgrade, token=token)
+    outcomes = []
+    with closing(
+        iterate_async_generator_blocking(roll_out_with_framework(pattern, runner, parallel, token))
+    ) as results:
+        for outcome in results:
+            outcomes.append(outcome)
+            if progress is not None:
+                progress(outcome.database)
+    return build_report(sorted(outcomes, key=attrgetter("database")))
 
 
 def _warn(message: str) -> None:

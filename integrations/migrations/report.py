@@ -19,7 +19,7 @@ class MigrationFailure(msgspec.Struct, frozen=True):
     """The error that stopped the migrations of one database.
 
     Attributes:
-        migration: The migration that failed, or None if the database's pending migrations could not be read.
+        migration: The migration that failed, or None if the error came from outside a migration.
         error: The name of the error's class, such as `StatementError`.
         message: The error's text.
     """
@@ -55,9 +55,7 @@ def build_report(outcomes: Sequence[MigrationOutcome]) -> MigrationReport:
             if one.applied_migrations or not (one.error or one.was_database_deleted)
         },
         {
-            one.database: MigrationFailure(
-                next(iter(one.pending_migrations), None), type(one.error).__name__, str(one.error)
-            )
+            one.database: MigrationFailure(next(iter(one.pending_migrations), None), *one.error)
             for one in outcomes
             if one.error
         },

@@ -6,18 +6,22 @@ table's unique index rejects a second copy. A rollout can therefore be killed, r
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncGenerator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
-from raylite.client import api
-from raylite.client.matching import iterate_databases_matching_glob, map_databases_concurrently, with_retries
+from raylite.client.matching import (
+    map_databases_concurrently,
+    matching_databases,
+    open_match,
+    with_retries,
+)
 from raylite.integrations.migrations import migrations
 from raylite.integrations.migrations.migrations import Migration
+from raylite.protocol import limits
 from raylite.protocol.catalogue import DatabaseEntry
-from raylite.protocol.errors import DatabaseNotFound, Error
-from raylite.router.remote.address import DatabaseUrl, is_url
+from raylite.protocol.errors import DatabaseNotFound, Error, ParameterError
+from raylite.router.remote.address import DatabaseUrl
 
 
 @dataclass(slots=True)
@@ -31,7 +35,7 @@ class MigrationOutcome:
             failed.
         warnings: One message for each skipped file.
         files_changed_since_applied: The applied migrations whose files have changed since.
-        error: The error that stopped the work on this database.
+        error: The class name and the text of the error that stopped the work on this database.
         was_database_deleted: Whether the database was deleted during the rollout, which is not a failure.
     """
 
@@ -40,7 +44,7 @@ class MigrationOutcome:
     pending_migrations: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
     files_changed_since_applied: list[str] = field(default_factory=list)
-    error: Error | None = None
+    error: tuple[str, str] | None = None
     was_database_deleted: bool = False
     is_over_limit: bool = False
 
@@ -57,19 +61,18 @@ def roll_out_migrations(
     Without `apply`, only find the pending migrations.
     """
     return map_databases_concurrently(
-        _matching_databases(pattern, token),
+        matching_databases(pattern, token),
         partial(_migrate_database, staged=staged, apply=apply, token=token),
         parallel,
     )
 
 
-async def _matching_databases(pattern: str, token: str | None) -> AsyncGenerator[DatabaseEntry | DatabaseUrl]:
-    if is_url(pattern):
-        for name in await asyncio.to_thread(api.list_databases, pattern, token=token):
-            yield DatabaseUrl(DatabaseUrl.parse(pattern).gateway, name)
-    else:
-        async for entry in iterate_databases_matching_glob(pattern):
-            yield entry
+def check_parallel(parallel: int) -> None:
+    """Raise `ParameterError` unless this is a valid number of databases to migrate at the same time."""
+    if type(parallel) is not int or not 1 <= parallel <= limits.MAX_MULTI_DATABASE_CONCURRENCY:
+        raise ParameterError(
+            f"parallel must be from 1 to {limits.MAX_MULTI_DATABASE_CONCURRENCY}, not {parallel!r}"
+        )
 
 
 async def _migrate_database(
@@ -77,11 +80,7 @@ async def _migrate_database(
 ) -> MigrationOutcome:
     outcome = MigrationOutcome(entry.name)
     try:
-        database = await (
-            with_retries(partial(api.connect_async, str(entry), token=token))
-            if isinstance(entry, DatabaseUrl)
-            else api.open_database_from_entry(entry)
-        )
+        database = await open_match(entry, token)
         missing, outcome.warnings = await with_retries(
             partial(migrations.select_pending_migrations, database, staged)
         )
@@ -98,5 +97,5 @@ async def _migrate_database(
     except DatabaseNotFound:
         outcome.was_database_deleted = True
     except Error as error:
-        outcome.error = error
+        outcome.error = type(error).__name__, str(error)
     return outcome

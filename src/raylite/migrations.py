@@ -2,6 +2,7 @@
 
 from raylite.integrations.migrations.api import (
     apply,
+    apply_alembic,
     apply_all,
     apply_all_async,
     apply_async,
@@ -14,6 +15,7 @@ __all__ = [
     "MigrationFailure",
     "MigrationReport",
     "apply",
+    "apply_alembic",
     "apply_all",
     "apply_all_async",
     "apply_async",

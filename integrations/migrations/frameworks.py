@@ -1,0 +1,182 @@
+"""Rolls out a framework's own migrations, in worker processes.
+
+Threads would not do: Django's migrations are bound by CPU time, and Alembic keeps the running one in global variables.
+"""
+
+from __future__ import annotations
+
+import multiprocessing
+import os
+import signal
+import sys
+import threading
+from collections.abc import AsyncGenerator, Callable
+from contextlib import aclosing, suppress
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+
+import cloudpickle
+
+from raylite.client import api
+from raylite.client.lifecycle import join_system_of_unpickled_handle
+from raylite.client.matching import (
+    map_databases_concurrently,
+    matching_databases,
+    no_match_error,
+    with_retries,
+)
+from raylite.integrations.migrations.rollout import MigrationOutcome
+from raylite.protocol import limits
+from raylite.protocol.catalogue import DatabaseEntry
+from raylite.protocol.errors import DatabaseNotFound, Error
+from raylite.router.remote.address import DatabaseUrl, is_url
+from raylite.runtime.platform.executor import run_in_daemon_thread
+from raylite.runtime.platform.green_threads import refuse_greenlets
+
+
+@dataclass(slots=True)
+class Attempt:
+    """What one run of a framework's migrations has done to one database.
+
+    Attributes:
+        applied: The migrations that it has committed.
+        running: The migration that has begun and not committed, or "".
+        is_repeatable: False while a migration runs outside a transaction. Only a person can then decide on a retry.
+        error: The class name and the text of the exception that ended the run. The exception may not pickle.
+        cause: The raylite error behind that exception.
+    """
+
+    applied: list[str] = field(default_factory=list)
+    running: str = ""
+    is_repeatable: bool = True
+    error: tuple[str, str] | None = None
+    cause: Error | None = None
+
+
+Migrate = Callable[[str, Attempt], None]
+"""Migrates the database that has a name or URL, and keeps the `Attempt` current."""
+
+
+async def roll_out_with_framework(
+    pattern: str, migrate: Migrate, parallel: int, token: str | None
+) -> AsyncGenerator[MigrationOutcome]:
+    """Migrate each matching database, and yield its outcome. Raise `ParameterError` if none matches."""
+    refuse_greenlets("migrating many databases", "Run this command without gevent's monkey patching.")
+    data_dir = "" if is_url(pattern) else (await run_in_daemon_thread(api.settings)).data_dir
+    if data_dir and api.uses_in_process_system():  # no other process can reach it
+        parallel = 1
+    workers = [_Worker(migrate, data_dir) for _ in range(parallel)] if parallel > 1 else []
+    idle: list[Callable[[str], Attempt]] = [one.run for one in workers] or [partial(_run, migrate)]
+
+    async def migrate_on_idle_worker(match: DatabaseEntry | DatabaseUrl) -> MigrationOutcome:
+        run = idle.pop()
+        try:
+            return await _migrate_with_retries(run, match)
+        finally:
+            idle.append(run)
+
+    outcome = None
+    outcomes = map_databases_concurrently(
+        matching_databases(pattern, token), migrate_on_idle_worker, parallel
+    )
+    try:
+        async with aclosing(outcomes):
+            async for outcome in outcomes:
+                yield outcome
+    finally:
+        for worker in workers:
+            await run_in_daemon_thread(worker.stop)
+    if outcome is None:
+        raise no_match_error(pattern)
+
+
+async def _migrate_with_retries(
+    run: Callable[[str], Attempt], match: DatabaseEntry | DatabaseUrl
+) -> MigrationOutcome:
+    attempts: list[Attempt] = []
+
+    async def attempt() -> None:
+        target = str(match) if isinstance(match, DatabaseUrl) else match.name
+        attempts.append(latest := await run_in_daemon_thread(partial(run, target)))
+        if latest.cause is not None and latest.is_repeatable:
+            raise latest.cause
+
+    with suppress(Error):
+        await with_retries(attempt)
+    last = attempts[-1]
+    outcome = MigrationOutcome(match.name, [name for one in attempts for name in one.applied])
+    if isinstance(last.cause, DatabaseNotFound) and last.cause.name == match.name and not last.cause.other:
+        outcome.was_database_deleted = True
+    elif last.error is not None:
+        outcome.pending_migrations = [last.running] if last.running else []
+        outcome.error = last.error
+    return outcome
+
+
+def _run(migrate: Migrate, target: str) -> Attempt:
+    attempt = Attempt()
+    try:
+        migrate(target, attempt)
+    except (Exception, SystemExit) as error:  # noqa: BLE001 - the report has it
+        attempt.error = type(error).__name__, str(error)
+        cause: BaseException | None = error
+        while cause is not None and not isinstance(cause, Error):
+            cause = cause.__cause__
+        attempt.cause = cause
+    return attempt
+
+
+class _Worker:
+    """A process that starts on first use, and again after a crash. A crash fails only its own database."""
+
+    def __init__(self, migrate: Migrate, data_dir: str) -> None:
+        self._arguments = cloudpickle.dumps(migrate), data_dir
+        self._process: Any = None
+        self._pipe: Any = None
+
+    def run(self, target: str) -> Attempt:
+        """Migrate a database. Its queries and transactions have time limits, but the migration's own code has none."""
+        if self._process is None:
+            context = multiprocessing.get_context("spawn")
+            self._pipe, theirs = context.Pipe()
+            with theirs:
+                started = context.Process(target=_serve, args=(theirs, *self._arguments), daemon=True)
+                started.start()
+            self._process = started
+        process = self._process
+        try:
+            self._pipe.send(target)
+            attempt: Attempt = self._pipe.recv()
+        except (EOFError, OSError):
+            process.join(limits.CONNECTION_CLOSE_TIMEOUT_SECONDS)
+            self.stop()
+            return Attempt(
+                error=("ChildProcessError", f"the worker process ended with status {process.exitcode}")
+            )
+        return attempt
+
+    def stop(self) -> None:
+        """Kill the process. The primary rolls back a migration that it was running."""
+        process, self._process = self._process, None
+        if process is not None:
+            process.kill()
+            process.join(limits.CONNECTION_CLOSE_TIMEOUT_SECONDS)
+
+
+def _serve(pipe: Any, pickled: bytes, data_dir: str) -> None:
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent decides
+    sys.stdout = sys.stderr  # the parent's standard output has only the report
+    threading.Thread(target=_exit_with_parent, daemon=True).start()
+    if data_dir:
+        join_system_of_unpickled_handle(data_dir)
+    migrate: Any = cloudpickle.loads(pickled)
+    with suppress(EOFError, ConnectionError):
+        while True:
+            pipe.send(_run(migrate, pipe.recv()))
+
+
+def _exit_with_parent() -> None:
+    if (parent := multiprocessing.parent_process()) is not None:
+        parent.join()
+        os._exit(1)
