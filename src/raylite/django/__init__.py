@@ -1,1 +1,1 @@
-"""The Django database backend, selected with `"ENGINE": "raylite.django"` (docs/guides/python-tools.md)."""
+"""The Django database backend, selected with `"ENGINE": "raylite.django"` (docs/guides/django.md)."""

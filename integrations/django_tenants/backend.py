@@ -1,0 +1,121 @@
+"""The Django backend whose connection is the current tenant's."""
+
+from __future__ import annotations
+
+from copy import copy
+from typing import Any, Final
+
+from django.apps import apps
+from django.core.exceptions import ImproperlyConfigured
+from django.db.transaction import TransactionManagementError
+
+from raylite import dbapi
+from raylite.integrations.dbapi import django_backend
+from raylite.integrations.django_tenants.current import (
+    NoTenant,
+    current_tenant,
+    current_visit,
+    enclosing_visits,
+)
+from raylite.integrations.django_tenants.databases import APP, TenantDatabases
+from raylite.integrations.django_tenants.testing import TestTenantsCreation
+from raylite.policies.session import FIRST_PRIMARY, FIRST_UNCONSTRAINED
+
+CONNECTION_STATE: Final = (
+    "connection", "autocommit", "in_atomic_block", "savepoint_state", "savepoint_ids", "atomic_blocks",
+    "commit_on_exit", "needs_rollback", "rollback_exc", "close_at", "closed_in_transaction", "errors_occurred",
+    "health_check_enabled", "health_check_done", "run_on_commit", "run_commit_hooks_on_set_autocommit_on",
+)  # fmt: skip
+"""The attributes in which Django keeps a connection and its transaction."""
+
+
+def _current_target(settings: dict[str, Any]) -> str:
+    if (name := current_tenant()) is None:
+        raise NoTenant(
+            "No tenant is selected. Nothing was run. Use `with tenant(NAME):`, `manage.py with_tenant NAME COMMAND`, "
+            "or a request that TenantMiddleware has given a tenant."
+        )
+    return TenantDatabases(settings).target(name)
+
+
+class _DbshellClient(django_backend.DbshellClient):
+    @classmethod
+    def settings_to_cmd_args_env(cls, settings_dict: Any, parameters: Any) -> tuple[list[str], Any]:
+        return super().settings_to_cmd_args_env(
+            {**settings_dict, "NAME": _current_target(settings_dict)}, parameters
+        )
+
+
+class DatabaseWrapper(django_backend.DatabaseWrapper):
+    """A thread's wrapper, whose `CONNECTION_STATE` belongs to the current visit.
+
+    Under ASGI, a block begins on another thread than the one that runs its queries, so it could not swap the wrapper.
+    Nothing is left to reset when a block ends.
+    """
+
+    client_class = _DbshellClient
+    creation_class = TestTenantsCreation
+
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        self._state_without_tenant: dict[str, Any] = {}
+        self._initial_state: dict[str, Any] = {}
+        super().__init__(*arguments, **options)
+        self._initial_state = _copy_values(self.state)
+        self._state_without_tenant = _copy_values(self.state)
+
+    @property
+    def state(self) -> dict[str, Any]:
+        """The values of `CONNECTION_STATE`."""
+        visit = current_visit()
+        if visit.name is None:
+            return self._state_without_tenant
+        if (state := visit.states.get(self)) is None:
+            state = visit.states[self] = _copy_values(self._initial_state)
+        return state
+
+    def get_connection_params(self) -> dict[str, Any]:
+        """Return the arguments for the current tenant, or raise `NoTenant`."""
+        params = {**super().get_connection_params(), "name": _current_target(self.settings_dict)}
+        if params.get("create"):
+            raise ImproperlyConfigured("Tenants do not support the option 'create'. Use `create_tenant`.")
+        if not apps.is_installed(APP):  # it keeps Django's caches of rows apart
+            raise ImproperlyConfigured(f"Add {APP!r} to INSTALLED_APPS.")
+        return params
+
+    def get_new_connection(self, conn_params: dict[str, Any]) -> dbapi.Connection:
+        """Open a connection that sees the writes of this visit, and those that its cookie names."""
+        visit = current_visit()
+        if conn_params["consistency"] == FIRST_UNCONSTRAINED and (visit.cookie is None or visit.connections):
+            conn_params = {
+                **conn_params,
+                "consistency": FIRST_PRIMARY,
+            }  # only a request has a bookmark to start from
+        connection = super().get_new_connection(conn_params)
+        if visit.cookie and conn_params["consistency"] == FIRST_UNCONSTRAINED:
+            connection.see_untrusted(visit.cookie)
+        visit.add_connection(self, connection)
+        return connection
+
+    def create_cursor(self, name: str | None = None) -> django_backend.Cursor:
+        """Return a cursor, unless the caller is inside another tenant's `atomic()`, which would not cover it."""
+        inner, *outers = enclosing_visits()
+        for outer in outers:
+            blocks = outer.states.get(self, {}).get("atomic_blocks", ()) if outer is not inner else ()
+            if not all(one._from_testcase for one in blocks):
+                raise TransactionManagementError(
+                    f"A transaction of the tenant {outer.name!r} cannot include a query of {inner.name!r}. "
+                    "Run the query outside that atomic() block, or in transaction.on_commit()."
+                )
+        return super().create_cursor(name)
+
+
+def _copy_values(state: dict[str, Any]) -> dict[str, Any]:
+    return {name: copy(value) for name, value in state.items()}
+
+
+def _state_property(name: str) -> property:
+    return property(lambda self: self.state[name], lambda self, value: self.state.__setitem__(name, value))
+
+
+for _name in CONNECTION_STATE:
+    setattr(DatabaseWrapper, _name, _state_property(_name))

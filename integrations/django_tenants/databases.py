@@ -1,0 +1,153 @@
+"""Names, creates and deletes the databases of tenants."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Generator, Mapping
+from contextlib import contextmanager
+from functools import lru_cache
+from typing import Any, Final
+
+from django.core.exceptions import ImproperlyConfigured
+from django.db import connections
+
+from raylite.client import api, known_databases
+from raylite.client.sync import Database
+from raylite.integrations.dbapi.django_backend import token_of
+from raylite.integrations.django_tenants.current import TEMPLATE, checked_tenant_name, tenant
+from raylite.protocol.database_limits import DatabaseLimits
+from raylite.protocol.errors import DatabaseNotFound
+from raylite.protocol.names import checked_database_name
+from raylite.router.remote.address import database_name
+
+APP: Final = "raylite.django.tenants"
+"""The name of both the backend and the application."""
+
+
+class TenantDatabases:
+    """The databases that one entry of DATABASES selects. A *target* is a database's name or URL."""
+
+    def __init__(self, settings: Mapping[str, Any]) -> None:
+        self._base, self._prefix, self._suffix = _split_pattern(settings["NAME"])
+        self._options = settings["OPTIONS"]
+        self.token = token_of(settings)
+
+    def target(self, name: str) -> str:
+        """Return the target of a tenant or of `TEMPLATE`."""
+        if name == TEMPLATE:
+            return f"{self._base}template-{self._prefix.rstrip('-_')}{self._suffix}"
+        return self._base + checked_database_name(self._prefix + name + self._suffix)
+
+    def pattern(self, tenants: str = "*") -> str:
+        """Return the target that selects the tenants whose names match a GLOB pattern."""
+        return self._base + self._prefix + tenants + self._suffix
+
+    def tenant_of(self, target: str) -> str:
+        """Return the tenant of a database that matches the pattern."""
+        return database_name(target).removeprefix(self._prefix).removesuffix(self._suffix)
+
+    def names(self) -> list[str]:
+        """Return the names of all tenants."""
+        return sorted(map(self.tenant_of, api.list_databases(self.pattern(), token=self.token)))
+
+    def known(self, name: str) -> Database | None:
+        """Return the handle that this process's connections to a tenant use, without a request."""
+        return known_databases.find(self.target(name), self._options.get("region"), self.token)
+
+    def look_up(self, name: str, *, create: bool = False) -> Database:
+        """Return a new handle, which later connections then use."""
+        target = self.target(name)
+        region = self._options.get("region")
+        database = api.connect(
+            target, create=create, region=region, placement=self._placement, token=self.token
+        )
+        known_databases.add(target, region, self.token, database)
+        return database
+
+    def fork_template(self, target: str, limits: DatabaseLimits | None = None) -> Database:
+        """Copy the template to a new database."""
+        try:
+            source = api.connect(self.target(TEMPLATE), token=self.token)
+        except DatabaseNotFound as error:
+            error.advice = "Run `manage.py migrate`, which creates this template."
+            raise
+        known_databases.forget(database_name(target))
+        return source.fork(database_name(target), placement=self._placement, limits=limits)
+
+    @property
+    def _placement(self) -> str:
+        return str(self._options.get("placement", "auto"))
+
+
+@lru_cache
+def _split_pattern(target: str) -> tuple[str, str, str]:
+    """Return the start of the URL, if there is one, and the text before and after the `*`."""
+    found = re.fullmatch(r"(.*/db/|)([\w-]+)\*([\w-]*)/?", target, re.ASCII)
+    # The pattern must select neither the template nor the databases of tests.
+    if found is None or any(f"{own}{found[2]}".startswith(found[2]) for own in ("template-", "test_")):
+        raise ImproperlyConfigured(
+            f"With the ENGINE {APP!r}, NAME must have a prefix of its own and one *, as in 'tenant-*' or "
+            "'http://HOST:8787/db/tenant-*'."
+        )
+    return found[1], found[2], found[3]
+
+
+def tenant_alias() -> str:
+    """Return the key of DATABASES that has the tenants."""
+    found = [alias for alias, settings in connections.settings.items() if settings["ENGINE"] == APP]
+    if len(found) != 1:
+        raise ImproperlyConfigured(f"Exactly one entry of DATABASES must have the ENGINE {APP!r}.")
+    return found[0]
+
+
+def configured_databases() -> TenantDatabases:
+    """Return the tenants' databases of the project's settings."""
+    return TenantDatabases(connections.settings[tenant_alias()])
+
+
+def create_tenant(name: str, *, limits: DatabaseLimits | None = None) -> Database:
+    """Create a tenant as a fork of the template, and return a handle. By URL, this needs an `admin` token.
+
+    Args:
+        name: The tenant's name.
+        limits: The `DatabaseLimits` of its database.
+
+    Raises:
+        DatabaseExists: The tenant exists.
+        DatabaseNotFound: `manage.py migrate` has not yet created the template.
+        InvalidName: The name is invalid, or too long.
+    """
+    databases = configured_databases()
+    return databases.fork_template(databases.target(checked_tenant_name(name)), limits)
+
+
+def delete_tenant(name: str) -> None:
+    """Delete a tenant's database, as `raylite.delete_database` does.
+
+    Args:
+        name: The tenant's name.
+    """
+    databases = configured_databases()
+    api.delete_database(databases.target(checked_tenant_name(name)), token=databases.token)
+
+
+def list_tenants() -> list[str]:
+    """Return the names of all tenants, sorted."""
+    return configured_databases().names()
+
+
+@contextmanager
+def temporary_tenant(name: str) -> Generator[str]:
+    """Create a tenant for a test, make it the current one for the block, and then delete it.
+
+    Args:
+        name: The tenant's name, which is also the value of the block.
+    """
+    # Outside the tests that may use a database, this fails. The settings would name the real tenants there.
+    connections[tenant_alias()].ensure_connection()
+    create_tenant(name)
+    try:
+        with tenant(name):
+            yield name
+    finally:
+        delete_tenant(name)

@@ -1,0 +1,131 @@
+"""Gives each request its tenant, and carries the bookmark of its writes in a cookie."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable, Iterator
+from typing import Any, Final
+
+from asgiref.sync import iscoroutinefunction, markcoroutinefunction, sync_to_async
+from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
+from django.http import Http404, HttpRequest, HttpResponse, HttpResponseNotFound
+from django.utils.module_loading import import_string
+
+from raylite.integrations.django_tenants.current import (
+    Visit,
+    checked_tenant_name,
+    current_tenant,
+    resume,
+    visiting,
+)
+from raylite.integrations.django_tenants.databases import configured_databases
+from raylite.protocol.errors import DatabaseNotFound, InvalidName
+
+_COOKIE_PREFIX: Final = "raylite-"
+_COOKIE_SECONDS: Final = 3600
+"""Far longer than a replica in use can lag. A user who visits many tenants must not collect cookies."""
+
+
+class TenantMiddleware:
+    """Runs each request in the tenant that the function `settings.RAYLITE_TENANT` returns for it.
+
+    The function takes the request, and returns a name, or None for a page that has no tenant. A name that is invalid
+    or has no database gets status 404. Put this class before every middleware that uses the database or a cache.
+    """
+
+    sync_capable = async_capable = True
+
+    def __init__(self, get_response: Callable[[HttpRequest], Any]) -> None:
+        if not (function := getattr(settings, "RAYLITE_TENANT", None)):
+            raise ImproperlyConfigured(
+                "Set RAYLITE_TENANT to a function that returns the name of a request's tenant."
+            )
+        self._name_of = import_string(function) if isinstance(function, str) else function
+        self._get_response = get_response
+        self._is_async = iscoroutinefunction(get_response)
+        if self._is_async:
+            markcoroutinefunction(self)
+
+    def __call__(self, request: HttpRequest) -> Any:
+        if self._is_async:
+            return self._respond_async(request)
+        try:
+            name = self._find_tenant(request)
+        except Http404:
+            return _not_found()
+        with visiting(name, _cookie(request, name)) as visit:
+            return _finish(request, self._get_response(request), visit)
+
+    async def _respond_async(self, request: HttpRequest) -> Any:
+        try:
+            name = await sync_to_async(self._find_tenant)(request)
+        except Http404:
+            return _not_found()
+        with visiting(name, _cookie(request, name)) as visit:
+            return _finish(request, await self._get_response(request), visit)
+
+    def process_exception(self, request: HttpRequest, error: Exception) -> HttpResponse | None:
+        """Internal: respond with 404 if the view's query has found that another process deleted the tenant."""
+        cause = getattr(error.__cause__, "__cause__", None)
+        if (
+            isinstance(cause, DatabaseNotFound)
+            and configured_databases().tenant_of(cause.name) == current_tenant()
+        ):
+            return _not_found()
+        return None
+
+    def _find_tenant(self, request: HttpRequest) -> str | None:
+        with visiting(None):
+            name: str | None = self._name_of(request)
+        if name is None:
+            return None
+        if not isinstance(name, str):
+            raise ImproperlyConfigured(
+                f"RAYLITE_TENANT must return a str or None, not {type(name).__name__}."
+            )
+        databases = configured_databases()
+        try:
+            if databases.known(checked_tenant_name(name)) is None:
+                databases.look_up(name)
+        except (DatabaseNotFound, InvalidName) as error:
+            raise Http404 from error
+        return name
+
+
+def _not_found() -> HttpResponse:
+    """The project's own 404 page may need a tenant."""
+    return HttpResponseNotFound("Not found", content_type="text/plain")
+
+
+def _cookie(request: HttpRequest, name: str | None) -> str:
+    return request.COOKIES.get(f"{_COOKIE_PREFIX}{name}", "")
+
+
+def _finish(request: HttpRequest, response: Any, visit: Visit) -> Any:
+    # A read sets no cookie. Its page stays cacheable, and a slow one cannot replace the cookie of a later write.
+    if bookmark := visit.written_bookmark:
+        name = f"{_COOKIE_PREFIX}{visit.name}"
+        response.set_cookie(
+            name, bookmark, _COOKIE_SECONDS, secure=request.is_secure(), httponly=True, samesite="Lax"
+        )
+    if response.streaming and getattr(response, "file_to_stream", None) is None:
+        stream = _stream_async if response.is_async else _stream
+        response.streaming_content = stream(response.streaming_content, visit)
+    return response
+
+
+def _stream(parts: Iterator[bytes], visit: Visit) -> Iterator[bytes]:
+    """Produce each part in the tenant. The server's own code, between the parts, has none."""
+    while True:
+        with resume(visit):
+            if (part := next(parts, None)) is None:
+                return
+        yield part
+
+
+async def _stream_async(parts: AsyncIterator[bytes], visit: Visit) -> AsyncIterator[bytes]:
+    while True:
+        with resume(visit):
+            if (part := await anext(parts, None)) is None:
+                return
+        yield part

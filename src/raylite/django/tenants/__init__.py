@@ -1,0 +1,24 @@
+"""A database per tenant for Django. This package is both the `ENGINE` and the application (docs/guides/django.md)."""
+
+from raylite.integrations.django_tenants.caches import cache_key
+from raylite.integrations.django_tenants.current import NoTenant, current_tenant, template, tenant
+from raylite.integrations.django_tenants.databases import (
+    create_tenant,
+    delete_tenant,
+    list_tenants,
+    temporary_tenant,
+)
+from raylite.integrations.django_tenants.middleware import TenantMiddleware
+
+__all__ = [
+    "NoTenant",
+    "TenantMiddleware",
+    "cache_key",
+    "create_tenant",
+    "current_tenant",
+    "delete_tenant",
+    "list_tenants",
+    "template",
+    "temporary_tenant",
+    "tenant",
+]

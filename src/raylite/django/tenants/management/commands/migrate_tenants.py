@@ -1,0 +1,71 @@
+"""`manage.py migrate_tenants`."""
+
+import sys
+from contextlib import redirect_stdout
+from functools import partial
+from typing import Any
+
+from django.core.management import BaseCommand, CommandParser, call_command
+from django.db import connections
+
+from raylite.cli.migrations.report import run_framework_rollout_and_report
+from raylite.client.matching import count_matching_databases
+from raylite.django.tenants.management.commands._errors import as_command_error
+from raylite.integrations.django_tenants.current import template
+from raylite.integrations.django_tenants.databases import configured_databases, tenant_alias
+from raylite.integrations.django_tenants.migrating import MigrateCommand, migrate_tenant
+from raylite.integrations.migrations.rollout import check_parallel
+from raylite.protocol import limits
+from raylite.router.background import background
+
+
+class Command(BaseCommand):
+    """Migrates the template first, so that a tenant that is created meanwhile has the new schema."""
+
+    help = (
+        "Migrate the template, and then all tenants in parallel. A tenant that fails does not stop the others, but "
+        "the exit status is then 1. To resume, run the command again."
+    )
+
+    def add_arguments(self, parser: CommandParser) -> None:
+        parser.add_argument("app_label", nargs="?", help="Migrate only this application.")
+        parser.add_argument(
+            "migration_name", nargs="?", help="Migrate forwards or backwards to this migration."
+        )
+        parser.add_argument(
+            "--tenants", metavar="PATTERN", help="Migrate only the tenants that match, and not the template."
+        )
+        parser.add_argument(
+            "--parallel",
+            type=int,
+            default=limits.DEFAULT_MIGRATION_PROCESSES,
+            metavar="N",
+            help="The number of processes. The default is %(default)s.",
+        )
+        parser.add_argument("--fake", action="store_true", help="Record the migrations without running them.")
+        parser.add_argument("--json", action="store_true", help="Print the report as JSON.")
+
+    def handle(self, *_: Any, **options: Any) -> None:
+        databases = configured_databases()
+        pattern = databases.pattern("*" if options["tenants"] is None else options["tenants"])
+        labels = [one for one in (options["app_label"], options["migration_name"]) if one]
+        flags = {"fake": options["fake"]}
+        with as_command_error():
+            check_parallel(options["parallel"])
+            background.run(
+                count_matching_databases(pattern, databases.token)
+            )  # a wrong NAME must create no template
+            if options["tenants"] is None:
+                with template(), redirect_stdout(sys.stderr):
+                    call_command(
+                        MigrateCommand(),
+                        *labels,
+                        database=tenant_alias(),
+                        verbosity=options["verbosity"],
+                        **flags,
+                    )
+            names = {alias: settings["NAME"] for alias, settings in connections.settings.items()}
+            migrate = partial(migrate_tenant, names, labels, flags)
+            run_framework_rollout_and_report(
+                pattern, migrate, options["parallel"], databases.token, as_json=options["json"]
+            )
