@@ -185,6 +185,11 @@ compat-programs *args:
     uv run --locked --all-extras --with apache-airflow==3.2.2 \
         pytest {{serial}} tests/compat/programs -k airflow {{args}}
 
+# serve 20 Wagtail tenants with gunicorn and uvicorn while hosts die, and run pytest-django and Flask-Migrate
+[group("compatibility")]
+compat-frameworks *args:
+    uv run --locked --all-extras pytest {{serial}} -s tests/compat/frameworks {{args}}
+
 # run Python's sqlite3 test suite against raylite.dbapi, if this Python includes it
 [group("compatibility")]
 compat-sqlite3 *args:

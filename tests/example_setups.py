@@ -51,7 +51,6 @@ CANNOT_RUN = {
         "It needs npm packages. tests/compat/clients runs that client."
     ),
     "const source = new EventSource(`${url}/changes?after=now`, {": "It needs npm packages.",
-    "# env.py": "It needs an Alembic project. tests/services/gateway/by_url/test_alembic_tenants.py runs it in one.",
     "PRAGMA foreign_keys = OFF;": "It is SQL. tests/services/test_entry_points.py runs it at every entry point.",
     "spec:": "It needs Kubernetes.",
     '{"mcpServers": {"shop": {"command": "raylite", "args": ["mcp", "--url", "http://127.0.0.1:8787/db/shop"],': (
@@ -64,6 +63,8 @@ CANNOT_RUN = {
 HAVE_THEIR_OWN_TEST = {
     "README.md": "tests/cluster/test_examples.py::test_readme_examples",
     "docs/guides/web-application.md": "tests/distribution/test_saas.py",
+    "docs/guides/django.md": "tests/services/integrations/frameworks/test_guides.py",
+    "docs/guides/sqlalchemy.md": "tests/services/integrations/frameworks/test_guides.py",
     "docs/operations/upgrades.md": "tests/cluster/test_upgrade.py",
     **{
         f"docs/reference/{page.name}": "tests/services/test_docstring_examples.py"
@@ -207,6 +208,14 @@ SETUPS = {
     "raylite migrations apply": {
         "shop": Setup(MIGRATION),
         "tenant": Setup(then=sql("SELECT * FROM invoices", "tenant-b")),
+    },
+    "raylite migrations alembic": {
+        "template": Setup(
+            "raylite create template; alembic init versions; alembic revision --rev-id 27c6a30d7c24; alembic revision; "
+            "sed -i 's|driver://.*|sqlite://|' alembic.ini"
+        ),
+        "--parallel": Setup(prints="2 migrated"),
+        "--downgrade": Setup(then=f"{sql('SELECT * FROM alembic_version', 'tenant-b')} | grep 27c6a30d7c24"),
     },
     "raylite delete": {"shop$": Setup(stdin="y\n"), "--yes": Setup("raylite create shop")},
     "raylite undelete": {"shop$": Setup(NO_SHOP), "--as": Setup(NO_SHOP, then=has_orders("shop-old"))},

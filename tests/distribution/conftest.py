@@ -8,17 +8,13 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from tests.distribution.environments import Environment, run
+from tests.distribution.environments import Environment, build_client_wheel
 from tests.free_ports import free_range
-from tests.source import ROOT
 
 
 @pytest.fixture(scope="session")
 def client_wheel(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("wheel")
-    build = f"import build_backend; build_backend.build_wheel({str(folder)!r})"
-    run(sys.executable, "-Bc", build, cwd=ROOT / "packages/client")
-    return next(folder.glob("*.whl"))
+    return build_client_wheel(tmp_path_factory.mktemp("wheel"))
 
 
 @pytest.fixture(scope="session")

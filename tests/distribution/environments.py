@@ -7,6 +7,8 @@ import sys
 from dataclasses import dataclass
 from pathlib import Path
 
+from tests.source import ROOT
+
 
 def run(*command, check=True, **options):
     options = {"capture_output": True, "text": True, "timeout": 600, **options}
@@ -21,6 +23,12 @@ def uv(*arguments):
     program = os.environ.get("UV") or shutil.which("uv")
     assert program, "These tests need uv, on PATH or in the variable UV."
     return run(program, *arguments)
+
+
+def build_client_wheel(folder):
+    build = f"import build_backend; build_backend.build_wheel({str(folder)!r})"
+    run(sys.executable, "-Bc", build, cwd=ROOT / "packages/client")
+    return next(folder.glob("*.whl"))
 
 
 @dataclass

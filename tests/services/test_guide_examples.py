@@ -23,19 +23,13 @@ with TestClient(logged_in) as client:
     def query(database, sql):
         return client.post(f"/sql/client/v4/accounts/raylite/d1/database/{database}/query", json={"sql": sql})
 
-    assert client.post("/orders").cookies["acme"] < client.post("/orders").cookies["acme"]
+    raylite.connect("tenant-acme").execute("INSERT INTO orders VALUES ('ada', 3), ('grace', 5)")
     assert not query("mine", "DELETE FROM orders").json()["success"]
     assert query("mine", "SELECT count(*) AS n FROM orders").json()["result"][0]["results"] == [{"n": 2}]
     assert query("tenant-globex", "SELECT 1").status_code == 401
 """
 FOLLOW_A_QUERY = """
 follow(db.prepare("SELECT 1"), lambda result: __import__("sys").exit(result.rows != [(1,)]))
-"""
-USE_THE_DJANGO_SETTING = """
-from django import conf, db
-
-conf.settings.configure(DATABASES=DATABASES)
-assert db.connection.cursor().execute("SELECT * FROM archive").fetchall() == [("ada", 3)]
 """
 
 
@@ -49,7 +43,7 @@ def test_guide_examples_print_what_the_guide_shows(guide, tmp_path):
     found = python_examples(f"guides/{guide}")
     code, output = program(found)
     if guide == "python-tools":
-        code += "import raylite\n" + VISIT_THE_WEB_APPLICATION + USE_THE_DJANGO_SETTING
+        code += "import raylite\n" + VISIT_THE_WEB_APPLICATION
     if guide == "live-queries":
         code += FOLLOW_A_QUERY
     start = "__import__('raylite').local()\n"  # the guide must have its own imports

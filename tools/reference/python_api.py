@@ -21,6 +21,7 @@ from tools.reference.scopes import scope_by_url
 MODULES = (
     "raylite",
     "raylite.dbapi",
+    "raylite.django.tenants",
     "raylite.http",
     "raylite.migrations",
     "raylite.serve",

@@ -32,7 +32,9 @@ _CALLS = {
     "raylite.usage": _scope(operations.ListUsage.rule),
     "move set_durability": _scope(operations.SetLocation.rule),
     "undelete_database": f"{_scope(operations.UndeleteDatabase.rule)}, or {_scope(Rules.RENAME)} with a new name",
-    "call read_sql write_dataset query_all": "not available",
+    "query_all": _scope(operations.ListDatabases.rule),
+    "apply_alembic": f"{_scope(Rules.WRITE)} for all databases",
+    "call read_sql write_dataset": "not available",
 }
 """A call that has the name of its operation, as `set_limits` has that of `SetLimits`, needs no entry."""
 _SCOPES = {kind.operation_id(): _scope(kind.rule) for kind in operations.all_operations()}
