@@ -474,6 +474,22 @@ def _vectors(results: Results) -> str:
     )
 
 
+def _wagtail(results: Results) -> str:
+    return table(
+        ("Action", "Requests", "File", "By URL", "Ratio"),
+        (
+            (
+                name,
+                f"{one['requests']:g}",
+                f"{one['file_ms']:.0f} ms",
+                f"{one['url_ms']:.0f} ms",
+                f"{one['ratio']:.1f}",
+            )
+            for name, one in results["wagtail"]["actions"].items()
+        ),
+    )
+
+
 _TABLES: dict[str, Callable[[Results], str]] = {
     "headline": _headline,
     "fleet": _fleet,
@@ -490,6 +506,7 @@ _TABLES: dict[str, Callable[[Results], str]] = {
         {"write_ms": "Write", "read_ms": "Read", "transaction_ms": "Transfer", **_RATES},
         "D1 in workerd",
     ),
+    "wagtail": _wagtail,
     "abuse": _abuse,
     "recovery": _recovery,
     "history": _history,
