@@ -15,7 +15,7 @@ from raylite.protocol.query import Query
 from raylite.runtime.platform.machine import boottime
 
 SEE_QUERIES_COMMAND_HINT: Final = (
-    "Run `raylite queries` to see what is blocking the database, then try again."
+    "Run `raylite queries` (remotely, with `--url`) to see what is blocking the database, then try again."
 )
 
 

@@ -13,6 +13,7 @@ from raylite.cli.commands.common import (
     database_pattern_argument,
     json_option,
     open_cli_session,
+    refuse_empty,
 )
 from raylite.cli.commands.help import Command, argument
 from raylite.cli.commands.target import DatabaseCommand, open_target, target_argument
@@ -254,6 +255,7 @@ def queries(pattern: str, data_dir: Path | None, as_json: bool) -> None:
     "pattern",
     default="",
     metavar="NAME",
+    callback=refuse_empty,
     help="Cancel the query only if this database runs it.",
 )
 @data_dir_option

@@ -104,9 +104,9 @@ class RegistryAdmin:
             case ops.Fork():
                 return await _fork(runtime, operation)
             case ops.DeleteDatabase():
-                deleted = await _send_to_registry(runtime, operation)
+                await _send_to_registry(runtime, operation)
                 runtime.routing_table_watcher.forget_deleted_database(operation.database)
-                return deleted
+                return None
             case ops.CreateToken():
                 return await _create_token(runtime, operation)
             case ops.ListTokens():

@@ -240,7 +240,7 @@ class QueryNotFound(Invalid):
     """
 
     http_status = 404
-    advice = "It may have finished. `raylite queries` lists the running queries."
+    advice = "It may have finished. `raylite queries` (remotely, with `--url`) lists the running queries."
 
     def __init__(self, number: str) -> None:
         super().__init__(number)

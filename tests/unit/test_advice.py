@@ -71,7 +71,7 @@ def test_advice_works_by_url():
     ("source", "words"),
     [
         ("advice = f'Run `raylite create {name}`.'", "--url"),
-        ("raise Error('Run `raylite queries` with --url.')", "on a cluster node"),
+        ("raise Error('Run `raylite top` with --url.')", "on a cluster node"),
         ("advice = 'Run `raylite status`.'", "on a cluster node"),
     ],
 )

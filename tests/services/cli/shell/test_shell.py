@@ -282,7 +282,8 @@ def test_statements_after_an_idle_transaction_is_lost_are_not_committed(shop, sh
         capsys.readouterr()
         shell.run_typed_input(sql)
         assert capsys.readouterr().err == (
-            "Error: The transaction was rolled back (the transaction was idle for 600 s). "
+            "Error: The transaction was rolled back (the transaction was idle for 600 s "
+            "(the setting `transaction_idle_seconds`)). "
             "None of its writes were applied. Enter ROLLBACK; and then run the whole transaction again.\n"
         )
     shell.run_typed_input(end)
