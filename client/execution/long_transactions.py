@@ -43,6 +43,11 @@ class LongTransactionExecutor(TransactionExecutor):
     def _start_keepalive(self) -> None:
         self._keepalive = self._keepalive or asyncio.create_task(self._keep_open())
 
+    def _release_connection(self) -> None:
+        super()._release_connection()
+        if self._keepalive is not None:
+            calling_thread.call_soon_unless_closed(self._keepalive.get_loop(), self._keepalive.cancel)
+
     async def _keep_open(self) -> None:
         while not self.has_ended:
             count = self._sent_query_count

@@ -10,7 +10,7 @@ from tests.services.python_system import python_system
 
 import raylite
 from raylite import http
-from raylite.client import api
+from raylite.client import api, known_databases
 from raylite.client.process import process
 from raylite.gateway.hrana.routes import HranaRoutes
 from raylite.gateway.http.gate import AdmissionMiddleware
@@ -73,5 +73,6 @@ def names_become_urls():
         patch.object(raylite, "connect", through_gateway(api.connect)),
         patch.object(raylite, "connect_async", through_gateway(api.connect_async)),
         patch.object(api, "connect", raylite.connect),
+        patch.object(known_databases, "add"),  # a name stands for another URL in each system
     ):
         yield
