@@ -21,6 +21,7 @@ from raylite.protocol.hrana.values import json_decoder
 from raylite.router.remote.address import TOKEN_VARIABLE
 from raylite.router.remote.blocking_http import BROKEN_RESPONSE_ERRORS, BlockingPost
 from raylite.router.remote.connections import HttpConnections
+from raylite.runtime.platform.green_threads import is_half_patched
 from raylite.runtime.platform.retry import retry
 from raylite.runtime.platform.signals import reraise_if_from_signal_handler
 
@@ -85,7 +86,9 @@ class GatewayClient:
 
     def reserve_blocking_post(self, name: str) -> BlockingPost | None:
         """Return the argument for `blocking_pipeline`, or None if the event loop must send the request."""
-        return None if self._proxy else BlockingPost.to(self.url + _PIPELINE_PATH.format(name))
+        if self._proxy or is_half_patched():
+            return None
+        return BlockingPost.to(self.url + _PIPELINE_PATH.format(name))
 
     def blocking_pipeline(
         self, post: BlockingPost, request: ExtensionRequest, kind: type[ResultT], seconds: float

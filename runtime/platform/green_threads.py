@@ -30,6 +30,11 @@ def are_threads_greenlets() -> bool:
     return _is_patched("threading")
 
 
+def is_half_patched() -> bool:
+    """Return whether a socket switches between greenlets that `threading` cannot tell apart."""
+    return _is_patched("socket") and not are_threads_greenlets()
+
+
 def refuse_greenlets(what: str, advice: str = _CONNECT_BY_URL) -> None:
     """Raise `NotAllowed` if the operation would hang, because it needs threads and would get greenlets."""
     if are_threads_greenlets():

@@ -19,10 +19,12 @@ from raylite.router.background import background
 
 
 @contextmanager
-def serving(application, *, on_background_loop=False):
+def serving(application, *, on_background_loop=False, **options):
     """Serve an ASGI application without a lifespan, as if it were mounted, and yield its URL."""
     server = uvicorn.Server(
-        uvicorn.Config(application, lifespan="off", ws="none", log_config=None, timeout_graceful_shutdown=1)
+        uvicorn.Config(
+            application, lifespan="off", ws="none", log_config=None, timeout_graceful_shutdown=1, **options
+        )
     )
     with socket.create_server(("127.0.0.1", 0), backlog=1024) as bound:
         url = f"http://127.0.0.1:{bound.getsockname()[1]}"

@@ -2,6 +2,7 @@
 
 import asyncio
 import signal
+import subprocess
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -178,6 +179,31 @@ def test_greenlets_wait_for_each_other_and_retried_writes_apply_once(start, dire
         url = f"{base.replace('127.0.0.1', 'localhost')}/db/{direct.name}"
         assert run_program(start + GREENLETS, url, tokens["write"]) == "True\nTrue\n"
     assert count(direct) == 123
+
+
+VERIFY_THE_CERTIFICATE = """
+import raylite
+db = raylite.connect()
+print([db.execute("SELECT 1").meta.total_attempts for _ in range(3)])
+gateway = db.inner.executor.router.gateway
+gateway.url = gateway.url.replace("localhost", "127.0.0.1")
+try:
+    db.execute("SELECT 1", timeout=1)
+except raylite.Unreachable as error:
+    print("CERTIFICATE_VERIFY_FAILED" in str(error))
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.release(except_first=True)
+@pytest.mark.parametrize("start", [PATCH, "", LIKE_GUNICORNS_PRELOAD], ids=["gevent", "threads", "preload"])
+def test_blocking_socket_uses_tls_and_checks_the_name(start, direct, tokens, tmp_path, monkeypatch):
+    command = "openssl req -x509 -newkey rsa:2048 -nodes -keyout key -out cert -subj /CN=localhost"
+    subprocess.run(command.split(), cwd=tmp_path, check=True, capture_output=True, timeout=60)
+    monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "cert"))
+    with serving(Balancer(), ssl_keyfile=tmp_path / "key", ssl_certfile=tmp_path / "cert") as base:
+        url = f"{base.replace('http://127.0.0.1', 'https://localhost')}/db/{direct.name}"
+        assert run_program(start + VERIFY_THE_CERTIFICATE, url, tokens["read"]) == "[1, 1, 1]\nTrue\n"
 
 
 def test_idle_async_connections_hold_no_thread(url, tokens):
