@@ -56,7 +56,7 @@ class _Connection:
         self.socket = socket.create_connection((host, server.port), seconds)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         if server.uses_tls:
-            self.socket = _tls_context().wrap_socket(self.socket, server_hostname=host)
+            self.socket = _tls_context().wrap_socket(self.socket, server_hostname=server.host)
 
     def __del__(self) -> None:
         if hasattr(self, "socket"):

@@ -482,6 +482,9 @@ def _connection_wait_timeout_failure(waited: float, seconds: float) -> Failure:
 
     It is not an `Overloaded`, because clients would retry that.
     """
-    advice = "Other slow queries kept it from running. See `raylite queries` (remotely, with `--url`), or set a longer timeout."
+    advice = (
+        "Other slow queries kept it from running. "
+        "See `raylite queries` (remotely, with `--url`), or set a longer timeout."
+    )
     what = "the live query's wait for a read connection"
     return error_to_failure(LimitExceeded(what, round(waited, 3), round(seconds, 3), "seconds", advice))
