@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 import sys
 from collections.abc import Callable
 from concurrent.futures import Executor
 from contextlib import suppress
+from functools import partial
 from selectors import BaseSelector
 from typing import Any, TypeVar, TypeVarTuple
 
@@ -38,7 +40,14 @@ def new_event_loop(default_executor: Executor) -> asyncio.AbstractEventLoop:
         with suppress(ImportError):
             import uvloop  # noqa: PLC0415 - it is optional
 
-            loop = uvloop.new_event_loop()
+            class Loop(uvloop.Loop):
+                async def getaddrinfo(self, *arguments: Any, **options: Any) -> Any:
+                    # Once libuv has started threads for this, a forked child can abort when it joins them at exit.
+                    return await self.run_in_executor(
+                        None, partial(socket.getaddrinfo, *arguments, **options)
+                    )
+
+            loop = Loop()
             loop.set_default_executor(default_executor)
             return loop
     return _AsyncioLoop(default_executor)

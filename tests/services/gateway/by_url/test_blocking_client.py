@@ -135,7 +135,7 @@ import os, sys, warnings, raylite
 warnings.simplefilter("ignore")
 raylite.connect().execute("SELECT 1")
 if os.fork():
-    sys.exit(os.wait()[1] != 0)
+    sys.exit(os.waitstatus_to_exitcode(os.wait()[1]))
 {PATCH}"""
 GREENLETS = f"""
 import asyncio, raylite
