@@ -16,6 +16,9 @@ SKIPPED = {
         "backends.sqlite.test_creation.TestDbSignatureTests.test_custom_test_name",
         "backends.sqlite.test_creation.TestDbSignatureTests.test_get_test_db_clone_settings_name",
     },
+    "The backend knows that it has JSON functions, and does not ask": {
+        "backends.sqlite.test_features.FeaturesTests.test_supports_json_field_operational_error",
+    },
     "It writes on two connections in turns, both in transactions: here the second one waits for the first": {
         "delete_regress.tests.DeleteLockingTest.test_concurrent_delete",
     },
