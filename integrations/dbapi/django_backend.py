@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import math
 import sqlite3
 import sys
 from collections.abc import Generator, Iterable, Mapping
@@ -26,6 +25,7 @@ from raylite.client import api
 from raylite.integrations.dbapi.errors import needs_new_connection
 from raylite.policies.session import FIRST_PRIMARY
 from raylite.protocol import limits
+from raylite.protocol.config import RANGES_BY_SETTING
 from raylite.protocol.errors import DatabaseNotFound
 from raylite.protocol.features.vectors import is_vector_index_object
 from raylite.router.remote.address import TOKEN_VARIABLE, URL_VARIABLE, beside, database_name, is_url
@@ -144,7 +144,8 @@ class TestDatabaseCreation(BaseDatabaseCreation):
             self._destroy_test_db(name, verbosity)
         self._create_database(name)
         # A `TestCase` class is one transaction, and may stop at a breakpoint.
-        self.connection.settings_dict["OPTIONS"].setdefault("transaction_seconds", math.inf)
+        longest = RANGES_BY_SETTING["max_transaction_seconds"].maximum
+        self.connection.settings_dict["OPTIONS"].setdefault("transaction_seconds", longest)
         return name
 
     def _create_database(self, name: str) -> None:
