@@ -1,4 +1,4 @@
-"""A lone query by URL with this client and with that of another installation, in short turns against one gateway."""
+"""A lone query by URL with this installation's client and another's, in short turns against one gateway."""
 
 from __future__ import annotations
 

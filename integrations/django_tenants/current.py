@@ -23,7 +23,7 @@ TEMPLATE: Final = "_template"
 class NoTenant(ImproperlyConfigured, OperationalError):
     """A query ran outside a request of a tenant, and outside a `tenant` block.
 
-    Start-up code that tolerates a missing database, such as that of `runserver`, catches one of the base classes.
+    Start-up code that tolerates a missing database, as in `runserver`, catches one of the base classes.
     """
 
 
