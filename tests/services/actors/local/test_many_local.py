@@ -22,7 +22,7 @@ with raylite.local(sys.argv[1]):
 
 @pytest.mark.release
 def test_local_system_hibernates_databases_before_it_runs_out_of_file_descriptors(tmp_path):
-    command = [sys.executable, "-c", PROGRAM, str(tmp_path), "60"]
+    command = [sys.executable, "-c", PROGRAM, str(tmp_path), "160"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=280, check=False)
     assert (done.returncode, done.stderr) == (0, "")
-    assert 0 < int(done.stdout) < 60
+    assert 0 < int(done.stdout) < 160
