@@ -28,6 +28,9 @@ DEADLINE_MINUTES = {
     "compat-django": 60,
     "compat-programs": 40,
     "operations": 60,
+    "release": 90,
+    "seeds/history": 90,
+    "seeds/liveness": 90,
     "seeds/system": 90,
     "wan": 40,
 }
