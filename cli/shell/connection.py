@@ -7,7 +7,7 @@ from collections.abc import Generator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from typing import Final, cast
 
-from raylite.actors.sqlite.control import COMMIT, parse_control
+from raylite.actors.sqlite.control import COMMIT, Action, Control, parse_control
 from raylite.client.execution.session_order import SessionExecutor
 from raylite.client.sync import Database
 from raylite.integrations.dbapi import errors as dbapi_errors
@@ -108,6 +108,8 @@ class ShellConnection:
             if parse_control(sql) == COMMIT:
                 self.roll_back()
             raise lost.with_traceback(None)
+        if keyword == "BEGIN" and parse_control(sql) == Control(Action.BEGIN):
+            sql = "BEGIN IMMEDIATE"  # the prompt counts the time limits from now on
         commits = (
             keyword in _COMMIT_KEYWORDS
             if self._transaction_started_at is not None
