@@ -137,7 +137,7 @@ def apply(
 @click.option("--downgrade", is_flag=True, help="Revert the revisions after --revision.")
 @click.option(
     "--config",
-    type=click.Path(exists=True, dir_okay=False, resolve_path=True, path_type=Path),
+    type=click.Path(dir_okay=False, resolve_path=True, path_type=Path),
     default="alembic.ini",
     show_default=True,
     help="Alembic's configuration file.",

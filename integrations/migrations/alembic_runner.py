@@ -23,6 +23,10 @@ from raylite.protocol.errors import ParameterError
 
 def load_config(path: Path, section: str = "alembic", x_arguments: Sequence[str] = ()) -> Config:
     """Read an `alembic.ini`, and the `pyproject.toml` beside it."""
+    if not path.is_file():
+        raise ParameterError(
+            f"{path} does not exist", "Run this in the project's folder, or give the file's path."
+        )
     ini, toml = path, path.with_name("pyproject.toml")
     if path.suffix == ".toml":
         ini, toml = path.with_name("alembic.ini"), path

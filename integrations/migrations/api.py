@@ -169,7 +169,7 @@ def apply_alembic(
     """Run a project's Alembic revisions on every matching database, as `raylite migrations alembic` does.
 
     A database that fails does not stop the others, and raises no error, so check the report's `failed`. To resume, call
-    again. The worker processes import the program's main module, which therefore needs `if __name__ == "__main__"`.
+    again.
 
     Args:
         pattern: A name or a GLOB pattern, which can be the end of a URL.

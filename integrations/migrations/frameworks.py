@@ -5,16 +5,18 @@ Threads would not do: Django's migrations are bound by CPU time, and Alembic kee
 
 from __future__ import annotations
 
-import multiprocessing
 import os
+import pickle
+import queue
 import signal
+import subprocess
 import sys
 import threading
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
+from typing import IO, Any, Final
 
 import cloudpickle
 
@@ -27,12 +29,13 @@ from raylite.client.matching import (
     with_retries,
 )
 from raylite.integrations.migrations.rollout import MigrationOutcome
-from raylite.protocol import limits
 from raylite.protocol.catalogue import DatabaseEntry
 from raylite.protocol.errors import DatabaseNotFound, Error
 from raylite.router.remote.address import DatabaseUrl, is_url
 from raylite.runtime.platform.executor import run_in_daemon_thread
 from raylite.runtime.platform.green_threads import refuse_greenlets
+
+_WORKER_PROGRAM: Final = f"import sys; sys.path[:] = sys.argv[1:]; from {__name__} import serve; serve()"
 
 
 @dataclass(slots=True)
@@ -131,28 +134,25 @@ class _Worker:
     """A process that starts on first use, and again after a crash. A crash fails only its own database."""
 
     def __init__(self, migrate: Migrate, data_dir: str) -> None:
-        self._arguments = cloudpickle.dumps(migrate), data_dir
+        self._job = data_dir, cloudpickle.dumps(migrate)
         self._process: Any = None
-        self._pipe: Any = None
 
     def run(self, target: str) -> Attempt:
         """Migrate a database. Its queries and transactions have time limits, but the migration's own code has none."""
+        messages: list[object] = [target]
         if self._process is None:
-            context = multiprocessing.get_context("spawn")
-            self._pipe, theirs = context.Pipe()
-            with theirs:
-                started = context.Process(target=_serve, args=(theirs, *self._arguments), daemon=True)
-                started.start()
-            self._process = started
+            command = [sys.executable, "-c", _WORKER_PROGRAM, *sys.path]
+            self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+            messages.insert(0, self._job)
         process = self._process
         try:
-            self._pipe.send(target)
-            attempt: Attempt = self._pipe.recv()
-        except (EOFError, OSError):
-            process.join(limits.CONNECTION_CLOSE_TIMEOUT_SECONDS)
+            for message in messages:
+                _send(process.stdin, message)
+            attempt: Attempt = pickle.load(process.stdout)
+        except (EOFError, OSError, ValueError, pickle.UnpicklingError):
             self.stop()
             return Attempt(
-                error=("ChildProcessError", f"the worker process ended with status {process.exitcode}")
+                error=("ChildProcessError", f"the worker process ended with status {process.returncode}")
             )
         return attempt
 
@@ -160,23 +160,35 @@ class _Worker:
         """Kill the process. The primary rolls back a migration that it was running."""
         process, self._process = self._process, None
         if process is not None:
-            process.kill()
-            process.join(limits.CONNECTION_CLOSE_TIMEOUT_SECONDS)
+            with suppress(OSError), process:
+                process.kill()
 
 
-def _serve(pipe: Any, pickled: bytes, data_dir: str) -> None:
+def _send(pipe: IO[bytes], message: object) -> None:
+    pickle.dump(message, pipe)
+    pipe.flush()
+
+
+def serve() -> None:
+    """Run a worker process, until its parent ends."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent decides
-    sys.stdout = sys.stderr  # the parent's standard output has only the report
-    threading.Thread(target=_exit_with_parent, daemon=True).start()
+    requests, responses = os.fdopen(os.dup(0), "rb"), os.fdopen(os.dup(1), "wb")
+    os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
+    os.dup2(2, 1)
+    sys.stdout = sys.stderr  # a migration's own output
+    data_dir, pickled = pickle.load(requests)
     if data_dir:
         join_system_of_unpickled_handle(data_dir)
     migrate: Any = cloudpickle.loads(pickled)
-    with suppress(EOFError, ConnectionError):
-        while True:
-            pipe.send(_run(migrate, pipe.recv()))
+    targets = queue.SimpleQueue[str]()  # the parent sends one at a time
 
+    def receive() -> None:
+        try:
+            while True:
+                targets.put(pickle.load(requests))
+        finally:
+            os._exit(1)
 
-def _exit_with_parent() -> None:
-    if (parent := multiprocessing.parent_process()) is not None:
-        parent.join()
-        os._exit(1)
+    threading.Thread(target=receive, daemon=True).start()
+    while True:
+        _send(responses, _run(migrate, targets.get()))
