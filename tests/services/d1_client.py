@@ -73,6 +73,8 @@ class LocalDatabases:
             case ops.ListSizes():
                 sizes = [ops.DatabaseSize(name, "enam", False, None, None) for name in self._entries]
                 return ops.SizePage(tuple(sizes), len(sizes))
+            case ops.ListQueries():
+                return ops.RunningQueries([])
             case ops.ListTokens():
                 return []
             case ops.CreateToken() | ops.RevokeToken():

@@ -111,6 +111,25 @@ def list_sizes(send, db):
         ops.ListSizes(limit=-1)
 
 
+@checks(ops.ListQueries)
+def list_queries(send, db):
+    with db.transaction() as transaction:
+        transaction.execute("DELETE FROM t")
+        assert [one.actor for one in send(ops.ListQueries(db.name)).queries] == [f"primary:{db.name}"]
+        assert send(ops.ListQueries("no-such-*")).queries == []
+
+
+@checks(ops.CancelQuery)
+def cancel_query(send, db):
+    (transaction := db.transaction()).execute("DELETE FROM t")
+    [running] = send(ops.ListQueries(db.name)).queries
+    assert send(ops.CancelQuery(running.query_id)).sql == running.sql
+    with pytest.raises(raylite.TransactionLost):
+        transaction.commit()
+    with pytest.raises(raylite.QueryNotFound):
+        send(ops.CancelQuery(running.query_id))
+
+
 @checks(ops.DeleteDatabase)
 def delete(send, db):
     assert send(ops.DeleteDatabase(database=db.name)) is None

@@ -51,6 +51,8 @@ ROUTES_BY_RULE = {
     ],
     "read all": [f"GET {REST}", f"GET {ACCOUNT}/sizes", "GET /metrics"],
     "admin all": [
+        f"GET {ACCOUNT}/queries",
+        f"POST {ACCOUNT}/queries/cancel",
         *(one.format(ACCOUNT) for one in TOKEN_ROUTES),
         f"POST {REST}",
         f"POST {REST}/*/fork",
