@@ -2,6 +2,7 @@
 
 import array
 import asyncio
+import json
 import os
 import pickle
 import re
@@ -152,7 +153,11 @@ def test_pipes_and_the_variable(db):
 def test_every_command_that_takes_a_url(db, capfd):
     session = db.with_session()
     session.execute("INSERT INTO orders VALUES (2, 'jam')")
+    (transaction := db.transaction()).execute("DELETE FROM orders")
+    [running] = json.loads(CliRunner().invoke(main, ["queries", "--url", db.url, "--json"]).stdout)
     expected = {
+        "queries DB": "DELETE FROM orders",
+        f"cancel {running['id']}": "DELETE FROM orders",
         "create DB-new": "DB-new",
         "list": "DB-new",
         "info DB": "primary",
@@ -186,7 +191,13 @@ def test_every_command_that_takes_a_url(db, capfd):
         )
         assert (done.exit_code, text.replace("DB", db.name) in done.output) == (0, True), (line, done.output)
     untried = {name for name in WITH_URL if not any(line.startswith(name) for line in expected)}
-    assert untried <= {"mcp", "ui"}  # they need extras
+    assert untried <= {"mcp", "migrations alembic", "ui"}  # they need extras
+    with pytest.raises(raylite.TransactionLost):
+        transaction.commit()
+
+
+def test_query_all(db):
+    assert raylite.query_all(f"{db.url}*", "SELECT item FROM orders").rows == [(db.name, "tea")]
 
 
 def test_following_an_errors_advice_solves_the_problem(db):
