@@ -127,5 +127,6 @@ def reader_environment(folder):
         "PATH": os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]]),
         "RAY_USAGE_STATS_ENABLED": "0",
         "RAY_USAGE_STATS_REPORT_URL": "disabled",
+        "RAY_ENABLE_UV_RUN_RUNTIME_ENV": "0",  # Ray would take the tests' `uv run` for the reader's
         "AWS_EC2_METADATA_DISABLED": "true",
     }
