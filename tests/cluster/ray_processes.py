@@ -148,6 +148,15 @@ class RayProcesses:
                 family |= {root, *root.children(recursive=True)}
         return [one for one in family if is_alive(one)]
 
+    def workers(self, node, title=""):
+        """Return a node's Ray workers whose title starts with `title`."""
+        found = []
+        for one in self.processes(node):
+            with contextlib.suppress(psutil.NoSuchProcess):
+                if one.name().startswith(f"ray::{title}"):
+                    found.append(one)
+        return found
+
     def kill(self, *names):
         """End every process of these nodes or programs at once, as a power failure would."""
         doomed = [one for name in names for one in self.processes(name)]

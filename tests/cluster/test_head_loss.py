@@ -166,10 +166,7 @@ def test_up_restores_everything_without_gcs_fault_tolerance(cluster):
     scenario.lose_head()
 
     # The new head is another cluster. It rejects the workers, whose actors exit and so unlock their journals.
-    def actors():
-        return [one for name in WORKERS for one in cluster.processes(name) if one.name().startswith("ray::")]
-
-    until(lambda: not actors(), "the old cluster's actors to exit")
+    until(lambda: not any(map(cluster.workers, WORKERS)), "the old cluster's actors to exit")
     print(f"\nThe old actors exited {time.time() - scenario.returned_at:.0f} s after the head's start")
     cluster.kill(*WORKERS)
     cluster.start_workers(*WORKERS)

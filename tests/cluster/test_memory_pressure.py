@@ -107,7 +107,7 @@ def test_primary_that_takes_the_memory_is_restarted_with_the_cause(cluster):
 
 def test_actors_return_after_all_crash_at_once(cluster):
     before = processes(cluster)
-    routing = [one for one in cluster.processes("head") if one.name().startswith("ray::Routing")]
+    routing = cluster.workers("head", "Routing")
     for one in (*routing, *before.values()):
         one.kill()
     # No client helps: the log is read from the disk.
