@@ -28,7 +28,7 @@ from raylite.actors.cluster import (
     upgrade_record,
 )
 from raylite.actors.startup.data_directory import DataDirectory, DirectoryContents, StoredOptions
-from raylite.policies.placement.node_report import NodeReport, build_node_report
+from raylite.policies.placement.node_report import NodeReport, build_node_report, cold_storage_hints
 from raylite.protocol import limits
 from raylite.protocol.errors import Corrupt, Error, Unreachable, UnsupportedVersion
 from raylite.protocol.quorum import Members
@@ -545,9 +545,10 @@ def report_nodes_in_use() -> NodeReport:
     if plan is None:
         return NodeReport()
     storage = {site.node for site in plan.sites}
-    return build_node_report(
+    report = build_node_report(
         live_nodes(), storage, actors_by_node(), plan.goal, can_grow=not plan.settings.simulated_region_names
     )
+    return NodeReport(report.held, report.unused, report.hints + cold_storage_hints(plan.settings, storage))
 
 
 def connect(address: str, options: dict[str, Any]) -> None:

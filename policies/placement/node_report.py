@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
+from pathlib import PurePosixPath
 
 import msgspec
 
@@ -14,7 +15,13 @@ from raylite.policies.placement.storage_nodes import (
 )
 from raylite.protocol.json_encoding import make_json_encodable
 from raylite.protocol.limits import FOLLOWERS
-from raylite.protocol.system import STORAGE_NODE_LABEL, FollowerNodeCountTarget, Node, NodeSuitability
+from raylite.protocol.system import (
+    STORAGE_NODE_LABEL,
+    FollowerNodeCountTarget,
+    Node,
+    NodeSuitability,
+    Settings,
+)
 
 
 @make_json_encodable
@@ -48,7 +55,7 @@ class NodeReport(msgspec.Struct, frozen=True):
     Attributes:
         held: The nodes that raylite uses, as `HeldNode` objects.
         unused: The number of live nodes that raylite does not use.
-        hints: Suggestions for a better choice of nodes.
+        hints: Suggestions for a better choice of nodes, and a warning if cold storage depends on one node.
     """
 
     held: tuple[HeldNode, ...] = ()
@@ -92,6 +99,16 @@ def build_node_report(
         described.append(HeldNode(node.id, node.address, node.region, node.head, reason, names, warning))
     hints = _node_usage_advice(nodes, storage, goal, chosen) if can_grow else ()
     return NodeReport(tuple(described), len(nodes) - len(held), hints)
+
+
+def cold_storage_hints(settings: Settings, storage: Collection[str]) -> tuple[str, ...]:
+    """Warn of each store that one of several nodes has alone. Followers keep no write that is in cold storage."""
+    return tuple(
+        f"Cold storage {one.cold} is in one node's data directory, so the loss of that disk can lose data. "
+        "Move it to a bucket or a shared folder. See docs/operations/cold-storage.md."
+        for one in settings.cold_stores
+        if len(storage) > 1 and PurePosixPath(one.cold).is_relative_to(settings.data_dir)
+    )
 
 
 def _reason_for_using_node(node: Node, chosen: Counter[str]) -> str:

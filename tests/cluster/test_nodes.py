@@ -200,13 +200,16 @@ def test_what_began_on_one_node_survives_its_loss_once_followers_were_moved(tmp_
         moved = first.command("rebalance")
         print(f"{moved} moved in {time.monotonic() - moment:.1f} s")
         assert background.run(tolerates(2))
+        assert "is in one node's data directory" in raylite.held_nodes().hints[-1]
         background.run(writers.stop())
         background.run(writers.check())
     finally:
         first.stop()
+    cold = shutil.copytree(first.disk("a") / "cold", tmp_path / "cold")
     shutil.rmtree(first.disk("a"))
-    second = SeveralNodes(tmp_path, "bcde")
+    second = SeveralNodes(tmp_path, "bcde", cold=str(cold))
     try:
+        assert raylite.held_nodes().hints == ()
         background.run(all_is_there(writers))
     finally:
         second.stop()

@@ -13,7 +13,7 @@ from raylite.policies.placement.followers import (
     followers_sharing_nodes,
 )
 from raylite.policies.placement.hosts import HostActorOccupancy, choose_node_for_host_actor
-from raylite.policies.placement.node_report import build_node_report
+from raylite.policies.placement.node_report import build_node_report, cold_storage_hints
 from raylite.policies.placement.storage_nodes import (
     MAX_FOLLOWER_SPREAD_REQUEST,
     ExtraFollowerNodeRequest,
@@ -31,6 +31,7 @@ from raylite.protocol.system import (
     FollowerNodeCountTarget,
     Node,
     NodeSuitability,
+    Settings,
 )
 
 
@@ -220,3 +221,17 @@ def test_report_explains_a_fallback_avoided_nodes_and_a_surplus():
     assert "holds 2 nodes more" in found.hints[0]
     assert report([HEAD, node("a", storage_opt_in_label=True)], {"a"}).held[0].reason == "label"
     assert format_node_report(report([HEAD], {"head"})) == []
+
+
+@pytest.mark.parametrize(
+    ("cold", "storage", "count"),
+    [
+        ("/data/cold", "ab", 1),
+        ("/data/cold", "a", 0),
+        ("/data2", "ab", 0),
+        ("s3://data", "ab", 0),
+        ("", "ab", 0),
+    ],
+)
+def test_report_warns_of_cold_storage_on_one_of_several_nodes(cold, storage, count):
+    assert len(cold_storage_hints(Settings("system", "/data", b"", None, cold=cold), storage)) == count
