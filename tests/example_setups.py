@@ -244,6 +244,10 @@ SETUPS = {
     },
     "raylite cold": {"rotate": Setup(ENCRYPTED_BUCKET)},
     "raylite cold new-key": {"key": Setup(then="[ $(stat -c %a cold.key) = 600 ] && [ -s cold.key ]")},
+    "raylite cold extract": {
+        "s3": Setup("raylite backup s3://backups/raylite", then="grep -q grace shop.sqlite"),
+        "timestamp": Setup("raylite backup backup", then="grep -q grace shop.db"),
+    },
     "raylite cold copy": {
         "s3": Setup(
             f"{STOPPED_SYSTEM}; raylite cold copy old/cold s3://bucket/plain; {NEW_KEY}",
