@@ -62,14 +62,16 @@ import sys
 
 import ray
 import raylite
+from raylite import dbapi
 from raylite.actors.cluster import ray_node
 
 
 def add(number):
     shop = raylite.connect("shop", create=True)
     shop.exec("CREATE TABLE IF NOT EXISTS t (n)")
-    shop.prepare("INSERT INTO t VALUES (?)").bind(number).run()
-    print([number for (number,) in shop.with_session().prepare("SELECT n FROM t ORDER BY n").raw()])
+    with dbapi.connect("shop") as connection:  # it must not reuse a handle of the earlier system
+        connection.execute("INSERT INTO t VALUES (?)", (number,))
+    print([number for (number,) in shop.with_session("first-primary").prepare("SELECT n FROM t ORDER BY n").raw()])
 
 
 with raylite.local(sys.argv[1]):
