@@ -3,15 +3,18 @@
 import json
 import os
 import shutil
+import signal
 import subprocess
 import sys
 import textwrap
 from contextlib import contextmanager
 from pathlib import Path
 
+import urllib3
 from tests.source import ROOT
 
 import raylite
+from raylite.cli.lifecycle.cluster import find_free_ports
 
 RAYLITE = str(Path(sys.executable).with_name("raylite"))
 
@@ -56,6 +59,22 @@ class Project:
             finally:
                 process.kill()
 
+    @contextmanager
+    def serving(self):
+        """Run the guide's development server, and yield a client that waits for it."""
+        [port] = find_free_ports(1)
+        retries = urllib3.Retry(200, backoff_factor=0.1, backoff_max=0.3)
+        with (
+            urllib3.HTTPConnectionPool("127.0.0.1", port, retries=retries, timeout=60) as client,
+            subprocess.Popen(
+                [*self.serve, str(port)], cwd=self.folder, env=self.env, start_new_session=True
+            ) as server,
+        ):
+            try:
+                yield client
+            finally:
+                os.killpg(server.pid, signal.SIGKILL)  # Django's reloader has a child
+
     def add_migration(self, code="pass", *, atomic=True):
         """Add an indexed column, and append "!" to each note. Then run `code`, which has `sql` and the first `body`."""
         code = f"""sql("UPDATE {self.table} SET body = body || '!'")
@@ -72,6 +91,7 @@ class Django(Project):
     example, template, table = "django_tenants", "template-tenant", "notes_note"
     migrate_template = (sys.executable, "manage.py", "migrate")
     migrate_tenants = (sys.executable, "manage.py", "migrate_tenants")
+    serve = (sys.executable, "manage.py", "runserver")
     backwards = ("notes", "0001")
     second_file, second_name = "notes/migrations/0002_rank.py", "notes.0002_rank"
     refuse_record = (
@@ -103,6 +123,7 @@ class Alembic(Project):
     example, template, table = "sqlalchemy_tenants", "template", "notes"
     migrate_template = (sys.executable, "-m", "alembic", "upgrade", "head")
     migrate_tenants = (RAYLITE, "migrations", "alembic", "tenant-*")
+    serve = ("uvicorn", "app:app", "--port")
     backwards = ("--downgrade", "--revision=0001")
     second_file, second_name = "migrations/versions/0002_rank.py", "0002"
     refuse_record = (

@@ -20,6 +20,17 @@ def test_commands_run(project):
         [task] = [one.code for one in blocks if "list_tenants" in one.code]
         project.manage("shell", "-c", f"from django.db import transaction\n{task}")
         assert acme.execute("SELECT body FROM notes_note").rows == [("kept",)]
+        with project.serving() as client:
+            pages = [
+                client.request("GET", "/notes", headers={"host": f"{one}.localhost"})
+                for one in ("acme", "globex")
+            ]
+        assert [one.json()["notes"] for one in pages] == [["kept"], []]
+    else:
+        with project.serving() as client:
+            client.request("POST", "/acme/notes?body=new")
+            assert client.request("GET", "/acme/notes").json() == ["new"]
+            assert client.request("GET", "/globex/notes").status == 404
 
 
 @pytest.mark.parametrize(
