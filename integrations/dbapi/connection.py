@@ -495,6 +495,11 @@ class Connection:
         self._transaction_seconds = wanted
 
     @property
+    def has_confirmed_database(self) -> bool:
+        """Internal: whether this connection's own lookup or statement has shown that the database exists."""
+        return self._reconnect is None
+
+    @property
     def in_transaction(self) -> bool:
         """Whether a transaction is open.
 
