@@ -48,7 +48,7 @@ class BackgroundLoop:
         with self._lock:
             if self._loop is None:
                 new_executor = partial(DaemonThreadPoolExecutor, _EXECUTOR_THREAD_COUNT, "raylite")
-                if green_threads.are_threads_greenlets():
+                if green_threads.needs_loop_thread():
                     self._thread = green_threads.LoopThread(self._run_on_this_thread, new_executor)
                     self._loop = self._thread.loop
                 else:

@@ -17,6 +17,8 @@ from concurrent.futures import Executor, Future
 from functools import partial
 from typing import Any, Final, ParamSpec, TypeVar
 
+from raylite.runtime.platform.green_threads import new_thread_queue
+
 SubmittedCallParams = ParamSpec("SubmittedCallParams")
 ResultT = TypeVar("ResultT")
 _THREAD_IDLE_TIMEOUT_SECONDS: Final = 5.0
@@ -36,9 +38,7 @@ class DaemonThreadPoolExecutor(Executor):
         self._reset_workers_and_queue()
 
     def _reset_workers_and_queue(self) -> None:
-        self._call_queue: queue.SimpleQueue[tuple[Future[Any], Callable[[], Any]] | None] = (
-            queue.SimpleQueue()
-        )
+        self._call_queue: queue.SimpleQueue[tuple[Future[Any], Callable[[], Any]] | None] = new_thread_queue()
         self._lock = threading.Lock()
         self._workers: list[threading.Thread] = []
         self._unfinished_futures: set[Future[Any]] = set()

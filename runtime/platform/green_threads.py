@@ -8,10 +8,12 @@ In a greenlet, uvloop would block all others, and asyncio's loop would count as 
 from __future__ import annotations
 
 import asyncio
+import queue
 import sys
 from collections.abc import Callable
 from concurrent.futures import Executor
 from functools import partial
+from typing import Any
 
 from raylite.protocol import limits
 from raylite.protocol.errors import NotAllowed, Unreachable
@@ -33,6 +35,19 @@ def are_threads_greenlets() -> bool:
 def is_half_patched() -> bool:
     """Return whether a socket switches between greenlets that `threading` cannot tell apart."""
     return _is_patched("socket") and not are_threads_greenlets()
+
+
+def needs_loop_thread() -> bool:
+    """Return whether a background loop needs a `LoopThread`. gevent binds a selector to the thread that creates it."""
+    return are_threads_greenlets() or _is_patched("selectors")
+
+
+def new_thread_queue() -> queue.SimpleQueue[Any]:
+    """Return a queue that wakes a `threading.Thread`. gevent's own would not wake a real one."""
+    kind: type[queue.SimpleQueue[Any]] = queue.SimpleQueue
+    if _is_patched("queue") and not are_threads_greenlets():
+        kind = sys.modules["gevent.monkey"].get_original("queue", "SimpleQueue")
+    return kind()
 
 
 def refuse_greenlets(what: str, advice: str = _CONNECT_BY_URL) -> None:
@@ -58,8 +73,8 @@ def callable_from_any_thread(wake: Callable[[], object]) -> Callable[[], object]
 class LoopThread:
     """Creates a loop on a new thread of the operating system, and calls `run` with it there.
 
-    The threads of the loop's executor are greenlets on that thread, and run while the loop waits. The executor is
-    created there too, because gevent binds a queue to the thread that creates it.
+    The threads of the loop's executor can be greenlets on that thread, which run while the loop waits. The executor
+    is created there too, because gevent binds a queue to the thread that creates it.
     """
 
     loop: asyncio.AbstractEventLoop

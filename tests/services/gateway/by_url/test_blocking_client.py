@@ -181,6 +181,23 @@ def test_greenlets_wait_for_each_other_and_retried_writes_apply_once(start, dire
     assert count(direct) == 123
 
 
+@pytest.mark.slow
+@pytest.mark.release(except_first=True)
+@pytest.mark.parametrize("select", [False, True])  # importing grequests does the first
+@pytest.mark.parametrize("start", ["", "sys.modules['uvloop'] = None"], ids=["uvloop", "asyncio"])
+def test_greenlets_share_a_session_if_gevent_leaves_threads_unpatched(start, select, url, tokens, direct):
+    source = f"""
+        import sys, gevent.monkey
+        gevent.monkey.patch_all(thread=False, select={select})
+        {start}
+        import raylite
+        session = raylite.connect().with_session()
+        gevent.joinall([gevent.spawn(session.execute, {INSERT!r}) for _ in range(5)], raise_error=True)
+    """
+    run_program(source, url.replace("127.0.0.1", "localhost"), tokens["write"])
+    assert count(direct) == 5
+
+
 VERIFY_THE_CERTIFICATE = """
 import raylite
 db = raylite.connect()
