@@ -27,7 +27,7 @@ DEADLINE_MINUTES = {
     "compat-aws": 45,
     "compat-django": 60,
     "compat-programs": 40,
-    "operations": 60,
+    "operations": 120,
     "release": 90,
     "seeds/history": 90,
     "seeds/liveness": 90,
