@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
-from pathlib import PurePosixPath
 
 import msgspec
 
@@ -107,7 +106,7 @@ def cold_storage_hints(settings: Settings, storage: Collection[str]) -> tuple[st
         f"Cold storage {one.cold} is in one node's data directory, so the loss of that disk can lose data. "
         "Move it to a bucket or a shared folder. See docs/operations/cold-storage.md."
         for one in settings.cold_stores
-        if len(storage) > 1 and PurePosixPath(one.cold).is_relative_to(settings.data_dir)
+        if len(storage) > 1 and one.cold.startswith(f"{settings.data_dir}/")
     )
 
 
