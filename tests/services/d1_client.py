@@ -21,7 +21,7 @@ from raylite.gateway.http.ports import AllowAllAuthorizer, Authorizer, Leave, Ta
 from raylite.policies.placement.location import LocationRequest, describe_entry
 from raylite.protocol import operations as ops
 from raylite.protocol.catalogue import DatabaseEntry, DatabasePage
-from raylite.protocol.errors import DatabaseExists, DatabaseNotFound, NotAllowed
+from raylite.protocol.errors import DatabaseExists, DatabaseNotFound, NotAllowed, QueryNotFound
 from raylite.protocol.patterns import name_matches_glob
 from raylite.protocol.tokens import Scope
 from raylite.router.query.router import Router
@@ -75,6 +75,8 @@ class LocalDatabases:
                 return ops.SizePage(tuple(sizes), len(sizes))
             case ops.ListQueries():
                 return ops.RunningQueries([])
+            case ops.CancelQuery(number):
+                raise QueryNotFound(f"{number:x}")
             case ops.ListTokens():
                 return []
             case ops.CreateToken() | ops.RevokeToken():
