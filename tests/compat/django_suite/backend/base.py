@@ -19,6 +19,9 @@ SKIPPED = {
     "The backend knows that it has JSON functions, and does not ask": {
         "backends.sqlite.test_features.FeaturesTests.test_supports_json_field_operational_error",
     },
+    "It times Django's XML parser, and fails on a busy machine": {
+        "serializers.test_deserialization.TestDeserializer.test_crafted_xml_performance",
+    },
     "It writes on two connections in turns, both in transactions: here the second one waits for the first": {
         "delete_regress.tests.DeleteLockingTest.test_concurrent_delete",
     },
