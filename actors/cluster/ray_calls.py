@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import importlib
 from typing import Any, Final
 
 import ray as _ray
-from ray.exceptions import RayActorError, RayError
+from ray.exceptions import ActorUnavailableError, RayActorError, RayError
 
 from raylite.actors.cluster import handle_cache, head, launch, nodes, restart_history
 from raylite.actors.cluster.actor_environment import make_ray_peer_client
@@ -145,8 +144,12 @@ async def _replace_registry_if_hung(registry: Any) -> bool:
 
     async def responds() -> bool:
         nonlocal has_responded
-        with contextlib.suppress(RayError):  # another process has replaced the actor, or it has died
+        try:
             await registry.status.remote(protocol=PROTOCOL)
+        except ActorUnavailableError as error:  # its node may be gone, although Ray lists both as alive
+            raise Unreachable(actor_display_name(REGISTRY_ACTOR_NAME), "it cannot be reached") from error
+        except RayError:  # another process has replaced the actor, or it has died
+            pass
         has_responded = True
         return True
 

@@ -149,6 +149,11 @@ class Deployment:
         say(f"{name} runs {', '.join(actors[ADDRESS[name]])}")
         return self.machines[name]
 
+    def machines_running(self, *actors):
+        held = self.status()["nodes"]["held"]
+        addresses = {one["address"] for one in held if {*actors} & {*one["actors"]}}
+        return [one for one in self.machines.values() if one.address in addresses]
+
     def events(self, *kinds):
         texts = (path.read_text() for kind in kinds or self._outputs for path in self._outputs[kind])
         lines = (line for text in texts for line in text.splitlines(keepends=True))

@@ -18,6 +18,18 @@ def bring_back(cluster, step, *machines):
         cluster.wait_until_healed()
 
 
+def test_registry_and_standby_are_lost_together(cluster):
+    cluster.wait_until_healed()
+    until(lambda: cluster.machines_running("standby"), "the standby", DEADLINE_SECONDS)
+    workers = cluster.machines_running("registry", "standby")
+    assert len({*workers} - {cluster.head}) == 2
+    with cluster.step("the workers of the registry and the standby are killed", may_fail=True):
+        for machine in workers:
+            machine.kill()
+        cluster.sign_up()
+    bring_back(cluster, "both workers return", *workers)
+
+
 def test_head_reboot(cluster):
     with cluster.step("the head shuts down"):
         cluster.head.shut_down()
@@ -46,8 +58,8 @@ def test_power_loss(cluster):
 
 
 def test_majority_reboots_beside_the_head(cluster):
-    busiest = cluster.busiest_worker()
-    workers = [busiest, *(cluster.machines[name] for name in WORKERS if name != busiest.name)][:3]
+    supervising = cluster.machines_running("registry", "standby", "routing")
+    workers = sorted(map(cluster.machines.get, WORKERS), key=lambda one: one not in supervising)[:3]
     with cluster.step("three workers lose power and return", may_fail=True):
         for machine in workers:
             machine.cut_power()

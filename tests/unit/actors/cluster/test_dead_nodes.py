@@ -1,15 +1,21 @@
 """When raylite tells Ray that a node is dead. tests/operations covers Ray's side."""
 
+import asyncio
 import socket
+from unittest.mock import AsyncMock, Mock
 
 import pytest
+from ray.exceptions import ActorDiedError, ActorUnavailableError
 
-from raylite.actors.cluster import dead_nodes, head_status, node_probe, nodes, ray_private
+from raylite.actors.cluster import dead_nodes, head_status, launch, node_probe, nodes, ray_calls, ray_private
 from raylite.actors.cluster.node_probe import Reply
 from raylite.actors.cluster.ray_private import Raylet
+from raylite.actors.registry.supervision import liveness, supervisor
 from raylite.client.monitoring.wording import describe_head_node_loss
 from raylite.protocol import limits
+from raylite.protocol.errors import Unreachable
 from raylite.protocol.head import HEALTH_CHECK_ADVICE, build_head_node_status, node_timeout_seconds
+from raylite.runtime.ports.cluster import ActorProcessState
 
 
 class Cluster:
@@ -102,3 +108,35 @@ def test_probe_tells_a_closed_port_from_a_stopped_process(monkeypatch):
         assert node_probe.probe(raylets, ["node"]) == {"node": Reply.REFUSES}
         raylet.listen()
         assert node_probe.probe(raylets, ["node"]) == {"node": Reply.SILENT}
+
+
+@pytest.mark.parametrize(
+    ("error", "has_quorum", "is_replaced", "is_removed"),
+    [
+        (ActorUnavailableError("refused", None), True, True, False),
+        (ActorUnavailableError("refused", None), False, False, True),
+        (ActorDiedError(), True, False, False),
+        (None, True, False, False),
+    ],
+)
+def test_caller_recovers_a_registry_whose_dead_node_ray_still_lists(
+    cluster, monkeypatch, error, has_quorum, is_replaced, is_removed
+):
+    cluster.raylets["rebooted"] = Raylet("b", 1, 1)
+    plan = Mock(sites=[Mock(node=one, follower=one) for one in ("head", "worker")])
+    followers = {"head": AsyncMock(), "worker": AsyncMock()}
+    followers["worker"].check_event_loop_health.side_effect = Unreachable("worker", "refused")
+    actors = Mock(actor_proxy=lambda _, name, seconds: followers[name])
+    actors.actor_process_state = AsyncMock(return_value=ActorProcessState(node="worker", pid=1))
+    for module, name, value in [
+        (nodes, "load_registry_start_args", lambda: plan),
+        (nodes, "actor_process_state", Mock()),
+        (launch, "RayCluster", lambda *_: actors),
+        (launch, "start_registry", Mock()),
+        (liveness, "_LIVENESS_CHECK_PAUSE_SECONDS", 0.001),
+        (supervisor, "has_primary_lease_expired", AsyncMock(return_value=has_quorum)),
+        (ray_calls, "_dead_node_remover", cluster.remover),
+    ]:
+        monkeypatch.setattr(module, name, value)
+    asyncio.run(ray_calls._replace_registry_if_hung(Mock(status=Mock(remote=AsyncMock(side_effect=error)))))
+    assert (launch.start_registry.called, "worker" not in cluster.raylets) == (is_replaced, is_removed)
