@@ -24,11 +24,13 @@ def find_cold_storage_problems(settings: Settings) -> list[str]:
     return survey.describe_node_failures(find_failing_nodes(storage, settings))
 
 
-def find_failing_nodes(storage: list[Node], settings: Settings) -> dict[str, str]:
+def find_failing_nodes(
+    storage: list[Node], settings: Settings, seconds: float = limits.NODE_DISK_SCAN_TIMEOUT_SECONDS
+) -> dict[str, str]:
     """Test cold storage from these nodes, and return the reasons for failures by node id. Blocks."""
     failed = dict[str, str]()
-    passed = nodes.run_on_nodes(storage, partial(probe_cold_storage, settings), failed)
-    silent = f"the check did not finish within {limits.NODE_DISK_SCAN_TIMEOUT_SECONDS:g} s"
+    passed = nodes.run_on_nodes(storage, partial(probe_cold_storage, settings), failed, seconds=seconds)
+    silent = f"the check did not finish within {seconds:g} s"
     return {node.id: failed.get(node.id, silent) for node in storage if node.id not in passed}
 
 

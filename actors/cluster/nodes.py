@@ -154,12 +154,13 @@ def scan_data_directories(
     failed: dict[str, str] | None = None,
     *,
     fatal: tuple[type[Error], ...] = (),
+    seconds: float = limits.NODE_DISK_SCAN_TIMEOUT_SECONDS,
 ) -> dict[str, DirectoryContents]:
     """Return the contents of each node's data directory, by node id.
 
     Nodes that do not respond in time are omitted. See `run_on_nodes` for other failures.
     """
-    return run_on_nodes(nodes, partial(_holding, data_dir), failed, fatal=fatal)
+    return run_on_nodes(nodes, partial(_holding, data_dir), failed, fatal=fatal, seconds=seconds)
 
 
 def store_system_metadata(
@@ -239,6 +240,7 @@ def run_on_nodes(
     failed: dict[str, str] | None = None,
     *,
     fatal: tuple[type[Error], ...] = (),
+    seconds: float = limits.NODE_DISK_SCAN_TIMEOUT_SECONDS,
 ) -> dict[str, ResultT]:
     """Run `work` in a Ray task on each node, and return the results by node id. Blocks.
 
@@ -256,7 +258,7 @@ def run_on_nodes(
         ).remote(compatibility.RAYLITE_VERSION_STRING, cloudpickle.dumps(work)): node
         for node in nodes
     }
-    done, late = ray.wait(list(calls), num_returns=len(calls), timeout=limits.NODE_DISK_SCAN_TIMEOUT_SECONDS)
+    done, late = ray.wait(list(calls), num_returns=len(calls), timeout=seconds)
     for call in late:
         ray.cancel(call, force=True)
     found: dict[str, ResultT] = {}

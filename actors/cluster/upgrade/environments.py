@@ -88,7 +88,9 @@ def start_idle_workers(counts: Mapping[Node, int], modules: Sequence[str]) -> No
 
     Each node starts one at a time. That leaves CPUs for queries, and a raylet may answer two requests with one worker.
     """
-    environments = nodes.run_on_nodes([*counts], _serialized_runtime_env)
+    environments = nodes.run_on_nodes(
+        [*counts], _serialized_runtime_env, seconds=limits.ACTOR_START_TIMEOUT_SECONDS
+    )
     records = {one["NodeID"]: one for one in ray.nodes()}
     job_id = ray.get_runtime_context().get_job_id()
     prefix = f"idle-worker/{token_hex(8)}/"

@@ -100,12 +100,13 @@ class Handover:
         interpreter.choose(sys.executable)
         storage = [one for one in self.nodes if one.id in self.before.storage_nodes]
         failed: dict[str, str] = {}
-        passed = nodes.scan_data_directories(storage, self._settings.data_dir, failed)
+        seconds = limits.ACTOR_START_TIMEOUT_SECONDS  # each check may start a process on a node under load
+        passed = nodes.scan_data_directories(storage, self._settings.data_dir, failed, seconds=seconds)
         _raise_for(
             {one.id: failed.get(one.id, "it does not respond") for one in storage if one.id not in passed}
         )
         if self._settings.cold:  # a database that starts on another node needs it
-            _raise_for(cold_check.find_failing_nodes(storage, self._settings))
+            _raise_for(cold_check.find_failing_nodes(storage, self._settings, seconds))
         if self._settings.config.actor_ports != stored.actor_ports:
             preflight.check_node_ports_and_disks(storage, self._settings)
 

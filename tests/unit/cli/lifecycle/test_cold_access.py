@@ -34,7 +34,7 @@ def up(tmp_path, monkeypatch):
     system.write_cluster_file(tmp_path, system.ClusterFile("nowhere", "", ()))
 
     def run(fault, *options):
-        def on_nodes(asked, work, failed):
+        def on_nodes(asked, work, failed, seconds):
             assert [node.id for node in asked] == ["a", "b"]
             passed = {"a": work()}
             try:
