@@ -39,8 +39,9 @@ pytestmark = pytest.mark.skipif(
 class Project:
     def __init__(self, path):
         self.path, self.cache = path, path / ".cache"
-        for folder in ("tests/cluster", ".cache/bin"):
+        for folder in ("tests/cluster", "tests/operations", ".cache/bin"):
             (path / folder).mkdir(parents=True)
+        (path / "tests/operations/test_one.py").touch()
         for name in ("one", "two", "sessions"):
             (path / f"tests/cluster/test_{name}.py").touch()
         for program in ("just", "git", "sh", "setsid", "sleep", "mv"):
@@ -106,10 +107,12 @@ def test_every_compat_recipe_and_cluster_file_is_a_suite(project):
             "seeds/liveness",
             "distribution",
         ),
-        *("portable", "recovery", "wan", "operations", "chaos", "cluster/one", "cluster/two"),
+        *("portable", "recovery", "wan", "operations/one", "chaos", "cluster/one", "cluster/two"),
     }
     assert project.check("cluster/two") == (0, ["test_two.py"])
     assert project.check("cluster") == (0, ["test_one.py"])
+    assert project.check("operations") == (1, [])
+    assert "nginx" in project.rows["operations/one"]["Result"]
     assert project.check("compat-good", "typo") == (2, [])
 
 

@@ -27,7 +27,8 @@ DEADLINE_MINUTES = {
     "compat-aws": 45,
     "compat-django": 60,
     "compat-programs": 40,
-    "operations": 120,
+    "operations/scenarios": 60,
+    "operations/upgrade": 45,
     "release": 90,
     "seeds/history": 90,
     "seeds/liveness": 90,
@@ -52,14 +53,16 @@ class Suite:
         return DEADLINE_MINUTES.get(self.name, DEFAULT_DEADLINE_MINUTES)
 
     def is_named(self, name: str) -> bool:
-        """Return whether `name` selects this suite. `cluster` selects all of its files."""
+        """Return whether `name` selects this suite. `cluster` and `operations` select all of their files."""
         return name in (self.name, self.name.partition("/")[0])
 
     def missing(self) -> list[str]:
         """Return the prerequisites that this machine lacks."""
         return [
             need
-            for need in PREREQUISITES.get(self.name, ())
+            for name, needs in PREREQUISITES.items()
+            if self.is_named(name)
+            for need in needs
             if not (os.geteuid() == 0 if need == "root" else shutil.which(need))
         ]
 
@@ -77,7 +80,6 @@ def discover(commit: str) -> list[Suite]:
         "portable",
         "recovery",
         "wan",
-        "operations",
     ]
     return [
         Suite("ci", ("ci",)),
@@ -87,6 +89,10 @@ def discover(commit: str) -> list[Suite]:
         Suite("seeds/history", ("simulate-system", "--history", *seeds, f"--seeds={SYSTEM_SEEDS}")),
         Suite("seeds/liveness", ("simulate-system", "--liveness", *seeds, f"--seeds={SYSTEM_SEEDS}")),
         *(Suite(name, (name,)) for name in whole),
+        *(
+            Suite(f"operations/{path.stem.removeprefix('test_')}", ("operations", "-k", path.name))
+            for path in sorted(Path("tests/operations").glob("test_*.py"))
+        ),
         Suite("chaos", ("chaos", "--seed=1", "--minutes=0")),
         *(
             Suite(
