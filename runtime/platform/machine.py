@@ -25,7 +25,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
-from raylite.runtime.platform import kernel
+from raylite.runtime.platform import green_threads, kernel
 
 if sys.platform != "win32":
     import fcntl
@@ -83,7 +83,7 @@ class Machine:
 
     def new_thread_safe_queue(self) -> queue.SimpleQueue[Any]:
         """Return a new queue that passes items between threads."""
-        return queue.SimpleQueue()
+        return green_threads.new_thread_queue()
 
     def lock_file(self, descriptor: int) -> None:
         """Lock a file exclusively until it is closed or the process ends. Raise `BlockingIOError` if it is locked."""

@@ -185,7 +185,7 @@ def test_greenlets_wait_for_each_other_and_retried_writes_apply_once(start, dire
 @pytest.mark.release(except_first=True)
 @pytest.mark.parametrize("select", [False, True])  # importing grequests does the first
 @pytest.mark.parametrize("start", ["", "sys.modules['uvloop'] = None"], ids=["uvloop", "asyncio"])
-def test_greenlets_share_a_session_if_gevent_leaves_threads_unpatched(start, select, url, tokens, direct):
+def test_sessions_and_local_systems_work_if_gevent_leaves_threads_unpatched(start, select, url, tokens, direct):
     source = f"""
         import sys, gevent.monkey
         gevent.monkey.patch_all(thread=False, select={select})
@@ -193,6 +193,8 @@ def test_greenlets_share_a_session_if_gevent_leaves_threads_unpatched(start, sel
         import raylite
         session = raylite.connect().with_session()
         gevent.joinall([gevent.spawn(session.execute, {INSERT!r}) for _ in range(5)], raise_error=True)
+        with raylite.local():
+            assert raylite.connect("own", create=True).execute("SELECT 1").rows == [(1,)]
     """
     run_program(source, url.replace("127.0.0.1", "localhost"), tokens["write"])
     assert count(direct) == 5
