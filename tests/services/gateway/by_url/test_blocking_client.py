@@ -185,7 +185,9 @@ def test_greenlets_wait_for_each_other_and_retried_writes_apply_once(start, dire
 @pytest.mark.release(except_first=True)
 @pytest.mark.parametrize("select", [False, True])  # importing grequests does the first
 @pytest.mark.parametrize("start", ["", "sys.modules['uvloop'] = None"], ids=["uvloop", "asyncio"])
-def test_sessions_and_local_systems_work_if_gevent_leaves_threads_unpatched(start, select, url, tokens, direct):
+def test_sessions_and_local_systems_work_if_gevent_leaves_threads_unpatched(
+    start, select, url, tokens, direct
+):
     source = f"""
         import sys, gevent.monkey
         gevent.monkey.patch_all(thread=False, select={select})
