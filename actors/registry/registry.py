@@ -469,19 +469,25 @@ class Registry:
 
     def _on_nodes_checked(self) -> None:
         monitor, watch = self._node_monitor, self._locations.watch
-        self._membership_repair.set_working_followers(
+        working = {
             site.follower
             for site in monitor.follower_locations
             if site.node in monitor.last_live_nodes and not watch.has_failed(site.node)
-        )
+        }
+        self._membership_repair.set_working_followers(working)
         if len(monitor.last_live_nodes) > 1:
             self._dead_nodes.add("")
 
     async def _remove_dead_nodes(self, _: str) -> None:
-        heard = [node for node, state in self._locations.watch.states.items() if state is not NodeState.LOST]
+        states = self._locations.watch.states
+        heard = [node for node, state in states.items() if state is not NodeState.LOST]
         has_quorum = await self.catalogue_primary.has_lease()
         if await self._cluster.remove_dead_nodes(heard if has_quorum else (), has_quorum=has_quorum):
             self._periodic_checks.request_node_check()
+        elif any(states.get(node) is NodeState.LOST for node in self._node_monitor.last_live_nodes):
+            # A node check can wait so long for this very node that its silence would count from the start.
+            await asyncio.sleep(limits.REGISTRY_MAINTENANCE_INTERVAL_SECONDS)
+            self._dead_nodes.add("")
 
     def _on_catalogue_write_in_doubt(self, name: str) -> None:
         self._reconciler.schedule_reconcile(name)

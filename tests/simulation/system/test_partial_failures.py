@@ -4,9 +4,11 @@ import asyncio
 
 import pytest
 from tests.simulation.system.helpers import insert, rows, until, used
+from tests.simulation.system.system import SimulatedCluster
 from tests.simulation.system.test_failover import FIVE, fleet, node_of
 from tests.simulation.system.test_placement import ask, created
 
+from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
 from raylite.protocol import limits
 from raylite.protocol.errors import Unreachable
 from raylite.protocol.replication import messages as m
@@ -142,3 +144,21 @@ def test_drained_process_serves_after_resume_or_its_hold(placement, process):
         assert await rows(database) == [0, 1, 2]
 
     used(use)
+
+
+def test_silent_node_is_probed_while_a_node_check_waits_for_it():
+    async def use(system, driver):
+        async def probe(*_, has_quorum):
+            probes.append(has_quorum)
+
+        await fleet(system, driver, 1)
+        probes, system.node_notice_seconds = [], 600.0
+        SimulatedCluster.remove_dead_nodes = probe
+        system.power_off(plain_nodes(system)[0])
+        await asyncio.sleep(8)
+        FollowerNodeMonitor.check_nodes_and_start_followers = lambda _: asyncio.sleep(40)
+        probes.clear()
+        await asyncio.sleep(20)
+        assert 5 <= probes.count(True) <= 8
+
+    used(use, **FIVE)
