@@ -475,6 +475,7 @@ class Registry:
             if site.node in monitor.last_live_nodes and not watch.has_failed(site.node)
         }
         self._membership_repair.set_working_followers(working)
+        self._follower_reconciler.set_working_followers(working)
         if len(monitor.last_live_nodes) > 1:
             self._dead_nodes.add("")
 

@@ -119,6 +119,8 @@ class FollowerReconciler:
         self._requests = RepairRequests()
         self._draining: tuple[str, ...] = ()
         self._replaced_by_operator: set[FollowerLocation] = set()
+        self._working: set[str] = set()
+        self._has_follower_recovered = False
         self._wakeup = asyncio.Event()
         self._running_repairs = 0
         self._slot_queue = asyncio.Lock()
@@ -135,6 +137,11 @@ class FollowerReconciler:
         """Set the followers that must leave all databases because of a drain."""
         self._draining = tuple(followers)
         self._wakeup.set()
+
+    def set_working_followers(self, followers: set[str]) -> None:
+        """Make a pass soon if a follower works again, because the databases created meanwhile have avoided it."""
+        self._has_follower_recovered |= not followers <= self._working
+        self._working = followers
 
     async def hurry(self, request_id: str, follower: str, other: str) -> FollowerRepairProgress:
         """Start or poll an operator's request. See `RegistryMethods.repair_followers`."""
@@ -192,8 +199,9 @@ class FollowerReconciler:
                     await self._node_monitor.find_empty_nodes(self.count_databases_using_followers)
                 if goal != (goal := await self._current_goal()):
                     attempts = 0
-                elif boottime() < due_at:
+                elif boottime() < due_at and not self._has_follower_recovered:
                     continue
+                self._has_follower_recovered = False
                 if await self._make_pass(goal):
                     attempts = 0
                     due_at = boottime() + _PASS_INTERVAL_SECONDS

@@ -9,6 +9,8 @@ from tests.simulation.system.test_failover import FIVE, fleet, node_of
 from tests.simulation.system.test_placement import ask, created
 
 from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
+from raylite.actors.registry.repair.reconciler import FollowerReconciler
+from raylite.policies.placement.storage_nodes import NO_EXTRA_FOLLOWER_NODES
 from raylite.protocol import limits
 from raylite.protocol.errors import Unreachable
 from raylite.protocol.replication import messages as m
@@ -160,5 +162,32 @@ def test_silent_node_is_probed_while_a_node_check_waits_for_it():
         probes.clear()
         await asyncio.sleep(20)
         assert 5 <= probes.count(True) <= 8
+
+    used(use, **FIVE)
+
+
+@pytest.mark.release(except_first=True)
+@pytest.mark.parametrize("has_mechanism", [True, False])
+def test_database_that_avoided_a_full_disk_spreads_once_it_has_space(has_mechanism):
+    async def use(system, driver):
+        async def count_nodes():
+            members = (await ask(driver, "lookup", "new")).members
+            return len({node_of(system, one.follower) for one in members.current})
+
+        if not has_mechanism:
+            FollowerReconciler.set_working_followers = lambda *_: None
+        await fleet(system, driver, 1)
+        node, other, *_ = plain_nodes(system)
+        system.start_follower(other, "follower:5")
+        monitor = system.service("registry")._node_monitor
+        await monitor._scan_disks_and_start_followers(NO_EXTRA_FOLLOWER_NODES, spare=True)
+        await asyncio.sleep(12)
+        system.disks[node].capacity = 0
+        await asyncio.sleep(5)
+        await created(driver, "new", "disabled", "auto")
+        assert await count_nodes() == 4
+        system.disks[node].capacity = 10**10
+        await asyncio.sleep(25)
+        assert await count_nodes() == 4 + has_mechanism
 
     used(use, **FIVE)
