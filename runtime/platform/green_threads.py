@@ -17,7 +17,6 @@ from typing import Any
 
 from raylite.protocol import limits
 from raylite.protocol.errors import NotAllowed, Unreachable
-from raylite.runtime.platform.event_loop import new_selector_loop
 
 _CONNECT_BY_URL = "Connect by URL, or use real threads, such as gunicorn's `gthread` workers."
 
@@ -83,6 +82,8 @@ class LoopThread:
         self, run: Callable[[asyncio.AbstractEventLoop], None], new_executor: Callable[[], Executor]
     ) -> None:
         from gevent import monkey, selectors
+
+        from raylite.runtime.platform.event_loop import new_selector_loop
 
         start_thread, allocate_lock = monkey.get_original("_thread", ["start_new_thread", "allocate_lock"])
         started, self._ended, never = locks = [allocate_lock() for _ in range(3)]
