@@ -41,25 +41,30 @@ class OwnHealth:
         self._disk = DiskProbe(catalogue.data_subdirectory(""))
         self._lane = queue.lane("the {} could not move", self._leave, 1, Backoff(2.0, 5.0))
         self.report = PrimaryReport(NodeReport(), None, 0.0)
+        self._since = boottime()
+        self._was_outage = False
 
     def _config(self) -> PrimaryConfig:
         return msgspec.structs.replace(self._catalogue.config, members=self._catalogue.members)
 
     async def run(self, waiting: Callable[[], Trouble | None]) -> None:
         """Keep `report` current until cancelled. `waiting` says why the catalogue's primary has not started."""
-        since = boottime()
         while True:
             await asyncio.sleep(POLL_SECONDS)
             node = NodeReport(disk_problem=self._locations.report_of(REGISTRY_ACTOR_NAME).disk_problem)
             if not ((trouble := waiting() or await self._catalogue.trouble()) or node.disk_problem):
-                since, self.report = boottime(), PrimaryReport(node, None, 0.0)
+                self._start_over(node)
                 continue
-            seconds = boottime() - since - POLL_SECONDS
+            began = boottime()
             readiness = await check_readiness(self._catalogue, self._disk, self._config())
+            seconds = began - self._since - POLL_SECONDS
             can_commit = not node.disk_problem or self._watch.can_commit(self._catalogue.members)
             self.report = PrimaryReport(node, trouble, seconds, readiness, can_commit)
             if seconds >= _STANDBY_FIRST_SECONDS:
                 self._lane.add(REGISTRY_ACTOR_NAME)
+
+    def _start_over(self, node: NodeReport) -> None:
+        self._since, self._was_outage, self.report = boottime(), False, PrimaryReport(node, None, 0.0)
 
     async def _leave(self, _: str) -> bool:
         if not decide_failover(self.report, (), self._watch.lease_seconds):
@@ -70,7 +75,9 @@ class OwnHealth:
             for one in await self._cluster.host_names()
         }
         hosts = [one for one, node in nodes.items() if node != own and not self._watch.has_failed(node)]
-        hosts.sort(key=lambda _: machine.current_machine.random())  # no registry knows of earlier attempts
+        heads = {one.id for one in await self._cluster.live_nodes() if one.head}
+        # The order is random, because no registry knows of earlier attempts.
+        hosts.sort(key=lambda one: (nodes[one] in heads, machine.current_machine.random()))
         calls = (
             self._cluster.actor_proxy(Host, one, seconds=limits.CONNECT_TIMEOUT_SECONDS).readiness(
                 self._config()
@@ -83,6 +90,11 @@ class OwnHealth:
         report = self.report._replace(
             readiness=await check_readiness(self._catalogue, self._disk, self._config())
         )
+        if not any(one.readiness > Readiness.UNFIT for one in candidates):
+            self._was_outage = True
+        elif self._was_outage:  # time in which no node could serve does not count against this one
+            self._start_over(report.node)
+            return True
         decision = decide_failover(report, candidates, self._watch.lease_seconds)
         if not (decision and (to := decision.successor)):
             return decision is None

@@ -6,14 +6,17 @@ import pytest
 from tests.simulation.system.helpers import insert, rows, until, used
 from tests.simulation.system.system import SimulatedCluster
 from tests.simulation.system.test_failover import FIVE, fleet, node_of
+from tests.simulation.system.test_liveness import returning
 from tests.simulation.system.test_placement import ask, created
 
 from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
 from raylite.actors.registry.repair.reconciler import FollowerReconciler
+from raylite.actors.registry.standby import Standby
 from raylite.policies.placement.storage_nodes import NO_EXTRA_FOLLOWER_NODES
 from raylite.protocol import limits
 from raylite.protocol.errors import Unreachable
 from raylite.protocol.replication import messages as m
+from raylite.protocol.system import Node
 
 
 def plain_nodes(system):
@@ -64,6 +67,45 @@ def test_registry_that_restarts_on_its_failed_disk_does_not_interrupt_the_standb
         assert guests.get("registry") is opening
 
     used(use, seed=2, **FIVE)  # with this seed, the registry restarts on the same node
+
+
+@pytest.mark.slow
+def test_registry_that_waited_for_a_quorum_gets_time_to_download_the_catalogue():
+    async def use(system, driver):
+        limits.LOG_COMPACTION_DELAY_SECONDS = 1.0
+        await fleet(system, driver, 1)
+        await asyncio.sleep(10)
+        with_file, without_file = node_of(system, "registry"), plain_nodes(system)[0]
+        others = [one for one in system.nodes if one not in (with_file, without_file)]
+        for node in others:
+            system.power_off(node)
+        system.end("registry")
+        system.start_registry(preferred=without_file)
+        await asyncio.sleep(40)
+        system.bucket.is_hanging = True
+        for node in others:
+            system.power_on(node)
+        await asyncio.sleep(5.5)
+        system.bucket.is_hanging = False
+        await created(driver, "late")
+        assert node_of(system, "registry") == without_file
+
+    used(use, **FIVE)
+
+
+@pytest.mark.slow
+def test_registry_that_moves_itself_prefers_a_worker(monkeypatch):
+    async def use(system, driver):
+        await fleet(system, driver, 0)
+        source, worker = node_of(system, "registry"), plain_nodes(system)[0]
+        nodes = [Node(one, "enam", head=one != worker) for one in system.nodes]
+        monkeypatch.setattr(SimulatedCluster, "live_nodes", returning(nodes))
+        monkeypatch.setattr(Standby, "_would_do_better", returning(False))
+        system.break_disk(source)
+        await until(lambda: system.actors["registry"].node.name != source)
+        assert system.actors["registry"].node.name == worker
+
+    used(use, **FIVE)
 
 
 @pytest.mark.slow
