@@ -308,7 +308,8 @@ class FollowerRejoiner:
                 in_progress = leader.pending_member_replacement and leader.is_new_follower_progressing(
                     leader.pending_member_replacement[1], boottime()
                 )
-                if lost and not in_progress and leader.voters.has_responsive_quorum(boottime()):
+                # A rejoin that cannot commit would keep the follower from taking a reserved incarnation.
+                if lost and not in_progress and await self._replicator.has_lease():
                     await self._rejoin_member(leader, lost)
 
     def _member_to_rejoin(self, leader: Leader) -> Member | None:

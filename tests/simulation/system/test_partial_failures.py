@@ -10,6 +10,7 @@ from tests.simulation.system.test_liveness import returning
 from tests.simulation.system.test_placement import ask, created
 
 from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
+from raylite.actors.registry.repair.membership import MembershipRepair
 from raylite.actors.registry.repair.reconciler import FollowerReconciler
 from raylite.actors.registry.standby import Standby
 from raylite.policies.placement.storage_nodes import NO_EXTRA_FOLLOWER_NODES
@@ -136,6 +137,35 @@ def test_status_shows_why_a_failover_is_being_retried():
         system.bucket.error = None
         await asyncio.sleep(15)
         assert "could not fail over" not in await problems(driver)
+
+    used(use, **FIVE)
+
+
+@pytest.mark.slow
+def test_idle_primary_without_a_quorum_leaves_the_reserved_incarnations_usable(monkeypatch):
+    async def use(system, driver):
+        await fleet(system, driver, 0)
+        limits.LOG_COMPACTION_DELAY_SECONDS = 600.0  # its request would show the primary who is gone
+        away = plain_nodes(system)[:2]
+        present = [one for one in system.nodes if one not in away]
+        system.network.cut(away, present)
+        await asyncio.sleep(4)
+        database = await created(driver, "late")
+        kept = node_of(system, "primary:late")
+        with monkeypatch.context() as patch:  # as if the registry took long to restart
+            patch.setattr(MembershipRepair, "set_working_followers", lambda *_: None)
+            system.network.heal()
+            await asyncio.sleep(2.5)
+            await insert(
+                database, 0
+            )  # after the last heartbeat, so the host's verdict on a follower is older
+            for node in present:
+                if node != kept:
+                    system.power_off(node)
+            await asyncio.sleep(20)
+        await asyncio.sleep(30)
+        await insert(database, 1)
+        assert await rows(database) == [0, 1]
 
     used(use, **FIVE)
 
