@@ -241,6 +241,8 @@ class Campaign:
         has_standby = roles["standby"] in core and standby and await standby.is_ready()
         is_settled = all(one.up.is_set() for one in system.actors.values())
         if chance.random() < 0.4 and has_standby and is_settled:
+            # A program that has not called a new registry needs the head to find it (docs/operations/head-node.md).
+            system._handles.add((self.client.process, system.actors["registry"].process))
             system.note("permanent: the head is down")
             system.is_head_down = True
             self.faults.add("no head")
