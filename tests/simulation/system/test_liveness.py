@@ -62,7 +62,6 @@ MUTANTS = {
     "no witnesses": (8, "working primaries stay", (Follower, "can_reach", returning(False))),
     "standby ignores the report": (30, SERVES, (Standby, "_would_do_better", returning(False))),
     "standby waits for every lease": (35, SERVES, (Standby, "_is_registry_lost", lambda *_: False)),
-    "standby keeps a minority's lease": (163, SERVES, (Standby, "_release_without_quorum", returning(None))),
     "registry never moves itself": (47, SERVES, (OwnHealth, "_leave", returning(True))),
     "moves before the download": (
         4,

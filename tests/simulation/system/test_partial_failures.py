@@ -109,6 +109,26 @@ def test_registry_that_moves_itself_prefers_a_worker(monkeypatch):
     used(use, **FIVE)
 
 
+@pytest.mark.release(except_first=True)
+@pytest.mark.slow
+@pytest.mark.parametrize("releases", [True, False])
+def test_majority_gets_a_registry_only_if_the_standby_releases_its_minority_lease(releases, monkeypatch):
+    async def use(system, driver):
+        await fleet(system, driver, 0)
+        system.node_notice_seconds, system.do_callers_replace_registry = 120.0, True
+        lost, standby = node_of(system, "registry"), node_of(system, "standby")
+        system.power_off(lost)
+        await until(lambda: "registry" in system.service("standby")._guests)
+        await ask(driver, "ready")
+        system.network.cut([standby], [one for one in system.nodes if one not in (lost, standby)][:2])
+        done, _ = await asyncio.wait([driver.start(driver.entry("late"))], timeout=60)
+        assert bool(done) == releases
+
+    if not releases:
+        monkeypatch.setattr(Standby, "_release_without_quorum", returning(None))
+    used(use, **FIVE)
+
+
 @pytest.mark.slow
 def test_session_leaves_a_replica_that_is_cut_off_from_its_primary():
     async def use(system, driver):
