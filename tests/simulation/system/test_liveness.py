@@ -69,7 +69,7 @@ MUTANTS = {
         (DatabaseMover, "_prepare_node", returning(None)),
     ),
     "tries the same node again": (
-        4,
+        25,
         "the next node is tried",
         (ActorLocations, "record_failure", lambda *_: None),
     ),
