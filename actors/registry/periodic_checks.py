@@ -61,6 +61,7 @@ class PeriodicChecks:
         """Keep the followers running until cancelled, even without a quorum.
 
         Once the catalogue is open, also check the routing actor and add replicas in new regions.
+        `on_checked` runs after each check, and periodically while one waits for Ray's head or a silent node.
         """
         served: set[str] = set()
         extending: asyncio.Task[None] | None = None
@@ -76,8 +77,10 @@ class PeriodicChecks:
 
         while True:
             self._node_check_wakeup.clear()
-            await self._node_monitor.check_nodes_and_start_followers()
-            on_checked()
+            check = self._spawn_task(self._node_monitor.check_nodes_and_start_followers())
+            while not check.done():
+                await asyncio.wait([check], timeout=limits.REGISTRY_MAINTENANCE_INTERVAL_SECONDS)
+                on_checked()
             if self._is_catalogue_open:
                 if checking is None or checking.done():
                     checking = self._spawn_task(

@@ -485,10 +485,6 @@ class Registry:
         has_quorum = await self.catalogue_primary.has_lease()
         if await self._cluster.remove_dead_nodes(heard if has_quorum else (), has_quorum=has_quorum):
             self._periodic_checks.request_node_check()
-        elif any(states.get(node) is NodeState.LOST for node in self._node_monitor.last_live_nodes):
-            # A node check can wait so long for this very node that its silence would count from the start.
-            await asyncio.sleep(limits.REGISTRY_MAINTENANCE_INTERVAL_SECONDS)
-            self._dead_nodes.add("")
 
     def _on_catalogue_write_in_doubt(self, name: str) -> None:
         self._reconciler.schedule_reconcile(name)

@@ -191,6 +191,27 @@ def test_idle_primary_without_a_quorum_leaves_the_reserved_incarnations_usable(m
 
 
 @pytest.mark.slow
+def test_followers_take_their_reserved_incarnations_without_the_head():
+    async def use(system, driver):
+        await fleet(system, driver, 0)
+        supervising = node_of(system, "registry"), node_of(system, "standby")
+        *away, lost = (one for one in system.nodes if one not in supervising)
+        system.network.cut(away, [one for one in system.nodes if one not in away])
+        await asyncio.sleep(4)
+        database = await created(driver, "late")
+        system.is_head_down = True
+        system.power_off(lost)
+        await asyncio.sleep(5)
+        system.network.heal()
+        await asyncio.sleep(15)
+        async with asyncio.timeout(5):
+            await insert(database, 1)
+        assert await rows(database) == [1]
+
+    used(use, **FIVE)
+
+
+@pytest.mark.slow
 def test_second_disk_does_not_get_the_same_reserved_incarnation():
     async def use(system, driver):
         await fleet(system, driver, 0)
