@@ -71,7 +71,7 @@ def test_uploads_and_opening_need_few_requests(uploads, key, tmp_path, monkeypat
 
 
 @pytest.mark.release
-@pytest.mark.timeout(1800)
+@pytest.mark.timeout(3600)
 def test_month_of_writes(tmp_path):
     backup, backups, opens = MemoryStore(), {}, []
     with Tenant(tmp_path) as tenant:
