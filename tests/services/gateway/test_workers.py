@@ -28,6 +28,9 @@ from raylite.gateway.workers.worker import Phase
 from raylite.protocol.gateways import GatewayOptions
 from raylite.router.background import background
 
+# `just portable` hides this name together with the abstract sockets, but leaves `sys.platform`.
+pytestmark = pytest.mark.skipif(not hasattr(socket, "SO_PEERCRED"), reason="only Linux has --workers")
+
 REST = "/client/v4/accounts/a/d1/database"
 _names = (name for one in count() if owner_of(f"/db/{(name := f'db-{one}')}/", 2) == 1)
 
