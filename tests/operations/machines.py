@@ -46,6 +46,21 @@ class Process(subprocess.Popen):
         if number == signal.SIGCONT:  # nsenter stops with its child
             self.send_signal(number)
 
+    def prioritize_ray_agent(self):
+        """Wait for the dashboard agent of this `ray start`, and raise its priority.
+
+        The raylet exits unless the agent starts within 15 s, and all machines compete for the same CPUs.
+        """
+        while self.poll() is None:
+            with suppress(psutil.NoSuchProcess):
+                for one in psutil.Process(self.pid).children(recursive=True):
+                    if any(
+                        word.endswith(("dashboard/agent.py", "::DashboardAgent")) for word in one.cmdline()
+                    ):
+                        one.nice(-7)
+                        return
+            time.sleep(1)
+
 
 class Machine:
     def __init__(self, name, root, logs, lan, cleanup: ExitStack, address=None, *, file_system="tmpfs"):

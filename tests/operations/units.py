@@ -72,6 +72,8 @@ class Service:
             self._process = self._machine.spawn(
                 self._name, expand(command, self._environment), self._environment
             )
+        if "/ray start " in command:
+            self._process.prioritize_ray_agent()
         return self._process.wait() == 0
 
     def cancel_restart(self):
