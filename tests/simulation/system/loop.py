@@ -351,6 +351,19 @@ class Loop(asyncio.BaseEventLoop):
             return bool(self.hub.switch())
 
 
+class Device:
+    """Something that does one piece of work at a time, in order of arrival, such as a disk or a network link."""
+
+    def __init__(self, loop: Loop) -> None:
+        self._loop, self._free_at = loop, 0.0
+
+    def occupy(self, seconds: float) -> None:
+        """Block until the earlier work and this piece are done. Code outside any process takes no time."""
+        if seconds and getcurrent() is not self._loop.hub:
+            self._free_at = max(self._free_at, self._loop.now) + seconds
+            self._loop.park(self._free_at - self._loop.now)
+
+
 def _settle(future: asyncio.Future[Any], found: object, error: Exception | None) -> None:
     if future.done():
         return

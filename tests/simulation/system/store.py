@@ -2,32 +2,73 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from bisect import bisect_left, bisect_right, insort
+from collections.abc import Callable, Iterator, MutableMapping
 
 from greenlet import getcurrent
-from tests.simulation.system.loop import Loop, running
+from tests.simulation.system.loop import Device, Loop, running
 
 from raylite.actors.cold.store import PAGE_OBJECTS, ObjectInfo
 from raylite.protocol.errors import Error, Unreachable
 
 ADDRESS = "simulated://bucket"
+LISTED_OBJECT_BYTES = 300
+"""What one object adds to the response to a listing."""
+
+
+class Objects(MutableMapping[str, tuple[bytes, float]]):
+    """The content and modification time of each object, with an index of the names for listings."""
+
+    def __init__(self) -> None:
+        self._objects: dict[str, tuple[bytes, float]] = {}
+        self._names: list[str] = []
+
+    def __getitem__(self, name: str) -> tuple[bytes, float]:
+        return self._objects[name]
+
+    def __setitem__(self, name: str, value: tuple[bytes, float]) -> None:
+        if name not in self._objects:
+            insort(self._names, name)
+        self._objects[name] = value
+
+    def __delitem__(self, name: str) -> None:
+        del self._objects[name], self._names[bisect_left(self._names, name)]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._objects)
+
+    def __len__(self) -> int:
+        return len(self._objects)
+
+    def names(self, prefix: str, after: str) -> list[str]:
+        first = max(bisect_left(self._names, prefix), bisect_right(self._names, after))
+        return self._names[first : bisect_left(self._names, prefix + "\U0010ffff")]
 
 
 class Bucket:
-    """An object store. seconds: how long a call takes at most; error: what every call raises now, None for nothing."""
+    """An object store. seconds: how long a call travels at most; error: what every call raises now, None for nothing.
 
-    path_or_url = ADDRESS
+    The requests of all callers queue. Each takes `request_seconds`, and more by its size.
+    """
 
-    def __init__(self, loop: Loop, clock: Callable[[], float]) -> None:
+    request_seconds = 0.0002
+    bytes_per_second = 100e6
+
+    def __init__(self, loop: Loop, clock: Callable[[], float], address: str = ADDRESS) -> None:
+        self.path_or_url = address
+        self.requests = self.bytes_read = self.bytes_written = 0
+        self._server = Device(loop)
         self.seconds = 0.02
         self.error: Error | None = None
         self.is_hanging = False
         self.unreachable_from: set[str] = set()
-        self.objects: dict[str, tuple[bytes, float]] = {}
+        self.objects = Objects()
         self._loop, self._clock = loop, clock
 
     def put(self, name: str, data: bytes) -> bool:
         self._wait()
+        self.bytes_written += len(data)
+        self._serve(len(data))
         is_new = name not in self.objects
         self.objects.setdefault(name, (bytes(data), self._clock()))
         self._wait()
@@ -35,30 +76,38 @@ class Bucket:
 
     def ensure_object_durable(self, name: str) -> None:
         self._wait()
+        self._serve()
 
     def read(self, name: str, first: int = 0, size: int | None = None) -> bytes | None:
         self._wait()
         found = self.objects.get(name)
-        if found is None:
-            return None
-        return found[0][first:] if size is None else found[0][first : first + size]
+        data = found and found[0][first : None if size is None else first + size]
+        self.bytes_read += len(data or b"")
+        self._serve(len(data or b""))
+        return data
 
     def list(self, prefix: str, after: str = "", *, one_page: bool = False) -> list[ObjectInfo]:
         self._wait()
-        inside = f"{prefix}/" if prefix else ""
-        return sorted(
-            ObjectInfo(name, len(data), modified)
-            for name, (data, modified) in self.objects.items()
-            if name.startswith(inside) and name > after
-        )[: PAGE_OBJECTS if one_page else None]
+        names = self.objects.names(f"{prefix}/" if prefix else "", after)[
+            : PAGE_OBJECTS if one_page else None
+        ]
+        listed = [ObjectInfo(name, len(self.objects[name][0]), self.objects[name][1]) for name in names]
+        self._serve(LISTED_OBJECT_BYTES * len(listed))
+        return listed
 
     def delete(self, name: str) -> None:
         self._wait()
+        self._serve()
         self.objects.pop(name, None)
 
     def now(self) -> float:
         self._wait()
+        self._serve()
         return self._clock()
+
+    def _serve(self, size: int = 0) -> None:
+        self.requests += 1
+        self._server.occupy(self.request_seconds + size / self.bytes_per_second)
 
     def _wait(self) -> None:
         """A call travels, and fails if the bucket says no by then. Whoever founds a system asks it at once."""

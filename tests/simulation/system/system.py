@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 
 import msgspec
 from tests.simulation.system import broken_disks
-from tests.simulation.system.loop import Loop, Process, running
+from tests.simulation.system.loop import Device, Loop, Process, running
 from tests.simulation.system.machines import Node, Simulated
 from tests.simulation.system.network import Connected
 from tests.simulation.system.store import ADDRESS, Bucket
@@ -85,12 +85,26 @@ NOTICE_SECONDS = 2.0
 
 
 class SyncedDisk(Disk):
-    """A follower's disk; syncs take their time, which `sync_seconds` bounds."""
+    """A follower's disk; syncs take their time, which `sync_seconds` bounds.
+
+    Reads queue. Each takes `read_seconds`, and more by its size. The default rate includes the checksums.
+    """
+
+    read_seconds = 0.00002
+    read_bytes_per_second = 200e6
 
     def __init__(self, loop: Loop, seed: int) -> None:
         super().__init__(seed)
         self.loop = loop
         self.sync_seconds = 0.003
+        self.bytes_read = 0
+        self._reads = Device(loop)
+
+    def pread(self, descriptor: int, size: int, offset: int) -> bytes:
+        data = super().pread(descriptor, size, offset)
+        self.bytes_read += len(data)
+        self._reads.occupy(self.read_seconds + len(data) / self.read_bytes_per_second)
+        return data
 
     def fdatasync(self, descriptor: int) -> None:
         self.loop.park(self.loop.random.uniform(0.0002, self.sync_seconds))
@@ -147,7 +161,8 @@ class System:
         self.disks: dict[str, SyncedDisk] = {}
         self.bucket = Bucket(loop, machine.wall_seconds)
         self.buckets = {ADDRESS: self.bucket} | {
-            one.cold: Bucket(loop, machine.wall_seconds) for one in parse_jurisdictions(config.jurisdictions)
+            one.cold: Bucket(loop, machine.wall_seconds, one.cold)
+            for one in parse_jurisdictions(config.jurisdictions)
         }
         self.settings = Settings(
             SYSTEM,
