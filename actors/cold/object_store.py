@@ -51,9 +51,14 @@ _MAX_ERROR_MESSAGE_CHARACTERS: Final = 300
 _MAX_REQUEST_RETRIES: Final = 3
 _READ_TO_END_OFFSET: Final = 1 << 62
 _OS_ERROR_PATTERN: Final = re.compile(r"\(os error (\d+)\)")
-_XML_ERROR_RESPONSE_PATTERN: Final = re.compile(r"<Code>(\w+)</Code>\s*<Message>([^<]*)</Message>")
+_XML_ERROR_RESPONSE_PATTERN: Final = re.compile(r"<Code>(\w+)</Code>\s*<Message>([^<\n]*)")
 _NO_BUCKET_PATTERN: Final = re.compile(r"NoSuchBucket|ContainerNotFound|bucket does not exist")
 _WRONG_REGION_PATTERN: Final = re.compile(r"redirect without LOCATION|AuthorizationHeaderMalformed")
+_LOCKED_PATTERN: Final = re.compile(r"ObjectLockedByBucketPolicy|blob is immutable")
+_DENIED_PATTERN: Final = re.compile(
+    r"Bulk delete request failed.*\(code: (401|403|409|412)\)|(bulk delete|list) request.*status code: 40[13]"
+)
+"""The denials that obstore reports as generic errors. On Azure, it sends every deletion as a batch."""
 _HTTP_PRECONDITION_FAILED_TEXT: Final = "412 Precondition Failed"
 _PUT_CONFLICT_BACKOFF: Final = Backoff(OBJECT_PUT_CONFLICT_RETRY_SECONDS, OBJECT_STORE_TIMEOUT_SECONDS)
 _DISK_FULL_ERRNOS: Final = frozenset((errno.ENOSPC, errno.EDQUOT, errno.EFBIG))
@@ -91,8 +96,8 @@ class StoreWithTimeouts(Store):
                 f"cold storage {self._path_or_url}",
                 f"object {name} was written but is missing from the listing",
             )
-        with suppress(NotAllowed):  # the credentials for a backup need not permit deletion
-            for one in probes:
+        with suppress(Error):  # a backup's bucket may deny deletion, or lock its newer objects
+            for one in sorted(probes, key=lambda one: one.modified_at):
                 if one.name == name or one.modified_at < now - COLD_TEMP_FILE_EXPIRY_SECONDS:
                     self.delete(one.name)
         return now
@@ -135,6 +140,12 @@ class ObjectStore(StoreWithTimeouts):
                     # obstore raises this for 409 too, which on S3 only says that another request was in progress.
                     if _HTTP_PRECONDITION_FAILED_TEXT in str(error) or self._exists(name):
                         return False
+                except PermissionDeniedError:
+                    # A protected bucket can deny an overwrite before it evaluates the condition.
+                    with suppress(PermissionDeniedError):
+                        if self._exists(name):
+                            return False
+                    raise
                 else:
                     return True
             reason = (
@@ -221,7 +232,16 @@ def translate_error(address: str, error: Exception) -> Error:
     )
     found = _OS_ERROR_PATTERN.search(text)
     number = error.errno if isinstance(error, OSError) and error.errno else int(found[1]) if found else 0
-    if isinstance(error, PermissionDeniedError | UnauthenticatedError) or number in _ACCESS_DENIED_ERRNOS:
+    if _LOCKED_PATTERN.search(str(error)):
+        return NotAllowed(
+            f"changing a locked object in cold storage {address} ({text})",
+            "Wait until the bucket's lock expires. Only a backup's bucket may have a lock.",
+        )
+    if (
+        isinstance(error, PermissionDeniedError | UnauthenticatedError)
+        or number in _ACCESS_DENIED_ERRNOS
+        or _DENIED_PATTERN.search(str(error))
+    ):
         return NotAllowed(
             f"access to cold storage {address} ({text})",
             "Check the credentials and permissions for cold storage.",

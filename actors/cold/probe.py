@@ -7,7 +7,7 @@ from contextlib import contextmanager, suppress
 
 from raylite.actors.cold import names
 from raylite.actors.cold.store import Store
-from raylite.protocol.errors import NotAllowed, StorageFull
+from raylite.protocol.errors import Error, NotAllowed, StorageFull
 from raylite.runtime.platform.machine import token_hex
 
 
@@ -39,5 +39,5 @@ def _temporary_object(store: Store) -> Iterator[str]:
     name = f"{names.PROBES_FOLDER}/{token_hex(8)}"
     store.put(name, b"first")
     yield name
-    with suppress(NotAllowed):  # the credentials for a backup need not permit deletion
+    with suppress(Error):  # a backup's bucket may deny deletion, and each store says so differently
         store.delete(name)
