@@ -23,6 +23,7 @@ from obstore.store import S3Store, from_url
 from raylite.actors.cold import aws_profile
 from raylite.actors.cold.bucket_url import OPTIONS_BY_SCHEME, BucketUrl
 from raylite.actors.cold.names import PROBES_FOLDER
+from raylite.actors.cold.probe import no_conditional_writes_error
 from raylite.actors.cold.store import PAGE_OBJECTS, ObjectInfo, Store
 from raylite.policies.backoff import Backoff
 from raylite.protocol.errors import Error, NotAllowed, ParameterError, StorageFull, Unreachable
@@ -54,6 +55,7 @@ _OS_ERROR_PATTERN: Final = re.compile(r"\(os error (\d+)\)")
 _XML_ERROR_RESPONSE_PATTERN: Final = re.compile(r"<Code>(\w+)</Code>\s*<Message>([^<\n]*)")
 _NO_BUCKET_PATTERN: Final = re.compile(r"NoSuchBucket|ContainerNotFound|bucket does not exist")
 _WRONG_REGION_PATTERN: Final = re.compile(r"redirect without LOCATION|AuthorizationHeaderMalformed")
+_NOT_IMPLEMENTED_PATTERN: Final = re.compile(r"501 Not Implemented|<Code>NotImplemented<")
 _LOCKED_PATTERN: Final = re.compile(r"ObjectLockedByBucketPolicy|blob is immutable")
 _DENIED_PATTERN: Final = re.compile(
     r"Bulk delete request failed.*\(code: (401|403|409|412)\)|(bulk delete|list) request.*status code: 40[13]"
@@ -146,6 +148,11 @@ class ObjectStore(StoreWithTimeouts):
                         if self._exists(name):
                             return False
                     raise
+                except BaseError as error:
+                    if _NOT_IMPLEMENTED_PATTERN.search(str(error)):
+                        behaviour = f"rejects conditional writes ({_error_text(error, self._path_or_url)})"
+                        raise no_conditional_writes_error(self, behaviour) from error
+                    raise
                 else:
                     return True
             reason = (
@@ -226,10 +233,7 @@ class ObjectStore(StoreWithTimeouts):
 
 def translate_error(address: str, error: Exception) -> Error:
     """Convert an error of `obstore` or of the operating system into the matching raylite error."""
-    provider_error = _XML_ERROR_RESPONSE_PATTERN.search(str(error))
-    text = (
-        f"{provider_error[1]}: {provider_error[2]}" if provider_error else _first_error_line(error, address)
-    )
+    text = _error_text(error, address)
     found = _OS_ERROR_PATTERN.search(text)
     number = error.errno if isinstance(error, OSError) and error.errno else int(found[1]) if found else 0
     if _LOCKED_PATTERN.search(str(error)):
@@ -279,7 +283,7 @@ def open_remote_store(address: str, seconds: float = OBJECT_STORE_TIMEOUT_SECOND
         backend = _open_backend(url, client_options=options, retry_config=retries, **given)
     except (BaseError, ValueError) as error:
         raise ParameterError(
-            f"cold storage {address} cannot be opened: {_first_error_line(error, address)}",
+            f"cold storage {address} cannot be opened: {_error_text(error, address)}",
             "Check the URL and the storage provider's environment variables.",
         ) from error
     return ObjectStore(address, backend, seconds + 1)
@@ -304,7 +308,9 @@ STORE_OPENERS_BY_SCHEME: Final[dict[str, Callable[[str, float], Store]]] = dict.
 """The function that opens a store, for each URL scheme. The simulator adds a scheme of its own."""
 
 
-def _first_error_line(error: Exception, address: str) -> str:
+def _error_text(error: Exception, address: str) -> str:
+    if provider_error := _XML_ERROR_RESPONSE_PATTERN.search(str(error)):
+        return f"{provider_error[1]}: {provider_error[2]}"
     return describe_exception(error, address).partition("\n")[0][:_MAX_ERROR_MESSAGE_CHARACTERS]
 
 
