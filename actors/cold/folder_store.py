@@ -217,6 +217,8 @@ class FolderStore(StoreWithTimeouts):
                 undo.callback(_unlink_quietly, temporary)
                 file.write(data)
             self._fsyncer.fsync_file(temporary)
+            if temporary.read_bytes() != data:
+                raise Unreachable(f"cold storage {self.path_or_url}", f"the upload of {name!r} was damaged")
             with contextlib.suppress(FileExistsError):
                 self._link(temporary, target)
                 is_new = True

@@ -26,7 +26,7 @@ from raylite.actors.cold.names import PROBES_FOLDER
 from raylite.actors.cold.probe import no_conditional_writes_error
 from raylite.actors.cold.store import PAGE_OBJECTS, ObjectInfo, Store
 from raylite.policies.backoff import Backoff
-from raylite.protocol.errors import Error, NotAllowed, ParameterError, StorageFull, Unreachable
+from raylite.protocol.errors import Corrupt, Error, NotAllowed, ParameterError, StorageFull, Unreachable
 from raylite.protocol.limits import (
     COLD_TEMP_FILE_EXPIRY_SECONDS,
     OBJECT_PUT_CONFLICT_MAX_ATTEMPTS,
@@ -119,12 +119,21 @@ class StoreWithTimeouts(Store):
 class ObjectStore(StoreWithTimeouts):
     """A `Store` on an `obstore` backend.
 
-    `seconds` is the deadline of one call, including the client's retries.
+    `seconds` is the deadline of one call, including the client's retries. With `reads_back`, each new object is
+    compared with what was sent, for backends that send no checksum.
     """
 
-    def __init__(self, address: str, backend: Backend, seconds: float = OBJECT_STORE_TIMEOUT_SECONDS) -> None:
+    def __init__(
+        self,
+        address: str,
+        backend: Backend,
+        seconds: float = OBJECT_STORE_TIMEOUT_SECONDS,
+        *,
+        reads_back: bool = False,
+    ) -> None:
         super().__init__(address, seconds)
         self._backend = backend
+        self._reads_back = reads_back
 
     def put(self, name: str, data: bytes) -> bool:
         """Create an object unless it exists, with a conditional request that returns once the object is durable."""
@@ -161,7 +170,28 @@ class ObjectStore(StoreWithTimeouts):
             )
             raise Unreachable(f"cold storage {self._path_or_url}", reason)
 
-        return self._call_with_timeout(create_with_retries)
+        is_new = self._call_with_timeout(create_with_retries)
+        if is_new and self._reads_back:
+            self._verify_upload(name, data)
+        return is_new
+
+    def _verify_upload(self, name: str, data: bytes) -> None:
+        """Read a new object back. Delete a damaged one, which a repeated `put` would keep, and raise `Unreachable`.
+
+        Raises `Corrupt` if the damaged object cannot be deleted.
+        """
+        if any(self.read(name) == data for _ in range(2)):  # the first download may itself be damaged
+            return
+        try:
+            self.delete(name)
+        except Error as error:
+            raise Corrupt(
+                f"cold storage {self._path_or_url}",
+                name,
+                f"the upload was damaged and could not be deleted: {error.summary}",
+                "Delete the object. If a backup's bucket has locked it, back up to a new location.",
+            ) from error
+        raise Unreachable(f"cold storage {self._path_or_url}", f"the upload of {name!r} was damaged or lost")
 
     def ensure_object_durable(self, name: str) -> None:
         """Do nothing, because every object that a cloud provider lists is already durable.
@@ -286,7 +316,7 @@ def open_remote_store(address: str, seconds: float = OBJECT_STORE_TIMEOUT_SECOND
             f"cold storage {address} cannot be opened: {_error_text(error, address)}",
             "Check the URL and the storage provider's environment variables.",
         ) from error
-    return ObjectStore(address, backend, seconds + 1)
+    return ObjectStore(address, backend, seconds + 1, reads_back="checksum_algorithm" not in given)
 
 
 def _open_backend(url: BucketUrl, endpoint: str = "", account: str = "", **options: Any) -> Backend:

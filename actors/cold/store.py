@@ -42,7 +42,8 @@ class Store(Protocol):
     def put(self, name: str, data: bytes) -> bool:
         """Create an object atomically. If the name is taken, keep the existing object and return False.
 
-        In both cases the object of that name is durable on return. No reader ever sees a partial object.
+        In both cases the object of that name is durable on return. No reader ever sees a partial object. A new
+        object is verified with a checksum or read back. Raises `Corrupt` if a damaged one cannot be removed.
         """
 
     def ensure_object_durable(self, name: str) -> None:
