@@ -17,6 +17,7 @@ pin in every database whose objects it lists, so it outlives any number of ances
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
+from contextlib import suppress
 from itertools import takewhile
 from typing import Final
 
@@ -32,7 +33,7 @@ from raylite.actors.cold.snapshot import read_snapshot_chunk
 from raylite.actors.cold.store import ObjectInfo, Store
 from raylite.actors.core.history import LogHistory
 from raylite.protocol.bookmark import Bookmark
-from raylite.protocol.errors import Corrupt, ParameterError
+from raylite.protocol.errors import Corrupt, NotAllowed, ParameterError
 from raylite.protocol.limits import (
     COLD_RETENTION_SECONDS,
     MAX_OBJECT_STORE_CLOCK_SKEW_SECONDS,
@@ -307,8 +308,9 @@ def advance_lagging_retention_clock(store: Store, now: float) -> float | None:
             found.append((recorded, one.name))
     if not has_recent_record:
         store.put(names.retention_timestamp_object_name(now), b"")
-    for _, name in sorted(found)[:-1]:
-        store.delete(name)
+    with suppress(NotAllowed):  # a bucket's lock can cover these records, yet not the older history
+        for _, name in sorted(found)[:-1]:
+            store.delete(name)
     return max(found)[0] if found else None
 
 
