@@ -242,9 +242,15 @@ class ObjectStore(StoreWithTimeouts):
         while True:
             count_request("LIST")
             page = self._call_with_timeout(lambda: next(pages, ()))  # each page has its own deadline
-            found += [ObjectInfo(one["path"], one["size"], one["last_modified"].timestamp()) for one in page]
+            found += [
+                ObjectInfo(one["path"], one["size"], one["last_modified"].timestamp())
+                for one in page
+                if one["path"] > after  # Azurite ignores the offset
+            ]
             # Only the last page is shorter. A store that lists in no order must be read to the end.
-            if len(page) < PAGE_OBJECTS or (one_page and found == sorted(found)):
+            if len(page) < PAGE_OBJECTS or (
+                one_page and len(found) >= PAGE_OBJECTS and found == sorted(found)
+            ):
                 break
         return sorted(found)
 
