@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import errno
 import functools
+import hashlib
 import os
 import re
 from collections.abc import Callable
@@ -62,6 +63,7 @@ _DENIED_PATTERN: Final = re.compile(
 )
 """The denials that obstore reports as generic errors. On Azure, it sends every deletion as a batch."""
 _HTTP_PRECONDITION_FAILED_TEXT: Final = "412 Precondition Failed"
+_CONNECTION_RESET_TEXT: Final = "kind: Interrupted"
 _PUT_CONFLICT_BACKOFF: Final = Backoff(OBJECT_PUT_CONFLICT_RETRY_SECONDS, OBJECT_STORE_TIMEOUT_SECONDS)
 _DISK_FULL_ERRNOS: Final = frozenset((errno.ENOSPC, errno.EDQUOT, errno.EFBIG))
 _ACCESS_DENIED_ERRNOS: Final = frozenset((errno.EACCES, errno.EPERM, errno.EROFS))
@@ -119,61 +121,60 @@ class StoreWithTimeouts(Store):
 class ObjectStore(StoreWithTimeouts):
     """A `Store` on an `obstore` backend.
 
-    `seconds` is the deadline of one call, including the client's retries. With `reads_back`, each new object is
-    compared with what was sent, for backends that send no checksum.
+    `seconds` is the deadline of one call, including the client's retries.
     """
 
-    def __init__(
-        self,
-        address: str,
-        backend: Backend,
-        seconds: float = OBJECT_STORE_TIMEOUT_SECONDS,
-        *,
-        reads_back: bool = False,
-    ) -> None:
+    def __init__(self, address: str, backend: Backend, seconds: float = OBJECT_STORE_TIMEOUT_SECONDS) -> None:
         super().__init__(address, seconds)
         self._backend = backend
-        self._reads_back = reads_back
 
     def put(self, name: str, data: bytes) -> bool:
-        """Create an object unless it exists, with a conditional request that returns once the object is durable."""
+        """Create an object unless it exists, with a conditional request that returns once the object is durable.
 
-        def create_with_retries() -> bool:
-            for attempt in range(OBJECT_PUT_CONFLICT_MAX_ATTEMPTS):
-                if attempt:
-                    machine.current_machine.sleep(
-                        _PUT_CONFLICT_BACKOFF.delay_seconds(attempt - 1, machine.current_machine.random())
-                    )
-                count_request("PUT")
-                try:
-                    obstore.put(self._backend, name, data, mode="create", use_multipart=False)
-                except AlreadyExistsError as error:
-                    # obstore raises this for 409 too, which on S3 only says that another request was in progress.
-                    if _HTTP_PRECONDITION_FAILED_TEXT in str(error) or self._exists(name):
-                        return False
-                except PermissionDeniedError:
-                    # A protected bucket can deny an overwrite before it evaluates the condition.
-                    with suppress(PermissionDeniedError):
-                        if self._exists(name):
-                            return False
-                    raise
-                except BaseError as error:
-                    if _NOT_IMPLEMENTED_PATTERN.search(str(error)):
-                        behaviour = f"rejects conditional writes ({_error_text(error, self._path_or_url)})"
-                        raise no_conditional_writes_error(self, behaviour) from error
-                    raise
-                else:
-                    return True
-            reason = (
-                f"the object {name!r} was not stored, "
-                f"because {OBJECT_PUT_CONFLICT_MAX_ATTEMPTS} attempts conflicted with other requests"
-            )
-            raise Unreachable(f"cold storage {self._path_or_url}", reason)
-
-        is_new = self._call_with_timeout(create_with_retries)
-        if is_new and self._reads_back:
+        A new object is read back unless its ETag is the MD5 of `data`. A checksum in the request is not enough:
+        obstore sends one only to S3, and SeaweedFS ignores it.
+        """
+        etag = self._call_with_timeout(lambda: self._create(name, data))
+        if etag is None:
+            return False
+        if etag.strip('"') != hashlib.md5(data, usedforsecurity=False).hexdigest():
             self._verify_upload(name, data)
-        return is_new
+        return True
+
+    def _create(self, name: str, data: bytes) -> str | None:
+        """Create an object and return its ETag. Return None if the name is taken."""
+        deadline = machine.boottime() + self._timeout_seconds
+        for attempt in range(OBJECT_PUT_CONFLICT_MAX_ATTEMPTS):
+            if attempt:
+                machine.current_machine.sleep(
+                    _PUT_CONFLICT_BACKOFF.delay_seconds(attempt - 1, machine.current_machine.random())
+                )
+                if machine.boottime() >= deadline:
+                    break
+            count_request("PUT")
+            try:
+                return (
+                    obstore.put(self._backend, name, data, mode="create", use_multipart=False)["e_tag"] or ""
+                )
+            except AlreadyExistsError as error:
+                # obstore raises this for 409 too, which on S3 only says that another request was in progress.
+                if _HTTP_PRECONDITION_FAILED_TEXT in str(error) or self._exists(name):
+                    return None
+            except PermissionDeniedError:
+                # A protected bucket can deny an overwrite before it evaluates the condition.
+                with suppress(PermissionDeniedError):
+                    if self._exists(name):
+                        return None
+                raise
+            except BaseError as error:
+                if _NOT_IMPLEMENTED_PATTERN.search(str(error)):
+                    behaviour = f"rejects conditional writes ({_error_text(error, self._path_or_url)})"
+                    raise no_conditional_writes_error(self, behaviour) from error
+                # MinIO can reset the connection when it refuses a write, and obstore does not repeat such a PUT.
+                if _CONNECTION_RESET_TEXT not in str(error):
+                    raise
+        reason = f"each attempt to store {name!r} conflicted with another request or lost its connection"
+        raise Unreachable(f"cold storage {self._path_or_url}", reason)
 
     def _verify_upload(self, name: str, data: bytes) -> None:
         """Read a new object back. Delete a damaged one, which a repeated `put` would keep, and raise `Unreachable`.
@@ -309,7 +310,7 @@ def open_remote_store(address: str, seconds: float = OBJECT_STORE_TIMEOUT_SECOND
     given: dict[str, Any] = dict(url.options)
     if url.scheme == "s3":
         given = aws_profile.obstore_options_from_profile(given.pop("profile", None)) | given
-        # With a checksum, the store verifies each upload. Object Lock requires one. A bulk delete reports a denial
+        # With a checksum, S3 refuses a damaged upload. Object Lock requires one. A bulk delete reports a denial
         # inside a successful response, where it looks like an outage.
         given |= {"checksum_algorithm": "sha256", "disable_bulk_delete": True}
     allow_http = _allows_plain_http() or given.get("endpoint", "").startswith("http://")
@@ -322,7 +323,7 @@ def open_remote_store(address: str, seconds: float = OBJECT_STORE_TIMEOUT_SECOND
             f"cold storage {address} cannot be opened: {_error_text(error, address)}",
             "Check the URL and the storage provider's environment variables.",
         ) from error
-    return ObjectStore(address, backend, seconds + 1, reads_back="checksum_algorithm" not in given)
+    return ObjectStore(address, backend, seconds + 1)
 
 
 def _open_backend(url: BucketUrl, endpoint: str = "", account: str = "", **options: Any) -> Backend:

@@ -1,5 +1,6 @@
 """A bucket on loopback that speaks a little of S3, Azure and Google Cloud Storage, and refuses requests as they do."""
 
+import hashlib
 import json
 import os
 import re
@@ -58,7 +59,7 @@ def set_dummy_credentials(monkeypatch):
 
 
 class MockBucket(ThreadingHTTPServer):
-    """The server. Like Azurite, it ignores the offset of a listing.
+    """The server. It ignores a listing's offset, like Azurite, and an upload's checksum, like SeaweedFS.
 
     Attributes:
         protection: The response to deleting or overwriting an object that is younger than `lock_seconds`.
@@ -132,7 +133,8 @@ class _Handler(BaseHTTPRequestHandler):
             self.reply(409 if bucket.scheme == "az" else 412)
         else:
             bucket.objects[name], bucket.written_at[name] = self.transfer(body), bucket.now
-            self.reply(200)
+            etag = "0x1" if bucket.scheme == "az" else hashlib.md5(bucket.objects[name]).hexdigest()
+            self.reply(200, headers={"ETag": f'"{etag}"'})
 
     def delete(self, name):
         if self.server.is_locked(name):

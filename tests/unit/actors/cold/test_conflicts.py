@@ -1,5 +1,8 @@
 """A put counts only if the object exists, and a source is deleted only after its copy was read back."""
 
+import hashlib
+import socket
+import struct
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
@@ -19,11 +22,15 @@ from raylite.runtime.platform import machine
 
 class ScriptedS3(BaseHTTPRequestHandler):
     def answer(self):
-        self.rfile.read(int(self.headers["content-length"] or 0))
+        body = self.rfile.read(int(self.headers["content-length"] or 0))
         self.server.requests.append(self.command)
-        self.send_response(self.server.statuses.pop(0))
+        if (status := self.server.statuses.pop(0)) == "reset":
+            self.connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            self.connection.close()
+            return
+        self.send_response(status)
         self.send_header("content-length", "0")
-        self.send_header("etag", '"1"')
+        self.send_header("etag", hashlib.md5(body).hexdigest())
         self.send_header("last-modified", self.date_time_string())
         self.end_headers()
 
@@ -53,7 +60,12 @@ def s3(monkeypatch):
 
 @pytest.mark.parametrize(
     ("statuses", "requests"),
-    [([409, 404, 200], ["PUT", "HEAD", "PUT"]), ([409, 200], ["PUT", "HEAD"]), ([412], ["PUT"])],
+    [
+        ([409, 404, 200], ["PUT", "HEAD", "PUT"]),
+        ([409, 200], ["PUT", "HEAD"]),
+        ([412], ["PUT"]),
+        (["reset", 200], ["PUT", "PUT"]),
+    ],
 )
 def test_put_returns_once_the_object_exists(s3, statuses, requests):
     s3.statuses = list(statuses)
@@ -63,9 +75,17 @@ def test_put_returns_once_the_object_exists(s3, statuses, requests):
 
 def test_put_fails_after_repeated_conflicts(s3):
     s3.statuses = [409, 404] * limits.OBJECT_PUT_CONFLICT_MAX_ATTEMPTS
-    with pytest.raises(Unreachable, match="was not stored"):
+    with pytest.raises(Unreachable, match="conflicted"):
         s3.store.put("name", b"data")
     assert not s3.statuses
+
+
+def test_put_is_not_repeated_after_its_deadline(s3, monkeypatch):
+    monkeypatch.setattr(machine, "boottime", lambda: 3600.0 * len(s3.requests))
+    s3.statuses = ["reset", 200]
+    with pytest.raises(Unreachable):
+        s3.store.put("name", b"data")
+    assert s3.requests == ["PUT"]
 
 
 @pytest.fixture

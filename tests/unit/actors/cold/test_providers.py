@@ -69,16 +69,14 @@ def test_store_that_rejects_conditional_writes_fails_the_probe_and_a_read_only_o
             probe.check_conditional_writes(open_store(bucket.url))
 
 
-@pytest.mark.parametrize(
-    ("scheme", "requests"), [("s3", ["PUT"]), ("az", ["PUT", "GET"]), ("gs", ["PUT", "GET"])]
-)
-def test_only_an_upload_without_a_checksum_is_read_back(scheme, requests, monkeypatch):
+@pytest.mark.parametrize(("scheme", "requests"), [("s3", ["PUT"]), ("az", ["PUT", "GET"]), ("gs", ["PUT"])])
+def test_upload_is_read_back_unless_its_etag_is_its_checksum(scheme, requests, monkeypatch):
     with mock_bucket(monkeypatch, scheme) as bucket:
         open_store(bucket.url).put("a/one", b"data")
         assert bucket.requests == requests
 
 
-@pytest.mark.parametrize("scheme", ["az", "gs"])
+@pytest.mark.parametrize("scheme", ["s3", "az", "gs"])
 def test_damaged_upload_fails_and_can_be_repeated(scheme, monkeypatch):
     with mock_bucket(monkeypatch, scheme) as bucket:
         store, bucket.damages = open_store(bucket.url), ["PUT"]
