@@ -170,6 +170,11 @@ compat-ui *args:
 compat-prometheus *args:
     uv run --locked --all-extras pytest {{serial}} tests/compat/monitoring {{args}}
 
+# test cold storage and backups on Azurite, MinIO and SeaweedFS, which must be on the path
+[group("compatibility")]
+compat-stores *args:
+    uv run --locked --all-extras python -m pytest {{serial}} tests/compat/stores {{args}}
+
 # launch and restart cluster.yaml with Ray's autoscaler on a simulated EC2; needs root
 [group("compatibility")]
 compat-aws *args:

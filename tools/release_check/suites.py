@@ -17,6 +17,7 @@ PREREQUISITES = {
     "compat-aws": ("root", "ip", "unshare", "/usr/sbin/sshd", "rsync"),
     "compat-libsql": ("npm",),
     "compat-prometheus": ("prometheus",),
+    "compat-stores": ("azurite-blob", "minio", "weed"),
     "compat-ui": ("chromium",),
     "operations": ("root", "ip", "unshare", "sysctl", "nginx", "openssl", "curl", "systemd-analyze", "nft"),
     "wan": ("root", "ip", "/usr/sbin/sshd", "rsync"),
