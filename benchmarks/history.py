@@ -24,11 +24,12 @@ import raylite
 from benchmarks.compare import wait_until_idle
 from benchmarks.record import Recorder
 from benchmarks.s3 import S3, seaweedfs
+from raylite.actors.backup.verification import verify_backup
 from raylite.actors.cold import copying
-from raylite.actors.cold.backup import verify_backup
+from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.folder_store import open_store
-from raylite.actors.features.extensions import READ_CONNECTION_EXTENSIONS
 from raylite.client.process import process
+from raylite.protocol.bookmark import Bookmark
 from raylite.protocol.system import REGISTRY_ACTOR_NAME
 from raylite.router.background import background
 
@@ -84,13 +85,11 @@ def first_queries(s3: S3, ages: list[int], figures: Figures) -> None:
             subprocess.check_output([*command, "down"], timeout=600)
 
 
-def back_up(source: str, target: str, database_id: str, folder: Path) -> None:
+def back_up(source: str, target: str, database_id: str, goal: Bookmark, folder: Path) -> None:
     """Copy and verify as `raylite backup` does."""
     copying.copy_store(open_store(source), open_store(target), ignore_progress, copying.select_new)
-    if problems := verify_backup(
-        open_store(target), database_id, folder, READ_CONNECTION_EXTENSIONS
-    ).problems:
-        raise RuntimeError(problems)
+    if problem := verify_backup(Archive(open_store(target), database_id), goal, folder).problem:
+        raise RuntimeError(problem)
 
 
 def main() -> None:
@@ -118,7 +117,8 @@ def main() -> None:
                 if wanted[one] > UPLOADS_PER_DAY:
                     copying.copy_store(store, direct(one), ignore_progress)
                     copying.copy_store(yesterday, direct(target := f"backup-{number}-{one}"), ignore_progress)
-                    work = partial(back_up, s3.url(one), s3.url(target), ids[one], folder)
+                    goal = Archive(store, ids[one]).list_segments()[-1][0].last_position
+                    work = partial(back_up, s3.url(one), s3.url(target), ids[one], goal, folder)
                     backups[str(wanted[one])].append(measure(s3, work))
     results = {}
     for uploads in ages:

@@ -7,18 +7,20 @@ has its snapshot chunks there, and the log that leads to it from the target's ea
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from functools import partial
 from itertools import chain, groupby, takewhile
 from typing import Final
 
 import msgspec
 
-from raylite.actors.cold import encryption, keys, marker, names, probe
+from raylite.actors.cold import backup_records, encryption, keys, marker, names, probe
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.listing import has_objects, iterate_objects, list_database_ids
 from raylite.actors.cold.read_ahead import map_with_read_ahead
 from raylite.actors.cold.store import ObjectInfo, Store, copy_object
-from raylite.protocol.errors import Corrupt, NotAllowed, Unreachable
+from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
+from raylite.protocol.errors import BookmarkError, Corrupt, NotAllowed, Unreachable
 from raylite.protocol.limits import BACKUP_CONCURRENT_DATABASES
 
 CopyProgressCallback = Callable[[int, int, int], None]
@@ -52,22 +54,62 @@ def select_new(source: Archive, target: Archive) -> tuple[Iterable[ObjectInfo], 
 
 
 def select_newest_state(
-    unlocked: Store, source: Archive, target: Archive
+    unlocked: Store, source: Archive, target: Archive, goal: Bookmark | None = None
 ) -> tuple[Iterable[ObjectInfo], Sequence[ObjectInfo]]:
-    """Choose what restores the newest state, or everything if that is in doubt. `unlocked` decrypts the source."""
+    """Choose what restores the entry `goal`, by default the last one. `unlocked` decrypts the source.
+
+    Raises `Corrupt` if the source's objects do not lead there.
+    """
     archive = Archive(unlocked, source.database_id)
-    try:
-        state = archive.read_state()
-        if state is None or state.problems:
-            return select_all(source, target)
-        inherited = [*map(archive.find_inherited_ranges, state.manifest.ancestor_log_ranges)]
-    except Corrupt:
-        return select_all(source, target)
-    manifest = state.manifest.snapshot_state.name
-    wanted = {str(one.name) for one in state.manifest.chunks}
-    wanted |= {str(one.segment) for one in chain(*inherited, state.segment_chain.ranges)}
-    others = chain(_pins_and_staged_segments(source, target), _missing_among(source, target, wanted))
-    return others, [*_missing_among(source, target, {str(manifest)})]
+    if goal is None and (state := archive.read_state()):
+        goal = state.newest_restore_point.bookmark
+    if goal is None or goal == empty_log_bookmark(source.database_id):
+        return _pins_and_staged_segments(source, target), ()
+    needed = _list_needed_objects(archive, goal)
+    held = {one.name for one in _list_among(target.store, needed)}
+    missing = [one for name, one in sorted(needed.items()) if name not in held]
+    others = (one for one in missing if not names.is_manifest(one.name))
+    manifests = [one for one in missing if names.is_manifest(one.name)]
+    return chain(_pins_and_staged_segments(source, target), others), manifests
+
+
+def _list_needed_objects(archive: Archive, goal: Bookmark) -> dict[str, ObjectInfo]:
+    """Return the objects of a restore by name. It begins at an earlier snapshot if one has lost an object."""
+    unusable = set[str]()
+    while True:
+        try:
+            plan = archive.plan_restore(goal, unusable)
+        except BookmarkError:
+            raise Corrupt(
+                "cold storage",
+                names.archive_folder(archive.database_id),
+                f"the log has a gap before bookmark {goal}",
+            ) from None
+        manifest, ranges = plan.manifest, plan.segment_chain.ranges
+        inherited = map(archive.find_inherited_ranges, manifest.ancestor_log_ranges)
+        wanted = {str(manifest.snapshot_state.name), *(str(one.name) for one in manifest.chunks)}
+        wanted |= {str(one.segment) for one in chain(*inherited, ranges)}
+        found = {one.name: one for one in _list_among(archive.store, wanted)}
+        lost = wanted - found.keys()
+        for last in ranges[-1:]:
+            try:
+                archive.segment_reader.verify(last.segment)  # as a recovery will
+            except Corrupt:
+                lost.add(str(last.segment))
+        if lost:
+            if lost <= unusable:
+                raise Corrupt("cold storage", min(lost), "object is missing")
+            unusable |= lost
+            continue
+        # A merged segment can be damaged while the segments that it replaced are intact.
+        return found | {
+            one.name: one
+            for name, one in archive.list_segments(manifest.snapshot_state.bookmark, goal)
+            if manifest.end_position_sort_key
+            < name.end_position_sort_key
+            <= plan.segment_chain.end_position_sort_key
+            and one.name not in unusable
+        }
 
 
 def select_history(source: Archive, target: Archive) -> tuple[Iterable[ObjectInfo], Sequence[ObjectInfo]]:
@@ -79,7 +121,11 @@ def select_history(source: Archive, target: Archive) -> tuple[Iterable[ObjectInf
     log = (
         one
         for one in _missing(source, target, names.log_folder(source.database_id))
-        if (name := names.SegmentName.try_parse(one.name)) and name.end_position_sort_key <= end
+        if (name := names.SegmentName.try_parse(one.name))
+        and (
+            name.end_position_sort_key <= end
+            or (name.after_position.epoch, name.after_position.sequence) < end[:2]
+        )
     )
     return (
         chain(log, _missing(source, target, names.snapshot_chunk_folder(source.database_id))),
@@ -97,24 +143,22 @@ def _pins_and_staged_segments(source: Archive, target: Archive) -> Iterator[Obje
         yield from _missing(source, target, folder(source.database_id))
 
 
-def _missing_among(source: Archive, target: Archive, wanted: set[str]) -> Iterator[ObjectInfo]:
-    """Yield those of the `wanted` objects that only the source has. They can lie in the archives of ancestors."""
+def _list_among(store: Store, wanted: Collection[str]) -> Iterator[ObjectInfo]:
+    """Yield those of the `wanted` objects that exist. They can lie in several archives."""
     for folder, group in groupby(sorted(wanted), lambda name: "/".join(name.split("/")[:3])):
         inside = [*group]
-        yield from (
-            one for one in _missing(source, target, folder, inside[0][:-1], inside[-1]) if one.name in wanted
-        )
+        for one in iterate_objects(store, folder, inside[0][:-1]):
+            if one.name in wanted:
+                yield one
+            if one.name >= inside[-1]:
+                break
 
 
-def _missing(
-    source: Archive, target: Archive, folder: str, after: str = "", last: str = ""
-) -> Iterator[ObjectInfo]:
+def _missing(source: Archive, target: Archive, folder: str, after: str = "") -> Iterator[ObjectInfo]:
     """Yield the source's objects that the target lacks, with a page of each listing in memory."""
     held = (one.name for one in iterate_objects(target.store, folder, after))
     next_held: str | None = ""
     for one in iterate_objects(source.store, folder, after):
-        if last and one.name > last:
-            return
         while next_held is not None and next_held < one.name:
             next_held = next(held, None)
         if next_held != one.name:
@@ -131,9 +175,32 @@ def copy_store(
 ) -> int:
     """Copy a store's markers, keys and selected objects, and return the objects' size in bytes. Nothing is deleted.
 
-    If the copy is interrupted, `target` can still restore all that it could before, and the next call
-    continues. Objects are copied as they are, unless `converts` asks to encrypt a plain source with this node's key.
-    A conversion makes the objects look authentic, so only an operator who trusts the source may ask for it.
+    An interrupted copy can have gaps until the next call, which continues it. A backup's record is copied last. Objects
+    are copied as they are, unless `converts` asks to encrypt a plain source with this node's key. A conversion makes
+    the objects look authentic, so only an operator who trusts the source may ask for it.
+
+    Raises the errors of `prepare_target`.
+    """
+    owner = prepare_target(source, target, converts=converts)
+    # A store that has an owner but no record may be cold storage, which a backup is about to repair.
+    takes_record = backup_records.list_records(target) or not marker.find_store_owner(target)
+    records = backup_records.list_records(source)[-1:] if takes_record else []
+    # These databases have their keys and their ancestors' objects by now.
+    database_ids = list_database_ids(source)
+    keys.copy_keys(source, target)
+    if converts:
+        target = encryption.EncryptedStore(target)
+    copied_bytes = copy_archives(source, target, database_ids, on_progress, select)
+    if owner.is_encrypted:  # a database can gain a second key during a long copy
+        keys.copy_keys(source, target)
+    for one in records:
+        copy_object(source, target, one.name)
+    copy_markers(source, target, converts=converts)
+    return copied_bytes
+
+
+def prepare_target(source: Store, target: Store, *, converts: bool = False) -> marker.OwnerMarker:
+    """Check that `target` can take a copy of `source`, and return the source's owner.
 
     Raises `ForeignDirectory` if `target` belongs to another system or jurisdiction, `NotAllowed` if it is the source or
     ignores conditional writes, and the errors of both stores.
@@ -158,24 +225,22 @@ def copy_store(
         )
     if converts and not was_encrypted:
         keys.accept_newest_operator_key(target)
-    # These databases have their keys and their ancestors' objects by now.
-    database_ids = list_database_ids(source)
-    keys.copy_keys(source, target)
+    return owner
+
+
+def copy_markers(source: Store, target: Store, *, converts: bool = False) -> None:
+    """End a copy with the markers that make `target` usable."""
     for one in source.list(names.JURISDICTIONS_FOLDER):
         copy_object(source, target, one.name)
     if converts:
-        target = encryption.EncryptedStore(target)
-    copied_bytes = copy_archives(source, target, database_ids, on_progress, select)
-    if owner.is_encrypted:  # a database can gain a second key during a long copy
-        keys.copy_keys(source, target)
-    if converts:
-        marker.claim_store(target, msgspec.structs.replace(owner, is_encrypted=True))
-        return copied_bytes
+        marker.claim_store(
+            target, msgspec.structs.replace(marker.read_store_owner(source), is_encrypted=True)
+        )
+        return
     for one in source.list(marker.SUCCESSOR_OWNER_MARKERS_FOLDER):
         copy_object(source, target, one.name)
     # The first marker comes last, because a store without it has no owner.
     copy_object(source, target, marker.FIRST_OWNER_MARKER_NAME)
-    return copied_bytes
 
 
 def copy_archives(
@@ -189,32 +254,41 @@ def copy_archives(
     lock = threading.Lock()
     finished = copied_bytes = 0
 
-    def copy(one: ObjectInfo) -> bool:
+    def count(size: int) -> None:
         nonlocal copied_bytes
+        with lock:
+            copied_bytes += size
+        on_progress(finished, len(database_ids), copied_bytes)
+
+    copy = partial(copy_archive, source, target, select=select, on_copied=count)
+    for _ in map_with_read_ahead(copy, database_ids, BACKUP_CONCURRENT_DATABASES, retries=1):
+        finished += 1
+        count(0)
+    return copied_bytes
+
+
+def copy_archive(
+    source: Store, target: Store, database_id: str, select: Selection, on_copied: Callable[[int], None]
+) -> None:
+    """Copy the selected objects of one database. `on_copied` gets the size of each, from any thread."""
+
+    def copy(one: ObjectInfo) -> bool:
         if (data := source.read(one.name)) is None:
             return False
         target.put(one.name, data)
-        with lock:
-            copied_bytes += len(data)
-        on_progress(finished, len(database_ids), copied_bytes)
+        on_copied(len(data))
         return True
 
     def copy_all(objects: Iterable[ObjectInfo]) -> bool:
         return False not in {*map_with_read_ahead(copy, objects, size_of=lambda one: one.size_bytes)}
 
-    def copy_archive(database_id: str) -> None:
-        archives = Archive(source, database_id), Archive(target, database_id)
-        for _ in range(_ATTEMPTS_DURING_MERGES):  # if a segment is gone, the next listing has the merged one
-            others, manifests = select(*archives)
-            if copy_all(others):
-                copy_all(manifests)
-                return
-        raise Unreachable(
-            f"cold storage {source.path_or_url}",
-            f"objects of database id {database_id} kept disappearing during the copy",
-        )
-
-    for _ in map_with_read_ahead(copy_archive, database_ids, BACKUP_CONCURRENT_DATABASES, retries=1):
-        finished += 1
-        on_progress(finished, len(database_ids), copied_bytes)
-    return copied_bytes
+    archives = Archive(source, database_id), Archive(target, database_id)
+    for _ in range(_ATTEMPTS_DURING_MERGES):  # if a segment is gone, the next listing has the merged one
+        others, manifests = select(*archives)
+        if copy_all(others):
+            copy_all(manifests)
+            return
+    raise Unreachable(
+        f"cold storage {source.path_or_url}",
+        f"objects of database id {database_id} kept disappearing during the copy",
+    )

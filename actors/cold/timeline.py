@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from datetime import UTC, datetime
+from functools import partial
 
 import msgspec
 
 from raylite.actors.cold.archive import Archive, ArchiveState, RestorePoint
 from raylite.actors.cold.chain import SegmentChain
 from raylite.actors.cold.names import SnapshotName
+from raylite.actors.cold.recovery import read_epoch_start_sequences
+from raylite.actors.core.history import LogHistory
 from raylite.protocol.bookmark import Bookmark
 from raylite.protocol.errors import Corrupt, ParameterError
 from raylite.protocol.limits import MAX_FOLLOWER_CLOCK_SKEW_SECONDS
@@ -42,8 +46,48 @@ def restore_point_at_time(archive: Archive, time_us: int, now_us: int) -> Restor
     if time_us >= newest.time_us or (newest.time_us > now_us and is_now):
         archive_state.check_no_gap()
         return newest
-    found = _find_restore_point_by_time(archive, time_us)
-    if newest.time_us > now_us and found == _find_restore_point_by_time(archive, now_us):
+    return _find_unambiguous_point(partial(_find_restore_point_by_time, archive), time_us, now_us, newest)
+
+
+def restore_point_across_gaps(
+    archive: Archive, time_us: int, now_us: int, last: RestorePoint
+) -> RestorePoint:
+    """Do as `restore_point_at_time` for a time before `last`, but also search the intact stretches before gaps.
+
+    A backup has a gap where history expired between two runs. Only the epochs show that such a stretch belongs to this
+    history, which is too weak for a running system that has taken its cold storage back from a clone.
+    """
+    return _find_unambiguous_point(partial(_find_across_gaps, archive, last.bookmark), time_us, now_us, last)
+
+
+def _find_across_gaps(archive: Archive, end: Bookmark, time_us: int) -> RestorePoint:
+    if found := _find_in_log_up_to(archive, end, time_us):
+        return found
+    state = _read_archive_state_or_raise(archive)
+    history = LogHistory(state.newest_restore_point.bookmark, read_epoch_start_sequences(archive, state))
+    for name, _ in reversed(archive.list_snapshots()):
+        if name.time_us > time_us:
+            continue
+        chain = archive.search_segments(archive.list_segments(name.bookmark)).find_longest_chain(
+            name.bookmark
+        )
+        found = _find_restore_point_in_chain(archive, name, chain, time_us)
+        if found and history.contains(found.bookmark):
+            if found.bookmark == chain.end_position and found.time_us < time_us:
+                raise ParameterError(
+                    f"the requested time {_format_time(time_us)} lies in a gap of the history",
+                    f"The last state before the gap is from {_format_time(found.time_us)}, "
+                    f"and has the bookmark {found.bookmark}.",
+                )
+            return found
+    raise _too_early_error(archive, time_us)
+
+
+def _find_unambiguous_point(
+    find: Callable[[int], RestorePoint], time_us: int, now_us: int, newest: RestorePoint
+) -> RestorePoint:
+    found = find(time_us)
+    if newest.time_us > now_us and found == find(now_us):
         raise ParameterError(
             f"the state at {_format_time(time_us)} cannot be determined, because a wrong clock gave the log "
             f"entries after {found.bookmark} timestamps in the future",
@@ -53,17 +97,23 @@ def restore_point_at_time(archive: Archive, time_us: int, now_us: int) -> Restor
 
 
 def _find_restore_point_by_time(archive: Archive, time_us: int) -> RestorePoint:
-    archive_state = _read_archive_state_or_raise(archive)
+    end = _read_archive_state_or_raise(archive).newest_restore_point.bookmark
+    if found := _find_in_log_up_to(archive, end, time_us):
+        return found
+    raise _too_early_error(archive, time_us)
+
+
+def _find_in_log_up_to(archive: Archive, end: Bookmark, time_us: int) -> RestorePoint | None:
     for name, _ in reversed(archive.list_snapshots()):
-        chain = (
-            _find_chain_from_snapshot(archive, name, archive_state.newest_restore_point.bookmark)
-            if name.time_us <= time_us
-            else None
-        )
+        chain = _find_chain_from_snapshot(archive, name, end) if name.time_us <= time_us else None
         if chain and (found := _find_restore_point_in_chain(archive, name, chain, time_us)):
             return found
+    return None
+
+
+def _too_early_error(archive: Archive, time_us: int) -> ParameterError:
     oldest = restorable_range(archive).oldest_restore_point
-    raise ParameterError(
+    return ParameterError(
         f"the requested time {_format_time(time_us)} is before the earliest restore point "
         f"({_format_time(oldest.time_us)})",
         "Choose a later time.",

@@ -444,6 +444,22 @@ class Primary(ActorService):
             )
         await self.archive_manager.upload_log_through(leader.commit_position)
 
+    async def upload_commit_position(self, database_id: str) -> Bookmark:
+        """Return a position in cold storage that covers every write that was acknowledged before this call.
+
+        Unlike `flush_to_cold_storage`, this needs the lease: a deposed primary lacks its successor's writes.
+        """
+        self.time_travel.require_matching_database_id(database_id)
+        await self._startup_gate.wait_until_primary_is_open()
+        leader, archive = self._leader_state(), self.archive_manager
+        if not (leader and archive and self.replicator and await self.replicator.has_lease()):
+            raise self._startup_gate.database_open_error or NotPrimary(
+                self.config.database, self._current_epoch()
+            )
+        position = leader.commit_position
+        await archive.upload_log_through(position)
+        return position
+
     async def resolve_follower_conflicts(self, others: Sequence[str]) -> list[str]:
         """Accept the loss of committed entries that this primary's log lacks, and reset conflicting followers.
 

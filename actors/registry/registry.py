@@ -65,6 +65,7 @@ from raylite.policies.placement.location import ANYWHERE, LocationRequest
 from raylite.policies.placement.replication import ReplicationSetting
 from raylite.protocol import limits
 from raylite.protocol import operations as ops
+from raylite.protocol.bookmark import Bookmark
 from raylite.protocol.catalogue import DatabaseEntry, DatabaseState, Fork, PageOfDatabaseEntries
 from raylite.protocol.config import lease_seconds_above_default
 from raylite.protocol.database_limits import (
@@ -1242,6 +1243,9 @@ class Registry:
 
     async def flush_to_cold_storage(self) -> None:
         await self.catalogue_primary.flush_to_cold_storage()
+
+    async def upload_commit_position(self, database_id: str) -> Bookmark:
+        return await self.catalogue_primary.upload_commit_position(database_id)
 
     async def quiesce(self, database_id: str, idle_seconds: float, compacts: bool) -> Members | None:
         """Make the catalogue's primary stop serving, if it has been idle for `idle_seconds`.

@@ -13,7 +13,12 @@ import msgspec
 
 from raylite.cli.commands.common import json_option
 from raylite.cli.commands.help import Group, argument
-from raylite.cli.commands.time_travel import bookmark_option, timestamp_option, timestamp_or_bookmark
+from raylite.cli.commands.time_travel import (
+    bookmark_option,
+    timestamp_option,
+    timestamp_or_bookmark,
+    up_to_gap_option,
+)
 from raylite.cli.files import OUTPUT_FILE_PARAM_TYPE
 from raylite.cli.printing import output
 from raylite.cli.printing.progress import database_progress_bar, show_progress_spinner
@@ -77,6 +82,7 @@ def copy(source: str, target: str, as_json: bool) -> None:
 @argument("file", "The SQLite file to write, or - for standard output.", type=OUTPUT_FILE_PARAM_TYPE)
 @timestamp_option
 @bookmark_option
+@up_to_gap_option
 @click.option(
     "--id",
     "is_id",
@@ -90,21 +96,22 @@ def extract(
     file: Path,
     timestamp: str | None,
     bookmark: str | None,
+    up_to_gap: bool,
     is_id: bool,
     as_json: bool,
 ) -> None:
     """Write one database to a SQLite file, without a cluster.
 
     The command only reads LOCATION, and starts no Ray. It verifies every object that it uses, and runs SQLite's
-    integrity check. After an error, FILE is unchanged. Without --timestamp or --bookmark, it writes the newest state in
-    LOCATION, which can lack a running system's latest writes.
+    integrity check. After an error, FILE is unchanged. Without --timestamp or --bookmark, it writes the state in the
+    last completed backup, or the newest state in cold storage, which can lack a running system's latest writes.
     """
     from raylite.cli.lifecycle.extraction import extract_database
     from raylite.files.pipes import file_descriptor_for_path
 
     moment = timestamp_or_bookmark(timestamp, bookmark)
     with show_progress_spinner(f"Extracting {name}"):
-        found = extract_database(location, name, file, moment, is_id=is_id)
+        found = extract_database(location, name, file, moment, is_id=is_id, up_to_gap=up_to_gap)
     for warning in found.warnings:
         output.print_note(f"Warning: {warning}")
     with redirect_stdout(sys.stderr if file_descriptor_for_path(file) == 1 else sys.stdout):

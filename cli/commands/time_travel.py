@@ -43,6 +43,11 @@ bookmark_option = click.option(
     metavar="BOOKMARK",
     help="Use the database's state at this bookmark. `raylite time-travel info` shows bookmarks.",
 )
+up_to_gap_option = click.option(
+    "--up-to-gap",
+    is_flag=True,
+    help="If part of a database's log is missing, use the state before that gap. The writes after it are lost.",
+)
 
 
 @click.group(
@@ -230,11 +235,12 @@ def backup(place: str, jurisdiction: str, retention: float, data_dir: Path | Non
 
     The command copies the contents of cold storage to the backup location. The backup includes the time travel history
     and every write that was acknowledged before the command started. Later backups to the same location copy only new
-    data.
+    data. An interrupted backup changes nothing that a restore sees.
 
     To verify the backup, the command restores each database to a temporary file in the data directory. That directory
     needs enough free space to hold the largest database. The exit status is 1 if a database is incomplete or corrupt in
-    the backup. An inconsistency that SQL has caused, such as a stale full-text index, gets only a warning.
+    the backup. That database keeps its state from the previous backup, and the others are backed up. An inconsistency
+    that SQL has caused, such as a stale full-text index, gets only a warning.
     """
     from raylite.cli.lifecycle.backup import back_up
     from raylite.client import api
@@ -261,6 +267,7 @@ def backup(place: str, jurisdiction: str, retention: float, data_dir: Path | Non
     "The backup is copied to this location.  "
     "[default: the folder `cold` in the data directory]",
 )
+@up_to_gap_option
 @retention_after_recovery_option
 @simulated_regions_option
 @simulate_wan_option
@@ -270,6 +277,7 @@ def backup(place: str, jurisdiction: str, retention: float, data_dir: Path | Non
 def restore(
     place: str,
     cold: str,
+    up_to_gap: bool,
     retention: float,
     regions: str,
     wan: bool,
@@ -279,9 +287,11 @@ def restore(
 ) -> None:
     """Restore all databases from a backup and start raylite.
 
-    The command copies each database's newest state into cold storage and starts raylite. While raylite serves, it
-    copies the history for time travel. If it is interrupted, run it again. The data directory must be empty. The backup
-    is not modified. If an encryption key is set, the backup must be encrypted with it.
+    The command copies each database's state in the last completed backup into cold storage, and starts raylite. While
+    raylite serves, it copies the history for time travel. If it is interrupted, run it again. The data directory must
+    be empty. The backup is not modified. If an encryption key is set, the backup must be encrypted with it.
+
+    The exit status is 1 if a database could not be restored. raylite then serves the others.
 
     First copy each jurisdiction's backup with `raylite cold copy` and no key, and give that copy with --jurisdiction.
 
@@ -291,18 +301,25 @@ def restore(
     from raylite.cli.lifecycle.backup import restore as restored
     from raylite.cli.status import reports
 
-    reports.print_system_recovery_report(
-        restored(
-            place,
-            data_dir,
-            regions,
-            cold,
-            wan=wan,
-            retention=retention,
-            overrides=parse_setting_overrides((), None, jurisdictions),
-        ),
-        as_json=as_json,
+    overrides = parse_setting_overrides((), None, jurisdictions)
+    found = restored(
+        place, data_dir, regions, cold, wan=wan, retention=retention, overrides=overrides, up_to_gap=up_to_gap
     )
+    reports.print_system_recovery_report(found, as_json=as_json)
+    for location, time in found.backups.items():
+        output.print_note(
+            f"Restored the backup of {time} from {location}."
+            if time
+            else f"Restored the newest states in {location}, which records no completed backup. Check their times."
+        )
+    for name, warning in found.warnings.items():
+        output.print_note(f"Warning: {name}: {warning}.")
+    if failed := sum(bool(one.problem) for one in found.databases):
+        output.print_note(
+            f"{failed} of {len(found.databases)} databases could not be restored. raylite serves the others. "
+            "For the state before a gap, run `raylite cold extract` or a new restore with --up-to-gap."
+        )
+        raise SystemExit(EXIT_FAILED)
 
 
 def timestamp_or_bookmark(timestamp: str | None, bookmark: str | None) -> str | None:

@@ -2,30 +2,22 @@
 
 from __future__ import annotations
 
-import asyncio
 import tempfile
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
 
 import msgspec
 
+from raylite.actors.backup import restoring
+from raylite.actors.backup.expiry import delete_expired_backup_history
+from raylite.actors.backup.restoring import RestoredBackup
+from raylite.actors.backup.taking import DatabaseResult, take_backup
+from raylite.actors.backup.transfer import Transfer
 from raylite.actors.cluster import ray_calls
-from raylite.actors.cluster.primaries import for_each_primary
-from raylite.actors.cold import copying, encryption, marker, names
-from raylite.actors.cold.archive import Archive
-from raylite.actors.cold.backup import (
-    BackupVerification,
-    delete_expired_backup_history,
-    verify_backup,
-)
+from raylite.actors.cold import encryption, marker
 from raylite.actors.cold.folder_store import open_store
-from raylite.actors.cold.listing import has_objects, list_database_ids
-from raylite.actors.cold.read_ahead import map_with_read_ahead
 from raylite.actors.cold.store import Store
-from raylite.actors.features.extensions import READ_CONNECTION_EXTENSIONS
-from raylite.actors.primary.primary import Primary
 from raylite.actors.startup import cold_location, data_format
 from raylite.actors.startup.data_directory import DataDirectory
 from raylite.actors.storage.files import translate_disk_full
@@ -35,35 +27,28 @@ from raylite.cli.printing.progress import database_progress_bar
 from raylite.client import api
 from raylite.client.moments import format_time_us
 from raylite.client.regions import node_region
-from raylite.protocol import limits
-from raylite.protocol.catalogue import DatabaseEntry
-from raylite.protocol.errors import Corrupt, Error, NotAllowed, ParameterError
+from raylite.protocol.errors import NotAllowed, ParameterError
 from raylite.protocol.errors.name_rules import violated_name_rule
-from raylite.protocol.jurisdictions import find_jurisdiction, id_suffix_of
+from raylite.protocol.jurisdictions import (
+    NO_JURISDICTIONS,
+    find_jurisdiction,
+    parse_jurisdictions,
+)
 from raylite.protocol.system import (
     REGION_OF_UNLABELLED_NODES,
     REGISTRY_ACTOR_NAME,
-    REGISTRY_DATABASE_NAME,
     retention_days_to_seconds,
 )
 from raylite.router.background import background
 from raylite.runtime.platform.machine import boottime, wall_seconds
 from raylite.runtime.platform.paths import data_directory
-from raylite.runtime.ports.listing import list_databases
-from raylite.runtime.ports.rpc import ActorMethodCaller, make_actor_proxy
-
-_UPLOAD_TIMEOUT_SECONDS = 5 * limits.COLD_FLUSH_TIMEOUT_SECONDS
-"""The total time that a backup waits for all running databases to upload their writes to cold storage.
-
-Without a total limit, the timeouts of the databases could add up.
-"""
 
 
 class BackupResult(msgspec.Struct, frozen=True):
     """The result of verifying one database in a backup, by restoring it from the backup alone.
 
     Attributes:
-        bookmark: The bookmark of the newest log entry, or "" if the database has never been used.
+        bookmark: The bookmark that a restore returns to, or "" if the database has a problem or has never been used.
         time: The time of that entry, or "".
         problem: What is wrong with the database in the backup, or "" if it is complete.
     """
@@ -110,35 +95,30 @@ def back_up(
     encryption.check_key(source, marker.read_store_owner(source))
     with database_progress_bar("Backing up") as report_progress:
         report_progress("uploading the latest writes", 0, 0, 0)
-        entries = background.run(list_databases(ray_calls.call))
-        entries = [one for one in entries if id_suffix_of(one.database_id) == chosen.id_suffix]
-        registry_id = marker.read_store_owner(source).registry_id
-        upload_problems = background.run(flush_to_cold_storage(ray_calls.call, entries, registry_id))
-        copying.copy_store(source, target, partial(report_progress, "copying"), copying.select_new)
-        unlocked = encryption.unlock(target, marker.read_store_owner(target))
-        found: list[BackupResult] = []
-        databases = {} if jurisdiction else {registry_id: REGISTRY_DATABASE_NAME}
-        databases |= {one.database_id: one.name for one in entries}
+        transfer = Transfer(source, target, report_progress)
         with tempfile.TemporaryDirectory(
             prefix="backup-", dir=data_directory(data_dir), ignore_cleanup_errors=True
         ) as folder:
-            verify = partial(_verify_and_repair, source, target, unlocked, Path(folder))
-            for proven in map_with_read_ahead(
-                verify, databases, limits.BACKUP_CONCURRENT_DATABASES, retries=1
-            ):
-                name = databases[proven.database_id]
-                for warning in proven.warnings:
-                    output.print_note(f"Warning: in {name}, {warning}")
-                found.append(_build_backup_result(name, proven, upload_problems.get(proven.database_id, "")))
-                report_progress("verifying", len(found), len(databases), 0)
-        if not any(one.problem for one in found):
+            results = take_backup(
+                transfer, ray_calls.call, background.run, chosen.id_suffix, Path(folder), _warn
+            )
+        for one in results.values():
+            for warning in one.verification.warnings:
+                _warn(f"in {one.position.name}, {warning}")
+        found = [*map(_build_backup_result, results.values())]
+        if failed := sum(bool(one.problem) for one in found):
+            output.print_note(
+                f"The backup failed for {failed} of {len(found)} databases. "
+                "A restore gives those the state of their last successful backup."
+            )
+        else:
             background.run(
                 ray_calls.call(REGISTRY_ACTOR_NAME, "record_backup", jurisdiction, boottime() - began)
             )
             if kept_seconds:
                 report_progress("deleting expired history", 0, 0, 0)
                 # The next backup would copy again what cold storage still has.
-                _expire(source, unlocked, databases, max(kept_seconds, settings.retention_seconds))
+                _expire(source, target, results, max(kept_seconds, settings.retention_seconds))
     for other in () if jurisdiction else settings.cold_stores[1:]:
         output.print_note(
             f"The jurisdiction {other.name!r} needs its own backup, with --jurisdiction {other.name}."
@@ -146,71 +126,44 @@ def back_up(
     return found
 
 
-def _verify_and_repair(
-    source: Store, target: Store, unlocked: Store, folder: Path, database_id: str
-) -> BackupVerification:
-    """Verify a database in the backup. If that fails, copy every object that the backup lacks, and verify it again."""
-    proven = verify_backup(unlocked, database_id, folder, READ_CONNECTION_EXTENSIONS)
-    if not proven.problems:
-        return proven
-    if not any(has_objects(one, names.archive_folder(database_id)) for one in (source, target)):
-        return BackupVerification(database_id)  # it has never been used
-    owners = {database_id}
-    with suppress(Corrupt):
-        if state := Archive(unlocked, database_id).read_state():
-            owners |= state.manifest.fork_ancestor_database_ids
-    copying.copy_archives(source, target, sorted(owners), lambda *_: None, copying.select_all)
-    return verify_backup(unlocked, database_id, folder, READ_CONNECTION_EXTENSIONS)
+def _warn(text: str) -> None:
+    output.print_note(f"Warning: {text}")
 
 
-def _expire(source: Store, backup: Store, databases: Mapping[str, str], seconds: float) -> None:
+def _expire(source: Store, target: Store, results: Mapping[str, DatabaseResult], seconds: float) -> None:
+    backup = encryption.unlock(target, marker.read_store_owner(target))
+    verified = {one: result.position.bookmark for one, result in results.items() if result.position.bookmark}
     try:
-        problems = delete_expired_backup_history(source, backup, databases, seconds, wall_seconds)
+        problems = delete_expired_backup_history(source, backup, verified, seconds, wall_seconds)
     except NotAllowed as error:
-        output.print_note(f"Warning: the backup is complete, but keeps its expired history: {error.summary}")
+        _warn(f"the backup is complete, but keeps its expired history: {error.summary}")
         return
     for one, why in problems.items():
-        output.print_note(f"Warning: the backup keeps the expired history of {databases[one]}: {why}")
+        _warn(f"the backup keeps the expired history of {results[one].position.name}: {why}")
 
 
 def _open_backup_store(place: str) -> Store:
     return open_store(cold_location.absolute_cold_storage_address(place))
 
 
-async def flush_to_cold_storage(
-    call: ActorMethodCaller, entries: Sequence[DatabaseEntry], registry_id: str
-) -> dict[str, str]:
-    """Upload the committed writes of the running databases and the catalogue to cold storage.
+def _build_backup_result(result: DatabaseResult) -> BackupResult:
+    name, found = result.position.name, result.verification
+    if found.problem or not found.database_bytes:
+        return BackupResult(name, "", "", 0.0, found.problem)
+    time = format_time_us(found.time_us) if found.time_us else ""
+    return BackupResult(name, str(result.position.bookmark), time, round(found.database_bytes / 1e6, 1), "")
 
-    Return a message for each upload that failed, by database id.
+
+class RestoredSystem(cluster.RecoveredSystem, frozen=True):
+    """The result of `raylite restore`.
+
+    Attributes:
+        backups: When the restored backup began, or "" if that is not recorded, by location.
+        warnings: Why a database has an earlier state than that or lacks history, by name.
     """
-    seconds = 2 * limits.COLD_FLUSH_TIMEOUT_SECONDS
-    awake = [one for one in entries if not one.is_hibernating]
-    failures = {one.database_id: f"no response within {_UPLOAD_TIMEOUT_SECONDS:g} s" for one in awake}
 
-    async def flush(primary: Primary, database_id: str) -> None:
-        try:
-            await primary.flush_to_cold_storage()
-        except Error as error:
-            failures[database_id] = error.summary
-        else:
-            failures.pop(database_id, None)
-
-    with suppress(TimeoutError):
-        async with asyncio.timeout(_UPLOAD_TIMEOUT_SECONDS):
-            await for_each_primary(call, awake, lambda primary, one: flush(primary, one.database_id), seconds)
-    if failures:  # a database that has hibernated meanwhile has uploaded its writes
-        with suppress(Error):
-            still_awake = {one.database_id for one in await list_databases(call, awake=True)}
-            failures = {one: reason for one, reason in failures.items() if one in still_awake}
-    await flush(make_actor_proxy(Primary, call, REGISTRY_ACTOR_NAME, seconds), registry_id)
-    return {one: f"the latest writes may be missing from the backup: {why}" for one, why in failures.items()}
-
-
-def _build_backup_result(name: str, one: BackupVerification, upload_problems: str) -> BackupResult:
-    problem = "; ".join([*one.problems, *([upload_problems] if upload_problems else [])])
-    time = format_time_us(one.newest_entry_time_us) if one.newest_entry_time_us else ""
-    return BackupResult(name, one.bookmark, time, round(one.database_bytes / 1e6, 1), problem)
+    backups: dict[str, str]
+    warnings: dict[str, str]
 
 
 def restore(
@@ -222,8 +175,9 @@ def restore(
     wan: bool,
     retention: float = 0.0,
     overrides: Mapping[str, float | str] | None = None,
-) -> cluster.RecoveredSystem:
-    """Start a system in an empty data directory from the newest states in the backup at `place`, then add the history.
+    up_to_gap: bool = False,
+) -> RestoredSystem:
+    """Start a system in an empty data directory from the last completed backup at `place`, then add the history.
 
     After an interruption, the same call continues, even if the system is already running.
     """
@@ -249,19 +203,34 @@ def restore(
             "To return one database to an earlier state, use `raylite time-travel restore`.",
         )
     own = cold_location.choose_cold_storage_address(directory, cold)
+    backups: list[RestoredBackup] = []
+    with suppress(FileNotFoundError, msgspec.DecodeError):  # before format 7, the file is empty
+        backups = msgspec.json.decode(unfinished.read_bytes(), type=list[RestoredBackup])
     # If the directory holds data, `recover` resumes, or reports why it cannot.
     if held.system_record is None and not held.journals:
         owner = marker.read_store_owner(source)
         marker.check_jurisdiction(source, owner, "")
-        select = partial(copying.select_newest_state, encryption.unlock(source, owner))
+        encryption.check_key(source, owner)
+        target = open_store(own)
+        backups = [
+            one for one in backups if one.location == source.path_or_url and marker.find_store_owner(target)
+        ]
+        pairs = [] if backups else [(source, target)]
+        for one in parse_jurisdictions(str((overrides or {}).get("jurisdictions", NO_JURISDICTIONS))):
+            copy = open_store(one.cold)
+            if (found := marker.find_store_owner(copy)) and found.system_id == owner.system_id:
+                marker.check_jurisdiction(copy, found, one.name)
+                pairs.append((copy, copy))
         with database_progress_bar("Restoring") as report_progress:
-            copying.copy_store(source, open_store(own), partial(report_progress, "the newest states"), select)
+            transfers = [Transfer(*pair, report_progress) for pair in pairs]
+            backups += [restoring.restore_states(one, _warn, up_to_gap=up_to_gap) for one in transfers]
         with translate_disk_full(path):
             path.mkdir(mode=0o700, parents=True, exist_ok=True)
-            unfinished.touch()
+            unfinished.write_bytes(msgspec.json.encode(backups))
     recovered = cluster.start_system_from_cold_storage(
         data_dir, regions, cold, "", wan=wan, retention=retention, overrides=overrides
     )
+    failures: dict[str, str] = {}
     if unfinished.exists() and _is_restored_from(directory, source):
         output.print_note(
             "raylite is serving. Copying the history for time travel. If this is interrupted, run the command again."
@@ -269,10 +238,35 @@ def restore(
         target = open_store(own)
         encryption.check_key(source, marker.read_store_owner(source))
         with database_progress_bar("Restoring") as report_progress:
-            report = partial(report_progress, "the history")
-            copying.copy_archives(source, target, list_database_ids(source), report, copying.select_history)
-        unfinished.unlink(missing_ok=True)
-    return recovered
+            failures = restoring.restore_history(Transfer(source, target, report_progress))
+        if not failures:
+            unfinished.unlink(missing_ok=True)
+    return _build_report(recovered, backups, failures)
+
+
+def _build_report(
+    recovered: cluster.RecoveredSystem, backups: Sequence[RestoredBackup], history_failures: Mapping[str, str]
+) -> RestoredSystem:
+    warnings = {one: f"its history is incomplete: {why}" for one, why in history_failures.items()}
+    damaged: dict[str, str] = {}
+    for backup in backups:
+        warnings |= dict.fromkeys(
+            backup.outdated, "it failed in that backup, and has the state of an earlier one"
+        )
+        warnings |= dict.fromkeys(backup.truncated, "it is restored only up to a gap")
+        damaged |= backup.damaged
+    databases = [
+        cluster.RecoveredDatabase(one.name, one.id, "", "", damaged[one.id]) if one.id in damaged else one
+        for one in recovered.databases
+    ]
+    return RestoredSystem(
+        recovered.address,
+        recovered.data,
+        databases,
+        recovered.unnamed,
+        {one.location: format_time_us(one.began_us) if one.began_us else "" for one in backups},
+        {one.name: warnings[one.id] for one in databases if one.id in warnings},
+    )
 
 
 def _is_restored_from(directory: DataDirectory, backup: Store) -> bool:

@@ -9,6 +9,7 @@ import pytest
 from tests.services.local_cli import cli
 from tests.unit.virtual_loop import VirtualLoop
 
+from raylite.actors.backup.positions import read_positions
 from raylite.actors.cluster import (
     final_upload,
     gateways,
@@ -20,7 +21,6 @@ from raylite.actors.cluster import (
 )
 from raylite.actors.cluster.final_upload import UploadOutcome
 from raylite.actors.host.uploads import MAX_CONCURRENT_PRIMARY_UPLOADS
-from raylite.cli.lifecycle import backup
 from raylite.client import catalogue
 from raylite.client.monitoring.system import fetch_system_status
 from raylite.client.monitoring.wording import describe_restarts
@@ -92,7 +92,7 @@ class Cluster:
         self.uploaded.add(actor)
         return Members(())
 
-    quiesce = flush_to_cold_storage
+    quiesce = upload_commit_position = flush_to_cold_storage
 
     async def call_guest(self, host, actor, *_):
         if actor == self.moved:
@@ -192,8 +192,9 @@ def test_hosts_are_flushed_without_the_registry(cluster, monkeypatch):
 def test_hung_host_delays_only_its_own_guests_in_a_backup(cluster):
     cluster.hung = HOSTS[0]
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
-        late = runner.run(backup.flush_to_cold_storage(cluster.call, cluster.entries, "registry id"))
-    assert set(late) == {f"id{one}" for one in range(0, AWAKE, 2)}
+        found = runner.run(read_positions(cluster.call, "registry id", ""))
+    late = {one for one, position in found.items() if "no response" in position.problem}
+    assert late == {f"id{one}" for one in range(0, AWAKE, 2)}
     assert "registry" in cluster.uploaded
 
 

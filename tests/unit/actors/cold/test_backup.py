@@ -9,14 +9,13 @@ from pathlib import Path
 import pytest
 from tests.unit.cold_world import DATABASE, Crash, Log, MemoryStore, begun, restored, snapshot_at, upload
 
+from raylite.actors.backup.verification import verify_backup
 from raylite.actors.cold import copying, marker
 from raylite.actors.cold.archive import Archive
-from raylite.actors.cold.backup import verify_backup
 from raylite.actors.cold.copying import copy_store
 from raylite.actors.cold.fork import fork
 from raylite.actors.cold.listing import list_database_ids
 from raylite.actors.cold.marker import OwnerMarker
-from raylite.actors.features.extensions import READ_CONNECTION_EXTENSIONS
 from raylite.protocol.errors import BookmarkError, ForeignDirectory, NotAllowed, Unreachable
 
 
@@ -43,9 +42,7 @@ def original(log: Log) -> MemoryStore:
 
 
 @pytest.mark.slow
-def test_interrupted_after_any_write_a_backup_gives_back_what_it_gave_and_the_next_call_goes_on(
-    log: Log, tmp_path: Path
-) -> None:
+def test_interrupted_copy_keeps_earlier_bookmarks_and_is_continued(log: Log, tmp_path: Path) -> None:
     source, before = original(log), MemoryStore()
     copy_store(source, before, silent)
     held = Archive(before, DATABASE).read_state()
@@ -67,8 +64,9 @@ def test_interrupted_after_any_write_a_backup_gives_back_what_it_gave_and_the_ne
         target.crash_at = None
         assert restored(Archive(target, DATABASE), held.newest_restore_point.bookmark, tmp_path / "cut")
         copy_store(source, target, silent)
-        found = verify_backup(target, DATABASE, tmp_path, READ_CONNECTION_EXTENSIONS)
-        assert (found.bookmark, found.problems) == (str(newest.newest_restore_point.bookmark), ())
+        assert not verify_backup(
+            Archive(target, DATABASE), newest.newest_restore_point.bookmark, tmp_path
+        ).problem
 
 
 def test_a_backup_that_misses_a_part_is_not_proven(log: Log, tmp_path: Path) -> None:
@@ -76,9 +74,7 @@ def test_a_backup_that_misses_a_part_is_not_proven(log: Log, tmp_path: Path) -> 
     upload(begun(source), log, [9, 12], 6)
     first_behind = sorted(name for name in source.objects if "/log/" in name)[-2]
     source.delete(first_behind)
-    assert "missing or corrupt" in " ".join(
-        verify_backup(source, DATABASE, tmp_path, READ_CONNECTION_EXTENSIONS).problems
-    )
+    assert "do not lead to" in verify_backup(Archive(source, DATABASE), log.position(12), tmp_path).problem
 
 
 def test_a_first_backup_that_was_interrupted_is_none(log: Log) -> None:
@@ -98,7 +94,7 @@ def test_what_cold_storage_has_lost_stays_in_a_backup(log: Log, tmp_path: Path) 
         source.delete(name)
     copy_store(source, target, silent)
     assert target.objects == whole
-    assert not verify_backup(target, DATABASE, tmp_path, READ_CONNECTION_EXTENSIONS).problems
+    assert not verify_backup(Archive(target, DATABASE), log.position(6), tmp_path).problem
 
 
 def test_a_system_copies_over_no_other_one_not_even_its_successor(log: Log) -> None:
@@ -120,10 +116,9 @@ def test_a_corrupt_backup_and_an_empty_one_are_noticed(log: Log, tmp_path: Path)
     for name, (data, _) in list(store.objects.items()):
         if "/chunks/" in name or "/log/" in name:
             store.change(name, bytes(len(data)))
-    (problem,) = verify_backup(store, DATABASE, tmp_path, READ_CONNECTION_EXTENSIONS).problems
-    assert "corrupt data in cold storage" in problem
-    assert verify_backup(store, "another", tmp_path, READ_CONNECTION_EXTENSIONS).problems == (
-        "no snapshot of this database was found",
+    assert "corrupt data in" in verify_backup(Archive(store, DATABASE), log.position(6), tmp_path).problem
+    assert (
+        "do not lead to" in verify_backup(Archive(MemoryStore(), DATABASE), log.position(6), tmp_path).problem
     )
 
 
@@ -131,7 +126,7 @@ def test_a_backup_needs_no_permission_to_delete(log: Log, tmp_path: Path) -> Non
     target = MemoryStore()
     target.fail = lambda operation, _name: NotAllowed("deleting", "") if operation == "delete" else None
     copy_store(original(log), target, silent)
-    assert not verify_backup(target, DATABASE, tmp_path, READ_CONNECTION_EXTENSIONS).problems
+    assert not verify_backup(Archive(target, DATABASE), log.position(6), tmp_path).problem
 
 
 def test_restore_copies_the_newest_states_first_and_no_later_write_with_the_history(log, tmp_path):
@@ -166,6 +161,16 @@ def test_restore_of_a_database_with_a_lost_or_damaged_snapshot_chunk_uses_its_hi
         copy_store(backup, cold, silent, partial(copying.select_newest_state, backup))
         copying.copy_archives(backup, cold, [DATABASE], silent, copying.select_history)
         assert restored(Archive(cold, DATABASE), log.position(6), tmp_path / "r") == log.entries[5].image
+
+
+def test_restore_copies_a_segment_that_crosses_the_newest_snapshot(log, tmp_path):
+    backup, cold = begun(), MemoryStore()
+    upload(backup, log, [3, 8])
+    snapshot_at(backup, log, 7)
+    newest = partial(copying.select_newest_state, backup.store, goal=log.position(7))
+    for select in (newest, copying.select_history):
+        copying.copy_archives(backup.store, cold, [DATABASE], silent, select)
+    assert restored(Archive(cold, DATABASE), log.position(5), tmp_path / "r") == log.entries[4].image
 
 
 def test_copy_holds_only_pages_of_a_listing(log):

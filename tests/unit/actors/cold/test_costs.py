@@ -8,12 +8,11 @@ import pytest
 from tests.unit.aging import UPLOADS_PER_DAY, Tenant
 from tests.unit.cold_world import DATABASE, DAY, MemoryStore
 
+from raylite.actors.backup.verification import verify_backup
 from raylite.actors.cold import copying, keys
 from raylite.actors.cold.archive import Archive
-from raylite.actors.cold.backup import verify_backup
 from raylite.actors.cold.catch_up import catch_up, open_archive
 from raylite.actors.cold.recovery import plan_recovery
-from raylite.actors.features.extensions import READ_CONNECTION_EXTENSIONS
 from raylite.actors.storage.directory import DatabaseDirectory
 from raylite.actors.storage.generation import DatabaseFileGeneration
 from raylite.protocol import limits
@@ -40,8 +39,7 @@ def requests_to_back_up(tenant, backup):
     source = tenant.store.copy()
     backup.requests.clear()
     copying.copy_store(source, backup, lambda *_: None, copying.select_new)
-    verified = verify_backup(backup, DATABASE, tenant.folder, READ_CONNECTION_EXTENSIONS)
-    assert (verified.bookmark, verified.problems) == (str(tenant.log.end), ())
+    assert not verify_backup(Archive(backup, DATABASE), tenant.log.end, tenant.folder).problem
     return (source.requests + backup.requests).total()
 
 

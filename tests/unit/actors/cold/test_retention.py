@@ -23,8 +23,8 @@ from tests.unit.cold_world import (
     upload,
 )
 
+from raylite.actors.backup.expiry import delete_expired_backup_history
 from raylite.actors.cold.archive import Archive
-from raylite.actors.cold.backup import delete_expired_backup_history
 from raylite.actors.cold.fork import fork
 from raylite.actors.cold.manifest import SnapshotState, read_manifest
 from raylite.actors.cold.names import fork_retention_pin_name
@@ -394,7 +394,24 @@ def test_interrupted_after_any_delete_all_that_is_kept_can_be_restored(
 
 def expire_backup(source, backup, verified):
     backup.settle()
-    return delete_expired_backup_history(source, backup, verified, 30 * DAY, lambda: backup.time)
+    ends = {one: Archive(backup, one).read_state().newest_restore_point.bookmark for one in verified}
+    return delete_expired_backup_history(source, backup, ends, 30 * DAY, lambda: backup.time)
+
+
+def test_backup_keeps_its_recorded_state_although_a_later_snapshot_has_aged(store, log, tmp_path):
+    store.settle()
+    goal = log.position(2)
+    problems = delete_expired_backup_history(MemoryStore(), store, {DATABASE: goal}, 30 * DAY, store.now)
+    assert "beyond the commit position" in problems[DATABASE]
+    assert restored(Archive(store, DATABASE), goal, tmp_path / "r") == log.entries[1].image
+
+
+def test_backup_loses_old_records_but_never_the_last(store):
+    for name in ("backups/00000000", "backups/00000001"):
+        store.put(name, b"")
+    store.time += 40 * DAY
+    expire_backup(MemoryStore(), store, [DATABASE])
+    assert [one.name for one in store.list("backups")] == ["backups/00000001"]
 
 
 def test_backup_loses_expired_history_and_keeps_the_newest_state(store, log, tmp_path):

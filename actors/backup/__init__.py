@@ -1,0 +1,1 @@
+"""Takes, verifies, expires and restores backups (docs/internals/formats.md). A command runs this code, not an actor."""
