@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from pathlib import Path
 
-from raylite.actors.cold import encryption, keys, marker, names, probe
+from raylite.actors.cold import backup_records, encryption, keys, marker, names, probe
 from raylite.actors.cold.bucket_url import OPTIONS_BY_SCHEME, BucketUrl
 from raylite.actors.cold.folder_store import open_store
 from raylite.actors.cold.marker import OwnerMarker
@@ -88,6 +88,7 @@ def _claim_store(store: Store, record: SystemRecord, jurisdiction: str) -> None:
     if jurisdiction:
         marker.take_over_store(store, OwnerMarker(record.system_id, record.registry_id), record.predecessor)
     marker.check_store_owner(store, record.system_id)
+    backup_records.delete_records(store)
 
 
 def _claim_jurisdiction_stores(main: Store, record: SystemRecord, setting: str) -> None:

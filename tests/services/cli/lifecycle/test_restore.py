@@ -1,0 +1,338 @@
+"""What `raylite restore` and `raylite cold extract` make of interrupted, failed and damaged backups."""
+
+import json
+import shutil
+import sqlite3
+import time
+from contextlib import closing, contextmanager
+from unittest.mock import patch
+
+import pytest
+from tests.services.local_cli import cli, refusal
+from tests.unit.cold_world import ImagePages
+
+import raylite
+from raylite.actors.backup import taking
+from raylite.actors.cluster import ray_calls, recovery
+from raylite.actors.cold import marker
+from raylite.actors.cold.archive import Archive
+from raylite.actors.cold.backup_records import BackupRecord
+from raylite.actors.cold.codec import encode_envelope
+from raylite.actors.cold.folder_store import FolderStore, open_store
+from raylite.actors.cold.restore import restore
+from raylite.actors.cold.retention import RetentionPass
+from raylite.actors.startup.cold_location import claim_cold_storage
+from raylite.actors.startup.data_directory import DataDirectory
+from raylite.actors.storage.files import RealFileSystem
+from raylite.cli.lifecycle import cluster
+from raylite.client.process import process
+from raylite.protocol.errors import Corrupt, NotAllowed, StorageFull
+from raylite.router.background import background
+
+slow = pytest.mark.slow
+
+
+def registry(method, *arguments):
+    return background.run(process.peers.call("registry", method, *arguments))
+
+
+class Site:
+    """A local system, its backup, and the operator's commands."""
+
+    def __init__(self, folder):
+        self.folder, self.data, self.backup, self.ids = folder, folder / "data", folder / "backup", {}
+
+    @contextmanager
+    def running(self, **settings):
+        with (
+            raylite.local(self.data, placement="shared", settings=settings),
+            patch.object(ray_calls, "call", process.peers.call),
+        ):
+            self.ids["_registry"] = DataDirectory(self.data).read_contents().system_record.registry_id
+            yield
+
+    def write(self, name, *numbers):
+        """Upload each row in its own segment."""
+        database = raylite.connect(name, create=True)
+        self.ids[name] = database.info().database_id
+        for number in numbers:
+            database.exec(f"CREATE TABLE IF NOT EXISTS t (n); INSERT INTO t VALUES ({number})")
+            database.span()
+        registry("flush_to_cold_storage")
+
+    def take_snapshot(self, name):
+        archive, path = Archive(open_store(str(self.data / "cold")), self.ids[name]), self.folder / "image"
+        state = restore(archive, archive.read_state().newest_restore_point.bookmark, RealFileSystem(), path)
+        archive.upload_snapshot(ImagePages(state, path.read_bytes()))
+        return archive
+
+    def back_up(self, status=0):
+        return cli("backup", self.backup, "--data", self.data, "--json", status=status)
+
+    def segments(self, name):
+        return sorted(self.backup.glob(f"databases/{self.ids[name]}/log/*"))
+
+    def interrupt_backup(self, *gaps):
+        """Leave a backup without its record, and without the first new segment of some databases."""
+        before = {name: self.segments(name) for name in gaps}
+        with patch.object(taking, "_commit", side_effect=StorageFull("the backup", "it is full")):
+            assert self.back_up(status=None).exit_code
+        for name in gaps:
+            first, _, *_ = (one for one in self.segments(name) if one not in before[name])
+            first.unlink()
+
+    def restore(self, *options, into="restored", status=0):
+        """Run the command with a local system in the place of Ray. `rows` gets each database's rows or error."""
+        data = self.folder / into
+
+        def start(*_, overrides, **__):
+            record = recovery.begin_recovery_from_cold_storage(DataDirectory(data), str(data / "cold"), [])
+            recovery.take_over_cold_storage(record, str(data / "cold"))
+            with raylite.local(data, placement="shared", settings=overrides):
+                registry("read_recovery_points", "")
+                found = registry("recovered").databases
+                self.rows = {one.name: read(one.name) for one in found[1:]}
+            report = [*map(cluster.RecoveredDatabase.from_rebuilt_database, found)]
+            return cluster.RecoveredSystem("", str(data), report, [])
+
+        with patch.object(cluster, "start_system_from_cold_storage", start):
+            result = cli("restore", self.backup, "--data", data, *options, status=status)
+        return " ".join(result.output.split())
+
+    def extract(self, name, *options, store=None):
+        cli("cold", "extract", store or self.backup, name, file := self.folder / "extracted", *options)
+        with closing(sqlite3.connect(file)) as connection:
+            return [n for (n,) in connection.execute("SELECT n FROM t")]
+
+
+def read(name):
+    try:
+        return [n for (n,) in raylite.connect(name).execute("SELECT n FROM t").rows]
+    except raylite.Error as error:
+        return type(error)
+
+
+@pytest.fixture
+def site(tmp_path):
+    return Site(tmp_path)
+
+
+@slow(except_first=True)
+@pytest.mark.parametrize("kind", ["plain", "encrypted", "earlier release"])
+def test_interrupted_backup_changes_nothing(site, kind, monkeypatch):
+    monkeypatch.setenv("RAYLITE_COLD_KEY", "0a" * 32 if kind == "encrypted" else "")
+    with site.running():
+        site.write("shop", 1)
+        site.write("blog", 1)
+        site.back_up()
+        if kind == "earlier release":
+            shutil.rmtree(site.backup / "backups")
+        for name in ("shop", "blog", "new"):
+            site.write(name, 2, 3)
+        site.interrupt_backup("shop", "_registry")
+    assert ("records no completed" if kind == "earlier release" else "the backup of 20") in site.restore()
+    assert site.rows == {"blog": [1], "shop": [1]}
+    assert site.extract("shop") == site.extract("blog") == [1]
+    cli("cold", "copy", site.backup, site.folder / "copy")
+    assert site.extract("shop", store=site.folder / "copy") == [1]
+
+
+@slow
+def test_interrupted_backup_of_a_jurisdiction_changes_nothing(site):
+    main, eu = site.backup, site.folder / "eu-backup"
+    command = ("backup", eu, "--data", site.data, "--jurisdiction", "eu")
+    with site.running(jurisdictions=f"eu=local@{site.folder}/eu"):
+        raylite.create_database("patients", jurisdiction="eu")
+        site.write("patients", 1)
+        site.back_up()
+        cli(*command)
+        site.write("patients", 2, 3, 4)
+        with patch.multiple(site, backup=eu, back_up=lambda status: cli(*command, status=status)):
+            site.interrupt_backup("patients")
+    cli("cold", "copy", eu, new := site.folder / "eu-new")
+    output = site.restore("--jurisdiction", f"eu=local@{new}")
+    assert site.rows == {"patients": [1]}
+    assert all(f"from {one}." in output for one in (main, new))
+
+
+@slow
+@pytest.mark.parametrize("gap", ["shop", "_registry"])
+def test_earlier_release_s_backup_restores_up_to_a_gap_on_request(site, gap):
+    with site.running():
+        site.write("shop", 1)
+        site.write("blog", 1)
+        site.back_up()
+        site.write("shop", 2, 3)
+        site.write("new", 1)
+        site.interrupt_backup(gap)
+    shutil.rmtree(site.backup / "backups")
+    assert "--up-to-gap" in site.restore(status=1)
+    assert "--up-to-gap" in cli("cold", "extract", site.backup, "shop", site.folder / "x", status=1).stderr
+    if gap == "shop":
+        assert site.rows == {"blog": [1], "new": [1], "shop": Corrupt}
+    assert f"{gap}: it is restored only up to a gap" in site.restore("--up-to-gap", into="again")
+    assert site.rows["shop"] == site.extract("shop", "--up-to-gap") == ([1] if gap == "shop" else [1, 2, 3])
+
+
+@slow
+@pytest.mark.parametrize(
+    "loss", ["last segment", "archive", pytest.param("chunks", marks=pytest.mark.release)]
+)
+def test_damaged_database_is_reported_and_can_be_repaired(site, loss):
+    with site.running():
+        site.write("shop", 1)
+        site.take_snapshot("shop")
+        site.write("shop", 2)
+        site.write("blog", 1)
+        site.back_up()
+    archive = f"databases/{site.ids['shop']}"
+    if loss == "last segment":
+        site.segments("shop")[-1].unlink()
+    else:
+        shutil.rmtree(site.backup / archive / loss.removeprefix("archive"))
+    assert "1 of 3 databases could not be restored" in site.restore(status=1)
+    assert site.rows == {"blog": [1], "shop": raylite.Unreachable if loss == "chunks" else Corrupt}
+    shutil.copytree(site.data / "cold" / archive, site.folder / "restored/cold" / archive, dirs_exist_ok=True)
+    with raylite.local(site.folder / "restored"):
+        if loss != "chunks":
+            registry("recover", "shop")
+        assert read("shop") == [1, 2]
+
+
+@slow
+def test_failed_database_keeps_its_earlier_state_and_spares_its_fork(site):
+    verify = taking.verify_backup
+
+    def failing(archive, *arguments):
+        if archive.database_id in (site.ids["shop"], site.ids["new"]):
+            raise Corrupt("a test", archive.database_id, "damaged")
+        return verify(archive, *arguments)
+
+    with site.running():
+        site.write("shop", 1)
+        site.back_up()
+        site.write("shop", 2)
+        site.write("new", 1)
+        raylite.connect("shop").fork("fork")
+        with patch.object(taking, "verify_backup", failing):
+            rows = json.loads(site.back_up(status=1).stdout)
+    assert {one["name"] for one in rows if one["problem"]} == {"shop", "new"}
+    assert "shop: it failed in that backup" in site.restore(status=1)
+    assert site.rows == {"shop": [1], "fork": [1, 2], "new": Corrupt}
+
+
+@slow
+def test_unreadable_object_in_the_backup_fails_only_its_database(site):
+    with site.running():
+        site.write("shop", 1)
+        site.write("blog", 1)
+        site.back_up()
+    original = FolderStore.read
+
+    def failing(store, name, *arguments):
+        if store.path_or_url == str(site.backup) and f"{site.ids['shop']}/log" in name:
+            raise NotAllowed("reading", "")
+        return original(store, name, *arguments)
+
+    with patch.object(FolderStore, "read", failing):
+        site.restore(status=1)
+    assert site.rows == {"blog": [1], "shop": Corrupt}
+
+
+@slow
+def test_backup_wakes_only_a_database_whose_archive_falls_short(site):
+    with site.running():
+        for name in ("shop", "blog"):
+            site.write(name, 1, 2)
+            assert registry("hibernate_if_idle", site.ids[name])
+        max(site.data.glob(f"cold/databases/{site.ids['shop']}/log/*")).unlink()
+        site.back_up()
+        assert [one for one in ("shop", "blog") if registry("lookup", one).is_hibernating] == ["blog"]
+    assert site.extract("shop") == site.extract("blog") == [1, 2]
+
+
+@slow
+def test_deleted_unused_and_restored_databases_survive_two_restores(site):
+    with site.running():
+        site.write("gone", 1)
+        raylite.connect("gone").fork("fork")
+        raylite.delete_database("gone")
+        raylite.create_database("unused")
+        site.back_up()
+        site.write("fork", 2)
+        site.interrupt_backup()
+    site.restore()
+    site.data, site.backup = site.folder / "restored", site.folder / "second"
+    with site.running():
+        raylite.undelete_database("gone")
+        site.write("fork", 3)
+        site.back_up()
+    site.restore(into="again")
+    assert site.rows == {"gone": [1], "fork": [1, 3], "unused": raylite.SqlError}
+
+
+@slow
+def test_slow_backup_does_not_replace_a_later_one(site):
+    commit = taking._commit
+
+    def overtaken(*arguments):
+        with patch.object(taking, "_commit", commit):
+            site.write("shop", 2)
+            site.back_up()
+        commit(*arguments)
+
+    with site.running(), patch.object(taking, "_commit", overtaken):
+        site.write("shop", 1)
+        site.back_up()
+    assert site.extract("shop") == [1, 2]
+
+
+@slow
+def test_record_never_hides_writes_in_cold_storage(site):
+    with site.running():
+        site.write("shop", 1)
+        site.back_up()
+    cli("cold", "copy", site.backup, site.data / "cold")
+    assert not (site.data / "cold/backups").exists()
+    for source in (site.backup, site.data / "cold"):
+        cli("cold", "copy", source, cold := site.folder / "restored/cold")
+    directory = DataDirectory(site.data)
+    claim_cold_storage(directory, directory.read_contents().system_record, str(cold))
+    with site.running():
+        site.write("shop", 2)
+    assert site.extract("shop", store=cold) == [1, 2]
+    assert "already this system's cold storage" in site.restore()
+    assert site.rows == {"shop": [1, 2]}
+
+
+@slow
+def test_damaged_record_gives_the_newest_states_and_an_unknown_one_is_refused(site):
+    with site.running():
+        for number in (1, 2):
+            site.write("shop", number)
+            site.back_up()
+    record, owner = max(site.backup.glob("backups/*")), marker.read_store_owner(open_store(str(site.backup)))
+    record.write_bytes(encode_envelope(b"RLCB", BackupRecord(owner.system_id, 1, {}), 2))
+    assert "format version 2" in site.restore(status=None)
+    record.write_bytes(record.read_bytes()[:-1])
+    assert "is damaged" in site.restore()
+    assert site.rows == {"shop": [1, 2]}
+
+
+@slow
+def test_backup_mentions_a_gap_in_its_history_and_keeps_the_times_before_it(site):
+    with site.running():
+        site.write("shop", 1)
+        before = time.time()
+        site.write("shop", 2)
+        assert "gap" not in site.back_up().stderr
+        site.write("shop", 3)
+        inside = time.time()
+        site.write("shop", 4)
+        archive = site.take_snapshot("shop")
+        RetentionPass(archive, time.time).delete_history_expired_at(2 * time.time())
+        assert "in shop, the backup's history has a gap" in site.back_up().stderr
+    assert site.extract("shop", "--timestamp", before) == [1]
+    assert "lies in a gap" in refusal(
+        "cold", "extract", site.backup, "shop", site.folder / "x", "--timestamp", inside
+    )
