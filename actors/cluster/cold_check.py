@@ -7,8 +7,12 @@ from functools import partial
 from raylite.actors.cluster import nodes, survey
 from raylite.actors.cold import encryption, marker, probe
 from raylite.actors.cold.folder_store import open_store
+from raylite.actors.startup import cold_move
+from raylite.actors.startup.data_directory import DataDirectory
 from raylite.protocol import limits
+from raylite.protocol.errors import Unreachable
 from raylite.protocol.system import Node, Settings
+from raylite.runtime.platform.paths import node_data_directory
 
 
 def find_cold_storage_problems(settings: Settings) -> list[str]:
@@ -43,3 +47,23 @@ def probe_cold_storage(settings: Settings) -> bool:
         store.now()  # writes, lists and deletes an object
         probe.check_conditional_writes(store)
     return True
+
+
+def read_log_starts(storage: list[Node], data_dir: str) -> list[cold_move.LogStart]:
+    """Read the journals on these nodes. Raise `Unreachable` unless most of them respond. Blocks."""
+    failed = dict[str, str]()
+    found = nodes.run_on_nodes(
+        storage, partial(_read_own_log_starts, data_dir), failed, seconds=limits.BOOTSTRAP_WAIT_SECONDS
+    )
+    if storage and 2 * len(found) <= len(storage):
+        reason = f"only {len(found)} of {len(storage)} storage nodes reported what cold storage must hold"
+        raise Unreachable(
+            "the Ray cluster",
+            "; ".join([reason, *survey.describe_node_failures(failed)]),
+            "raylite was not started. Check the nodes, then try again.",
+        )
+    return [one for starts in found.values() for one in starts]
+
+
+def _read_own_log_starts(data_dir: str) -> list[cold_move.LogStart]:
+    return cold_move.read_log_starts(DataDirectory(node_data_directory(data_dir)))

@@ -13,6 +13,7 @@ import msgspec
 
 from raylite.actors.cluster import nodes, ray_actors
 from raylite.actors.cluster.scheduling import no_usable_node_error
+from raylite.actors.startup.cold_location import COLD_STORAGE_OFF
 from raylite.actors.startup.data_directory import DirectoryContents, JournalDirectory, StoredOptions
 from raylite.policies.placement.followers import assign_follower_actors_to_nodes, follower_for_fault_tolerance
 from raylite.policies.placement.storage_nodes import (
@@ -353,7 +354,9 @@ def scan_disks_and_start_followers(
     first = next(
         (one.first_registry_members for one in found.values() if one.first_registry_members is not None), None
     )
-    options = StoredOptions(plan.options_revision, settings.retention_seconds, settings.config)
+    options = StoredOptions(
+        plan.options_revision, settings.retention_seconds, settings.config, settings.cold or COLD_STORAGE_OFF
+    )
     kept = nodes.store_system_metadata(
         there, settings.data_dir, plan.record, first, next_follower, failed, options
     )

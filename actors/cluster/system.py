@@ -16,6 +16,7 @@ from typing import Any
 import msgspec
 
 from raylite.actors.cluster import (
+    cold_check,
     job_environment,
     launch,
     local_clusters,
@@ -298,6 +299,7 @@ def start_system(
     expected_nodes: int = 0,
     only_nodes: Collection[str] = (),
     start_others: Callable[[Settings], None] = lambda _: None,
+    accepts_cold_loss: bool = False,
 ) -> Settings:
     """Start the system in `directory`, bootstrap it if it is new, and wait until its registry is open.
 
@@ -317,8 +319,10 @@ def start_system(
         expected_nodes: The number of storage nodes to wait for, or 0. An existing system waits for a majority.
         only_nodes: The ids of the nodes to start on, or () for all. The registry finds the others later.
         start_others: Starts further actors, without waiting for the registry.
+        accepts_cold_loss: Whether to start with cold storage that lacks data.
 
     Raises:
+        NotAllowed: A new location of cold storage lacks data.
         Unreachable: Too few nodes are running, or the registry did not open in time.
         ForeignDirectory: A disk has the files of another system.
         Corrupt: Two disks have the journal of one follower.
@@ -333,13 +337,24 @@ def start_system(
     directory.wait_until_journals_unlocked()
     live, held = _read_expected_data_directories(directory, virtual, expected_nodes, only_nodes)
     previous_run.check_data_was_found(held.values())
-    if all(one.system_record is None for one in (directory.read_contents(), *held.values())):
+    if (record := directory.find_installation_identity(held.values())) is None:
         cold_location.check_cold_storage_unclaimed(cold_location.choose_cold_storage_address(directory, cold))
-    record = directory.ensure_installation_identity(held.values())
+        record = directory.ensure_installation_identity(held.values())
     key = derive_auth_key((ray_private.cluster_auth_token() or record.secret).encode(), record.system_id)
     directory.adopt_options(held.values())
     config = config_with_overrides(overrides, directory.read_config())
-    address = cold_location.claim_cold_storage(directory, record, cold, config.jurisdictions)
+    storage = [node for node in live if held[node.id].journals]
+    address = cold_location.claim_cold_storage(
+        directory,
+        record,
+        cold,
+        config.jurisdictions,
+        read_log_starts=None
+        if virtual
+        else partial(cold_check.read_log_starts, storage, str(directory.path)),
+        accepts_loss=accepts_cold_loss,
+    )
+    directory.ensure_installation_identity(held.values())  # a refused start keeps the data format
     settings = Settings(
         record.system_id, str(directory.path), key, regions, wan, tuple(virtual), address, hibernate_seconds,
         directory.update_cold_retention_seconds(retention_seconds), directory.update_config(overrides),

@@ -108,9 +108,12 @@ class LocalSystem:
         await asyncio.to_thread(self._data_directory.wait_until_journals_unlocked)
         # Validate the overrides before anything is changed.
         wanted = config_with_overrides(overrides, self._data_directory.read_config())
-        record = self._data_directory.ensure_installation_identity((self._data_directory.read_contents(),))
+        disks = (self._data_directory.read_contents(),)
+        found = self._data_directory.find_installation_identity(disks)
+        record = found or self._data_directory.ensure_installation_identity(disks)
         key = derive_auth_key(record.secret.encode(), record.system_id)
         cold = claim_cold_storage(self._data_directory, record, "", wanted.jurisdictions)
+        self._data_directory.ensure_installation_identity(disks)
         path = str(self._data_directory.path)
         regions = Regions()
         retention = self._data_directory.update_cold_retention_seconds(0)

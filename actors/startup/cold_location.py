@@ -2,26 +2,37 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
+from shlex import quote
 
 from raylite.actors.cold import backup_records, encryption, keys, marker, names, probe
 from raylite.actors.cold.bucket_url import OPTIONS_BY_SCHEME, BucketUrl
-from raylite.actors.cold.folder_store import open_store
+from raylite.actors.cold.folder_store import open_existing_store, open_store
 from raylite.actors.cold.marker import OwnerMarker
 from raylite.actors.cold.store import Store
+from raylite.actors.startup import cold_move
 from raylite.actors.startup.data_directory import DataDirectory
 from raylite.protocol import limits
-from raylite.protocol.errors import NotAllowed, ParameterError, Unavailable
-from raylite.protocol.jurisdictions import NO_JURISDICTIONS, parse_jurisdictions
+from raylite.protocol.errors import Error, NotAllowed, ParameterError, Unavailable
+from raylite.protocol.jurisdictions import NO_JURISDICTIONS, Jurisdiction, id_suffix_of, parse_jurisdictions
 from raylite.protocol.system import SystemRecord
+from raylite.protocol.wording import count_with_noun
 
 COLD_STORAGE_OFF = "off"
 """The address that turns cold storage off."""
 
 
 def claim_cold_storage(
-    directory: DataDirectory, record: SystemRecord, given: str, jurisdictions: str = NO_JURISDICTIONS
+    directory: DataDirectory,
+    record: SystemRecord,
+    given: str,
+    jurisdictions: str = NO_JURISDICTIONS,
+    *,
+    read_log_starts: Callable[[], Iterable[cold_move.LogStart]] | None = None,
+    accepts_loss: bool = False,
 ) -> str:
     """Choose the address of cold storage, save it in the data directory, and return it ("" if it is off).
 
@@ -29,10 +40,13 @@ def claim_cold_storage(
     `given` is a folder that every node sees, an `s3://`, `gs://` or `az://` URL, "off", or "" for the
     default. The stores in the setting `jurisdictions` get markers too. The stores' errors propagate.
 
+    A location that differs from the previous start's must have the system's data, unless the operator `accepts_loss`.
+    `read_log_starts` reads all followers' journals for that check. The default reads those in `directory`.
+
     Raises:
         ParameterError: The address is invalid.
         NotAllowed: The data directory is a copy, and would use the original's cold storage by default. Or a
-            store ignores conditional writes.
+            store ignores conditional writes. Or a new location lacks data, in which case nothing was changed.
         ForeignDirectory: The store belongs to another system.
     """
     address = choose_cold_storage_address(directory, given)
@@ -48,17 +62,97 @@ def claim_cold_storage(
             "starting a copied data directory with the cold storage of the original's jurisdictions",
             "Copy each store, and pass the new locations with --cold and --jurisdiction.",
         )
+    if not accepts_loss:
+        stores = Jurisdiction("", (), address), *parse_jurisdictions(jurisdictions)
+        _check_new_locations(
+            directory, record, stores, read_log_starts or partial(cold_move.read_log_starts, directory)
+        )
     if address != COLD_STORAGE_OFF:
-        has_moved = address != directory.read_cold_storage_address()
+        has_moved = accepts_loss or address != directory.read_cold_storage_address()
         is_recovering = record.rebuilt is not None and directory.read_initial_registry_followers() is None
         if has_moved:
             _claim_store(open_store(address), record, "")
         if has_moved or is_recovering or jurisdictions != directory.read_config().jurisdictions:
-            _claim_jurisdiction_stores(open_store(address), record, jurisdictions)
+            _claim_jurisdiction_stores(open_store(address), record, jurisdictions, accepts_loss=accepts_loss)
         else:
             _check_buckets_again([address, *(one.cold for one in parse_jurisdictions(jurisdictions))])
     directory.set_cold_storage_address(address)
+    directory.set_last_cold_location(address)
     return "" if address == COLD_STORAGE_OFF else address
+
+
+def _check_new_locations(
+    directory: DataDirectory,
+    record: SystemRecord,
+    stores: tuple[Jurisdiction, ...],
+    read_log_starts: Callable[[], Iterable[cold_move.LogStart]],
+) -> None:
+    """Raise `NotAllowed` if a location that the previous start did not use lacks data. The system's own comes first."""
+    own, address = directory.read_cold_storage_address(), stores[0].cold
+    previous = {"": directory.read_contents().options.cold or own}
+    if previous[""] != COLD_STORAGE_OFF:
+        previous |= {one.name: one.cold for one in parse_jurisdictions(directory.read_config().jurisdictions)}
+    used = stores[:1] if address == COLD_STORAGE_OFF else stores
+    # On another node, the same address can lead to a private folder, or to an empty mount point.
+    is_namesake = address not in (own, COLD_STORAGE_OFF) and (
+        Path(address).is_relative_to(directory.path) or _open_if_owned(address, record) is None
+    )
+    moved = [one for one in used if one.cold != previous.get(one.name) or (is_namesake and not one.name)]
+    discarded = cold_move.last_discarded_entries(read_log_starts() if moved else ())
+    for new in moved:
+        source = previous.get(new.name, "")
+        needed = {one: entry for one, entry in discarded.items() if id_suffix_of(one) == new.id_suffix}
+        if new.cold == COLD_STORAGE_OFF:
+            if discarded:
+                raise _missing_data_error(new, source, sorted(discarded))
+            continue
+        # The original of a copied directory may have written more since.
+        old = None if directory.was_copied_since_last_start else _open_if_owned(source, record)
+        if (old or needed) and (
+            lacking := cold_move.find_incomplete_archives(_open_copy(new, record), old, needed)
+        ):
+            raise _missing_data_error(new, source, lacking)
+
+
+def _open_if_owned(address: str, record: SystemRecord) -> Store | None:
+    """Return the store if this node can read it and the system owns it."""
+    if address not in ("", COLD_STORAGE_OFF):
+        with suppress(Error):
+            if store := open_existing_store(address, limits.ACTOR_CALL_TIMEOUT_SECONDS):
+                marker.check_store_owner(store, record.system_id)
+                return store
+    return None
+
+
+def _open_copy(location: Jurisdiction, record: SystemRecord) -> Store | None:
+    """Return the decrypted store, or None if it lacks the marker, which `raylite cold copy` writes last."""
+    store = open_existing_store(location.cold)
+    if store is None or (owner := marker.find_store_owner(store)) is None:
+        return None
+    marker.check_jurisdiction(store, owner, location.name)
+    marker.check_store_owner(store, record.system_id)
+    return encryption.unlock(store, owner)
+
+
+def _missing_data_error(new: Jurisdiction, source: str, database_ids: list[str]) -> NotAllowed:
+    count = count_with_noun(len(database_ids), "database")
+    source = "OLD_LOCATION" if source in ("", COLD_STORAGE_OFF, new.cold) else quote(source)
+    if new.cold == COLD_STORAGE_OFF:
+        what = f"turning off cold storage, which alone holds older writes of {count},"
+        advice = f"Run `raylite up --cold {source}`."
+    else:
+        purpose = f"the cold storage of the jurisdiction {new.name!r}" if new.name else "cold storage"
+        what = (
+            f"using {new.cold} as {purpose}, although it lacks data of {count} (first id: {database_ids[0]}),"
+        )
+        advice = (
+            "The location is empty, or is an outdated or unfinished copy. Start with the previous location, "
+            f"or run `raylite cold copy {source} {quote(new.cold)}` and start again."
+        )
+    return NotAllowed(
+        what,
+        f"{advice} If the previous location is lost, see docs/operations/cold-storage.md#lost-cold-storage.",
+    )
 
 
 def _check_buckets_again(addresses: list[str]) -> None:
@@ -91,7 +185,9 @@ def _claim_store(store: Store, record: SystemRecord, jurisdiction: str) -> None:
     backup_records.delete_records(store)
 
 
-def _claim_jurisdiction_stores(main: Store, record: SystemRecord, setting: str) -> None:
+def _claim_jurisdiction_stores(
+    main: Store, record: SystemRecord, setting: str, *, accepts_loss: bool
+) -> None:
     """Claim each jurisdiction's store, and record its name in the system's own store.
 
     Without that record, a recovery with a forgotten or mistyped location would rebuild databases as empty.
@@ -99,7 +195,7 @@ def _claim_jurisdiction_stores(main: Store, record: SystemRecord, setting: str) 
     recorded = {one.name.rpartition("/")[2] for one in main.list(names.JURISDICTIONS_FOLDER)}
     stores = {one.name: open_store(one.cold) for one in parse_jurisdictions(setting)}
     for name in sorted(recorded):
-        if name not in stores or marker.find_store_owner(stores[name]) is None:
+        if name not in stores or not (accepts_loss or marker.find_store_owner(stores[name])):
             raise NotAllowed(
                 f"starting without the existing cold storage of the jurisdiction {name!r}",
                 f"Pass --jurisdiction {name}=REGIONS@LOCATION with that store or a copy. If its databases are gone "

@@ -50,11 +50,13 @@ class StoredOptions(msgspec.Struct, frozen=True):
 
     Attributes:
         revision: Orders the copies. It is 0 until they first differ from the defaults, and before release 0.5.0.
+        cold: The address of cold storage at the last start, on whichever node. It is "" before release 0.6.0.
     """
 
     revision: int = 0
     retention_seconds: float = limits.COLD_RETENTION_SECONDS
     config: Config = DEFAULT_CONFIG
+    cold: str = ""
 
 
 class DirectoryContents(msgspec.Struct, frozen=True):
@@ -150,6 +152,17 @@ class DataDirectory:
         a new one is created. Raises `ForeignDirectory` if the directories belong to different installations.
         """
         disks = tuple(elsewhere)
+        record = self.find_installation_identity(disks) or _generate_installation_identity()
+        members = next(
+            (one.first_registry_members for one in disks if one.first_registry_members is not None), None
+        )
+        self.store_system_identity_and_followers(
+            record, members, max((one.next_follower_number for one in disks), default=0)
+        )
+        return record
+
+    def find_installation_identity(self, disks: Collection[DirectoryContents]) -> SystemRecord | None:
+        """Return the existing `SystemRecord` or None, and write nothing. See `ensure_installation_identity`."""
         copies = [
             one.system_record for one in (self.read_contents(), *disks) if one.system_record is not None
         ]
@@ -163,13 +176,7 @@ class DataDirectory:
             if journal.system_id != record.system_id:
                 theirs = f"follower {journal.follower_number} of system {journal.system_id}"
                 raise ForeignDirectory(journal.path, theirs, f"system {record.system_id}")
-        members = next(
-            (one.first_registry_members for one in disks if one.first_registry_members is not None), None
-        )
-        self.store_system_identity_and_followers(
-            record, members, max((one.next_follower_number for one in disks), default=0)
-        )
-        return record
+        return record if copies else None
 
     def store_system_identity_and_followers(
         self, record: SystemRecord, members: Members | None, next_follower: int
@@ -273,6 +280,11 @@ class DataDirectory:
         if self._read_json_file("home.json", int) != self.path.stat().st_ino:
             self._replace_file_atomically("home.json", msgspec.json.encode(self.path.stat().st_ino))
 
+    def set_last_cold_location(self, address: str) -> None:
+        """Store `StoredOptions.cold`."""
+        if address != self._read_options().cold:
+            self._replace_file_atomically("last-cold.json", msgspec.json.encode(address))
+
     def update_cold_retention_seconds(self, given: float) -> float:
         """Store and return cold storage's retention period in seconds. With 0, keep the previous period."""
         before = self._read_json_file("retention.json", float) or limits.COLD_RETENTION_SECONDS
@@ -302,10 +314,11 @@ class DataDirectory:
 
     def adopt_options(self, disks: Collection[DirectoryContents]) -> None:
         """Take over the newest options of any node, so that it does not matter which node starts the system."""
+        self.ensure_exists()
         self.store_options(max((one.options for one in disks), key=lambda one: one.revision))
         own = self._read_options()
         # Before 0.5.0, only a node that had started the system had options, and nothing says whose are the newest.
-        earlier = [one.options for one in disks if one.options != StoredOptions()]
+        earlier = [one.options for one in disks if one.options != StoredOptions(cold=one.options.cold)]
         if earlier and not own.revision:
             self.update_cold_retention_seconds(max(one.retention_seconds for one in earlier))
             if not self.read_cold_storage_address():
@@ -327,6 +340,7 @@ class DataDirectory:
             for name, value in (
                 ("retention.json", options.retention_seconds),
                 ("settings.json", non_default_settings(options.config)),
+                ("last-cold.json", options.cold),
                 ("revision.json", options.revision),  # last, so that an interrupted call is repeated
             ):
                 self._replace_file_atomically(name, msgspec.json.encode(value))
@@ -334,7 +348,8 @@ class DataDirectory:
     def _read_options(self) -> StoredOptions:
         with suppress(Corrupt):  # a damaged copy counts as none, and must not cost the node its followers
             revision = self._read_json_file("revision.json", int) or 0
-            return StoredOptions(revision, self.update_cold_retention_seconds(0), self.read_config())
+            cold = self._read_json_file("last-cold.json", str) or ""
+            return StoredOptions(revision, self.update_cold_retention_seconds(0), self.read_config(), cold)
         return StoredOptions()
 
     @property

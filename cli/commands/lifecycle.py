@@ -51,6 +51,12 @@ from raylite.protocol.wording import count_with_noun
     "Give a folder that every node can access, or an s3://, gs:// or az:// URL. `off` disables cold storage.  "
     "[default: the previous setting, or the folder `cold` in the data directory]",
 )
+@click.option(
+    "--accept-cold-loss",
+    is_flag=True,
+    help="Start although cold storage lacks data, because its previous location is lost. A database that needs that "
+    "data cannot open. See docs/operations/cold-storage.md.",
+)
 @jurisdictions_option
 @click.option(
     "--hibernate",
@@ -114,6 +120,7 @@ def up(
     regions: str,
     wan: bool,
     cold: str,
+    accept_cold_loss: bool,
     jurisdictions: tuple[str, ...],
     hibernate: float | None,
     retention: float,
@@ -164,6 +171,7 @@ def up(
         overrides=overrides,
         node=RayNodeOptions(not no_dashboard, object_store_bytes),
         expected_nodes=expected_nodes or 0,
+        accepts_cold_loss=accept_cold_loss,
     )
     if port is not None:
         with open_cli_session(data_dir):

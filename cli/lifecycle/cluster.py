@@ -112,6 +112,7 @@ class _StartOptions(msgspec.Struct, frozen=True):
     simulates_wan_latency: bool
     setting_overrides: Mapping[str, float | str] | None
     object_store_bytes: int | None = None
+    accepts_cold_loss: bool = False
 
     def check_matches_running_system(self, running: Settings) -> None:
         """Raise `NotAllowed` if an option of `raylite up` differs from the running system, which would ignore it."""
@@ -121,6 +122,7 @@ class _StartOptions(msgspec.Struct, frozen=True):
             "--cold": self.cold_storage_location
             and cold_location.absolute_cold_storage_address(self.cold_storage_location)
             != (running.cold or cold_location.COLD_STORAGE_OFF),
+            "--accept-cold-loss": self.accepts_cold_loss,
             "--hibernate": self.hibernate_seconds is not None
             and self.hibernate_seconds != running.hibernate_seconds,
             "--retention": self.retention_seconds and self.retention_seconds != running.retention_seconds,
@@ -146,6 +148,7 @@ def start_raylite_system(
     overrides: Mapping[str, float | str] | None = None,
     node: RayNodeOptions = DEFAULT_RAY_NODE,
     expected_nodes: int = 0,
+    accepts_cold_loss: bool = False,
 ) -> dict[str, object]:
     """Start raylite on a data directory unless it is running, and return the cluster's details to print.
 
@@ -153,7 +156,9 @@ def start_raylite_system(
     """
     seconds = checked_hibernation_idle_seconds(limits.HIBERNATE_SECONDS if hibernate is None else hibernate)
     kept = retention_days_to_seconds(retention)
-    options = _StartOptions(regions, cold, hibernate, kept, wan, overrides, node.object_store_bytes)
+    options = _StartOptions(
+        regions, cold, hibernate, kept, wan, overrides, node.object_store_bytes, accepts_cold_loss
+    )
     path = data_directory(data_dir)
     data_format.check_stored_format_versions(path, cold_location.absolute_cold_storage_address(cold))
     recorded = find_running_cluster(path)
@@ -190,6 +195,7 @@ def start_raylite_system(
                 overrides=overrides,
                 take_autoscaled=True,
                 expected_nodes=expected_nodes,
+                accepts_cold_loss=accepts_cold_loss,
             )
         # A head node that this command started shares its environment, so only other clusters need the check.
         return is_new, cold_check.find_cold_storage_problems(settings) if "RAY_ADDRESS" in os.environ else []

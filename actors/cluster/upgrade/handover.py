@@ -126,6 +126,10 @@ class Handover:
 
     def switch(self, on_step: Callable[[str], None]) -> None:
         """Replace all actors. After an interruption, the next `Handover` finds what it needs in the record."""
+        # Another node may have moved cold storage. The start must not take the location in use for a new one.
+        cold = self._settings.cold or cold_location.COLD_STORAGE_OFF
+        self._directory.set_cold_storage_address(cold)
+        self._directory.set_last_cold_location(cold)
         on_step("waiting for open transactions")
         predecessor.drain()
         upgrade_record.store(self.before)
@@ -138,7 +142,7 @@ class Handover:
             wanted.simulated_region_names,
             wanted.regions,
             wan=wanted.simulates_wan_latency,
-            cold=wanted.cold or cold_location.COLD_STORAGE_OFF,
+            cold=cold,
             hibernate_seconds=wanted.hibernate_seconds,
             retention_seconds=wanted.retention_seconds,
             overrides=self._overrides,

@@ -66,6 +66,7 @@ class Cluster:
             (nodes, "own_node_id", lambda: "head"),
             (nodes, "live_nodes", lambda: [Node(one, "enam") for one in self.ports]),
             (nodes, "scan_data_directories", self._scan),
+            (nodes, "run_on_nodes", lambda there, *_, **__: {one.id: [] for one in there}),
             (nodes, "store_system_metadata", lambda there, *_: len(there)),
             (restarter, "restartable_actor_names", lambda _: {"follower:0"}),
             (

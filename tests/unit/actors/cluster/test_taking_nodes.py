@@ -274,7 +274,7 @@ def test_new_node_gets_the_options_of_the_running_system(monkeypatch):
     cluster.drain("head")
     cluster.add("new")
     cluster.start_spares()
-    assert cluster.options["new"] == StoredOptions(7, SETTINGS.retention_seconds, SETTINGS.config)
+    assert cluster.options["new"] == StoredOptions(7, SETTINGS.retention_seconds, SETTINGS.config, "off")
 
 
 def test_draining_nodes_learn_the_numbers_of_their_successors(monkeypatch):
