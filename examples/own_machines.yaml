@@ -13,8 +13,8 @@
 #   ray exec examples/own_machines.yaml 'ray status'                              # repeat until all workers are listed
 #   ray exec examples/own_machines.yaml 'RAY_ADDRESS=127.0.0.1:6379 raylite up --cold s3://bucket/prefix'
 #
-# Cold storage: every machine needs access to it, including credentials for the bucket. Without cold storage, followers
-# never truncate their logs, so their journals grow with every write.
+# Cold storage: every machine needs access to it, including credentials for the bucket. raylite takes no other machine.
+# With `--cold off`, followers never truncate their logs, so their journals grow with every write.
 #
 # Fault tolerance: with five machines, losing any two loses no acknowledged write. Databases also stay available.
 #

@@ -7,6 +7,7 @@ and must never fall back to the system's own cold storage.
 from __future__ import annotations
 
 import re
+import shlex
 from functools import lru_cache
 from hashlib import blake2b
 from typing import Final
@@ -37,6 +38,16 @@ class Jurisdiction(msgspec.Struct, frozen=True):
     def id_suffix(self) -> str:
         """The last digits of the ids of this jurisdiction's databases."""
         return blake2b(self.name.encode(), digest_size=2).hexdigest() + _ID_MARKER if self.name else ""
+
+    @property
+    def move_advice(self) -> str:
+        """A sentence, without its full stop, with the commands that move this store."""
+        option = f"--jurisdiction {self.name}={','.join(self.regions)}@" if self.name else "--cold "
+        return (
+            "To move it to a bucket or a shared folder, run `raylite down`, "
+            f"`raylite cold copy {shlex.quote(self.cold)} NEW_LOCATION` and `raylite up {option}NEW_LOCATION` "
+            "on a cluster node that can read it"
+        )
 
 
 @lru_cache(maxsize=8)

@@ -161,6 +161,10 @@ class Settings(msgspec.Struct, frozen=True):
         """The system's own cold storage, followed by each jurisdiction's cold storage."""
         return (Jurisdiction("", (), self.cold), *parse_jurisdictions(self.config.jurisdictions))
 
+    def cold_stores_used_in(self, region: str) -> list[Jurisdiction]:
+        """Return the stores that a storage node in this region must be able to read."""
+        return [one for one in self.cold_stores if self.cold and (not one.name or region in one.regions)]
+
     def cold_store_of(self, database_id: str) -> Jurisdiction:
         """Return the cold storage of a database. Raise `NotAllowed` if its jurisdiction is no longer defined."""
         for one in self.cold_stores:

@@ -9,23 +9,33 @@ from raylite.actors.cold import encryption, marker, probe
 from raylite.actors.cold.folder_store import open_store
 from raylite.actors.startup import cold_move
 from raylite.actors.startup.data_directory import DataDirectory
+from raylite.policies.placement.storage_nodes import nodes_for_new_followers
 from raylite.protocol import limits
 from raylite.protocol.errors import Unreachable
 from raylite.protocol.system import Node, Settings
 from raylite.runtime.platform.paths import node_data_directory
 
 
-def find_cold_storage_problems(settings: Settings) -> list[str]:
-    """Test cold storage from every node that has a follower, and return a message for each node that fails.
+def find_cold_storage_problems(settings: Settings) -> str:
+    """Test cold storage from every node that has or awaits a follower, and return a message if any fails, or "".
 
     Each node must be able to read, write, list and delete objects. Blocks.
     """
     plan = nodes.load_registry_start_args() if settings.cold else None
     if plan is None:
-        return []
+        return ""
     node_ids = {site.node for site in plan.sites}
-    storage = [node for node in nodes.live_nodes() if node.id in node_ids]
-    return survey.describe_node_failures(find_failing_nodes(storage, settings))
+    live = nodes.live_nodes()
+    storage = [node for node in live if node.id in node_ids]
+    if not settings.simulated_region_names:
+        storage += nodes_for_new_followers(live, node_ids, plan.goal)
+    if not (problems := survey.describe_node_failures(find_failing_nodes(storage, settings))):
+        return ""
+    return (
+        f"raylite is running, but some nodes cannot use cold storage ({'; '.join(problems)}). A new node gets no data "
+        "until it can read cold storage, and primaries on the others upload nothing. Give every storage node access to "
+        f"it, then repeat the command to check again. {settings.cold_stores[0].move_advice}."
+    )
 
 
 def find_failing_nodes(

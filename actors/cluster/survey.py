@@ -8,14 +8,16 @@ from __future__ import annotations
 import warnings
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from functools import partial
 
 import msgspec
 
-from raylite.actors.cluster import nodes, ray_actors
+from raylite.actors.cluster import admission, nodes, ray_actors
 from raylite.actors.cluster.scheduling import no_usable_node_error
 from raylite.actors.startup.cold_location import COLD_STORAGE_OFF
 from raylite.actors.startup.data_directory import DirectoryContents, JournalDirectory, StoredOptions
 from raylite.policies.placement.followers import assign_follower_actors_to_nodes, follower_for_fault_tolerance
+from raylite.policies.placement.node_report import describe_refused_nodes
 from raylite.policies.placement.storage_nodes import (
     DEFAULT_FOLLOWER_NODE_COUNT_TARGET,
     DEFAULT_JOURNAL_SCAN_SCOPE,
@@ -26,7 +28,7 @@ from raylite.policies.placement.storage_nodes import (
     nodes_for_new_followers,
     recompute_follower_node_count_target,
 )
-from raylite.protocol.errors import Corrupt, UnsupportedVersion
+from raylite.protocol.errors import Corrupt, Unreachable, UnsupportedVersion
 from raylite.protocol.limits import FOLLOWERS
 from raylite.protocol.system import (
     STORAGE_NODE_LABEL,
@@ -42,6 +44,8 @@ from raylite.runtime.ports.cluster import DiskScanResult
 
 DirectoryContentsByNode = Mapping[str, DirectoryContents]
 """The contents of each node's data directory, by node id. Nodes that could not be scanned are missing."""
+FindRefusals = Callable[[Sequence[Node]], dict[str, str]]
+"""Returns why some of these nodes may not become storage nodes, by node id. See `admission`."""
 _UNUSED_AUTOSCALED_NODES_WARNING = (
     "raylite did not take the workers that Ray's autoscaler manages, so it may tolerate the loss of fewer nodes. "
     f"To store data there, run `raylite rebalance`, or give the storage nodes the label {STORAGE_NODE_LABEL}=true."
@@ -108,6 +112,29 @@ def assign_followers_to_nodes(
     return tuple(_assign_simulated_region(site, virtual) for site in sites) if virtual else sites
 
 
+def _assign_to_admitted_nodes(
+    assign: Callable[[DirectoryContentsByNode], tuple[FollowerLocation, ...]],
+    disks: DirectoryContentsByNode,
+    candidates: Sequence[Node],
+    find_refusals: FindRefusals,
+) -> tuple[tuple[FollowerLocation, ...], dict[str, str]]:
+    """Call `assign` without the refused candidates. Also return the refusals of the nodes that it would have taken.
+
+    A node with a journal is never refused, because its databases may need it for their quorum.
+    """
+    sites = assign(disks)
+    wanted = {site.node for site in sites}
+    new = [node for node in candidates if node.id in disks and not disks[node.id].journals]
+    if wanted.isdisjoint(node.id for node in new) or not (refusals := find_refusals(new)):
+        return sites, {}
+    admitted = assign({node: one for node, one in disks.items() if node not in refusals})
+    if len({site.node for site in admitted}) >= len(wanted) and {one.region for one in admitted} >= {
+        one.region for one in sites
+    }:
+        return admitted, {}
+    return admitted, {node: reason for node, reason in refusals.items() if node in wanted}
+
+
 def assign_followers_at_startup(
     nodes: Sequence[Node],
     disks: DirectoryContentsByNode,
@@ -115,6 +142,8 @@ def assign_followers_at_startup(
     *,
     spare: bool,
     take_autoscaled: bool,
+    find_refusals: FindRefusals = lambda _: {},
+    required_nodes: int = 1,
 ) -> tuple[tuple[FollowerLocation, ...], FollowerNodeCountTarget]:
     """Choose the node of each follower, and the target number of storage nodes, when a system starts.
 
@@ -123,23 +152,33 @@ def assign_followers_at_startup(
     starts raylite.
 
     Raises:
-        Unreachable: raylite may use no node.
+        Unreachable: raylite may use no node, or refusals leave fewer than `required_nodes`.
     """
-    sites = assign_followers_to_nodes(nodes, disks, (), virtual, spare=spare)
+    assign = partial(assign_followers_to_nodes, nodes, known=(), virtual=virtual, spare=spare)
     optional = {
         node.id
         for node in nodes
         if node.autoscaled and not node.storage_opt_in_label and not disks[node.id].journals
     }
     has_others = any(node.id not in optional for node in nodes_eligible_for_followers(nodes))
-    if not take_autoscaled and has_others and any(site.node in optional for site in sites):
-        others = {node: one for node, one in disks.items() if node not in optional}
-        sites = assign_followers_to_nodes(nodes, others, (), virtual, spare=spare)
+    if not take_autoscaled and has_others and any(site.node in optional for site in assign(disks)):
+        disks = {node: one for node, one in disks.items() if node not in optional}
         warnings.warn(_UNUSED_AUTOSCALED_NODES_WARNING, RuntimeWarning, stacklevel=2)
+    sites, refusals = _assign_to_admitted_nodes(
+        assign, disks, nodes_eligible_for_followers(nodes), find_refusals
+    )
+    held = {site.node for site in sites}
+    if refusals and len(held) < required_nodes:
+        raise Unreachable(
+            "the Ray cluster",
+            describe_refused_nodes(refusals),
+            "raylite was not started. A new system needs only a --cold that every storage node can access.",
+        )
     if not sites:
         raise no_usable_node_error()
-    held = {site.node for site in sites}
-    goal = recompute_follower_node_count_target(nodes, held)
+    if refusals and not take_autoscaled:  # `raylite up` makes its own report
+        warnings.warn(f"{describe_refused_nodes(refusals)}.", RuntimeWarning, stacklevel=2)
+    goal = recompute_follower_node_count_target(nodes, {*held, *refusals})
     absent = max(0, FOLLOWERS - len(sites))  # nodes with empty disks may replace their nodes later
     return sites, msgspec.structs.replace(goal, count=goal.count + absent)
 
@@ -338,15 +377,19 @@ def scan_disks_and_start_followers(
             next_follower_number=plan.next_follower_number,
         ),
     }
-    placed = assign_followers_to_nodes(
+    assign = partial(
+        assign_followers_to_nodes,
         alive,
-        found,
-        sites,
-        settings.simulated_region_names,
+        known=sites,
+        virtual=settings.simulated_region_names,
         spare=spare,
         goal=goal,
         growth=scope.extra_node_request,
         restarting=scope.restarting_node_ids,
+    )
+    free = [node for node in nodes_eligible_for_followers(alive) if node.id not in held]
+    placed, refusals = _assign_to_admitted_nodes(
+        assign, found, free, partial(admission.find_refusals, settings, plan.record)
     )
     there = [node for node in alive if any(site.node == node.id for site in placed)]
     next_follower = next_follower_number(found, (*sites, *placed))
@@ -376,9 +419,9 @@ def scan_disks_and_start_followers(
             _start_follower_on_assigned_node(site, start)
     names = {site.follower for site in placed}
     everybody = (*placed, *(site for site in sites if site.follower not in names))
-    nodes.store_follower_locations(
-        everybody, recompute_follower_node_count_target(alive, {site.node for site in everybody}, goal)
-    )
+    # The target counts the refused nodes, so that a later scan takes them unasked.
+    storage = {site.node for site in everybody}.union(refusals)
+    nodes.store_follower_locations(everybody, recompute_follower_node_count_target(alive, storage, goal))
 
     # A node that raylite does not need is no problem, unless it may have a missing journal.
     relevant = due if len(placed) < FOLLOWERS else held | wanted | {site.node for site in placed}
@@ -395,9 +438,11 @@ def scan_disks_and_start_followers(
     done = {
         node
         for node, one in found.items()
-        if all(journal.follower_number in numbers for journal in one.journals)
+        if node not in refusals and all(journal.follower_number in numbers for journal in one.journals)
     }
-    return DiskScanResult(everybody, problems, tuple(node.id for node in scanned if node.id not in done))
+    return DiskScanResult(
+        everybody, problems, tuple(node.id for node in scanned if node.id not in done), refusals
+    )
 
 
 def describe_node_failures(failed: Mapping[str, str]) -> list[str]:

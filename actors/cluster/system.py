@@ -16,6 +16,7 @@ from typing import Any
 import msgspec
 
 from raylite.actors.cluster import (
+    admission,
     cold_check,
     job_environment,
     launch,
@@ -362,9 +363,16 @@ def start_system(
     if not virtual:
         directory.revise_options(held.values())
     members = directory.read_initial_registry_followers()
+    is_alone = [node.id for node in live] == [nodes.own_node_id()]
     # Until the registry has members, absent followers hold no data: they are left from an interrupted start.
     sites, goal = survey.assign_followers_at_startup(
-        live, held, virtual, spare=members is None, take_autoscaled=take_autoscaled
+        live,
+        held,
+        virtual,
+        spare=members is None,
+        take_autoscaled=take_autoscaled,
+        find_refusals=lambda new: {} if is_alone else admission.find_refusals(settings, record, new),
+        required_nodes=max(1, expected_nodes if members is None else 0),
     )
     others = [] if virtual else [node for node in live if any(site.node == node.id for site in sites)]
     # Only the first start needs every disk.

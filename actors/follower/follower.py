@@ -55,6 +55,8 @@ _MEMBERSHIP_CHECK_PAUSE_SECONDS = 0.25
 
 It keeps many such databases from overloading the registry.
 """
+_COLD_CHECK_PAUSE_SECONDS = 5.0
+"""The pause before each of a new follower's checks of cold storage. A recovery takes the store over meanwhile."""
 TICK_INTERVAL_SECONDS = m.MIN_LEASE_SECONDS / 20
 
 
@@ -197,6 +199,13 @@ class Follower(ActorService):
     def _is_cold_check_due(self, database: str) -> bool:
         return boottime() >= self._next_cold_checks.get(id_suffix_of(database), 0.0)
 
+    async def _check_cold_storage_until_readable(self, database: str) -> None:
+        """Let `status` report a node without access even if no primary asks for a compaction."""
+        while True:
+            await asyncio.sleep(_COLD_CHECK_PAUSE_SECONDS)
+            with suppress(Error):
+                return await self._check_cold_storage_readable(database)
+
     async def _check_cold_storage_readable(self, database: str) -> None:
         """Raise if this node cannot read the database's cold storage, and record the problem for `status`."""
         suffix = id_suffix_of(database)
@@ -257,6 +266,8 @@ class Follower(ActorService):
         self.spawn(self._remove_unused_fork_clones())
         if self.settings.cold:  # without cold storage, no log is ever compacted
             self.spawn(self._drop_obsolete_logs(self._log_store))
+            for store in self.settings.cold_stores_used_in(self.region):
+                self.spawn(self._check_cold_storage_until_readable(f"any{store.id_suffix}"))
         await self._run_tick_loop(self._log_store)
 
     def _disk_error(self, error: StorageFailed | OSError) -> Unreachable:
@@ -375,8 +386,14 @@ class Follower(ActorService):
             for database in lost
         ]
         unseen = [
-            f"the follower cannot compact its journal without cold storage: {problem}"
-            for problem in self._cold_problems.values()
+            f"the follower cannot compact its journal without cold storage: {problem}. Older writes are only in cold "
+            "storage, so this node is no full copy: losing the nodes that can read it can lose every database in it"
+            + "".join(
+                f". {one.move_advice}"
+                for one in self.settings.cold_stores
+                if one.id_suffix == suffix and "://" not in one.cold
+            )
+            for suffix, problem in self._cold_problems.items()
         ]
         conflicts = [
             f"data loss: this former follower of database {database} holds committed log entries up to "

@@ -16,7 +16,7 @@ from raylite.actors.cold.store import Store
 from raylite.actors.startup import cold_move
 from raylite.actors.startup.data_directory import DataDirectory
 from raylite.protocol import limits
-from raylite.protocol.errors import Error, NotAllowed, ParameterError, Unavailable
+from raylite.protocol.errors import Error, NotAllowed, ParameterError, Unavailable, Unreachable
 from raylite.protocol.jurisdictions import NO_JURISDICTIONS, Jurisdiction, id_suffix_of, parse_jurisdictions
 from raylite.protocol.system import SystemRecord
 from raylite.protocol.wording import count_with_noun
@@ -204,6 +204,17 @@ def _claim_jurisdiction_stores(
     for name, store in stores.items():
         _claim_store(store, record, name)
         main.put(f"{names.JURISDICTIONS_FOLDER}/{name}", b"")
+
+
+def check_readable(address: str, record: SystemRecord) -> None:
+    """Raise an `Error` unless this node can read a store of the system. Nothing is written."""
+    store = open_existing_store(address, limits.NODE_DISK_SCAN_TIMEOUT_SECONDS / 4)
+    if store is None:
+        raise Unreachable(f"cold storage {address}", "the folder does not exist there")
+    owner = marker.read_store_owner(store)
+    if owner.system_id != record.predecessor:  # a recovery takes the store over later
+        marker.check_store_owner(store, record.system_id)
+    encryption.check_key(store, owner)
 
 
 def check_cold_storage_unclaimed(address: str) -> None:

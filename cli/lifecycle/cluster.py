@@ -175,7 +175,7 @@ def start_raylite_system(
 
     def start(
         directory: DataDirectory, virtual: tuple[str, ...], region_locations: Regions
-    ) -> tuple[bool, list[str]]:
+    ) -> tuple[bool, str]:
         settings = system.running_system_settings()  # None if that cluster was restarted
         is_new = settings is None
         if settings is not None:
@@ -198,7 +198,7 @@ def start_raylite_system(
                 accepts_cold_loss=accepts_cold_loss,
             )
         # A head node that this command started shares its environment, so only other clusters need the check.
-        return is_new, cold_check.find_cold_storage_problems(settings) if "RAY_ADDRESS" in os.environ else []
+        return is_new, cold_check.find_cold_storage_problems(settings) if "RAY_ADDRESS" in os.environ else ""
 
     _, (is_new, problems) = _start_cluster(
         path, regions, "Starting raylite", start, node=node, running=recorded
@@ -207,23 +207,19 @@ def start_raylite_system(
     return _cluster_details_for_display(path, system.read_cluster_file(path), started=is_new)
 
 
-def _report_cold_storage_problems(problems: list[str], given: str) -> None:
+def _report_cold_storage_problems(text: str, given: str) -> None:
     """Report nodes that cannot use cold storage: as an error if the user passed `--cold`, otherwise as a warning."""
-    if not problems:
+    if not text:
         return
-    text = (
-        f"raylite is running, but some nodes cannot use cold storage ({'; '.join(problems)}). Their primaries upload "
-        "nothing. Give every storage node access to the location of --cold, then repeat the command to check again."
-    )
     if given:
         raise Error(text)
     output.print_note(escape_control_characters(f"Warning: {text}"))
 
 
-def _check_cluster_matches_options(cluster: ClusterFile, options: _StartOptions) -> list[str] | None:
+def _check_cluster_matches_options(cluster: ClusterFile, options: _StartOptions) -> str | None:
     """Check that a running cluster matches this raylite version and the options of `raylite up`.
 
-    Return messages about the nodes that cannot use the cold storage that `--cold` named, or None if only Ray runs.
+    Return a message about the nodes that cannot use the cold storage that `--cold` named, or None if only Ray runs.
 
     Raises:
         UnsupportedVersion: The cluster has another version.
@@ -235,7 +231,7 @@ def _check_cluster_matches_options(cluster: ClusterFile, options: _StartOptions)
         settings = system.running_system_settings()
         if settings is not None:
             options.check_matches_running_system(settings)
-            return cold_check.find_cold_storage_problems(settings) if options.cold_storage_location else []
+            return cold_check.find_cold_storage_problems(settings) if options.cold_storage_location else ""
     finally:
         system.disconnect_from_ray()
     return None

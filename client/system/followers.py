@@ -52,7 +52,8 @@ def rebalance_followers_over_nodes(progress: DatabaseProgressCallback | None = N
     """Start follower actors on more nodes, then spread each database's followers over the nodes.
 
     The registry also spreads them unasked. Return the comma-separated names of the new followers, by
-    database name. Raises the same errors as `replace_follower`.
+    database name. Raises the same errors as `replace_follower`, and `NotAllowed` if a needed node cannot read cold
+    storage.
     """
     background.run(
         process.peers.registry_proxy(limits.ACTOR_START_TIMEOUT_SECONDS).expand_followers_to_more_nodes(),

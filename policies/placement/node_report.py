@@ -103,10 +103,19 @@ def build_node_report(
 def cold_storage_hints(settings: Settings, storage: Collection[str]) -> tuple[str, ...]:
     """Warn of each store that one of several nodes has alone. Followers keep no write that is in cold storage."""
     return tuple(
-        f"Cold storage {one.cold} is in one node's data directory, so the loss of that disk can lose data. "
-        "Move it to a bucket or a shared folder. See docs/operations/cold-storage.md."
+        f"Cold storage {one.cold} is in one node's data directory. Followers discard what it holds, so the loss "
+        f"of that disk can destroy every database in it. {one.move_advice}."
         for one in settings.cold_stores
         if len(storage) > 1 and one.cold.startswith(f"{settings.data_dir}/")
+    )
+
+
+def describe_refused_nodes(refusals: Mapping[str, str]) -> str:
+    """Return one message, without its full stop, about the nodes that cannot read cold storage."""
+    first = min(refusals)
+    return (
+        f"raylite does not use {_format_node_count(len(refusals))} without access to cold storage "
+        f"({', '.join(node[:8] for node in sorted(refusals))}). On node {first[:8]}: {refusals[first]}"
     )
 
 

@@ -39,12 +39,14 @@ class DiskScanResult(msgspec.Struct, frozen=True):
     Attributes:
         follower_locations: The current or last location of each follower.
         problems: The disks that could not be used, with the reasons.
-        unresponsive_nodes: The ids of the nodes that did not respond in time.
+        unresponsive_nodes: The ids of the nodes that did not respond in time, or that need another scan.
+        refusals: A message for each node that raylite needs, but that cannot read cold storage, by node id.
     """
 
     follower_locations: tuple[FollowerLocation, ...]
     problems: tuple[str, ...] = ()
     unresponsive_nodes: tuple[str, ...] = ()
+    refusals: dict[str, str] = {}
 
 
 class Cluster(Protocol):

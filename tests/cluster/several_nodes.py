@@ -48,11 +48,12 @@ class SeveralNodes:
         """The data directory of a node."""
         return self._disks / name
 
-    def add(self, name: str) -> None:
+    def add(self, name: str, **variables: str) -> None:
         """Starts a node with its disk."""
         self._nodes[name] = self._ray.add_node(
             wait=not self._nodes, num_cpus=2, object_store_memory=80_000_000, include_dashboard=False,
-            labels={REGION_LABEL: {**NODES, **LATER}[name]}, env_vars={"RAYLITE_DATA": str(self.disk(name))},
+            labels={REGION_LABEL: {**NODES, **LATER}[name]},
+            env_vars={"RAYLITE_DATA": str(self.disk(name)), **variables},
         )  # fmt: skip
 
     def lose(self, name: str) -> None:

@@ -213,3 +213,26 @@ def test_what_began_on_one_node_survives_its_loss_once_followers_were_moved(tmp_
         background.run(all_is_there(writers))
     finally:
         second.stop()
+
+
+@pytest.mark.timeout(400)
+def test_node_is_taken_only_once_it_can_read_cold_storage(tmp_path, monkeypatch):
+    right, wrong = tmp_path / "right.key", tmp_path / "wrong.key"
+    right.write_text("0a" * 32)
+    wrong.write_text("0b" * 32)
+    monkeypatch.setenv("RAYLITE_COLD_KEY_FILE", str(right))
+    cluster = SeveralNodes(tmp_path, "a", cold=str(tmp_path / "cold"))
+
+    async def is_refused():
+        return "raylite cold copy" in str(await asyncio.to_thread(cluster.command, "status"))
+
+    try:
+        cluster.add("c", RAYLITE_COLD_KEY_FILE=str(wrong))  # the first node of its region
+        background.run(until(is_refused, 90), seconds=None)
+        assert not (cluster.disk("c") / "followers").exists()
+        shutil.copy(right, wrong)
+        cluster.command("rebalance")
+        assert len(raylite.held_nodes().held) == 2
+        assert not background.run(is_refused())
+    finally:
+        cluster.stop()

@@ -33,6 +33,7 @@ class Machines:
 
     def __init__(self, folder: Path, network: Network) -> None:
         self._folder, self._network, self._undo = folder, network, ExitStack()
+        self.shared_folder = folder / "cold"
 
     def __enter__(self) -> Machines:
         folder, home = self._folder, self._folder / LAPTOP
@@ -148,7 +149,7 @@ print("replicas in", *sorted(shop.info().replicas), "answer", shop.with_session(
 def test_ray_up_a_program_and_ray_down(machines: Machines) -> None:
     machines.ray("up", "--yes", "--no-config-cache")
     until(lambda: machines.ray("exec", "ray list nodes").count("ALIVE") == 2, 300)
-    machines.ray("exec", "RAY_ADDRESS=127.0.0.1:6379 raylite up")
+    machines.ray("exec", f"RAY_ADDRESS=127.0.0.1:6379 raylite up --cold {machines.shared_folder}")
     said = machines.ray("exec", f"RAY_ADDRESS=127.0.0.1:6379 python -c '{PROGRAM}'")
     assert "replicas in apac weur answer 7" in said
     machines.ray("down", "--yes")

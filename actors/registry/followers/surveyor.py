@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 import msgspec
 
 from raylite.policies.placement.location import sites_in
+from raylite.policies.placement.node_report import describe_refused_nodes
 from raylite.policies.placement.storage_nodes import (
     MAX_FOLLOWER_SPREAD_REQUEST,
     NO_EXTRA_FOLLOWER_NODES,
@@ -19,7 +20,7 @@ from raylite.policies.placement.storage_nodes import (
     nodes_for_non_follower_actors,
 )
 from raylite.protocol import limits
-from raylite.protocol.errors import Error
+from raylite.protocol.errors import Error, NotAllowed
 from raylite.protocol.system import FollowerLocation, Node, NodeSuitability
 from raylite.runtime.platform.machine import boottime
 from raylite.runtime.ports.cluster import Cluster
@@ -60,6 +61,7 @@ class FollowerNodeMonitor:
         self._initial_node_ids: frozenset[str] = frozenset()
         self._absent_by_empty_node: dict[str, set[str]] = {}
         self._disk_problems: tuple[str, ...] = ()
+        self._refusals: dict[str, str] = {}
         self._check_errors: tuple[str, ...] = ()
         self._cluster = cluster
         self._simulated_regions = tuple(virtual)
@@ -86,7 +88,13 @@ class FollowerNodeMonitor:
     @property
     def problem_messages(self) -> tuple[str, ...]:
         """Messages for the status: why the last node check failed, or else which disks the last scan found unusable."""
-        return self._check_errors or self._disk_problems
+        return self._check_errors or (*self._disk_problems, *filter(None, [self._describe_refusals()]))
+
+    def _describe_refusals(self) -> str:
+        free = {node.id for node in self._usable_nodes_without_followers()} if self._refusals else ()
+        refusals = {node: reason for node, reason in self._refusals.items() if node in free}
+        advice = "After an outage, raylite takes such nodes by itself"
+        return f"{describe_refused_nodes(refusals)}. {advice}" if refusals else ""
 
     async def live_nodes(self, *, cached: bool = False) -> Sequence[Node]:
         """Return all live nodes. With `cached`, reuse the last list that Ray returned, which saves a call."""
@@ -156,12 +164,15 @@ class FollowerNodeMonitor:
     ) -> list[str]:
         """Start followers on all nodes that add fault tolerance or cover a region. Return the new followers' names.
 
-        Each of `region_sets` holds all followers of some database. Raises an `Error` if that fails.
+        Each of `region_sets` holds all followers of some database. Raises an `Error` if that fails, and
+        `NotAllowed` after taking the other nodes if some cannot read cold storage.
         """
         before = {site.follower for site in await self.followers_on_live_nodes()}
         await self._start_followers_on_more_nodes(MAX_FOLLOWER_SPREAD_REQUEST)
         for regions in region_sets:
             await self._start_followers_on_more_nodes(ExtraFollowerNodeRequest(within_regions=regions))
+        if refused := self._describe_refusals():
+            raise NotAllowed("adding a storage node that cannot read cold storage", f"{refused}.")
         return [
             site.follower for site in await self.available_follower_locations() if site.follower not in before
         ]
@@ -334,6 +345,9 @@ class FollowerNodeMonitor:
         known = {site.follower for site in self.follower_locations}
         self.follower_locations = found.follower_locations
         self._disk_problems = found.problems
+        self._refusals = {
+            node: why for node, why in self._refusals.items() if node in skipped
+        } | found.refusals
         self._update_nodes_eligible_for_actors()
         # A node that was lost or drained during the survey causes another one.
         self._draining_at_last_scan = dict.fromkeys(self._is_draining_by_follower_node(), False) | before
@@ -352,6 +366,7 @@ class FollowerNodeMonitor:
         for node in found.unresponsive_nodes:
             # Attempts on a node that raylite may not need become rare, so that the autoscaler can remove the node.
             is_needed = node in before or (node in live and live[node].storage_opt_in_label)
+            is_needed = is_needed or (node in found.refusals and node in live and not live[node].autoscaled)
             last = self._disk_scan_retries.get(node)
             seconds = (
                 limits.EXTRA_FOLLOWER_START_DELAY_SECONDS

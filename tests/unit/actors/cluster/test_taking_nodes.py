@@ -10,7 +10,7 @@ from unittest import mock
 import msgspec
 import pytest
 
-from raylite.actors.cluster import node_probe, nodes, ray_actors, ray_private, scheduling, survey
+from raylite.actors.cluster import admission, node_probe, nodes, ray_actors, ray_private, scheduling, survey
 from raylite.actors.cluster.launch import RayCluster
 from raylite.actors.registry.catalogue.awake import primary_or_replica_config
 from raylite.actors.registry.followers.bootstrap import LogBootstrapper
@@ -44,7 +44,9 @@ def workers(count, **traits):
 class Cluster:
     """A running system. `tasks` counts the tasks on each node, which reset the autoscaler's idle timer."""
 
-    def __init__(self, monkeypatch, alive, *, journals=None, broken=(), take_autoscaled=True):
+    def __init__(
+        self, monkeypatch, alive, *, journals=None, broken=(), take_autoscaled=True, refused=(), **options
+    ):
         self.alive = {one.id: one for one in alive}
         self.journals, self.broken, self.tasks, self.now = journals or {}, {*broken}, Counter(), 1.0
         monkeypatch.setattr(nodes, "live_nodes", lambda: [*self.alive.values()])
@@ -65,10 +67,18 @@ class Cluster:
         monkeypatch.setattr(ray_actors, "find_actor_handle", self.running.get)
         monkeypatch.setattr(ray_actors, "kill", lambda _: None)
         monkeypatch.setattr(nodes, "node_id_of_actor", str)
+        self.refused = {*refused}
+        monkeypatch.setattr(admission, "find_refusals", lambda _, __, new: self._refusals(new))
         self.failed = {}
         there, found = survey.scan_disks_at_startup("data", self.failed)
         self.first, goal = survey.assign_followers_at_startup(
-            there, found, (), spare=not journals, take_autoscaled=take_autoscaled
+            there,
+            found,
+            (),
+            spare=not journals,
+            take_autoscaled=take_autoscaled,
+            find_refusals=self._refusals,
+            **options,
         )
         following = survey.next_follower_number(found, self.first)
         self.plan = RegistryStartArguments(
@@ -87,6 +97,9 @@ class Cluster:
         self.tasks.update(one.id for one in there)
         failed |= {one.id: "no raylite here" for one in there if one.id in self.broken}
         return {one.id: self._holding(one.id) for one in there if one.id not in self.broken}
+
+    def _refusals(self, new):
+        return {one.id: "no route" for one in new if one.id in self.refused}
 
     def _holding(self, node):
         numbers = sorted(self.journals.get(node, ()))
@@ -181,6 +194,39 @@ def test_labelled_node_is_taken_once_its_disk_works(monkeypatch):
     cluster.broken.clear()
     cluster.wait(EXTRA_FOLLOWER_START_DELAY_SECONDS)
     assert (cluster.followers, cluster.surveyor.problem_messages) == ({"head": 5, "new": 1}, ())
+
+
+def test_nodes_without_cold_storage_are_reported_and_taken_soon_after_a_long_outage(monkeypatch):
+    with pytest.warns(RuntimeWarning, match="2 nodes without access to cold storage"):
+        cluster = Cluster(monkeypatch, [HEAD, *workers(2)], refused={"w0", "w1"}, take_autoscaled=False)
+    cluster.wait(40 * EXTRA_FOLLOWER_START_DELAY_SECONDS)
+    cluster.add("gpu", gpu=True)  # its scan skips the refused nodes
+    assert "(w0, w1)" in cluster.surveyor.problem_messages[0]
+    cluster.lose("w1")
+    assert "(w0)" in cluster.surveyor.problem_messages[0]
+    assert cluster.followers == {"head": 5}
+    cluster.refused.clear()
+    cluster.wait(EXTRA_FOLLOWER_START_DELAY_SECONDS)
+    assert ({*cluster.followers}, cluster.surveyor.problem_messages) == ({"head", "w0"}, ())
+
+
+def test_other_nodes_take_the_place_of_one_without_cold_storage(monkeypatch):
+    cluster = Cluster(monkeypatch, workers(7), refused={"w0"})
+    cluster.lose("w1")
+    assert ({*cluster.followers}, cluster.surveyor.problem_messages) == ({"w2", "w3", "w4", "w5", "w6"}, ())
+
+
+def test_node_with_a_journal_needs_no_cold_storage_to_return(monkeypatch):
+    journals = {f"w{number}": {4 - number} for number in range(5)}
+    cluster = Cluster(monkeypatch, workers(4), journals=journals, refused=journals)
+    cluster.add("w4")
+    assert cluster.followers == dict.fromkeys(journals, 1)
+
+
+@pytest.mark.parametrize("count", [1, 5])
+def test_new_system_does_not_start_on_too_few_nodes_with_cold_storage(monkeypatch, count):
+    with pytest.raises(Unreachable, match="On node w0: no route"):
+        Cluster(monkeypatch, workers(count), refused={"w0"}, required_nodes=count)
 
 
 def test_start_by_a_program_leaves_autoscaled_workers_until_a_rebalance(monkeypatch):

@@ -12,7 +12,7 @@ from raylite.cli.lifecycle import cluster
 from raylite.cli.main import main
 from raylite.protocol.errors import Error, NotAllowed
 from raylite.protocol.regions import Regions
-from raylite.protocol.system import FollowerLocation, Node, Settings
+from raylite.protocol.system import FollowerLocation, FollowerNodeCountTarget, Node, Settings
 
 
 @pytest.fixture
@@ -24,7 +24,9 @@ def up(tmp_path, monkeypatch):
     sites = [FollowerLocation("follower:0", "a", "local"), FollowerLocation("follower:1", "b", "local")]
     monkeypatch.setenv("RAY_ADDRESS", "nowhere")
     monkeypatch.setattr(
-        nodes, "load_registry_start_args", lambda: SimpleNamespace(settings=settings, sites=sites)
+        nodes,
+        "load_registry_start_args",
+        lambda: SimpleNamespace(settings=settings, sites=sites, goal=FollowerNodeCountTarget(2)),
     )
     monkeypatch.setattr(nodes, "has_system_stopped", lambda: False)
     monkeypatch.setattr(nodes, "live_nodes", lambda: [Node(name, "local") for name in "abc"])
