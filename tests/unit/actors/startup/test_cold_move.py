@@ -22,5 +22,5 @@ def test_archive_needs_a_whole_snapshot_and_the_log_up_to_the_newest_discarded_e
         assert not any(map(is_refused, [3, 6, 8, 9]))
         assert is_refused(3, 10, 9)
         assert not is_refused(10, None), "a follower has missed the deletion"
-        archive.store.delete(archive.store.list(names.snapshot_chunk_folder(DATABASE))[0].name)
+        archive.store.delete(archive.store.list(names.snapshot_chunk_folder(DATABASE))[-1].name)
         assert all(map(is_refused, [3, 9]))
