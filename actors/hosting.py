@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
@@ -15,6 +16,8 @@ from raylite.actors.service.service import ActorService
 from raylite.actors.service.ticker import Ticker
 from raylite.protocol import limits
 from raylite.protocol.config import Config
+
+MAX_CONCURRENT_CATCH_UP_READS = 16
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,6 +35,8 @@ class SharedProcessResources:
         successor_watch: Knows whether the system has been replaced. The host or the dedicated primary runs it.
         ticker: The timer of the primaries' replication.
         host_links: The host's connections to followers, or None in a dedicated actor.
+        upload_slots: Limits the uploads, and so their memory. After an outage, every database has a backlog.
+        catch_up_slots: Limits the reads for lagging followers and replicas likewise.
     """
 
     host: ActorService | None
@@ -42,6 +47,12 @@ class SharedProcessResources:
     successor_watch: SuccessorWatch = field(default_factory=SuccessorWatch)
     ticker: Ticker = field(default_factory=Ticker)
     host_links: HostLinks | None = None
+    upload_slots: asyncio.Semaphore = field(
+        default_factory=lambda: asyncio.Semaphore(limits.MAX_CONCURRENT_UPLOADS)
+    )
+    catch_up_slots: asyncio.Semaphore = field(
+        default_factory=lambda: asyncio.Semaphore(MAX_CONCURRENT_CATCH_UP_READS)
+    )
 
     @classmethod
     def for_dedicated_actor(

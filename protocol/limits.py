@@ -85,7 +85,9 @@ QUORUM_CHECK_CACHE_SECONDS = MIN_LEADER_LEASE_SECONDS / 8
 PEER_UNRESPONSIVE_SECONDS = 1.5
 """Time without a response after which a follower counts as unresponsive."""
 LOG_READ_TIMEOUT_SECONDS = 2.0
-"""Time that a follower has to respond to a read of its log. Another follower is then asked."""
+"""Time after which a read of the log goes to another follower, if the first has stopped responding."""
+LOG_READ_QUEUE_SECONDS = 5.0
+"""Time that a read of the log may wait for a follower's disk. The follower then rejects it."""
 RETRY_DELAY_SECONDS = 0.3
 """Pause before a failed internal request is retried."""
 RESTART_WAIT_SECONDS = 10.0
@@ -461,7 +463,7 @@ FOLLOWER_REPLACEMENT_TIMEOUT_SECONDS = 600.0
 MEMBERSHIP_LOOKUP_DELAY_SECONDS = 2.0
 """Time without votes from a quorum after which a starting primary looks up the database's current members."""
 JOURNAL_SEGMENTS_INDEXED_IN_MEMORY = 3
-"""Number of its newest journal files whose chunks a follower indexes in memory. It scans older files on demand."""
+"""Number of its newest journal files whose chunks a follower indexes fully. For older files it keeps only offsets."""
 JOURNAL_CLEANUP_INTERVAL_SECONDS = 1.0
 """Minimum interval at which a follower looks for journal files that it can delete."""
 JOURNAL_SPACE_CHECK_SECONDS = 1.0
@@ -496,6 +498,8 @@ COLD_SEGMENT_BYTES = 16 << 20
 """Amount of committed log data that triggers an upload to cold storage."""
 COLD_SEGMENT_SECONDS = 10.0
 """Default time after which a committed write is uploaded to cold storage. The setting `upload_seconds` changes it."""
+MAX_CONCURRENT_UPLOADS = 16
+"""Number of databases of one host that upload their logs at a time. Each holds one segment in memory."""
 MAX_UPLOAD_ATTEMPTS_WITH_LOG_GAP = 3
 """Number of consecutive uploads to cold storage that may find part of the log missing.
 

@@ -12,10 +12,11 @@ import contextlib
 from collections.abc import AsyncGenerator
 from typing import Final
 
+from raylite.protocol.limits import MAX_CONCURRENT_UPLOADS
 from raylite.runtime.platform import machine
 from raylite.runtime.platform.executor import ConcurrencyLimitedExecutor, DaemonThreadPoolExecutor
 
-_UPLOAD_EXECUTOR: Final = DaemonThreadPoolExecutor(16, "cold-upload")
+_UPLOAD_EXECUTOR: Final = DaemonThreadPoolExecutor(MAX_CONCURRENT_UPLOADS, "cold-upload")
 _RESTORE_EXECUTOR: Final = DaemonThreadPoolExecutor(8, "cold-restore")
 _TIME_TRAVEL_AND_FORK_EXECUTOR: Final = DaemonThreadPoolExecutor(8, "cold-read")
 _HISTORICAL_QUERY_EXECUTOR: Final = DaemonThreadPoolExecutor(16, "cold-query")

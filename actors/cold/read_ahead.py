@@ -30,24 +30,33 @@ def map_with_read_ahead(
     """Yield `job(item)` for each item in order, with up to `width` jobs running or finished in advance.
 
     Together they have at most `COLD_READ_AHEAD_BYTES`, unless one is larger. A job that finds the store unreachable is
-    retried for a while, because its failure would waste all earlier work.
+    retried for a while, because its failure would waste all earlier work. The retries end when the caller stops
+    iterating, or another job's error reaches it.
     """
     running: deque[tuple[BackgroundCall[ResultT], int]] = deque()
-    for item in items:
-        size = size_of(item)
-        while running and size + sum(held for _, held in running) > COLD_READ_AHEAD_BYTES:
-            yield running.popleft()[0].wait()
-        running.append((BackgroundCall(partial(_call_with_retries, job, item, retries)), size))
-        if len(running) == width:
-            yield running.popleft()[0].wait()
-    while running:
-        yield running.popleft()[0].wait()
+    abandoned = machine.current_machine.new_threading_event()
 
+    def call_with_retries(item: ItemT) -> ResultT:
+        for attempt in range(retries):
+            try:
+                return job(item)
+            except Unreachable:
+                machine.current_machine.sleep(
+                    _BACKOFF.delay_seconds(attempt, machine.current_machine.random())
+                )
+                if abandoned.is_set():
+                    raise
+        return job(item)
 
-def _call_with_retries(job: Callable[[ItemT], ResultT], item: ItemT, retries: int) -> ResultT:
-    for attempt in range(retries):
-        try:
-            return job(item)
-        except Unreachable:
-            machine.current_machine.sleep(_BACKOFF.delay_seconds(attempt, machine.current_machine.random()))
-    return job(item)
+    try:
+        for item in items:
+            size = size_of(item)
+            while running and size + sum(held for _, held in running) > COLD_READ_AHEAD_BYTES:
+                yield running.popleft()[0].wait()
+            running.append((BackgroundCall(partial(call_with_retries, item)), size))
+            if len(running) == width:
+                yield running.popleft()[0].wait()
+        while running:
+            yield running.popleft()[0].wait()
+    finally:
+        abandoned.set()

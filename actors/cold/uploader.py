@@ -81,7 +81,8 @@ class ArchiveWatcher(Protocol):
 class Uploader:
     """Uploads one database's committed log from `source` to cold storage. Runs on an event loop.
 
-    It calls `on_archived` with the newest archived entry as the uploads progress, in log order.
+    It calls `on_archived` with the newest archived entry as the uploads progress, in log order. Each attempt holds one
+    of the `slots`, which the uploaders of a process share, so that a database reads its log only when it can upload it.
 
     An upload is one PUT. A deposed primary needs no fence, because it uploads only committed entries, and a recovery
     continues in a higher epoch than any that it abandons. The uploader lists the archive first if `owns_store` is in
@@ -102,7 +103,9 @@ class Uploader:
         on_archived: Callable[[Bookmark], None],
         interval_seconds: float = limits.COLD_SEGMENT_SECONDS,
         owns_store: Callable[[], bool] = lambda: False,
+        slots: asyncio.Semaphore | None = None,
     ) -> None:
+        self._slots = slots or asyncio.Semaphore()
         self.schedule = UploadSchedule(interval_seconds=interval_seconds)
         self._owns_store = owns_store
         self.source_log_gap_event = asyncio.Event()
@@ -223,7 +226,8 @@ class Uploader:
             return
         problem = "an upload to cold storage was interrupted"
         try:
-            problem = await self._read_archive_state_or_upload_segment(action)
+            async with self._slots:
+                problem = await self._read_archive_state_or_upload_segment(action)
         finally:
             if problem:
                 self.schedule.on_attempt_failed(

@@ -36,7 +36,10 @@ class SendReply(msgspec.Struct, frozen=True):
 
 
 class ReadChunksAtJournalOffsets(msgspec.Struct, frozen=True):
-    """An effect: read log chunks from known journal locations, and send them in order in reply to `reply_to`."""
+    """An effect: read log chunks from known journal locations, and send them in order in reply to `reply_to`.
+
+    `chunks` is their metadata. It is empty for old chunks, which the in-memory index no longer has.
+    """
 
     reply_to: object
     after_position: Bookmark
@@ -44,22 +47,10 @@ class ReadChunksAtJournalOffsets(msgspec.Struct, frozen=True):
     chunk_journal_locations: Sequence[JournalRecordLocation]
     last_entry_position: Bookmark
     commit_position: Bookmark
+    priority: m.ReadPriority
 
 
-class ScanJournalForChunks(msgspec.Struct, frozen=True):
-    """An effect: scan the journal for old log chunks that are no longer indexed in memory, and send them in a reply.
-
-    The reply to the request `reply_to` has about `max_bytes` bytes of the chunks after `after_position`.
-    """
-
-    reply_to: object
-    after_position: Bookmark
-    max_bytes: int
-    last_entry_position: Bookmark
-    commit_position: Bookmark
-
-
-Effect = JournalWriteEffect | SendReply | ReadChunksAtJournalOffsets | ScanJournalForChunks
+Effect = JournalWriteEffect | SendReply | ReadChunksAtJournalOffsets
 
 
 def disk_full_reply(message: m.FollowerRequest) -> m.DiskFull | None:
@@ -453,16 +444,14 @@ class FollowerLog:
         index = self.log_index
         chosen = self.stored_log.chunk_slice_after(message.after_position, message.max_bytes)
         if chosen is not None:
-            chunks = index.chunks[chosen]
-            locations = index.chunk_journal_locations[chosen]
-            return ReadChunksAtJournalOffsets(
-                to, after, chunks, locations, index.last_entry_position, self.commit_position
-            )
-        if self.stored_log.unindexed_range_after(after):
-            return ScanJournalForChunks(
-                to, after, message.max_bytes, index.last_entry_position, self.commit_position
-            )
-        return SendReply(to, self.position_not_found_reply(after))
+            chunks, locations = index.chunks[chosen], index.chunk_journal_locations[chosen]
+        elif locations := self.stored_log.unindexed_locations_after(after, message.max_bytes):
+            chunks = []
+        else:
+            return SendReply(to, self.position_not_found_reply(after))
+        return ReadChunksAtJournalOffsets(
+            to, after, chunks, locations, index.last_entry_position, self.commit_position, message.priority
+        )
 
     def position_not_found_reply(self, after: Bookmark) -> m.PositionNotFound:
         """Return the reply to a read whose start position is not in the log. It says where the log starts and ends."""

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import struct
 from bisect import bisect_left, bisect_right
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from itertools import chain
 
 import msgspec
 
@@ -15,26 +17,40 @@ from raylite.actors.core.log_effects import (
     StoreLogBase,
     StoreLogTruncation,
 )
-from raylite.actors.core.log_index import LogIndex
-from raylite.protocol.bookmark import Bookmark
+from raylite.actors.core.log_index import JournalRecordLocation, LogIndex
+from raylite.protocol.bookmark import LOG_DIGEST_BYTES, Bookmark
 from raylite.protocol.errors import Corrupt
 from raylite.protocol.quorum import Members
 from raylite.protocol.replication import messages as m
 from raylite.protocol.replication.chunk import Chunk
 from raylite.protocol.replication.log_base import LogBase
 
+_PACKED_CHUNK = struct.Struct(f"={LOG_DIGEST_BYTES}sIII")
+"""A chunk's digest, and its record's segment (counted from the range's first), offset and size."""
+
 
 class UnindexedLogRange(msgspec.Struct, frozen=True):
     """A committed part of a follower's log that is still in the journal on disk, but no longer in the in-memory index.
 
-    Its chunks follow `log_state_before_range`, end at `end_position`, and are stored in the journal segments
-    `first_journal_segment` to `last_journal_segment`.
+    Its chunks follow `log_state_before_range`. `packed_chunks` keeps 24 bytes for each, so that a read need not scan
+    the journal, most of which belongs to other databases. It may begin with chunks that have been compacted since.
     """
 
     log_state_before_range: LogBase
-    end_position: Bookmark
     first_journal_segment: int
-    last_journal_segment: int
+    packed_chunks: bytes
+
+    def locations_after(self, position: Bookmark) -> Iterator[JournalRecordLocation] | None:
+        """Return the locations of this range's chunks after `position`, or None if the range lacks that position."""
+        start = self.packed_chunks.find(position.digest)
+        if start >= 0 and not start % _PACKED_CHUNK.size:
+            return self.locations(start + _PACKED_CHUNK.size)
+        return self.locations() if position == self.log_state_before_range.position else None
+
+    def locations(self, start: int = 0) -> Iterator[JournalRecordLocation]:
+        """Yield the locations in `packed_chunks`, from the byte `start`."""
+        for _, segment, offset, size in _PACKED_CHUNK.iter_unpack(memoryview(self.packed_chunks)[start:]):
+            yield JournalRecordLocation(self.first_journal_segment + segment, offset, size)
 
 
 class StoredLog:
@@ -115,19 +131,36 @@ class StoredLog:
         end = index.log_base_after_compacting(count)
         if count and start and end:
             first = index.chunk_journal_locations[0].segment_number
-            last = index.chunk_journal_locations[count - 1].segment_number
-            self.unindexed_ranges.append(UnindexedLogRange(start, end.position, first, last))
+            packed = b"".join(
+                _PACKED_CHUNK.pack(chunk.position.digest, at.segment_number - first, at.offset, at.size_bytes)
+                for chunk, at in zip(index.chunks[:count], index.chunk_journal_locations, strict=False)
+            )
+            self.unindexed_ranges.append(UnindexedLogRange(start, first, packed))
             index.compact(count, end)
 
-    def unindexed_range_after(self, position: Bookmark) -> UnindexedLogRange | None:
-        """Return the range of chunks that follows `position` and is on disk but not in the in-memory index, or None."""
-        if (
-            position == self.log_index.base_position
-            or position.sequence > self.log_index.base_position.sequence
+    def unindexed_locations_after(self, position: Bookmark, limit: int) -> list[JournalRecordLocation]:
+        """Return the locations of the unindexed chunks after `position`: up to `limit` bytes, but at least one.
+
+        The list is empty if no such chunk follows that position.
+        """
+        ranges = self.unindexed_ranges
+        if not ranges or (
+            position.sequence <= self.base_position.sequence and position != self.base_position
         ):
-            return None
-        starts = ((part, part.log_state_before_range.position) for part in reversed(self.unindexed_ranges))
-        return next((part for part, at in starts if at == position or at.sequence < position.sequence), None)
+            return []
+        following = bisect_left(
+            ranges, position.sequence, lo=1, key=lambda part: part.log_state_before_range.position.sequence
+        )
+        first = ranges[following - 1].locations_after(position)
+        if first is None:
+            return []
+        chosen: list[JournalRecordLocation] = []
+        for location in chain(first, chain.from_iterable(part.locations() for part in ranges[following:])):
+            limit -= location.size_bytes
+            if chosen and limit < 0:
+                break
+            chosen.append(location)
+        return chosen
 
     def bootstrap(self, members: Members, base: LogBase | None) -> list[JournalWriteEffect]:
         """Set the log's initial membership unless it already has one. With `base`, start the log after that entry.

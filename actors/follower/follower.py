@@ -173,7 +173,7 @@ class Follower(ActorService):
             case m.CompactLogRequest() if self._is_cold_check_due(payload.database_id):
                 return self._compact_log(self._log_store, payload)
             case _:
-                return self._log_store.receive(payload)
+                return self._log_store.receive(payload, connection)
 
     async def _compact_log(self, logs: LogStore, payload: m.CompactLogRequest) -> WireMessage | None:
         """Drop a log's old entries, which the primary has archived in cold storage, and return the reply.

@@ -10,22 +10,20 @@ change is left half done.
 
 from __future__ import annotations
 
+import math
 import zlib
 from collections.abc import Callable, Generator, Sequence
 from contextlib import ExitStack, contextmanager
 from itertools import groupby
 from pathlib import Path
 
-from raylite.actors.core.log import StoredLog, UnindexedLogRange
 from raylite.actors.core.log_index import JournalRecordLocation
 from raylite.actors.follower import checkpoint as log_checkpoint
 from raylite.actors.follower import quarantine
 from raylite.actors.follower import segment as segments
 from raylite.actors.follower.checkpoint import (
-    DatabaseCheckpointEntry,
     EncodedJournalCheckpoint,
     JournalCheckpoint,
-    ReplayStartRecord,
 )
 from raylite.actors.follower.ownership import JournalOwner, claim_journal_directory
 from raylite.actors.follower.records import (
@@ -41,13 +39,9 @@ from raylite.actors.follower.recovered_log import RecoveredLog
 from raylite.actors.follower.recovery import (
     JournalRecovery,
     SegmentToCreate,
-    ValidRecord,
-    read_segment_header,
-    scan_segment,
 )
 from raylite.actors.follower.segment import FIRST_RECORD_OFFSET, SegmentHeader, WritableSegment
 from raylite.actors.storage.files import FileSystem, RealFileSystem
-from raylite.protocol.bookmark import Bookmark
 from raylite.protocol.errors import Corrupt, StorageFailed, StorageFull
 from raylite.protocol.limits import DIRECTORY_LOCK_WAIT_SECONDS, FIRST_SEGMENT_BYTES, SEGMENT_BYTES
 from raylite.runtime.platform import machine
@@ -99,7 +93,6 @@ class Journal:
         self.newest_segment_number = current.header.number
         self.has_disk_space = True
         self._is_next_preallocated = self._is_combining = False
-        self._last_scan: tuple[UnindexedLogRange, StoredLog] | None = None
         self._failure_reason = ""
         self.fsync_count = 0
         self.total_fsync_seconds = 0.0
@@ -277,69 +270,22 @@ class Journal:
         """Return the encoded chunk at this location. Raise `Corrupt` if it differs from what was written."""
         return self.read_chunks([location])[0]
 
-    def read_chunks(self, locations: Sequence[JournalRecordLocation]) -> list[bytes]:
-        """Return the encoded chunks at these locations. Raise `Corrupt` if any differs from what was written."""
+    def read_chunks(
+        self, locations: Sequence[JournalRecordLocation], seconds: float = math.inf
+    ) -> list[bytes]:
+        """Return the encoded chunks at these locations. Raise `Corrupt` if any differs from what was written.
+
+        After `seconds`, return the chunks that have been read so far, which is at least one.
+        """
+        deadline = boottime() + seconds
         found: list[bytes] = []
         for segment_number, group in groupby(locations, key=lambda location: location.segment_number):
             with self._open_segment_file(segment_number) as descriptor:
-                found += [self._read_chunk_record(descriptor, location) for location in group]
+                for location in group:
+                    found.append(self._read_chunk_record(descriptor, location))
+                    if boottime() >= deadline:
+                        return found
         return found
-
-    def read_unindexed_chunks(
-        self, database_id: str, part: UnindexedLogRange, after: Bookmark, limit: int
-    ) -> list[bytes] | None:
-        """Read about `limit` bytes of chunks after position `after`, from a log range that is not indexed in memory.
-
-        Returns None if the range does not contain `after`. This scans all segments of the range, unless the previous
-        call used the same range. Only one thread may call it at a time. It raises `Corrupt` like `read_chunks`.
-        """
-        if self._last_scan is None or self._last_scan[0] is not part:
-            self._last_scan = None
-            try:
-                self._last_scan = (part, self._rebuild_index_for_log_range(database_id, part))
-            except FileNotFoundError as error:
-                raise Corrupt(
-                    "a follower's journal",
-                    f"segments {part.first_journal_segment} to {part.last_journal_segment}",
-                    "a segment file is missing",
-                ) from error
-        log = self._last_scan[1]
-        chosen = log.chunk_slice_after(after, limit)
-        return None if chosen is None else self.read_chunks(log.log_index.chunk_journal_locations[chosen])
-
-    def _rebuild_index_for_log_range(self, database_id: str, part: UnindexedLogRange) -> StoredLog:
-        """Rebuild the index of an old part of a database's log from its journal records, including truncations."""
-        base = part.log_state_before_range
-        some = "an incarnation"
-        state = RecoveredLog.from_checkpoint(
-            DatabaseCheckpointEntry(
-                database_id, some, 0, base.position, base.members, base.epoch_table, base.entry_unix_time_us,
-                ReplayStartRecord.OLDEST_REMAINING_RECORD, False,
-                False
-            )
-        )  # fmt: skip
-        for number in range(part.first_journal_segment, part.last_journal_segment + 1):
-            following = read_segment_header(self._file_system, self._directory, number + 1)
-            for item in scan_segment(
-                self._file_system, self._directory, number, following
-            ).records_and_invalid_ranges:
-                if isinstance(item, ValidRecord) and item.header.database_id == database_id:
-                    state.replay_record(
-                        item.header.kind,
-                        item.payload,
-                        JournalRecordLocation(
-                            number, item.start_offset, item.header.end_offset - item.start_offset
-                        ),
-                    )
-        end = state.stored_log.log_index.count_chunks_through(part.end_position)
-        if end is None:
-            raise Corrupt(
-                "a follower's log",
-                f"database {database_id}",
-                f"log entry {part.end_position} is missing from the journal",
-            )
-        state.stored_log.log_index.truncate(end)
-        return state.stored_log
 
     def delete_segments(self, checkpoint: JournalCheckpoint | EncodedJournalCheckpoint) -> None:
         """Write the checkpoint file and delete the segments that it replaces. This is cheap if there are none.

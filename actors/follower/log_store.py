@@ -31,6 +31,7 @@ from raylite.actors.core.log_index import LogIndex
 from raylite.actors.follower.checkpoint import JournalCheckpointBuilder
 from raylite.actors.follower.journal import MAX_WRITE_BYTES_ON_FULL_DISK, Journal
 from raylite.actors.follower.pins import NeededSegmentTracker
+from raylite.actors.follower.read_queue import MAX_RUNNING_READS, ReadQueue
 from raylite.actors.follower.records import (
     ENCODED_LOG_POSITION_BYTES,
     RECORD_HEADER_BYTES,
@@ -41,17 +42,19 @@ from raylite.actors.service.service import SpawnTaskCallback
 from raylite.protocol import limits
 from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
 from raylite.protocol.config import DEFAULT_CONFIG
-from raylite.protocol.errors import Corrupt, Error, StorageFailed, StorageFull
+from raylite.protocol.errors import Corrupt, Error, Overloaded, StorageFailed, StorageFull
 from raylite.protocol.query import error_to_failure
 from raylite.protocol.replication import messages as m
 from raylite.runtime.platform import threads
 from raylite.runtime.platform.machine import boottime, token_hex, wall_us
 from raylite.runtime.stream.codec import WireMessage
-from raylite.runtime.stream.connection import DeferredReply, WriteBatcher
+from raylite.runtime.stream.connection import Connection, DeferredReply, WriteBatcher
 
 FatalDiskErrorCallback = Callable[[BaseException], None]
 """A function that ends the process after a disk failure, so that recovery can find out which writes were stored."""
-_REPLY_EFFECT_TYPES = (core.SendReply, core.ReadChunksAtJournalOffsets, core.ScanJournalForChunks)
+_REPLY_EFFECT_TYPES = (core.SendReply, core.ReadChunksAtJournalOffsets)
+_READ_SLICE_SECONDS = 0.25
+"""Time after which a read replies with the chunks that it has, so that a slow disk causes no timeouts."""
 _MAX_NON_CHUNK_RECORDS_PER_REQUEST = 4
 """The maximum number of records that a request writes in addition to its chunks."""
 
@@ -84,7 +87,6 @@ class LogStore:
         """Start with the logs that the journal recovered from disk, all of which are durable."""
         self.disk_full_error: Error | None = None
         self.journal = journal
-        self._spawn_task = spawn
         self._on_fatal_error = crash
         self._batcher = write_batcher
         self._fatal_error: Error | None = None
@@ -129,7 +131,7 @@ class LogStore:
         self._segment_at_last_tick = journal.newest_segment_number
         self._may_delete_segments = True
         self._next_deletion_at = self._next_preallocation_at = 0.0
-        self._scan_lock = asyncio.Lock()
+        self._reads = ReadQueue(spawn)
         self._tick_needed = asyncio.Event()
 
     @property
@@ -209,7 +211,9 @@ class LogStore:
         log = self._logs.get(database)
         return log is not None and log.leaderless_seconds(now) >= seconds
 
-    def receive(self, payload: m.FollowerRequest) -> WireMessage | DeferredReply[WireMessage]:
+    def receive(
+        self, payload: m.FollowerRequest, caller: Connection | None = None
+    ) -> WireMessage | DeferredReply[WireMessage]:
         """Handle a replication message. The reply is sent after the next fsync.
 
         Raises `StorageFailed` if an I/O error has made the journal unusable.
@@ -249,7 +253,7 @@ class LogStore:
             else:
                 log.has_disk_space = self.journal.has_disk_space
                 log.wall_clock_us = wall_us()
-                self._apply_effects(log, log.receive(payload, reply, boottime()))
+                self._apply_effects(log, log.receive(payload, reply, boottime()), caller)
                 if isinstance(payload, m.AppendRequest) and not payload.omits_periodic_heartbeats:
                     self._heartbeat_logs[log.database_id] = log
                 elif isinstance(payload, m.EpochPromiseRequest) and log.has_promise_awaiting_lease_expiry:
@@ -406,7 +410,9 @@ class LogStore:
         self._may_delete_segments = True
         return m.CreateLogReply(database, incarnation)
 
-    def _apply_effects(self, log: core.FollowerLog, effects: Sequence[core.Effect]) -> None:
+    def _apply_effects(
+        self, log: core.FollowerLog, effects: Sequence[core.Effect], caller: Connection | None = None
+    ) -> None:
         """Write a request's changes to the journal, and queue its replies until those changes are durable."""
         if changes := [one for one in effects if not isinstance(one, _REPLY_EFFECT_TYPES)]:
             self._write_changes(log, changes)
@@ -416,9 +422,7 @@ class LogStore:
                     cast("DeferredReply[WireMessage]", effect.reply_to), effect.message
                 )
             elif isinstance(effect, core.ReadChunksAtJournalOffsets):
-                self._spawn_task(self._read_chunks_at_known_locations(log, effect))
-            elif isinstance(effect, core.ScanJournalForChunks):
-                self._spawn_task(self._scan_journal_for_chunks(log, effect))
+                self._queue_read(log, effect, caller)
 
     def _write_changes(self, log: core.FollowerLog, changes: Sequence[JournalWriteEffect]) -> None:
         records = [JournalRecord(log.database_id, one) for one in changes]
@@ -496,58 +500,41 @@ class LogStore:
 
     # Reading
 
-    async def _read_chunks_at_known_locations(
-        self, log: core.FollowerLog, effect: core.ReadChunksAtJournalOffsets
+    def _queue_read(
+        self, log: core.FollowerLog, effect: core.ReadChunksAtJournalOffsets, caller: Connection | None
     ) -> None:
-        await self._read_chunks_and_reply(
-            log, effect, partial(self.journal.read_chunks, effect.chunk_journal_locations)
-        )
+        def reject() -> None:
+            error = Overloaded("the follower's disk is busy with other reads of the log", MAX_RUNNING_READS)
+            cast("DeferredReply[WireMessage]", effect.reply_to).resolve(error_to_failure(error))
 
-    async def _scan_journal_for_chunks(
-        self, log: core.FollowerLog, effect: core.ScanJournalForChunks
-    ) -> None:
-        """Answer a request for old chunks that are no longer indexed in memory, by scanning their journal segments.
-
-        Such reads run one at a time, because each loads a segment into memory.
-        """
-        async with self._scan_lock:
-            part = log.stored_log.unindexed_range_after(effect.after_position)
-            if part is None:
-                self._queue_reply_until_fsync(
-                    cast("DeferredReply[WireMessage]", effect.reply_to),
-                    log.position_not_found_reply(effect.after_position),
-                )
-                return
-            await self._read_chunks_and_reply(
-                log,
-                effect,
-                partial(
-                    self.journal.read_unindexed_chunks,
-                    log.database_id,
-                    part,
-                    effect.after_position,
-                    effect.max_bytes,
-                ),
+        if effect.chunk_journal_locations:
+            self._reads.submit(
+                effect.priority, caller, partial(self._read_chunks_and_reply, log, effect), reject
             )
+        else:
+            self._reply_to_read(log, effect, [])
 
     async def _read_chunks_and_reply(
-        self,
-        log: core.FollowerLog,
-        effect: core.ReadChunksAtJournalOffsets | core.ScanJournalForChunks,
-        read: Callable[[], list[bytes] | None],
+        self, log: core.FollowerLog, effect: core.ReadChunksAtJournalOffsets
     ) -> None:
-        """Call `read` on a thread, and reply with the chunks that it returns."""
         try:
-            chunks = await threads.run_in_thread(read)
+            chunks = await threads.run_in_thread(
+                self.journal.read_chunks, effect.chunk_journal_locations, _READ_SLICE_SECONDS
+            )
         except Corrupt as error:
             is_held = (
                 effect.after_position == log.base_position
                 or effect.after_position.sequence > log.base_position.sequence
             )
-            if is_held and not (log.is_database_deleted or log.is_discarded_as_corrupt):
+            if is_held and self._logs.get(log.database_id) is log and not log.is_discarded_as_corrupt:
                 self._crash_follower(error)
                 return
-            chunks = None  # the range was compacted during the read
+            chunks = None  # the range was compacted since the request arrived
+        self._reply_to_read(log, effect, chunks)
+
+    def _reply_to_read(
+        self, log: core.FollowerLog, effect: core.ReadChunksAtJournalOffsets, chunks: list[bytes] | None
+    ) -> None:
         answer = (
             log.position_not_found_reply(effect.after_position)
             if chunks is None

@@ -75,6 +75,7 @@ class ArchiveManager:
         replacement_error: Returns the error for writes if another system has taken over cold storage.
         owns_store: Returns whether this system has recently been confirmed as the owner of cold storage.
         on_compaction: Called with the entry up to which the followers are asked to compact their logs.
+        upload_slots: Limits the concurrent uploads of the process.
     """
 
     def __init__(
@@ -90,6 +91,7 @@ class ArchiveManager:
         replacement_error: Callable[[], Error | None] = lambda: None,
         owns_store: Callable[[], bool],
         on_compaction: Callable[[Bookmark], None] = lambda _: None,
+        upload_slots: asyncio.Semaphore | None = None,
     ) -> None:
         self._on_compaction = on_compaction
         self._replacement_error = replacement_error
@@ -110,6 +112,7 @@ class ArchiveManager:
             self._on_uploaded,
             settings.config.upload_seconds,
             owns_store,
+            upload_slots,
         )
         self._maintenance = ArchiveMaintenance(access, self._uploader, directory, settings)
         self._uploader.archive_watcher = self._maintenance

@@ -12,7 +12,8 @@ from raylite.protocol.replication import messages as m
 class CommittedLog:
     """Reads a database's log from memory or from its followers, and leaves out uncommitted and conflicting entries."""
 
-    def __init__(self, replicator: Replicator) -> None:
+    def __init__(self, replicator: Replicator, priority: m.ReadPriority = m.ReadPriority.UPLOAD) -> None:
+        self._priority = priority
         self._replicator = replicator
 
     async def read(self, after: Bookmark, limit: int) -> list[bytes]:
@@ -28,7 +29,9 @@ class CommittedLog:
             return []
         if chunks := self._read_from_memory(after, limit):
             return chunks
-        response = await self._replicator.read_log_from_followers(after, committed=True)
+        response = await self._replicator.read_log_from_followers(
+            after, committed=True, priority=self._priority
+        )
         if isinstance(response, m.PositionNotFound):
             raise Corrupt(
                 "the database's log",
@@ -93,7 +96,7 @@ class CommittedLog:
         if history.has_digest_for(position):
             return True
         # A clone counts the same epochs and sequences as its original. Only the digest tells them apart.
-        response = await self._replicator.read_log_from_followers(position)
+        response = await self._replicator.read_log_from_followers(position, 1, priority=self._priority)
         return (
             isinstance(response, m.ReadChunksReply)
             or not response.log_base_position.sequence

@@ -9,13 +9,16 @@ from itertools import takewhile
 import msgspec
 
 from raylite.actors.core.primary import PrimaryStateMachine
+from raylite.actors.core.progress import follower_peer_id
 from raylite.actors.service.links import ReconnectingActorLink
 from raylite.protocol import limits
 from raylite.protocol.bookmark import Bookmark
-from raylite.protocol.errors import NoReply, Unreachable
+from raylite.protocol.errors import NoReply, Overloaded, Unreachable
+from raylite.protocol.query import Failure, error_from_failure
 from raylite.protocol.quorum import Member
 from raylite.protocol.replication import messages as m
 from raylite.protocol.replication.chunk import parse_chunks_metadata
+from raylite.runtime.platform.machine import boottime
 from raylite.runtime.stream.codec import WireMessage
 
 
@@ -28,36 +31,33 @@ class LogReader:
     def __init__(self, core: PrimaryStateMachine, link: Callable[[Member], ReconnectingActorLink]) -> None:
         self._state_machine = core
         self._get_follower_link = link
-        self._unresponsive_followers: set[Member] = set()
+        self._slow_followers: set[Member] = set()
 
     async def read(
-        self, after: Bookmark, *, committed: bool = False
+        self,
+        after: Bookmark,
+        max_bytes: int = 0,
+        *,
+        committed: bool = False,
+        priority: m.ReadPriority = m.ReadPriority.TAKEOVER,
     ) -> m.ReadChunksReply | m.PositionNotFound:
         """Return the chunks after a position from any follower, or `PositionNotFound` if no reachable follower has it.
 
-        The result is empty only if no follower has more. A follower that hangs gets only a share of the timeout, and is
-        asked last from then on.
+        The result is empty only if no follower has more. A follower that hangs or is busy is asked last from then on.
 
         Args:
             after: The position.
+            max_bytes: The size to ask for, or 0 for the usual size.
             committed: Return only committed chunks. A follower may still hold chunks of an epoch that was abandoned.
+            priority: What the chunks are for.
 
         Raises:
             Unreachable: No follower whose log matches the primary's responded in time.
         """
-        try:
-            async with asyncio.timeout(limits.ACTOR_CALL_TIMEOUT_SECONDS):
-                return await self._read_from_any_follower(after, committed)
-        except TimeoutError:
-            raise Unreachable(
-                "cannot read the database's log",
-                f"no follower responded to a request for log entries within {limits.ACTOR_CALL_TIMEOUT_SECONDS:g} s",
-            ) from None
-
-    async def _read_from_any_follower(
-        self, after: Bookmark, committed: bool
-    ) -> m.ReadChunksReply | m.PositionNotFound:
-        while True:
+        # The deadline cancels no request, because the follower would serve it nevertheless.
+        deadline = boottime() + limits.ACTOR_CALL_TIMEOUT_SECONDS
+        while boottime() < deadline:
+            may_have_more = False
             best_reply: m.ReadChunksReply | m.PositionNotFound | None = None
             leader = self._state_machine.leader
             agreeing, agreed = (
@@ -65,10 +65,19 @@ class LogReader:
                 if leader
                 else ([], after)
             )
-            for member in sorted(agreeing, key=lambda one: one in self._unresponsive_followers):
-                if isinstance(best_reply, m.PositionNotFound) and member in self._unresponsive_followers:
+            for member in sorted(
+                agreeing, key=lambda one: (self._is_silent(one), one in self._slow_followers)
+            ):
+                if isinstance(best_reply, m.PositionNotFound) and self._is_silent(member):
                     break
-                reply = await self._read_from_follower(member, after)
+                if boottime() >= deadline:
+                    may_have_more = True
+                    break
+                try:
+                    reply = await self.read_from_follower(member, after, priority, max_bytes)
+                except Overloaded:
+                    may_have_more = True
+                    continue
                 if isinstance(reply, m.ReadChunksReply):
                     if committed and reply.chunks:
                         reply = await self._filter_out_uncommitted_chunks(after, reply, agreed)
@@ -84,9 +93,17 @@ class LogReader:
                         return reply
                 elif isinstance(reply, m.PositionNotFound):
                     best_reply = best_reply or reply
-            if best_reply is not None:
+            is_compacted = (
+                isinstance(best_reply, m.PositionNotFound)
+                and best_reply.log_base_position.sequence > after.sequence
+            )
+            if best_reply is not None and (is_compacted or not may_have_more):
                 return best_reply
             await asyncio.sleep(limits.RETRY_DELAY_SECONDS)
+        raise Unreachable(
+            "cannot read the database's log",
+            f"no follower responded to a request for log entries within {limits.ACTOR_CALL_TIMEOUT_SECONDS:g} s",
+        )
 
     async def _filter_out_uncommitted_chunks(
         self, after: Bookmark, reply: m.ReadChunksReply, agreed: Bookmark
@@ -104,18 +121,40 @@ class LogReader:
         )
         return msgspec.structs.replace(reply, chunks=reply.chunks[:count])
 
-    async def _read_from_follower(self, member: Member, after: Bookmark) -> WireMessage | None:
+    async def read_from_follower(
+        self, member: Member, after: Bookmark, priority: m.ReadPriority, max_bytes: int = 0
+    ) -> WireMessage | None:
+        """Return one follower's reply, or None if it does not respond. Raise `Overloaded` if its disk is busy.
+
+        A follower that responds to other messages gets the full timeout. Its disk or the network is then slow, and a
+        second request would only add to the load.
+        """
         connection = self._get_follower_link(member).connection
         if connection is None:
             self._get_follower_link(member).trigger_reconnect_attempt()
             return None
+        size = max_bytes or limits.FOLLOWER_LOG_BYTES_PER_READ
         request = m.ReadChunksRequest(
-            self._state_machine.database_id, member.incarnation, after, limits.FOLLOWER_LOG_BYTES_PER_READ
+            self._state_machine.database_id, member.incarnation, after, size, priority
         )
+        deadline = boottime() + limits.ACTOR_CALL_TIMEOUT_SECONDS
+        pending = connection.start_request(request)
+        self._slow_followers.add(member)
         try:
-            reply = await connection.call(request, limits.LOG_READ_TIMEOUT_SECONDS)
+            while not pending.done():
+                await asyncio.wait([pending], timeout=limits.LOG_READ_TIMEOUT_SECONDS)
+                if not pending.done() and (self._is_silent(member) or boottime() >= deadline):
+                    return None
+            if isinstance(reply := pending.result(), Failure):
+                raise error_from_failure(reply)
         except (Unreachable, NoReply):
-            self._unresponsive_followers.add(member)
             return None
-        self._unresponsive_followers.discard(member)
+        finally:
+            pending.cancel()
+        self._slow_followers.discard(member)
         return reply
+
+    def _is_silent(self, member: Member) -> bool:
+        leader = self._state_machine.leader
+        peer = leader.peers.get(follower_peer_id(member)) if leader else None
+        return peer is None or not peer.is_responsive(boottime())

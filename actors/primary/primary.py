@@ -346,8 +346,8 @@ class Primary(ActorService):
             raise NotPrimary(self.config.database, self._current_epoch())
         return (
             None
-            if await CommittedLog(self.replicator).contains_position(position)
-            else await self.replicator.read_log_from_followers(position)
+            if await CommittedLog(self.replicator, m.ReadPriority.CATCH_UP).contains_position(position)
+            else await self.replicator.read_log_from_followers(position, 1, priority=m.ReadPriority.CATCH_UP)
         )
 
     def registry_client(self) -> RegistryMethodsForActors:
@@ -646,6 +646,7 @@ class Primary(ActorService):
                 replacement_error=self._replacement_error,
                 owns_store=self.process_context.successor_watch.owns_store,
                 on_compaction=self._checkpoint_through,
+                upload_slots=self.process_context.upload_slots,
             )
             self._adoption_check = AdoptionCheck(
                 self.archive_manager, self._directory.path / "adopted", self._startup_gate.report_corruption

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable
 from contextlib import suppress
 from functools import partial
+from typing import Protocol
 
 from raylite.actors.cold import pools
 from raylite.actors.cold.access import RevocableArchiveAccess
@@ -19,7 +20,13 @@ from raylite.protocol.replication import messages as m
 from raylite.protocol.system import Settings
 from raylite.runtime.platform import threads
 
-LogChunkReader = Callable[[Bookmark], Awaitable[m.ReadChunksReply | m.PositionNotFound]]
+
+class LogChunkReader(Protocol):
+    """Reads the followers' log after a position. With a `max_bytes` of 1, it cheaply tests for that position."""
+
+    def __call__(
+        self, after: Bookmark, max_bytes: int = 0, /
+    ) -> Awaitable[m.ReadChunksReply | m.PositionNotFound]: ...
 
 
 class ArchivedLogReplayer:
@@ -175,7 +182,7 @@ async def _replay_from_cold_storage(
     behind = generation.applied_position
     with suppress(Unreachable):
         generation = await catch_up(generation, None)
-        if isinstance(await read(generation.applied_position), m.ReadChunksReply):
+        if isinstance(await read(generation.applied_position, 1), m.ReadChunksReply):
             return generation
     generation = await catch_up(generation, base)
     if generation.applied_position == behind:

@@ -130,7 +130,9 @@ async def _lock_usable_replica(
                 record = await threads.run_in_thread(check_file_for_move, replica, database_id)
                 # An interrupted checkpoint has left pages up to its target, which the replay writes again.
                 replies = [
-                    await read(one) for one in (record.applied_position, record.replay_target_position) if one
+                    await read(one, 1)
+                    for one in (record.applied_position, record.replay_target_position)
+                    if one
                 ]
                 if all(isinstance(one, m.ReadChunksReply) and one.chunks for one in replies):
                     undo.pop_all()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext, suppress
 from functools import partial
 from typing import Protocol, cast
 
@@ -91,7 +92,10 @@ class Replicator:
         self._host_links = process.host_links
         self.membership_review_wakeups: list[asyncio.Event] = []
         self._compaction = CompactionRequester(self.state_machine, self._get_follower_link)
-        self.read_log_from_followers = LogReader(primary_core, self._get_follower_link).read
+        self._log_reader = LogReader(primary_core, self._get_follower_link)
+        self.read_log_from_followers = self._log_reader.read
+        self._catch_up_slots = process.catch_up_slots
+        self._wanted_fetches: dict[str, FetchChunksFromFollower] = {}
         service.spawn(
             supply_known_commit_to_takeover(primary_core.takeover, service, primary_core.database_name)
         )
@@ -453,17 +457,38 @@ class Replicator:
             )
 
     def _fetch_log_chunks_from_follower(self, effect: FetchChunksFromFollower) -> None:
-        request = m.ReadChunksRequest(
-            self.state_machine.database_id,
-            effect.source_follower.incarnation,
-            effect.after_position,
-            limits.FOLLOWER_LOG_BYTES_PER_READ,
-        )
-        self._get_follower_link(effect.source_follower).send_request_if_connected(
-            request, lambda reply: self._on_chunks_fetched(effect, reply)
+        """Start a read for a lagging peer. The leader repeats an overdue request, which must not add a second read."""
+        if effect.peer_id not in self._wanted_fetches:
+            self._actor.spawn(self._fetch_for_peer(effect.peer_id))
+        self._wanted_fetches[effect.peer_id] = effect
+
+    async def _fetch_for_peer(self, peer: str) -> None:
+        is_takeover = self.state_machine.phase is core.PrimaryPhase.COMMITTING
+        priority = m.ReadPriority.TAKEOVER if is_takeover else m.ReadPriority.CATCH_UP
+        reply = None
+        async with nullcontext() if is_takeover else self._catch_up_slots:
+            effect = self._wanted_fetches[peer]
+            if self._is_lagging(peer):
+                with suppress(Error):  # the leader asks again
+                    reply = await self._log_reader.read_from_follower(
+                        effect.source_follower, effect.after_position, priority
+                    )
+        wanted = self._wanted_fetches.pop(peer)
+        if reply is not None and wanted.after_position == effect.after_position:
+            self._on_chunks_fetched(effect, reply)
+        elif wanted is not effect:
+            self._fetch_log_chunks_from_follower(wanted)
+
+    def _is_lagging(self, peer: str) -> bool:
+        leader = self.state_machine.leader
+        return (
+            self.state_machine.phase is not core.PrimaryPhase.OVER
+            and leader is not None
+            and peer in leader.peers
+            and leader.peers[peer].state in (PeerReplicationState.CATCHING_UP, PeerReplicationState.PROBING)
         )
 
-    def _on_chunks_fetched(self, effect: FetchChunksFromFollower, reply: WireMessage | Error | None) -> None:
+    def _on_chunks_fetched(self, effect: FetchChunksFromFollower, reply: WireMessage) -> None:
         if not isinstance(reply, m.FollowerReply):
             reply = m.NoSuchLog(self.state_machine.database_id, 0)
         chunks = (

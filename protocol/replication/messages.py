@@ -7,6 +7,8 @@ sent.
 
 from __future__ import annotations
 
+import enum
+
 import msgspec
 
 from raylite.protocol.bookmark import Bookmark
@@ -122,12 +124,24 @@ class AppendGroupRequest(Message, frozen=True):
     commit_positions: dict[str, Bookmark]
 
 
+class ReadPriority(enum.IntEnum):
+    """What a read of the log is for. A follower serves reads in this order."""
+
+    TAKEOVER = 0
+    CATCH_UP = 1
+    UPLOAD = 2
+
+
 class ReadChunksRequest(Message, frozen=True):
-    """Ask a follower for the log chunks after `after_position`: about `max_bytes`, but at least one if any."""
+    """Ask a follower for the log chunks after `after_position`: up to `max_bytes`, but at least one if any.
+
+    A follower whose disk is too busy fails the request with `Overloaded`.
+    """
 
     incarnation: str
     after_position: Bookmark
     max_bytes: int
+    priority: ReadPriority = ReadPriority.TAKEOVER
 
 
 class ResetLogBaseRequest(Message, frozen=True):

@@ -9,7 +9,7 @@ from random import Random
 
 from tests.unit.log_disk import Disk
 
-from raylite.actors.core.log import UnindexedLogRange
+from raylite.actors.core.log import StoredLog
 from raylite.actors.core.log_effects import (
     StoreChunk,
     StoreCommitPosition,
@@ -128,7 +128,7 @@ def observe(journal: Journal) -> State:
     found: State = {}
     for database_id, one in journal.recovered_logs.items():
         log = one.stored_log
-        older = [data for part in log.unindexed_ranges for data in _read(journal, database_id, part)]
+        older = _read_unindexed(journal, log)
         contents = older + journal.read_chunks(log.log_index.chunk_journal_locations)
         chunks = [
             (chunk.position, chunk.is_last_in_entry, data)
@@ -151,11 +151,11 @@ def observe(journal: Journal) -> State:
     return found
 
 
-def _read(journal: Journal, database_id: str, part: UnindexedLogRange) -> list[bytes]:
-    """A part that the journal has forgotten, read in steps."""
-    position, found = part.log_state_before_range.position, list[bytes]()
-    while position != part.end_position:
-        more = journal.read_unindexed_chunks(database_id, part, position, 3000)
+def _read_unindexed(journal: Journal, log: StoredLog) -> list[bytes]:
+    """Read the chunks before the in-memory index, in steps."""
+    position, found = log.base_position, list[bytes]()
+    while position != log.log_index.base_position:
+        more = journal.read_chunks(log.unindexed_locations_after(position, 3000))
         assert more
         found += more
         position = parse_chunks_metadata(position, more)[-1].position

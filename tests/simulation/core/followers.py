@@ -163,8 +163,6 @@ class FollowerProcess(Process):
             match effect:
                 case core.SendReply(to, message):
                     self._when_stored(partial(cast(Answer, to), message))
-                case core.ScanJournalForChunks():
-                    raise AssertionError("nothing was forgotten")
                 case core.ReadChunksAtJournalOffsets():
                     self._when_stored(partial(self._load, effect))
                 case _:

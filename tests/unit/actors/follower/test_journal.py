@@ -14,7 +14,6 @@ import pytest
 from tests.unit.log_disk import Disk
 from tests.unit.log_model import DIRECTORY, OWNER, begin, entries, entry, observe, opened, position_of
 
-from raylite.actors.core.log import UnindexedLogRange
 from raylite.actors.core.log_effects import (
     StoreChunk,
     StoreCommitPosition,
@@ -32,8 +31,6 @@ from raylite.actors.follower.segment import list_segment_numbers, segment_path
 from raylite.actors.storage.files import RealFileSystem
 from raylite.protocol.bookmark import empty_log_bookmark
 from raylite.protocol.errors import Corrupt, ForeignDirectory, StorageFailed, StorageFull, Unreachable
-from raylite.protocol.quorum import Members
-from raylite.protocol.replication.log_base import LogBase
 
 
 def reopened(disk: Disk, journal: Journal) -> Journal:
@@ -547,10 +544,8 @@ def test_a_disk_that_cannot_reserve_for_another_reason_breaks_the_journal(tmp_pa
 
 def test_a_part_whose_segments_were_removed_meanwhile_is_missed_and_ends_nothing(tmp_path: Path) -> None:
     journal = Journal.open(tmp_path, OWNER, segment_bytes=256 << 10)
-    position = empty_log_bookmark("shop")
-    part = UnindexedLogRange(LogBase(position, Members(())), position, 7, 8)
-    with pytest.raises(Corrupt, match="a segment file is missing"):
-        journal.read_unindexed_chunks("shop", part, position, 1000)
+    with pytest.raises(Corrupt, match="segment file is missing"):
+        journal.read_chunks([JournalRecordLocation(7, 8192, 1000)])
     journal.close()
 
 

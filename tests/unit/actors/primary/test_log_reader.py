@@ -8,37 +8,48 @@ from typing import Any
 
 import pytest
 
+from raylite.actors.core.progress import follower_peer_id
 from raylite.actors.primary.log_reader import LogReader
 from raylite.protocol import limits
 from raylite.protocol.bookmark import Bookmark
-from raylite.protocol.errors import NoReply, Unreachable
+from raylite.protocol.errors import Overloaded, Unreachable
+from raylite.protocol.query import error_to_failure
 from raylite.protocol.quorum import Member
 from raylite.protocol.replication import messages as m
 
 FIRST, SECOND = Member("follower:0", "a"), Member("follower:1", "b")
 START = Bookmark(1, 1, b"\0" * 4, b"\0" * 12)
 FOUND = m.ReadChunksReply("shop", START, [b"a piece"], START, START)
+BUSY = error_to_failure(Overloaded("the disk is busy", 4))
 
 
 class Follower:
-    """One that answers, or hangs until the time it is given is over."""
+    """Replies after `seconds`, or never if `reply` is None. It then ignores heartbeats too."""
 
-    def __init__(self, reply: m.ReadChunksReply | None) -> None:
-        self.reply, self.asked = reply, 0
+    def __init__(self, reply, seconds=0.0) -> None:
+        self.reply, self.seconds, self.asked = reply, seconds, 0
         self.connection = self
 
-    async def call(self, _request: m.ReadChunksRequest, _seconds: float) -> m.ReadChunksReply:
-        """What it holds."""
+    def is_responsive(self, _now):
+        return self.reply is not None or not self.asked
+
+    def start_request(self, _request):
         self.asked += 1
-        if self.reply is None:
-            raise NoReply("a follower", "it hangs")
-        return self.reply
+        return asyncio.ensure_future(asyncio.sleep(self.seconds if self.reply else 1e6, self.reply))
+
+
+@pytest.fixture(autouse=True)
+def short_waits(monkeypatch):
+    monkeypatch.setattr(limits, "LOG_READ_TIMEOUT_SECONDS", 0.002)
+    monkeypatch.setattr(limits, "RETRY_DELAY_SECONDS", 0.002)
 
 
 def reading(followers: dict[Member, Follower]) -> LogReader:
     """Of a reign with whom these agree."""
     leader = SimpleNamespace(
-        followers_with_matching_log=list(followers), chunk_window=SimpleNamespace(start_position=START)
+        followers_with_matching_log=list(followers),
+        chunk_window=SimpleNamespace(start_position=START),
+        peers={follower_peer_id(member): one for member, one in followers.items()},
     )
     reign: Any = SimpleNamespace(database_id="shop", leader=leader)
     link: Any = followers.__getitem__
@@ -72,3 +83,23 @@ def test_nor_for_one_that_was_silent_once_and_has_more() -> None:
     asyncio.run(log.read(START))
     second.reply = FOUND
     assert asyncio.run(log.read(START)) is FOUND
+
+
+def test_slow_reply_of_a_responsive_follower_causes_no_second_request():
+    followers = {FIRST: Follower(FOUND, 0.03), SECOND: Follower(FOUND)}
+    assert asyncio.run(reading(followers).read(START)) is FOUND
+    assert [one.asked for one in followers.values()] == [1, 0]
+
+
+def test_busy_follower_is_asked_last():
+    followers = {FIRST: Follower(BUSY), SECOND: Follower(FOUND)}
+    log = reading(followers)
+    assert [asyncio.run(log.read(START)) for _ in range(2)] == [FOUND, FOUND]
+    assert [one.asked for one in followers.values()] == [1, 2]
+
+
+def test_position_is_not_missing_while_a_busy_follower_may_have_it(monkeypatch):
+    monkeypatch.setattr(limits, "ACTOR_CALL_TIMEOUT_SECONDS", 0.05)
+    missing = m.PositionNotFound("shop", START, START, START, None)
+    with pytest.raises(Unreachable):
+        asyncio.run(reading({FIRST: Follower(missing), SECOND: Follower(BUSY)}).read(START))
