@@ -449,6 +449,8 @@ class FollowerLog:
             chunks = []
         else:
             return SendReply(to, self.position_not_found_reply(after))
+        if not message.max_bytes:
+            chunks, locations = [], []
         return ReadChunksAtJournalOffsets(
             to, after, chunks, locations, index.last_entry_position, self.commit_position, message.priority
         )

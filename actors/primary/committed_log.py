@@ -12,8 +12,7 @@ from raylite.protocol.replication import messages as m
 class CommittedLog:
     """Reads a database's log from memory or from its followers, and leaves out uncommitted and conflicting entries."""
 
-    def __init__(self, replicator: Replicator, priority: m.ReadPriority = m.ReadPriority.UPLOAD) -> None:
-        self._priority = priority
+    def __init__(self, replicator: Replicator) -> None:
         self._replicator = replicator
 
     async def read(self, after: Bookmark, limit: int) -> list[bytes]:
@@ -30,7 +29,7 @@ class CommittedLog:
         if chunks := self._read_from_memory(after, limit):
             return chunks
         response = await self._replicator.read_log_from_followers(
-            after, committed=True, priority=self._priority
+            after, committed=True, priority=m.ReadPriority.UPLOAD
         )
         if isinstance(response, m.PositionNotFound):
             raise Corrupt(
@@ -96,7 +95,7 @@ class CommittedLog:
         if history.has_digest_for(position):
             return True
         # A clone counts the same epochs and sequences as its original. Only the digest tells them apart.
-        response = await self._replicator.read_log_from_followers(position, 1, priority=self._priority)
+        response = await self._replicator.read_log_from_followers(position, 0)
         return (
             isinstance(response, m.ReadChunksReply)
             or not response.log_base_position.sequence

@@ -21,6 +21,9 @@ from raylite.protocol.replication.chunk import parse_chunks_metadata
 from raylite.runtime.platform.machine import boottime
 from raylite.runtime.stream.codec import WireMessage
 
+_MAX_BUSY_SECONDS = 300.0
+"""How long a takeover retries at busy followers. A failure moves the primary, which then reads its log again."""
+
 
 class LogReader:
     """Reads a primary's log back from its followers.
@@ -36,7 +39,7 @@ class LogReader:
     async def read(
         self,
         after: Bookmark,
-        max_bytes: int = 0,
+        max_bytes: int | None = None,
         *,
         committed: bool = False,
         priority: m.ReadPriority = m.ReadPriority.TAKEOVER,
@@ -47,7 +50,7 @@ class LogReader:
 
         Args:
             after: The position.
-            max_bytes: The size to ask for, or 0 for the usual size.
+            max_bytes: The size to ask for, if not the usual one. With 0, only test for the position.
             committed: Return only committed chunks. A follower may still hold chunks of an epoch that was abandoned.
             priority: What the chunks are for.
 
@@ -55,7 +58,8 @@ class LogReader:
             Unreachable: No follower whose log matches the primary's responded in time.
         """
         # The deadline cancels no request, because the follower would serve it nevertheless.
-        deadline = boottime() + limits.ACTOR_CALL_TIMEOUT_SECONDS
+        began = boottime()
+        deadline = began + limits.ACTOR_CALL_TIMEOUT_SECONDS
         while boottime() < deadline:
             may_have_more = False
             best_reply: m.ReadChunksReply | m.PositionNotFound | None = None
@@ -76,6 +80,10 @@ class LogReader:
                 try:
                     reply = await self.read_from_follower(member, after, priority, max_bytes)
                 except Overloaded:
+                    if priority is m.ReadPriority.TAKEOVER:
+                        deadline = min(
+                            boottime() + limits.ACTOR_CALL_TIMEOUT_SECONDS, began + _MAX_BUSY_SECONDS
+                        )
                     may_have_more = True
                     continue
                 if isinstance(reply, m.ReadChunksReply):
@@ -89,7 +97,7 @@ class LogReader:
                             best_reply = None  # the window has moved, so these chunks must be read again
                             break
                     best_reply = reply
-                    if reply.chunks:
+                    if reply.chunks or max_bytes == 0:
                         return reply
                 elif isinstance(reply, m.PositionNotFound):
                     best_reply = best_reply or reply
@@ -122,7 +130,7 @@ class LogReader:
         return msgspec.structs.replace(reply, chunks=reply.chunks[:count])
 
     async def read_from_follower(
-        self, member: Member, after: Bookmark, priority: m.ReadPriority, max_bytes: int = 0
+        self, member: Member, after: Bookmark, priority: m.ReadPriority, max_bytes: int | None = None
     ) -> WireMessage | None:
         """Return one follower's reply, or None if it does not respond. Raise `Overloaded` if its disk is busy.
 
@@ -133,7 +141,7 @@ class LogReader:
         if connection is None:
             self._get_follower_link(member).trigger_reconnect_attempt()
             return None
-        size = max_bytes or limits.FOLLOWER_LOG_BYTES_PER_READ
+        size = limits.FOLLOWER_LOG_BYTES_PER_READ if max_bytes is None else max_bytes
         request = m.ReadChunksRequest(
             self._state_machine.database_id, member.incarnation, after, size, priority
         )

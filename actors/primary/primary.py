@@ -346,8 +346,8 @@ class Primary(ActorService):
             raise NotPrimary(self.config.database, self._current_epoch())
         return (
             None
-            if await CommittedLog(self.replicator, m.ReadPriority.CATCH_UP).contains_position(position)
-            else await self.replicator.read_log_from_followers(position, 1, priority=m.ReadPriority.CATCH_UP)
+            if await CommittedLog(self.replicator).contains_position(position)
+            else await self.replicator.read_log_from_followers(position, 0)
         )
 
     def registry_client(self) -> RegistryMethodsForActors:

@@ -22,10 +22,10 @@ from raylite.runtime.platform import threads
 
 
 class LogChunkReader(Protocol):
-    """Reads the followers' log after a position. With a `max_bytes` of 1, it cheaply tests for that position."""
+    """Reads the followers' log after a position. With a `max_bytes` of 0, it only tests for that position."""
 
     def __call__(
-        self, after: Bookmark, max_bytes: int = 0, /
+        self, after: Bookmark, max_bytes: int | None = None, /
     ) -> Awaitable[m.ReadChunksReply | m.PositionNotFound]: ...
 
 
@@ -182,7 +182,7 @@ async def _replay_from_cold_storage(
     behind = generation.applied_position
     with suppress(Unreachable):
         generation = await catch_up(generation, None)
-        if isinstance(await read(generation.applied_position, 1), m.ReadChunksReply):
+        if isinstance(await read(generation.applied_position, 0), m.ReadChunksReply):
             return generation
     generation = await catch_up(generation, base)
     if generation.applied_position == behind:

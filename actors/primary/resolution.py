@@ -142,12 +142,14 @@ class LogConflictResolver:
         The file includes the follower's last entry, because that may have been acknowledged too.
         """
 
-        async def read(after: Bookmark, max_bytes: int = 0) -> m.ReadChunksReply | m.PositionNotFound:
+        async def read(
+            after: Bookmark, max_bytes: int | None = None
+        ) -> m.ReadChunksReply | m.PositionNotFound:
             request = m.ReadChunksRequest(
                 holding.database_id,
                 holding.incarnation,
                 after,
-                max_bytes or limits.FOLLOWER_LOG_BYTES_PER_READ,
+                limits.FOLLOWER_LOG_BYTES_PER_READ if max_bytes is None else max_bytes,
             )
             reply = await self._actor.request_over_new_connection(follower, request)
             if not isinstance(reply, m.ReadChunksReply | m.PositionNotFound):

@@ -87,7 +87,7 @@ async def check_readiness(service: ActorService, disk: DiskProbe, config: Primar
     try:
         logs = await _inspect_quorum(database_id, members, ask)
         sources = [Member(name, one.incarnation) for name, one in logs.items()]
-        reply = await _read_log(database_id, sources, ask, newest, 1)
+        reply = await _read_log(database_id, sources, ask, newest, 0)
     except Unreachable:
         return Readiness.UNFIT
     return Readiness.HAS_FILE if isinstance(reply, m.ReadChunksReply) else Readiness.NEEDS_DOWNLOAD
@@ -127,14 +127,17 @@ async def _inspect_quorum(
 
 
 async def _read_log(
-    database_id: str, sources: list[Member], ask: AskFollower, after: Bookmark, max_bytes: int = 0
+    database_id: str, sources: list[Member], ask: AskFollower, after: Bookmark, max_bytes: int | None = None
 ) -> m.ReadChunksReply | m.PositionNotFound:
     def has_chunks(replies: Mapping[str, object]) -> bool:
         return any(isinstance(one, m.ReadChunksReply) for one in replies.values())
 
     requests = {
         one.follower: m.ReadChunksRequest(
-            database_id, one.incarnation, after, max_bytes or limits.FOLLOWER_LOG_BYTES_PER_READ
+            database_id,
+            one.incarnation,
+            after,
+            limits.FOLLOWER_LOG_BYTES_PER_READ if max_bytes is None else max_bytes,
         )
         for one in sources
     }

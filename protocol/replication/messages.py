@@ -135,7 +135,8 @@ class ReadPriority(enum.IntEnum):
 class ReadChunksRequest(Message, frozen=True):
     """Ask a follower for the log chunks after `after_position`: up to `max_bytes`, but at least one if any.
 
-    A follower whose disk is too busy fails the request with `Overloaded`.
+    A follower whose disk is too busy fails the request with `Overloaded`. A `max_bytes` of 0 only asks whether the
+    log has the position. That reply has no chunks, and does not wait for the disk.
     """
 
     incarnation: str

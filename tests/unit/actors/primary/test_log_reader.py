@@ -102,4 +102,19 @@ def test_position_is_not_missing_while_a_busy_follower_may_have_it(monkeypatch):
     monkeypatch.setattr(limits, "ACTOR_CALL_TIMEOUT_SECONDS", 0.05)
     missing = m.PositionNotFound("shop", START, START, START, None)
     with pytest.raises(Unreachable):
-        asyncio.run(reading({FIRST: Follower(missing), SECOND: Follower(BUSY)}).read(START))
+        asyncio.run(
+            reading({FIRST: Follower(missing), SECOND: Follower(BUSY)}).read(
+                START, priority=m.ReadPriority.UPLOAD
+            )
+        )
+
+
+def test_takeover_outwaits_busy_followers(monkeypatch):
+    follower = Follower(BUSY)
+
+    def clock():
+        follower.reply = FOUND if follower.asked > 10 else BUSY
+        return follower.asked * limits.LOG_READ_QUEUE_SECONDS
+
+    monkeypatch.setattr("raylite.actors.primary.log_reader.boottime", clock)
+    assert asyncio.run(reading({FIRST: follower}).read(START)) is FOUND
