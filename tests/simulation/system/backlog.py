@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from unittest.mock import patch
 
 from tests.simulation.system.checker import checker
+from tests.simulation.system.helpers import until
 from tests.simulation.system.loop import running
 from tests.simulation.system.system import SyncedDisk
 
@@ -165,6 +166,7 @@ async def outage(system, driver, names, write, chance):
             for _ in range(ROUNDS):
                 await write_all(names, WRITE_BYTES)
         await asyncio.sleep(1)
+        await until(lambda: all(one.archive_manager for one in primaries(system, names).values()))
         goals = positions(system, names)
         backlog = sum(
             one.archive_manager.upload_state().pending_upload_bytes

@@ -114,7 +114,7 @@ def test_slow_catch_up_adds_no_reads(tenants, reads):
     async def use(system, driver):
         hosting.MAX_CONCURRENT_CATCH_UP_READS, on_demand.IDLE_LEADER_CHUNK_CACHE_BYTES = 2, 0
         databases = await create_tenants(driver, tenants)
-        await asyncio.sleep(1)
+        await asyncio.sleep(30)  # the balancer moves some of them
         most = count_concurrent_calls(LogReader, "read_from_follower")
         SyncedDisk.read_seconds = 2.0
         cores = {core: core.members for core in (core_of(system, f"t{number}") for number in range(tenants))}
