@@ -30,7 +30,9 @@ DEADLINE_MINUTES = {
     "compat-programs": 40,
     "operations/scenarios": 60,
     "operations/upgrade": 45,
+    "recovery": 45,
     "release": 90,
+    "seeds/backups": 90,
     "seeds/history": 90,
     "seeds/liveness": 90,
     "seeds/system": 90,
@@ -38,6 +40,7 @@ DEADLINE_MINUTES = {
 }
 DEFAULT_DEADLINE_MINUTES = 30
 SYSTEM_SEEDS = 200
+BACKUP_SEEDS = 50
 PROTOCOL_SEEDS = 1000
 
 
@@ -88,6 +91,7 @@ def discover(commit: str) -> list[Suite]:
         Suite("seeds/protocol", ("simulate", *seeds, f"--seeds={PROTOCOL_SEEDS}")),
         Suite("seeds/system", ("simulate-system", *seeds, f"--seeds={SYSTEM_SEEDS}")),
         Suite("seeds/history", ("simulate-system", "--history", *seeds, f"--seeds={SYSTEM_SEEDS}")),
+        Suite("seeds/backups", ("simulate-system", "--backups", *seeds, f"--seeds={BACKUP_SEEDS}")),
         Suite("seeds/liveness", ("simulate-system", "--liveness", *seeds, f"--seeds={SYSTEM_SEEDS}")),
         *(Suite(name, (name,)) for name in whole),
         *(

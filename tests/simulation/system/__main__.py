@@ -11,7 +11,7 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from tests.simulation.system import history, liveness
+from tests.simulation.system import backups, history, liveness
 from tests.simulation.system.room import Played, Scenario, play
 from tests.simulation.system.run import HOSTED, Report, everything
 
@@ -41,12 +41,17 @@ def main() -> int:
     parser.add_argument(
         "--history", action="store_true", help="merge and expire history, and restore every bookmark"
     )
+    parser.add_argument(
+        "--backups", action="store_true", help="300 tenants: drain a backlog, kill backups, and restore"
+    )
     given = parser.parse_args()
     scenario, options = partial(everything, hosted_share=given.hosted), {"resident": given.resident}
     if given.liveness:
         scenario, options = liveness.lasting_faults, liveness.OPTIONS
     elif given.history:
         scenario = history.merged_history
+    elif given.backups:
+        scenario, options = backups.backups, backups.OPTIONS
     number: int | None = given.defect
     if number is not None:
         from tests.simulation.system.test_defects import DEFECTS

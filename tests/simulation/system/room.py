@@ -94,7 +94,10 @@ class Played(msgspec.Struct):
 
 
 def play(seed: int, scenario: Scenario, *, log: Path | None = None, **options: Any) -> Played:
-    """What comes of it; the same seed gives the same. options: of `System`; log: gets a line for all that happens."""
+    """What comes of it; the same seed gives the same. log: gets a line for all that happens.
+
+    options: those of `System`, and `limits`, which replaces values of that module.
+    """
     reading, writing = os.pipe()
     directory = Path(
         tempfile.mkdtemp(prefix="raylite-", dir="/dev/shm" if os.path.isdir("/dev/shm") else None)
@@ -144,7 +147,7 @@ def _play(
     exit_with: Callable[[Played], None],
 ) -> None:
     gc.disable()  # what ends when it is collected would end at any time
-    for name, value in QUICKER.items():
+    for name, value in (QUICKER | options.pop("limits", {})).items():
         setattr(limits, name, value)
     if seed % 4 == 0:
         _slow_down_queries(seed)

@@ -24,6 +24,7 @@ from tests.simulation.system.store import ADDRESS, Bucket
 from tests.unit.log_disk import Disk
 
 from raylite.actors.cold import keys, marker
+from raylite.actors.cold.recovery import log_start_after_recovery
 from raylite.actors.follower.follower import Follower
 from raylite.actors.follower.ownership import SEGMENT_FILE_SUFFIX
 from raylite.actors.host.host import Host
@@ -59,6 +60,7 @@ from raylite.protocol.system import (
     FollowerLocation,
     PrimaryConfig,
     Settings,
+    SystemRecord,
     follower_actor_name,
     primary_actor_name,
     replica_actor_name,
@@ -174,6 +176,7 @@ class System:
             config=config,
         )
         self.members = Members(())
+        self.rebuilt = None
         self.start_seconds = START_SECONDS
         self.is_head_down = self.do_callers_replace_registry = False
         self._checking_registry: set[Process] = set()
@@ -199,6 +202,26 @@ class System:
                 os.environ[keys.KEY_VARIABLE] = "5a" * 32  # each seed has its own process
                 keys.accept_newest_operator_key(bucket)
             marker.claim_store(bucket, marker.OwnerMarker(SYSTEM, REGISTRY_ID, is_encrypted, one.name))
+        await self._start_actors()
+
+    def destroy(self) -> None:
+        """Lose every process, every disk and cold storage."""
+        for name in [*self.actors]:
+            self.end(name)
+        for lost in (self.disks, self.stopped, self.buckets):
+            lost.clear()
+        self.directory /= "successor"
+        self.directory.mkdir()
+
+    async def recover(self, record: SystemRecord, cold: str) -> None:
+        """After `destroy`, start the system that has taken over the bucket `cold`."""
+        self.bucket, self.rebuilt = self.buckets[cold], record.rebuilt
+        self.settings = msgspec.structs.replace(
+            self.settings, system_id=record.system_id, cold=cold, data_dir=str(self.directory)
+        )
+        await self._start_actors()
+
+    async def _start_actors(self) -> None:
         for node in self.nodes:
             self.start_follower(node)
         peers = self.driver("founder", "enam").peers
@@ -210,9 +233,12 @@ class System:
                 await asyncio.sleep(0.05)  # its journal is not open yet
             joined.append(Member(name, answer.incarnation))
         self.members = Members(tuple(joined))
+        base = log_start_after_recovery(self.rebuilt, self.members) if self.rebuilt else None
         for member in joined:
             await self.told(
-                peers, member.follower, m.BootstrapLogRequest(REGISTRY_ID, member.incarnation, self.members)
+                peers,
+                member.follower,
+                m.BootstrapLogRequest(REGISTRY_ID, member.incarnation, self.members, base),
             )
         self.start_routing()
         self.start_registry()
@@ -250,7 +276,7 @@ class System:
         def make(node: Node, surroundings: SimulatedSurroundings) -> Registry:
             config = registry_primary_config(REGISTRY_ID, self.members, node.region)
             cluster = SimulatedCluster(self)
-            return Registry(config, self.settings_on(node), surroundings, cluster, sites)
+            return Registry(config, self.settings_on(node), surroundings, cluster, sites, self.rebuilt)
 
         self.begin(REGISTRY_ACTOR_NAME, make, self.somewhere("", avoid, preferred))
 
