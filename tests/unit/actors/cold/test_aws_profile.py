@@ -1,5 +1,6 @@
 """S3 cold storage takes credentials, the region and the endpoint from an AWS profile."""
 
+import hashlib
 import json
 import os
 import re
@@ -16,11 +17,11 @@ from raylite.protocol.errors import Error, ParameterError
 
 class Recorder(BaseHTTPRequestHandler):
     def do_PUT(self):
-        self.rfile.read(int(self.headers["content-length"]))
+        body = self.rfile.read(int(self.headers["content-length"]))
         key, region = re.search(r"Credential=(\w+)/\d+/([\w-]+)/", self.headers["authorization"]).groups()
         self.server.signers.append((key, region, self.headers["x-amz-security-token"]))
         self.send_response(200)
-        self.send_header("etag", '"1"')
+        self.send_header("etag", hashlib.md5(body).hexdigest())
         self.send_header("content-length", "0")
         self.end_headers()
 
