@@ -31,6 +31,7 @@ class RestoredBackup(msgspec.Struct, frozen=True):
     """Which backup was restored, and the ids of the databases that fall short of it.
 
     Attributes:
+        cold: The location that was filled from the backup at `location`.
         began_us: When the backup began, or 0 if the store has no record.
         outdated: The databases that failed in that backup, and have the state of an earlier one.
         truncated: The databases that were restored only up to a gap.
@@ -38,16 +39,19 @@ class RestoredBackup(msgspec.Struct, frozen=True):
     """
 
     location: str
+    cold: str
     began_us: int
     outdated: list[str]
     truncated: list[str]
     damaged: dict[str, str]
 
 
-def restore_states(transfer: Transfer, warn: survey.Warn, *, up_to_gap: bool = False) -> RestoredBackup:
+def restore_states(
+    transfer: Transfer, warn: survey.Warn, *, up_to_gap: bool = False, in_place: bool = False
+) -> RestoredBackup:
     """Copy each database's state in the last completed backup, without its history. The call can be repeated.
 
-    If the transfer's source is its target, that store is a copy of a backup, and is only sealed. If the target is
+    With `in_place`, the source and the target are one copy of a backup, which is only sealed. If the target is
     already the system's cold storage, it only gains objects, because a seal would abandon its later writes.
 
     Raises:
@@ -59,12 +63,14 @@ def restore_states(transfer: Transfer, warn: survey.Warn, *, up_to_gap: bool = F
     record = survey.read_intact_record(source, owner.system_id, warn)
     states = dict(record.states) if record else {}
     database_ids = sorted(states) if record else list_database_ids(source)
-    is_repair = source is not target and marker.find_store_owner(target) is not None
-    if source is not target:
+    is_repair = not in_place and marker.find_store_owner(target) is not None
+    if not in_place:
         copying.prepare_target(source, target)
         keys.copy_keys(source, target)
     cold = encryption.unlock(target, owner)
-    restored = RestoredBackup(source.path_or_url, record.began_us if record else 0, [], [], {})
+    restored = RestoredBackup(
+        source.path_or_url, target.path_or_url, record.began_us if record else 0, [], [], {}
+    )
 
     def seal(database_id: str, state: SavedState, *, always: bool) -> None:
         if is_repair:
@@ -124,7 +130,7 @@ def restore_states(transfer: Transfer, warn: survey.Warn, *, up_to_gap: bool = F
         warn(
             f"{target.path_or_url} is already this system's cold storage, so the backup only adds what it lacks"
         )
-        return RestoredBackup(target.path_or_url, 0, [], [], {})
+        return RestoredBackup(target.path_or_url, target.path_or_url, 0, [], [], {})
     return restored
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import tempfile
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -212,18 +213,18 @@ def restore(
         marker.check_jurisdiction(source, owner, "")
         encryption.check_key(source, owner)
         target = open_store(own)
-        backups = [
-            one for one in backups if one.location == source.path_or_url and marker.find_store_owner(target)
-        ]
-        pairs = [] if backups else [(source, target)]
+        filled = (source.path_or_url, target.path_or_url) if marker.find_store_owner(target) else None
+        backups = [one for one in backups if (one.location, one.cold) == filled]  # by an interrupted call
+        copies = list[Store]()
         for one in parse_jurisdictions(str((overrides or {}).get("jurisdictions", NO_JURISDICTIONS))):
             copy = open_store(one.cold)
             if (found := marker.find_store_owner(copy)) and found.system_id == owner.system_id:
                 marker.check_jurisdiction(copy, found, one.name)
-                pairs.append((copy, copy))
+                copies.append(copy)
         with database_progress_bar("Restoring") as report_progress:
-            transfers = [Transfer(*pair, report_progress) for pair in pairs]
-            backups += [restoring.restore_states(one, _warn, up_to_gap=up_to_gap) for one in transfers]
+            restore_states = partial(restoring.restore_states, warn=_warn, up_to_gap=up_to_gap)
+            backups = backups or [restore_states(Transfer(source, target, report_progress))]
+            backups += [restore_states(Transfer(one, one, report_progress), in_place=True) for one in copies]
         with translate_disk_full(path):
             path.mkdir(mode=0o700, parents=True, exist_ok=True)
             unfinished.write_bytes(msgspec.json.encode(backups))

@@ -13,6 +13,7 @@ from raylite.cli.main import main
 
 NEVER_SENT_BY_URL = (
     # The start and the administration of a whole system.
+    "actors/backup/",
     *("actors/cluster/", "actors/startup/", "actors/registry/draining/", "actors/registry/overview.py"),
     *("actors/cold/encryption.py", "actors/cold/keys.py", "actors/cold/marker.py", "actors/cold/probe.py"),
     *(

@@ -272,6 +272,21 @@ def test_deleted_unused_and_restored_databases_survive_two_restores(site):
 
 
 @slow
+def test_repeated_restore_keeps_the_backup_with_which_it_began(site):
+    with site.running():
+        site.write("shop", 1)
+        site.back_up()
+        with patch.object(
+            cluster, "start_system_from_cold_storage", side_effect=NotAllowed("starting Ray", "")
+        ):
+            refusal("restore", site.backup, "--data", site.folder / "restored")
+        site.write("shop", 2)
+        site.back_up()
+    assert "Restored the backup of" in site.restore()
+    assert site.rows == {"shop": [1]}
+
+
+@slow
 def test_slow_backup_does_not_replace_a_later_one(site):
     commit = taking._commit
 
