@@ -19,6 +19,7 @@ from raylite.actors.cold.archive import Archive, strip_corruption_message_prefix
 from raylite.actors.cold.backup_records import SavedState
 from raylite.actors.cold.listing import list_database_ids
 from raylite.actors.cold.recovery import RecoveryStagingStore, upload_epoch_start_entry
+from raylite.actors.cold.retention import verify_snapshot_objects
 from raylite.protocol.bookmark import Bookmark
 from raylite.protocol.errors import Corrupt, NotAllowed, Unreachable
 from raylite.protocol.limits import EPOCHS_SKIPPED_ON_COLD_RECOVERY
@@ -121,6 +122,11 @@ def restore_states(
         except Corrupt as error:
             advice = "Try `raylite cold extract --id` for each database." if up_to_gap else UP_TO_GAP_ADVICE
             raise Corrupt("the backup's catalogue of databases", error.where, error.reason, advice) from error
+        try:
+            if opened := (catalogue := Archive(cold, owner.registry_id)).read_state():
+                verify_snapshot_objects(catalogue, opened.manifest)
+        except Corrupt:  # the system cannot start and wait for an earlier snapshot, as a database can
+            transfer.copy(owner.registry_id, copying.select_history)
     _, failures = transfer.for_each("the newest states", database_ids, restore)
     restored.damaged.update({one: strip_corruption_message_prefix(why) for one, why in failures.items()})
     if unsealed := transfer.for_each("damaged databases", failures, keep_for_repair)[1]:

@@ -40,6 +40,7 @@ def verify_backup(archive: Archive, goal: Bookmark, folder: Path) -> Verificatio
     if goal == empty_log_bookmark(archive.database_id):
         return Verification()
     path = folder / archive.database_id
+    damage: tuple[str, ...] = ()
     try:
         plan = archive.plan_restore(goal)
         pages = max(archive.page_count_after(plan), plan.manifest.snapshot_state.page_count)
@@ -50,7 +51,8 @@ def verify_backup(archive: Archive, goal: Bookmark, folder: Path) -> Verificatio
         with _large_database_lock if is_large else nullcontext():
             try:
                 state = restore_by_plan(archive, plan, RealFileSystem(), path)
-            except Corrupt:
+            except Corrupt as error:
+                damage = (f"a restore must do without the object {error.where}: {error.reason}",)
                 state = restore(archive, goal, RealFileSystem(), path)  # tries the other plans
             problems, warnings = check_integrity(path, READ_CONNECTION_EXTENSIONS)
             path.unlink()
@@ -60,4 +62,6 @@ def verify_backup(archive: Archive, goal: Bookmark, folder: Path) -> Verificatio
         return Verification(problem=error.summary)
     finally:
         path.unlink(missing_ok=True)
-    return Verification(state.time_us, state.page_count * PAGE_SIZE, "; ".join(problems), warnings)
+    return Verification(
+        state.time_us, state.page_count * PAGE_SIZE, "; ".join(problems), (*damage, *warnings)
+    )

@@ -267,8 +267,8 @@ def test_deleted_unused_and_restored_databases_survive_two_restores(site):
         raylite.undelete_database("gone")
         site.write("fork", 3)
         site.back_up()
-    site.restore(into="again")
-    assert site.rows == {"gone": [1], "fork": [1, 3], "unused": raylite.SqlError}
+    assert "the database is empty" in site.restore(into="again").partition("unused (")[2]
+    assert (site.rows["gone"], site.rows["fork"]) == ([1], [1, 3])
 
 
 @slow
@@ -351,3 +351,15 @@ def test_backup_mentions_a_gap_in_its_history_and_keeps_the_times_before_it(site
     assert "lies in a gap" in refusal(
         "cold", "extract", site.backup, "shop", site.folder / "x", "--timestamp", inside
     )
+
+
+@slow
+def test_catalogue_with_a_corrupt_snapshot_is_restored_from_its_history(site):
+    with site.running():
+        site.write("shop", 1)
+        chunk = str(site.take_snapshot("_registry").read_state().manifest.chunks[0].name)
+        site.back_up()
+        (site.backup / chunk).write_bytes(b"damaged")
+        assert f"without the object {chunk}" in site.back_up().stderr
+    site.restore()
+    assert site.rows == {"shop": [1]}
