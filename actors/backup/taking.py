@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Coroutine
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
 
 import msgspec
 
@@ -18,11 +17,9 @@ from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.backup_records import BackupRecord, SavedState
 from raylite.actors.cold.listing import list_database_ids
 from raylite.actors.cold.store import Store
-from raylite.protocol.errors import BookmarkError, Corrupt, StorageFull, Unreachable
+from raylite.protocol.errors import BookmarkError, Corrupt, StorageFull
 from raylite.runtime.platform.machine import wall_us
 from raylite.runtime.ports.rpc import ActorMethodCaller
-
-_RECORD_ATTEMPTS: Final = 5
 
 
 class DatabaseResult(msgspec.Struct, frozen=True):
@@ -101,7 +98,7 @@ def take_backup(
         states[one] = earlier[one] if one in earlier and earlier[one].bookmark else survey.unknown_state(one)
         if one == owner.registry_id:  # the earlier catalogue can name databases that have been purged since
             states = earlier | states
-    _commit(target, number, BackupRecord(owner.system_id, began_us, states))
+    backup_records.commit_record(target, number, BackupRecord(owner.system_id, began_us, states))
     copying.copy_markers(source, target)
     return results
 
@@ -140,15 +137,3 @@ def _verify(
         "To keep every state, take backups more often than cold storage's history expires."
     )
     return msgspec.structs.replace(found, warnings=(*found.warnings, gap))
-
-
-def _commit(target: Store, number: int, record: BackupRecord) -> None:
-    """Write the record. If another backup has ended meanwhile, each database gets the state of the later one."""
-    for _ in range(_RECORD_ATTEMPTS):
-        if backup_records.write_record(target, number, record):
-            return
-        number = backup_records.next_record_number(target)
-        if other := backup_records.read_last_record(target, record.system_id):
-            states = sorted([*record.states.items(), *other.states.items()], key=lambda one: one[1].backup_us)
-            record = BackupRecord(record.system_id, max(record.began_us, other.began_us), dict(states))
-    raise Unreachable(f"the backup {target.path_or_url}", "other backups kept taking the name of its record")

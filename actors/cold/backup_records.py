@@ -16,9 +16,10 @@ from raylite.actors.cold import names
 from raylite.actors.cold.codec import decode_single_envelope, encode_envelope
 from raylite.actors.cold.store import ObjectInfo, Store, fetch_object
 from raylite.protocol.bookmark import Bookmark
-from raylite.protocol.errors import NotAllowed
+from raylite.protocol.errors import Corrupt, NotAllowed, Unreachable
 
 _MAGIC: Final = b"RLCB"
+_COMMIT_ATTEMPTS: Final = 5
 _NAME: Final = re.compile(rf"{names.BACKUP_RECORDS_FOLDER}/[0-9a-f]{{8}}")
 
 
@@ -67,8 +68,36 @@ def next_record_number(store: Store) -> int:
 def write_record(store: Store, number: int, record: BackupRecord) -> bool:
     """Store a record, or return False if another one has this number."""
     name, data = f"{names.BACKUP_RECORDS_FOLDER}/{number:08x}", encode_envelope(_MAGIC, record)
+    if not _NAME.fullmatch(name):
+        raise Corrupt(store.path_or_url, name, "no number is left for a record", "Back up to a new location.")
     store.put(name, data)
     return store.read(name) == data
+
+
+def commit_record(store: Store, number: int, record: BackupRecord) -> None:
+    """Write a record. If another backup has taken its number, each database gets the state of the later backup."""
+    for _ in range(_COMMIT_ATTEMPTS):
+        if write_record(store, number, record):
+            return
+        number = next_record_number(store)
+        record = _merge(record, read_last_record(store, record.system_id))
+    raise Unreachable(f"the backup {store.path_or_url}", "other backups kept taking the name of its record")
+
+
+def adopt_record(store: Store, record: BackupRecord) -> None:
+    """Add the later states of another location's record, whose objects have been copied to `store`."""
+    number, own = next_record_number(store), None
+    with suppress(Corrupt):
+        own = read_last_record(store, record.system_id)
+    if (merged := _merge(record, own)) != own:
+        commit_record(store, number, merged)
+
+
+def _merge(record: BackupRecord, other: BackupRecord | None) -> BackupRecord:
+    if other is None:
+        return record
+    states = sorted([*record.states.items(), *other.states.items()], key=lambda one: one[1].backup_us)
+    return BackupRecord(record.system_id, max(record.began_us, other.began_us), dict(states))
 
 
 def delete_records(cold: Store) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import suppress
 from functools import partial
 from itertools import chain, groupby, takewhile
 from typing import Final
@@ -183,8 +184,10 @@ def copy_store(
     """
     owner = prepare_target(source, target, converts=converts)
     # A store that has an owner but no record may be cold storage, which a backup is about to repair.
-    takes_record = backup_records.list_records(target) or not marker.find_store_owner(target)
-    records = backup_records.list_records(source)[-1:] if takes_record else []
+    record = None
+    if backup_records.list_records(target) or not marker.find_store_owner(target):
+        with suppress(Corrupt):  # the objects are still worth copying
+            record = backup_records.read_last_record(source, owner.system_id)
     # These databases have their keys and their ancestors' objects by now.
     database_ids = list_database_ids(source)
     keys.copy_keys(source, target)
@@ -193,8 +196,8 @@ def copy_store(
     copied_bytes = copy_archives(source, target, database_ids, on_progress, select)
     if owner.is_encrypted:  # a database can gain a second key during a long copy
         keys.copy_keys(source, target)
-    for one in records:
-        copy_object(source, target, one.name)
+    if record:
+        backup_records.adopt_record(target, record)
     copy_markers(source, target, converts=converts)
     return copied_bytes
 

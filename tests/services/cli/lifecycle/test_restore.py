@@ -14,7 +14,7 @@ from tests.unit.cold_world import ImagePages
 import raylite
 from raylite.actors.backup import taking
 from raylite.actors.cluster import ray_calls, recovery
-from raylite.actors.cold import marker
+from raylite.actors.cold import backup_records, marker
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.backup_records import BackupRecord
 from raylite.actors.cold.codec import encode_envelope
@@ -75,7 +75,9 @@ class Site:
     def interrupt_backup(self, *gaps):
         """Leave a backup without its record, and without the first new segment of some databases."""
         before = {name: self.segments(name) for name in gaps}
-        with patch.object(taking, "_commit", side_effect=StorageFull("the backup", "it is full")):
+        with patch.object(
+            backup_records, "commit_record", side_effect=StorageFull("the backup", "it is full")
+        ):
             assert self.back_up(status=None).exit_code
         for name in gaps:
             first, _, *_ = (one for one in self.segments(name) if one not in before[name])
@@ -288,15 +290,15 @@ def test_repeated_restore_keeps_the_backup_with_which_it_began(site):
 
 @slow
 def test_slow_backup_does_not_replace_a_later_one(site):
-    commit = taking._commit
+    commit = backup_records.commit_record
 
     def overtaken(*arguments):
-        with patch.object(taking, "_commit", commit):
+        with patch.object(backup_records, "commit_record", commit):
             site.write("shop", 2)
             site.back_up()
         commit(*arguments)
 
-    with site.running(), patch.object(taking, "_commit", overtaken):
+    with site.running(), patch.object(backup_records, "commit_record", overtaken):
         site.write("shop", 1)
         site.back_up()
     assert site.extract("shop") == [1, 2]
@@ -363,3 +365,15 @@ def test_catalogue_with_a_corrupt_snapshot_is_restored_from_its_history(site):
         assert f"without the object {chunk}" in site.back_up().stderr
     site.restore()
     assert site.rows == {"shop": [1]}
+
+
+@slow
+def test_copy_between_backups_keeps_the_later_states(site):
+    old, new = site.backup, site.folder / "new"
+    with site.running():
+        for number, site.backup in enumerate((old, old, new)):
+            site.write("shop", number)
+            site.back_up()
+    for source, target in ((old, new), (new, old)):
+        cli("cold", "copy", source, target)
+        assert site.extract("shop", store=target) == [0, 1, 2]
