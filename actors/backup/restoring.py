@@ -14,7 +14,7 @@ import msgspec
 
 from raylite.actors.backup import survey
 from raylite.actors.backup.transfer import Transfer
-from raylite.actors.cold import copying, encryption, keys, marker
+from raylite.actors.cold import backup_records, copying, encryption, keys, marker
 from raylite.actors.cold.archive import Archive, strip_corruption_message_prefix
 from raylite.actors.cold.backup_records import SavedState
 from raylite.actors.cold.listing import list_database_ids
@@ -52,8 +52,8 @@ def restore_states(
 ) -> RestoredBackup:
     """Copy each database's state in the last completed backup, without its history. The call can be repeated.
 
-    With `in_place`, the source and the target are one copy of a backup, which is only sealed. If the target is
-    already the system's cold storage, it only gains objects, because a seal would abandon its later writes.
+    With `in_place`, the source and the target are one copy of a backup, which is only sealed. If the target is already
+    the system's cold storage, it keeps its later writes.
 
     Raises:
         Corrupt: The catalogue of databases cannot be restored.
@@ -64,7 +64,11 @@ def restore_states(
     record = survey.read_intact_record(source, owner.system_id, warn)
     states = dict(record.states) if record else {}
     database_ids = sorted(states) if record else list_database_ids(source)
-    is_repair = not in_place and marker.find_store_owner(target) is not None
+    if record and in_place:  # a recovery would find what an interrupted backup has left of newer databases
+        states = {one: survey.unknown_state(one) for one in list_database_ids(source)} | states
+        database_ids = sorted(states)
+    was_used = not in_place and marker.find_store_owner(target) is not None
+    is_repair = was_used and not backup_records.list_records(target)
     if not in_place:
         copying.prepare_target(source, target)
         keys.copy_keys(source, target)
@@ -73,8 +77,16 @@ def restore_states(
         source.path_or_url, target.path_or_url, record.began_us if record else 0, [], [], {}
     )
 
+    def keeps_own_end(database_id: str, goal: Bookmark) -> bool:
+        end = survey.find_state(Archive(cold, database_id)).bookmark
+        if end is None or end < goal:
+            return False
+        # A target with a record is a copy of the backup, unless the backup was copied over cold storage.
+        return is_repair or end > (survey.find_state(Archive(backup, database_id)).bookmark or goal)
+
     def seal(database_id: str, state: SavedState, *, always: bool) -> None:
-        if is_repair:
+        if was_used and state.bookmark and keeps_own_end(database_id, state.bookmark):
+            restored.damaged.pop(database_id, None)  # the recovery checks that archive
             return
         if state.backup_us:  # the recorded state needs none of them, and they may never have been committed
             RecoveryStagingStore(cold, database_id).discard_staged_segments()
@@ -136,7 +148,7 @@ def restore_states(
         warn(
             f"{target.path_or_url} is already this system's cold storage, so the backup only adds what it lacks"
         )
-        return RestoredBackup(target.path_or_url, target.path_or_url, 0, [], [], {})
+        return RestoredBackup(target.path_or_url, target.path_or_url, 0, [], [], restored.damaged)
     return restored
 
 

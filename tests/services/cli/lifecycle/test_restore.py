@@ -149,11 +149,14 @@ def test_interrupted_backup_of_a_jurisdiction_changes_nothing(site):
         site.back_up()
         cli(*command)
         site.write("patients", 2, 3, 4)
+        raylite.create_database("new", jurisdiction="eu")
+        site.write("new", 1)
+        site.back_up()
         with patch.multiple(site, backup=eu, back_up=lambda status: cli(*command, status=status)):
             site.interrupt_backup("patients")
     cli("cold", "copy", eu, new := site.folder / "eu-new")
-    output = site.restore("--jurisdiction", f"eu=local@{new}")
-    assert site.rows == {"patients": [1]}
+    output = site.restore("--jurisdiction", f"eu=local@{new}", status=1)
+    assert site.rows == {"new": Corrupt, "patients": [1]}
     assert all(f"from {one}." in output for one in (main, new))
 
 
@@ -377,3 +380,20 @@ def test_copy_between_backups_keeps_the_later_states(site):
     for source, target in ((old, new), (new, old)):
         cli("cold", "copy", source, target)
         assert site.extract("shop", store=target) == [0, 1, 2]
+
+
+@slow
+@pytest.mark.parametrize("has_record", [True, False])
+def test_restore_into_a_copy_of_the_backup_hides_no_damage(site, has_record):
+    with site.running():
+        site.write("shop", 1, 2)
+        site.write("blog", 1)
+        site.back_up()
+        site.write("blog", 2)
+        site.interrupt_backup()
+    site.segments("shop")[-1].unlink()
+    cli("cold", "copy", site.backup, cold := site.folder / "restored/cold")
+    if not has_record:
+        shutil.rmtree(cold / "backups")
+    site.restore(status=1)
+    assert site.rows == {"blog": [1] if has_record else [1, 2], "shop": Corrupt}
