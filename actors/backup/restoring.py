@@ -106,7 +106,8 @@ def restore_states(
 
     def restore(database_id: str) -> None:
         archive = Archive(backup, database_id)
-        state = states[database_id] = states.get(database_id) or survey.find_state(archive)
+        if (state := states.get(database_id)) is None or state.bookmark is None:
+            state = states[database_id] = survey.find_state(archive)
         try:
             copy_state(database_id, state)
         except Corrupt:
@@ -125,7 +126,10 @@ def restore_states(
     def keep_for_repair(database_id: str) -> None:
         with suppress(NotAllowed, Unreachable):
             transfer.copy(database_id, copying.select_all)
-        seal(database_id, states.get(database_id) or survey.unknown_state(database_id), always=True)
+        state = states.get(database_id)
+        seal(
+            database_id, state if state and state.bookmark else survey.unknown_state(database_id), always=True
+        )
 
     if owner.registry_id in database_ids:
         database_ids.remove(owner.registry_id)
@@ -140,6 +144,8 @@ def restore_states(
         except Corrupt:  # the system cannot start and wait for an earlier snapshot, as a database can
             transfer.copy(owner.registry_id, copying.select_history)
     _, failures = transfer.for_each("the newest states", database_ids, restore)
+    # The store may have been throttling, and a seal is final.
+    failures = transfer.for_each("the failed databases", failures, restore)[1]
     restored.damaged.update({one: strip_corruption_message_prefix(why) for one, why in failures.items()})
     if unsealed := transfer.for_each("damaged databases", failures, keep_for_repair)[1]:
         raise Unreachable(f"cold storage {target.path_or_url}", next(iter(unsealed.values())))

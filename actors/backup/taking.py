@@ -107,7 +107,7 @@ def _find_states(transfer: Transfer, store: Store, database_ids: Collection[str]
     states, failures = transfer.for_each(
         "reading", database_ids, lambda one: survey.find_state(Archive(store, one))
     )
-    return states | {one: survey.unknown_state(one) for one in failures}
+    return states | dict.fromkeys(failures, SavedState(None))
 
 
 def _verify(

@@ -11,6 +11,7 @@ from raylite.actors.cold.read_ahead import map_with_read_ahead
 from raylite.actors.cold.store import Store
 from raylite.protocol import limits
 from raylite.protocol.errors import Corrupt, NotAllowed, Unreachable
+from raylite.runtime.platform import machine
 
 ResultT = TypeVar("ResultT")
 ReportProgress = Callable[[str, int, int, int], None]
@@ -51,6 +52,7 @@ class Transfer:
                     marker.read_store_owner(self.source)
                     self.target.now()  # this writes an object
                     failures[database_id] = error.summary
+                    machine.current_machine.sleep(limits.RETRY_DELAY_SECONDS)
                 else:
                     failures.pop(database_id, None)
                     return

@@ -27,7 +27,7 @@ class SavedState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The state to which a backup restores one database.
 
     Attributes:
-        bookmark: The last log entry, or None for the objects that a purged database has left to its forks.
+        bookmark: The last log entry, or None if none was found, as in what a purged database leaves to its forks.
         time_us: That entry's timestamp.
         backup_us: When the backup that saved this state began, or 0 if no record vouches for the state.
     """

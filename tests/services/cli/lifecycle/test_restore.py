@@ -397,3 +397,25 @@ def test_restore_into_a_copy_of_the_backup_hides_no_damage(site, has_record):
         shutil.rmtree(cold / "backups")
     site.restore(status=1)
     assert site.rows == {"blog": [1] if has_record else [1, 2], "shop": Corrupt}
+
+
+@slow
+def test_passing_errors_do_not_mark_an_earlier_release_s_database_as_damaged(site):
+    def failing_twice():
+        def listing(store, prefix, *arguments, **options):
+            if errors and store.path_or_url == str(site.backup) and site.ids["shop"] in prefix:
+                raise errors.pop()
+            return original(store, prefix, *arguments, **options)
+
+        original, errors = FolderStore.list, [raylite.Unreachable("the backup", "503")] * 2
+        return patch.object(FolderStore, "list", listing)
+
+    with site.running():
+        site.write("shop", 1)
+        site.back_up()
+        shutil.rmtree(site.backup / "backups")
+        with failing_twice():
+            site.interrupt_backup()
+    with failing_twice():
+        site.restore()
+    assert site.rows == {"shop": [1]}
