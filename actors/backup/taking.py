@@ -87,17 +87,18 @@ def take_backup(
         results |= copy_and_verify(failed, woken)
         results = {one: result for one, result in results.items() if one in woken or one not in failed}
 
-    deleted_or_new = _find_states(transfer, unlocked, sorted({*archived, *failed} - results.keys()))
+    deleted_or_new = {one: earlier[one] for one in list_database_ids(target) if one in earlier}
+    deleted_or_new |= _find_states(transfer, unlocked, sorted({*archived, *failed} - results.keys()))
     states = {
         one: SavedState(state.bookmark, state.time_us, began_us) for one, state in deleted_or_new.items()
     }
     for one, result in results.items():
         if not result.verification.problem:
             states[one] = SavedState(result.position.bookmark, result.verification.time_us, began_us)
-            continue
-        states[one] = earlier[one] if one in earlier and earlier[one].bookmark else survey.unknown_state(one)
-        if one == owner.registry_id:  # the earlier catalogue can name databases that have been purged since
-            states = earlier | states
+        elif one in earlier and earlier[one].bookmark:
+            states[one] = earlier[one]
+        else:
+            states[one] = survey.unknown_state(one)
     backup_records.commit_record(target, number, BackupRecord(owner.system_id, began_us, states))
     copying.copy_markers(source, target)
     return results

@@ -419,3 +419,17 @@ def test_passing_errors_do_not_mark_an_earlier_release_s_database_as_damaged(sit
     with failing_twice():
         site.restore()
     assert site.rows == {"shop": [1]}
+
+
+@slow
+def test_deleted_database_stays_restorable_after_cold_storage_has_lost_it(site):
+    with site.running():
+        site.write("shop", 1)
+        raylite.delete_database("shop")
+        site.back_up()
+        shutil.rmtree(site.data / "cold/databases" / site.ids["shop"])
+        site.back_up()
+    site.restore()
+    with raylite.local(site.folder / "restored"):
+        raylite.undelete_database("shop")
+        assert read("shop") == [1]
