@@ -56,10 +56,10 @@ class World:
             )
         receive = LogStore.receive
 
-        def record(logs: LogStore, payload: Any) -> Any:
+        def record(logs: LogStore, payload: Any, *caller: Any) -> Any:
             if payload.database_id in {one.database_id for one in self.configs.values()}:
                 self.seen.append((logs, payload))
-            return receive(logs, payload)
+            return receive(logs, payload, *caller)
 
         def record_group(logs: LogStore, group: Any) -> Any:
             if group.appends:
