@@ -79,14 +79,16 @@ def _reaches(archive: Archive, goal: Bookmark) -> bool:
     """Return whether the archive has the objects that restore `goal`, or a later snapshot."""
     for name, _ in reversed(archive.list_snapshots()):
         with suppress(Corrupt):  # a restore would try the previous snapshot too
+            is_later = _log_order(name.bookmark) > _log_order(goal)
+            if not is_later and archive.find_segment_chain(name.bookmark, goal) is None:
+                continue  # a recovery or a restore may have abandoned this snapshot
             manifest = read_manifest(archive.store, name)
             missing = {str(one.name) for one in manifest.chunks}
             for inherited in manifest.ancestor_log_ranges:
                 missing |= {str(one.segment) for one in archive.find_inherited_ranges(inherited)}
             for folder in {"/".join(one.split("/")[:3]) for one in missing}:
                 missing.difference_update(_object_names(archive.store, folder))
-            is_later = _log_order(name.bookmark) > _log_order(goal)
-            return not missing and (is_later or archive.find_segment_chain(name.bookmark, goal) is not None)
+            return not missing
     return False
 
 

@@ -60,8 +60,11 @@ class Site:
             database.span()
         registry("flush_to_cold_storage")
 
-    def take_snapshot(self, name):
-        archive, path = Archive(open_store(str(self.data / "cold")), self.ids[name]), self.folder / "image"
+    def take_snapshot(self, name, cold=None):
+        archive, path = (
+            Archive(open_store(str(cold or self.data / "cold")), self.ids[name]),
+            self.folder / "image",
+        )
         state = restore(archive, archive.read_state().newest_restore_point.bookmark, RealFileSystem(), path)
         archive.upload_snapshot(ImagePages(state, path.read_bytes()))
         return archive
@@ -149,6 +152,7 @@ def test_interrupted_backup_of_a_jurisdiction_changes_nothing(site):
         site.back_up()
         cli(*command)
         site.write("patients", 2, 3, 4)
+        site.take_snapshot("patients", site.folder / "eu")
         raylite.create_database("new", jurisdiction="eu")
         site.write("new", 1)
         site.back_up()
@@ -158,6 +162,9 @@ def test_interrupted_backup_of_a_jurisdiction_changes_nothing(site):
     output = site.restore("--jurisdiction", f"eu=local@{new}", status=1)
     assert site.rows == {"new": Corrupt, "patients": [1]}
     assert all(f"from {one}." in output for one in (main, new))
+    cli("cold", "copy", new, moved := site.folder / "eu-moved")  # with the abandoned snapshot
+    directory = DataDirectory(site.folder / "restored")
+    assert claim_cold_storage(directory, directory.read_contents().system_record, "", f"eu=local@{moved}")
 
 
 @slow
