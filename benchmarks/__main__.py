@@ -28,6 +28,7 @@ BENCHMARKS = {
     "failover": "how long writes pause when the primary is killed",
     "recovery": "the first answer after `raylite recover`, for 50 and 5,000 databases in an S3 mock",
     "history": "opening and backing up a database after a month of writes, on SeaweedFS",
+    "outage": "how uploads catch up after 300 tenants wrote 1 GB while SeaweedFS was down",
     "soak": "memory, descriptors, threads and disk use during 30 minutes with 300 changing tenants",
     "fork": "a fork of a large database, beside a file copy",
     "size": "a fill, failover, new replica, restore, verify and fork of one large database",

@@ -28,12 +28,13 @@ BUCKET = "raylite"
 
 @dataclass
 class S3:
-    """A running server. `pids` are its process and the proxy's."""
+    """A running server. `pids` are its process and the proxy's. While `is_down` is set, the proxy hangs up."""
 
     direct_port: int
     proxy_port: int
     pids: set[int]
     counters: Any
+    is_down: Any
 
     def url(self, prefix: str, *, delayed: bool = True) -> str:
         return f"s3://{BUCKET}/{prefix}?endpoint=http://127.0.0.1:{self.proxy_port if delayed else self.direct_port}"
@@ -79,10 +80,13 @@ def seaweedfs() -> Iterator[S3]:
         _create_bucket(ports["s3.port"])
         context = multiprocessing.get_context("fork")
         counters = context.RawArray("q", len(KINDS))
-        proxy = context.Process(target=lambda: asyncio.run(_proxy(listener, ports["s3.port"], counters)))
+        is_down = context.Event()
+        proxy = context.Process(
+            target=lambda: asyncio.run(_proxy(listener, ports["s3.port"], counters, is_down))
+        )
         proxy.start()
         stack.callback(proxy.kill)
-        yield S3(ports["s3.port"], listener.getsockname()[1], {server.pid, proxy.pid or 0}, counters)
+        yield S3(ports["s3.port"], listener.getsockname()[1], {server.pid, proxy.pid or 0}, counters, is_down)
 
 
 def _create_bucket(port: int) -> None:
@@ -98,7 +102,7 @@ def _create_bucket(port: int) -> None:
     raise TimeoutError(f"SeaweedFS did not start within {START_SECONDS:g} s")
 
 
-async def _proxy(listener: socket.socket, port: int, counters: Any) -> None:
+async def _proxy(listener: socket.socket, port: int, counters: Any, is_down: Any) -> None:
     async def relay_responses(server: asyncio.StreamReader, client: asyncio.StreamWriter) -> None:
         with suppress(OSError):
             while data := await server.read(1 << 20):
@@ -113,6 +117,8 @@ async def _proxy(listener: socket.socket, port: int, counters: Any) -> None:
         with suppress(OSError, asyncio.IncompleteReadError):
             while True:
                 head = await requests.readuntil(b"\r\n\r\n")
+                if is_down.is_set():
+                    break
                 length = re.search(rb"(?im)^content-length: *(\d+)", head)
                 body = await requests.readexactly(int(length[1]) if length else 0)
                 method, target, _ = head.decode().split(" ", 2)

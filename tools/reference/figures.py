@@ -178,6 +178,19 @@ def _recovery(results: Results) -> str:
     )
 
 
+def _outage(results: Results) -> str:
+    run = results["outage"]
+    return _measurements(
+        (f"Rows that {run['tenants']} tenants wrote during the outage", f"{run['backlog_mb']:,.0f} MB"),
+        ("Time until the bucket has them all", f"{run['drain_seconds']:.0f} s"),
+        (f"Failover of the host's {run['killed_databases']} databases", f"{run['failover_seconds']:.1f} s"),
+        ("Reads of the busiest follower", f"{run['read_factor']:.2f} times those rows"),
+        ("Reads of all followers", f"{run['total_read_factor']:.2f} times those rows"),
+        ("Writes that failed and were repeated", f"{run['failed_writes']:,}"),
+        ("Median write meanwhile", f"{run['write_p50_ms']:,.0f} ms"),
+    )
+
+
 def _history(results: Results) -> str:
     def cost(rounds: Sequence[Sequence[float]]) -> str:
         seconds, requests = zip(*rounds, strict=True)
@@ -509,6 +522,7 @@ _TABLES: dict[str, Callable[[Results], str]] = {
     "wagtail": _wagtail,
     "abuse": _abuse,
     "recovery": _recovery,
+    "outage": _outage,
     "history": _history,
     "soak": _soak,
     "bulk": _bulk,
