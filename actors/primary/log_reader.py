@@ -57,7 +57,8 @@ class LogReader:
         Raises:
             Unreachable: No follower whose log matches the primary's responded in time.
         """
-        # The deadline cancels no request, because the follower would serve it nevertheless.
+        # The deadline cancels no request, because the follower would serve it nevertheless. It ends no round either,
+        # because one stalled disk can use it up.
         began = boottime()
         deadline = began + limits.ACTOR_CALL_TIMEOUT_SECONDS
         while boottime() < deadline:
@@ -73,9 +74,6 @@ class LogReader:
                 agreeing, key=lambda one: (self._is_silent(one), one in self._slow_followers)
             ):
                 if isinstance(best_reply, m.PositionNotFound) and self._is_silent(member):
-                    break
-                if boottime() >= deadline:
-                    may_have_more = True
                     break
                 try:
                     reply = await self.read_from_follower(member, after, priority, max_bytes)

@@ -118,3 +118,8 @@ def test_takeover_outwaits_busy_followers(monkeypatch):
 
     monkeypatch.setattr("raylite.actors.primary.log_reader.boottime", clock)
     assert asyncio.run(reading({FIRST: follower}).read(START)) is FOUND
+
+
+def test_stalled_disk_of_a_responsive_follower_does_not_fail_the_read(monkeypatch):
+    monkeypatch.setattr(limits, "ACTOR_CALL_TIMEOUT_SECONDS", 0.05)
+    assert asyncio.run(reading({FIRST: Follower(FOUND, 1e6), SECOND: Follower(FOUND)}).read(START)) is FOUND
