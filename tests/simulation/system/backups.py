@@ -296,7 +296,7 @@ class Campaign:
         with checker("restore", (AssertionError, Error)):
             assert {one for one, at in self.created.items() if at < began} - {*self.deleted} <= {*listed}
             await in_batches(check_rows, [one for one in listed if one != "rotten"])
-        with checker("damage is reported"):
+        with checker("damage is reported", (AssertionError, Error)):
             assert [*restored.damaged] == [self.id_of("rotten")]
             assert {*restored.outdated} == {*map(self.id_of, failed)}
             with suppress(Corrupt):

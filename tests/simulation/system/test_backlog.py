@@ -5,8 +5,7 @@ from collections import Counter
 from random import Random
 
 import pytest
-from tests.simulation.system import backlog, room
-from tests.simulation.system.checker import CheckFailed
+from tests.simulation.system import backlog
 from tests.simulation.system.helpers import core_of, give_up, played, until, used
 from tests.simulation.system.loop import running
 from tests.simulation.system.system import REGIONS, SyncedDisk
@@ -22,7 +21,7 @@ pytestmark = pytest.mark.slow
 HOSTED = Config(placement="shared")
 
 
-def outage_of(tenants, mutate=lambda: None):
+def outage_of(tenants):
     async def use(system, driver):
         databases = {}
 
@@ -50,28 +49,14 @@ def outage_of(tenants, mutate=lambda: None):
         return await backlog.outage(system, driver, names, write, Random(system.seed))
 
     async def scenario(system):
-        mutate()
         driver = system.driver("client", "enam")
         return await driver.start(use(system, driver))
 
     return scenario
 
 
-@pytest.fixture
-def backlog_limits(monkeypatch):
-    monkeypatch.setattr(room, "QUICKER", room.QUICKER | backlog.LIMITS)
-
-
-def test_backlog_drains_while_machines_fail(backlog_limits):
-    played(outage_of(60), config=HOSTED)
-
-
-@pytest.mark.release
-@pytest.mark.parametrize("mutant", backlog.MUTANTS)
-def test_outage_detects_the_mutant(backlog_limits, mutant):
-    with pytest.raises(CheckFailed) as raised:
-        played(outage_of(300, backlog.MUTANTS[mutant]), config=HOSTED)
-    assert raised.value.name == backlog.CHECKERS[mutant]
+def test_backlog_drains_while_machines_fail():
+    played(outage_of(60), config=HOSTED, limits=backlog.LIMITS)
 
 
 def count_concurrent_calls(kind, method):

@@ -4,6 +4,7 @@ import asyncio
 from functools import partial
 
 import pytest
+from tests.simulation.system import backlog
 from tests.simulation.system.backups import OPTIONS, backups
 from tests.simulation.system.checker import CheckFailed
 from tests.simulation.system.helpers import insert, played, used
@@ -134,3 +135,15 @@ def test_campaign_detects_a_fault_of_backups(mutate, symptom, monkeypatch):
     mutate(monkeypatch)
     with pytest.raises(CheckFailed, match=symptom):
         played(few_tenants, **OPTIONS)
+
+
+@pytest.mark.release
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("mutant", backlog.MUTANTS)
+def test_campaign_detects_a_fault_of_the_backlog(mutant):
+    async def mutated(system):
+        backlog.MUTANTS[mutant]()
+        await backups(system)
+
+    with pytest.raises(CheckFailed, match=f"^{backlog.CHECKERS[mutant]}"):
+        played(mutated, **OPTIONS)
