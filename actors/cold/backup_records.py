@@ -60,7 +60,7 @@ def read_last_record(store: Store, system_id: str) -> BackupRecord | None:
 
 
 def next_record_number(store: Store) -> int:
-    """Return the number after that of the last record, intact or not."""
+    """Return the number for a new record. Damaged records count too."""
     listed = list_records(store)
     return int(listed[-1].name.rpartition("/")[2], 16) + 1 if listed else 0
 
