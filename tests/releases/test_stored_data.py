@@ -8,7 +8,9 @@ import pytest
 from tests.releases.stored import READ, RELEASES, rows_of, run, unpack
 
 import raylite
-from raylite.actors.cold import codec, copying, marker
+from raylite.actors.backup.restoring import restore_states
+from raylite.actors.backup.transfer import Transfer
+from raylite.actors.cold import codec, marker
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.folder_store import open_store
 from raylite.actors.cold.listing import list_database_ids
@@ -85,7 +87,8 @@ def test_data_directory_opens_whole(release, fixture, tmp_path):
 def test_backup_restores_every_database(release, tmp_path):
     expected = unpack(release, "backup", tmp_path)
     store = open_store(str(tmp_path / "copy"))
-    copying.copy_store(open_store(str(tmp_path / "cold")), store, lambda *_: None)
+    transfer = Transfer(open_store(str(tmp_path / "cold")), store, lambda *_: None)
+    assert not restore_states(transfer, pytest.fail).damaged
 
     def restored(database_id):
         archive, path = Archive(store, database_id), tmp_path / database_id
