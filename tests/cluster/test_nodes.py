@@ -163,7 +163,7 @@ def test_after_a_restart_of_all_nodes_each_follower_is_where_its_journal_is(tmp_
     finally:
         first.stop()
     shutil.rmtree(first.disk("e"))
-    second = SeveralNodes(tmp_path, "eca")
+    second = SeveralNodes(tmp_path, "eca", cold=str(first.disk("a") / "cold"))
     try:
         found = {follower: second.where(follower) for follower in FOLLOWERS}
         assert found == {follower: "" if disk == "e" else disk for follower, disk in homes.items()}
