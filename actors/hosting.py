@@ -12,6 +12,7 @@ from raylite.actors.features.live.budget import LiveQueryCpuBudget
 from raylite.actors.features.usage.outbox import UsageOutbox
 from raylite.actors.scheduler.resources import SqlExecutionResources
 from raylite.actors.service.host_links import HostLinks
+from raylite.actors.service.read_budget import LogReadBudget
 from raylite.actors.service.service import ActorService
 from raylite.actors.service.ticker import Ticker
 from raylite.protocol import limits
@@ -37,6 +38,7 @@ class SharedProcessResources:
         host_links: The host's connections to followers, or None in a dedicated actor.
         upload_slots: Limits the uploads, and so their memory. After an outage, every database has a backlog.
         catch_up_slots: Limits the reads for lagging followers and replicas likewise.
+        log_read_budget: Limits the bytes of all reads from followers.
     """
 
     host: ActorService | None
@@ -53,6 +55,7 @@ class SharedProcessResources:
     catch_up_slots: asyncio.Semaphore = field(
         default_factory=lambda: asyncio.Semaphore(MAX_CONCURRENT_CATCH_UP_READS)
     )
+    log_read_budget: LogReadBudget = field(default_factory=LogReadBudget)
 
     @classmethod
     def for_dedicated_actor(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import nullcontext
 from itertools import takewhile
 
 import msgspec
@@ -11,6 +12,7 @@ import msgspec
 from raylite.actors.core.primary import PrimaryStateMachine
 from raylite.actors.core.progress import follower_peer_id
 from raylite.actors.service.links import ReconnectingActorLink
+from raylite.actors.service.read_budget import LogReadBudget
 from raylite.protocol import limits
 from raylite.protocol.bookmark import Bookmark
 from raylite.protocol.errors import NoReply, Overloaded, Unreachable
@@ -31,7 +33,13 @@ class LogReader:
     The callback `link` returns the reconnecting link to a follower, and creates that link if necessary.
     """
 
-    def __init__(self, core: PrimaryStateMachine, link: Callable[[Member], ReconnectingActorLink]) -> None:
+    def __init__(
+        self,
+        core: PrimaryStateMachine,
+        link: Callable[[Member], ReconnectingActorLink],
+        budget: LogReadBudget,
+    ) -> None:
+        self._budget = budget
         self._state_machine = core
         self._get_follower_link = link
         self._slow_followers: set[Member] = set()
@@ -135,14 +143,20 @@ class LogReader:
         A follower that responds to other messages gets the full timeout. Its disk or the network is then slow, and a
         second request would only add to the load.
         """
+        wanted = limits.FOLLOWER_LOG_BYTES_PER_READ if max_bytes is None else max_bytes
+        needs_slot = wanted and priority is m.ReadPriority.TAKEOVER
+        async with self._budget.takeover_slots if needs_slot else nullcontext():
+            with self._budget.reserve(wanted) as size:
+                request = m.ReadChunksRequest(
+                    self._state_machine.database_id, member.incarnation, after, size, priority
+                )
+                return await self._call(member, request)
+
+    async def _call(self, member: Member, request: m.ReadChunksRequest) -> WireMessage | None:
         connection = self._get_follower_link(member).connection
         if connection is None:
             self._get_follower_link(member).trigger_reconnect_attempt()
             return None
-        size = limits.FOLLOWER_LOG_BYTES_PER_READ if max_bytes is None else max_bytes
-        request = m.ReadChunksRequest(
-            self._state_machine.database_id, member.incarnation, after, size, priority
-        )
         deadline = boottime() + limits.ACTOR_CALL_TIMEOUT_SECONDS
         pending = connection.start_request(request)
         self._slow_followers.add(member)

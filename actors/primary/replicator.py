@@ -92,7 +92,7 @@ class Replicator:
         self._host_links = process.host_links
         self.membership_review_wakeups: list[asyncio.Event] = []
         self._compaction = CompactionRequester(self.state_machine, self._get_follower_link)
-        self._log_reader = LogReader(primary_core, self._get_follower_link)
+        self._log_reader = LogReader(primary_core, self._get_follower_link, process.log_read_budget)
         self.read_log_from_followers = self._log_reader.read
         self._catch_up_slots = process.catch_up_slots
         self._wanted_fetches: dict[str, FetchChunksFromFollower] = {}

@@ -10,6 +10,7 @@ import pytest
 
 from raylite.actors.core.progress import follower_peer_id
 from raylite.actors.primary.log_reader import LogReader
+from raylite.actors.service.read_budget import LogReadBudget
 from raylite.protocol import limits
 from raylite.protocol.bookmark import Bookmark
 from raylite.protocol.errors import Overloaded, Unreachable
@@ -28,12 +29,13 @@ class Follower:
 
     def __init__(self, reply, seconds=0.0) -> None:
         self.reply, self.seconds, self.asked = reply, seconds, 0
-        self.connection = self
+        self.connection, self.sizes = self, []
 
     def is_responsive(self, _now):
         return self.reply is not None or not self.asked
 
-    def start_request(self, _request):
+    def start_request(self, request):
+        self.sizes.append(request.max_bytes)
         self.asked += 1
         return asyncio.ensure_future(asyncio.sleep(self.seconds if self.reply else 1e6, self.reply))
 
@@ -53,7 +55,7 @@ def reading(followers: dict[Member, Follower]) -> LogReader:
     )
     reign: Any = SimpleNamespace(database_id="shop", leader=leader)
     link: Any = followers.__getitem__
-    return LogReader(reign, link)
+    return LogReader(reign, link, LogReadBudget())
 
 
 def test_one_that_hangs_is_asked_last_from_then_on() -> None:
@@ -123,3 +125,18 @@ def test_takeover_outwaits_busy_followers(monkeypatch):
 def test_stalled_disk_of_a_responsive_follower_does_not_fail_the_read(monkeypatch):
     monkeypatch.setattr(limits, "ACTOR_CALL_TIMEOUT_SECONDS", 0.05)
     assert asyncio.run(reading({FIRST: Follower(FOUND, 1e6), SECOND: Follower(FOUND)}).read(START)) is FOUND
+
+
+def test_many_reads_at_once_ask_for_few_bytes_and_a_lone_one_for_the_full_size():
+    log = reading({FIRST: (follower := Follower(FOUND))})
+
+    async def read_all():
+        reads = asyncio.gather(*(log.read(START) for _ in range(150)))
+        await asyncio.sleep(0)
+        assert len(follower.sizes) == 32
+        assert sum(follower.sizes) < 10 << 20
+        await reads
+        await log.read(START)
+
+    asyncio.run(read_all())
+    assert follower.sizes[-1] == limits.FOLLOWER_LOG_BYTES_PER_READ
