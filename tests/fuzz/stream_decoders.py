@@ -15,7 +15,7 @@ from raylite.protocol.query import Answer, Failure, Mode, Query, Rows, Statement
 from raylite.protocol.quorum import Members
 from raylite.protocol.replication import messages as m
 from raylite.protocol.replication.log_base import LogBase
-from raylite.protocol.replication.messages import ReplicationMessage
+from raylite.protocol.replication.messages import ReadPriority, ReplicationMessage
 from raylite.runtime.stream import channel_codec
 from raylite.runtime.stream.codec import (
     REQUEST_FRAME_KIND,
@@ -38,6 +38,7 @@ FRAME_LIMIT = 4096
 KEY = bytes(32)
 _BASE = LogBase(PLACE, MEMBERS, ((1, 1),), 5)
 _SAMPLES: dict[object, object] = {
+    ReadPriority: ReadPriority.UPLOAD,
     str: "text", int: 3, float: 0.5, bool: True, bytes: b"bytes", Bookmark: PLACE, Members: MEMBERS, LogBase: _BASE,
     Bookmark | None: PLACE, LogBase | None: _BASE, list[bytes]: [WRITE], TransferFormat: TransferFormat.SQLITE,
     tuple[tuple[int, int], ...]: ((1, 1), (3, 9)), tuple[str, ...]: ("database",), list[Rows]: [ROWS],
