@@ -103,6 +103,7 @@ def test_every_compat_recipe_and_cluster_file_is_a_suite(project):
             "release",
             "seeds/protocol",
             "seeds/system",
+            "seeds/backups",
             "seeds/history",
             "seeds/liveness",
             "distribution",
