@@ -8,7 +8,7 @@ from __future__ import annotations
 import sqlite3
 import sys
 from collections.abc import Generator, Iterable, Mapping
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from typing import Any, Final, Self
 
 from django.core.exceptions import ImproperlyConfigured
@@ -75,6 +75,12 @@ class RayliteDatabaseFeatures(DatabaseFeatures):
     test_db_allows_multiple_connections = True
     supports_json_field = True  # Django would ask in a transaction, on each new thread
 
+    # Django derives these from the SQLite and the Python of its own process. The server has all of them.
+    can_alter_table_drop_column = True
+    can_return_columns_from_insert = True
+    supports_aggregate_order_by_clause = True
+    supports_uuid7_function = True
+
     @property
     def max_query_params(self) -> int:  # type: ignore[override]  # Django's is one, too
         """The maximum number of parameters in one statement."""
@@ -91,6 +97,10 @@ class RayliteDatabaseOperations(DatabaseOperations):
         """
         return "django_regexp(%s, %s)" if lookup_type == "regex" else "django_regexp(%s, '(?i)' || %s)"
 
+    def force_group_by(self) -> list[str]:
+        """Return no clause, because the server's SQLite accepts HAVING without GROUP BY."""
+        return []
+
     def _references_graph(self, table_name: str) -> list[str]:
         """Return the table and all tables whose foreign keys lead to it."""
         with self.connection.cursor() as cursor:
@@ -99,8 +109,8 @@ class RayliteDatabaseOperations(DatabaseOperations):
 
     def _quote_params_for_last_executed_query(self, params: Any) -> tuple[str, ...]:
         """Quote parameters without querying the database, because the result is only for people to read."""
-        here = sqlite3.connect(":memory:")
-        return tuple([here.execute("SELECT quote(?)", (one,)).fetchone()[0] for one in params])
+        with closing(sqlite3.connect(":memory:")) as here:
+            return tuple([here.execute("SELECT quote(?)", (one,)).fetchone()[0] for one in params])
 
 
 class Introspection(DatabaseIntrospection):
