@@ -8,6 +8,7 @@ import sys
 from collections.abc import Callable
 from concurrent.futures import Executor
 from contextlib import suppress
+from contextvars import Context
 from functools import partial
 from selectors import BaseSelector
 from typing import Any, TypeVar, TypeVarTuple
@@ -21,7 +22,7 @@ ResultT = TypeVar("ResultT")
 ArgumentsT = TypeVarTuple("ArgumentsT")
 
 
-class _AsyncioLoop(_PlatformLoop):
+class _LoopWithExecutor(asyncio.BaseEventLoop):
     """A loop with any default executor. `set_default_executor` accepts only a `ThreadPoolExecutor`."""
 
     def __init__(self, executor: Executor, *selector: Any) -> None:
@@ -32,6 +33,33 @@ class _AsyncioLoop(_PlatformLoop):
         self, executor: Executor | None, func: Callable[[*ArgumentsT], ResultT], *args: *ArgumentsT
     ) -> asyncio.Future[ResultT]:
         return super().run_in_executor(executor or self._own_executor, func, *args)
+
+
+class _AsyncioLoop(_LoopWithExecutor, _PlatformLoop):
+    """The platform's default loop."""
+
+
+class GreenletLoop(_LoopWithExecutor, asyncio.SelectorEventLoop):
+    """A loop that shares its thread with other greenlets, which run while it waits in its selector.
+
+    asyncio assumes that the loop is awake whenever code runs on its thread. If such a greenlet completes a future,
+    current Python 3.13 and 3.14 therefore use `call_soon`, which does not wake the selector.
+    """
+
+    def __init__(
+        self, executor: Executor, selector: BaseSelector, current_greenlet: Callable[[], object]
+    ) -> None:
+        """Create the loop. The calling greenlet must be the one that runs it."""
+        self._current_greenlet = current_greenlet
+        self._own_greenlet = current_greenlet()
+        super().__init__(executor, selector)
+
+    def call_soon(
+        self, callback: Callable[[*ArgumentsT], object], *args: *ArgumentsT, context: Context | None = None
+    ) -> asyncio.Handle:
+        if self._current_greenlet() is self._own_greenlet:
+            return super().call_soon(callback, *args, context=context)
+        return self.call_soon_threadsafe(callback, *args, context=context)
 
 
 def new_event_loop(default_executor: Executor) -> asyncio.AbstractEventLoop:
@@ -51,10 +79,3 @@ def new_event_loop(default_executor: Executor) -> asyncio.AbstractEventLoop:
             loop.set_default_executor(default_executor)
             return loop
     return _AsyncioLoop(default_executor)
-
-
-def new_selector_loop(selector: BaseSelector, default_executor: Executor) -> asyncio.AbstractEventLoop:
-    """Return a new loop of asyncio's own kind, which waits with the given selector."""
-    if sys.platform == "win32":
-        return asyncio.SelectorEventLoop(selector)
-    return _AsyncioLoop(default_executor, selector)

@@ -81,9 +81,9 @@ class LoopThread:
     def __init__(
         self, run: Callable[[asyncio.AbstractEventLoop], None], new_executor: Callable[[], Executor]
     ) -> None:
-        from gevent import monkey, selectors
+        from gevent import getcurrent, monkey, selectors
 
-        from raylite.runtime.platform.event_loop import new_selector_loop
+        from raylite.runtime.platform.event_loop import GreenletLoop
 
         start_thread, allocate_lock = monkey.get_original("_thread", ["start_new_thread", "allocate_lock"])
         started, self._ended, never = locks = [allocate_lock() for _ in range(3)]
@@ -92,7 +92,7 @@ class LoopThread:
 
         def create_and_run() -> None:
             try:
-                self.loop = new_selector_loop(selectors.GeventSelector(), new_executor())
+                self.loop = GreenletLoop(new_executor(), selectors.GeventSelector(), getcurrent)
             finally:
                 started.release()
             run(self.loop)
