@@ -2,6 +2,7 @@
 
 export RAY_USAGE_STATS_ENABLED := "0"
 export RAY_USAGE_STATS_REPORT_URL := "disabled"
+export RAYLITE_FAIL_ON_WARNINGS := env("RAYLITE_FAIL_ON_WARNINGS", "all")
 
 # For suites that start Ray or other programs. A test's time limit includes those starts, and only ends a hang.
 serial := "--numprocesses=0 --timeout=600"
@@ -18,6 +19,11 @@ test *args:
 [group("test tiers")]
 ci:
     bash .ci/run
+
+# run the README's demo and quick tests with one Python and the newest dependencies, e.g. `just python 3.13`
+[group("test tiers")]
+python version:
+    bash .ci/run {{version}}
 
 # run every suite and print a table; resumes, e.g. `just release-check wan cluster/bank`
 [group("test tiers")]

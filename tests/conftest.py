@@ -1,4 +1,4 @@
-"""What all tests share: quiet Ray, seeded property tests, and which tests run in which process."""
+"""What all tests share: quiet Ray, seeded property tests, which warnings fail, and which tests run in which process."""
 
 from __future__ import annotations
 
@@ -26,6 +26,21 @@ settings.register_profile(
 settings.register_profile("seeded", settings.get_profile("random"), derandomize=True)
 settings.load_profile("seeded")
 
+# RAYLITE_FAIL_ON_WARNINGS chooses the filters. The default is `none`, because a user installs the newest dependencies,
+# and any of them can begin to warn. `just` and `.ci/run` choose `all` for the locked versions, and otherwise `own`.
+WARNING_FILTERS = {
+    "none": [],
+    "own": [
+        r"error:::(raylite|pytest_raylite|tests|tools|benchmarks)\b",
+        # Python attributes these to whichever code is running, such as the event loop or a finalizer.
+        "error::ResourceWarning",
+        "error::RuntimeWarning",
+        "error::pytest.PytestUnraisableExceptionWarning",
+        "error::pytest.PytestUnhandledThreadExceptionWarning",
+    ],
+    "all": ["error"],
+}
+
 
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
     """Half as many again as there are cores: many tests wait, for disks, processes or a second to pass."""
@@ -33,7 +48,13 @@ def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
 
 
 def pytest_configure(config):
-    """Without a path or `-m`, run only the quick tests."""
+    """Choose the warnings that fail a test. Without a path or `-m`, run only the quick tests."""
+    choice = os.environ.get("RAYLITE_FAIL_ON_WARNINGS") or "none"
+    if choice not in WARNING_FILTERS:
+        raise pytest.UsageError(f"RAYLITE_FAIL_ON_WARNINGS must be one of: {', '.join(WARNING_FILTERS)}")
+    for line in WARNING_FILTERS[choice]:
+        config.addinivalue_line("filterwarnings", line)
+
     if config.args_source is pytest.Config.ArgsSource.TESTPATHS and not config.option.markexpr:
         config.option.markexpr = "not slow and not release"
 

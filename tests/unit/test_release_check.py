@@ -27,6 +27,8 @@ compat-ui:
     @echo ui >> .cache/ran
 simulate-system *args:
     @echo {{args}} >> .cache/ran; echo '200 seeds in 3 s: writes 9 acknowledged'; test -e .cache/fixed
+python version:
+    @echo {{version}} >> .cache/ran
 test *args:
     @echo {{file_name(args)}} >> .cache/ran
 """
@@ -47,6 +49,7 @@ class Project:
         for program in ("just", "git", "sh", "setsid", "sleep", "mv"):
             (self.cache / "bin" / program).symlink_to(shutil.which(program))
         (path / "justfile").write_text(JUSTFILE)
+        (path / "pyproject.toml").write_text('[project]\nrequires-python = ">=3.12,<3.14"\n')
         (path / ".gitignore").write_text(".cache/\n.release-check/\n")
         self.git("init", "-q")
         self.git("add", ".")
@@ -94,7 +97,7 @@ def project(tmp_path):
 
 
 @pytest.mark.slow
-def test_every_compat_recipe_and_cluster_file_is_a_suite(project):
+def test_every_python_compat_recipe_and_cluster_file_is_a_suite(project):
     assert project.check("--table") == (1, [])
     assert project.rows.keys() == {
         *(f"compat-{name}" for name in ("good", "flaky", "empty", "hang", "ui")),
@@ -108,6 +111,7 @@ def test_every_compat_recipe_and_cluster_file_is_a_suite(project):
             "seeds/liveness",
             "distribution",
         ),
+        *("python/3.12", "python/3.13"),
         *("portable", "recovery", "wan", "operations/one", "chaos", "cluster/one", "cluster/two"),
     }
     assert project.check("cluster/two") == (0, ["test_two.py"])
@@ -115,6 +119,12 @@ def test_every_compat_recipe_and_cluster_file_is_a_suite(project):
     assert project.check("operations") == (1, [])
     assert "nginx" in project.rows["operations/one"]["Result"]
     assert project.check("compat-good", "typo") == (2, [])
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+def test_python_selects_every_supported_version(project):
+    assert project.check("python") == (0, ["3.12", "3.13"])
 
 
 @pytest.mark.slow

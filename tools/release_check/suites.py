@@ -8,6 +8,8 @@ import subprocess
 from dataclasses import dataclass
 from pathlib import Path
 
+from tools.release_check.pythons import supported_versions
+
 PREREQUISITES = {
     "ci": ("root",),
     "cluster/examples": ("curl", "jq", "openssl"),
@@ -20,6 +22,7 @@ PREREQUISITES = {
     "compat-stores": ("azurite-blob", "minio", "weed"),
     "compat-ui": ("chromium",),
     "operations": ("root", "ip", "unshare", "sysctl", "nginx", "openssl", "curl", "systemd-analyze", "nft"),
+    "python": ("root",),
     "wan": ("root", "ip", "/usr/sbin/sshd", "rsync"),
 }
 DEADLINE_MINUTES = {
@@ -57,7 +60,7 @@ class Suite:
         return DEADLINE_MINUTES.get(self.name, DEFAULT_DEADLINE_MINUTES)
 
     def is_named(self, name: str) -> bool:
-        """Return whether `name` selects this suite. `cluster` and `operations` select all of their files."""
+        """Return whether `name` selects this suite. A group's name, such as `cluster`, selects all of its suites."""
         return name in (self.name, self.name.partition("/")[0])
 
     def missing(self) -> list[str]:
@@ -87,6 +90,7 @@ def discover(commit: str) -> list[Suite]:
     ]
     return [
         Suite("ci", ("ci",)),
+        *(Suite(f"python/{version}", ("python", version)) for version in supported_versions()),
         Suite("release", ("test", "-m", "release")),
         Suite("seeds/protocol", ("simulate", *seeds, f"--seeds={PROTOCOL_SEEDS}")),
         Suite("seeds/system", ("simulate-system", *seeds, f"--seeds={SYSTEM_SEEDS}")),
