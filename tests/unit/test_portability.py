@@ -113,7 +113,7 @@ except FileNotFoundError:
 @pytest.mark.slow
 def test_a_server_on_windows_gets_one_line_that_names_wsl():
     program = """
-import sys, asyncio, click, msgspec, rich.console, sqlite3
+import sys, asyncio, click, msgspec, rich.console, shutil, sqlite3
 sys.platform = "win32"
 sys.modules.update(dict.fromkeys(["fcntl", "resource", "termios", "tty", "uvloop"]))
 import raylite
