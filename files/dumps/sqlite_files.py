@@ -7,8 +7,10 @@ feed from the exported file, and replaces its vector indexes with their definiti
 from __future__ import annotations
 
 import contextlib
+import re
+from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, NoReturn
 
 import apsw
 
@@ -28,6 +30,7 @@ from raylite.runtime.platform.transfer_files import translate_temp_file_os_error
 _VM_STEPS_PER_PROGRESS_CALLBACK: Final = 100_000
 _PAGE_SIZE_HEADER_SLICE: Final = slice(16, 18)
 _RESERVED_BYTES_HEADER_SLICE: Final = slice(20, 21)
+_MISSING_FUNCTION_PATTERN: Final = re.compile(r"no such function: (.+)")
 
 
 def copy_database_for_import(path: Path, name: str, target: Path, stop: CancellationToken) -> None:
@@ -112,10 +115,46 @@ def _vacuum_into_raylite_page_format(path: Path, target: Path, stop: Cancellatio
         view = cast_to_typed_connection(source)
         register_functions_used_in_schemas(source)
         view.execute(f"PRAGMA page_size={PAGE_SIZE}")
-        view.execute("VACUUM INTO ?", (f"{target.absolute().as_uri()}?reserve=0",))
+        _vacuum_with_placeholders(source, target)
     except apsw.InterruptError as error:
         raise Interrupted("the import") from error
     except apsw.Error as error:
         raise translate_error(error, str(path)) from error
     finally:
         source.close(True)
+
+
+def _vacuum_with_placeholders(source: apsw.Connection, target: Path) -> None:
+    """Run VACUUM INTO, although the schema names functions or collations of another program, such as libSQL.
+
+    VACUUM needs them only to repeat each CREATE statement, because it copies rows and index entries as they are.
+    The primary then translates or refuses the copy, as it would a file with raylite's page size.
+    """
+    source.collation_needed(lambda _, name: source.create_collation(name, _compare_text))
+    registered = set[str]()
+    while True:
+        try:
+            source.execute("VACUUM INTO ?", (f"{target.absolute().as_uri()}?reserve=0",))
+            return
+        except UnicodeDecodeError as error:  # Python cannot compare invalid text
+            raise ParameterError(
+                "cannot import the SQLite file, because an index needs a collation that raylite lacks",
+                "With the program that wrote the file, drop the indexes that need its own collations.",
+            ) from error
+        except apsw.SQLError as error:
+            missing = _MISSING_FUNCTION_PATTERN.search(str(error))
+            if not missing or (name := missing[1]) in registered:
+                raise
+        registered.add(name)
+        flags = apsw.SQLITE_DETERMINISTIC | apsw.SQLITE_INNOCUOUS
+        source.create_scalar_function(name, partial(_refuse_call, name), flags=flags)
+        with translate_temp_file_os_errors(target):
+            target.unlink(missing_ok=True)
+
+
+def _compare_text(first: str, second: str) -> int:
+    return (first > second) - (first < second)
+
+
+def _refuse_call(name: str, *_arguments: object) -> NoReturn:
+    raise StatementError(f"no such function: {name}")
