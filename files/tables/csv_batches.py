@@ -81,7 +81,7 @@ class CsvBatchReader:
             )
         if reader.empty_row_count:
             self._user_notes.append(f"Empty rows were skipped: {reader.empty_row_count:,}.")
-        self._user_notes += csv_header.warnings_about_totals_row(last_row)
+        self._user_notes += csv_header.warnings_about_last_row(last_row)
         yield {column.name: column.convert_cells(pa.nulls(0, pa.string())) for column in columns}
         with pa.OSFile(str(scratch), "rb") as source:
             for block in pa.ipc.open_stream(source):
@@ -129,7 +129,9 @@ class CsvBatchReader:
     def _column_names_from_header(self, header: Sequence[str], layout: CsvLayout) -> list[str]:
         """Return a distinct name for each column."""
         if self._load_options.skip_lines is None and not self._target.column(header[0].strip()):
-            self._user_notes += csv_header.check_header_is_not_data(layout, self._file.display_name)
+            self._user_notes += csv_header.check_header_is_not_data(
+                layout, self._target, self._file.display_name
+            )
         return csv_header.column_names_from_header(header, self._target, self._user_notes)
 
     def _target_column_type(self, name: str) -> TargetColumnType | None:

@@ -31,10 +31,15 @@ _TOTALS_ROW_LABEL_PATTERN: Final = re.compile(
     r"\s*(?:(?:grand |sub)?totals?|sum|summe|gesamt)\s*:?\s*", re.IGNORECASE
 )
 _NO_HEADER_ADVICE: Final = "If the file has no header, pass `header=False` or `--no-header`."
+_TITLE_ADVICE: Final = (
+    "If it is a title, pass the number of lines above the header as `skip_lines=N` or `--skip-lines N`."
+)
+_FOOTNOTE_PATTERN: Final = re.compile(r"\s*\S+\s+\S+\s+\S")
+"""Text of at least three words."""
 
 
-def check_header_is_not_data(layout: CsvLayout, file: str) -> list[str]:
-    """Raise `ParameterError` if the header row looks like data. In doubtful cases, return a warning for the user."""
+def check_header_is_not_data(layout: CsvLayout, target: TargetTable, file: str) -> list[str]:
+    """Raise `ParameterError` if the header row looks like data. If it may be data or a title, return a warning."""
     header, *rows = (
         [cell.strip()[:_MAX_SAMPLED_CELL_CHARACTERS] for cell in row[: layout.column_count]]
         for row in layout.sample_rows
@@ -45,6 +50,7 @@ def check_header_is_not_data(layout: CsvLayout, file: str) -> list[str]:
     ]
     line = layout.preamble_line_count + 1
     text = quote_for_message(layout.delimiter.join(header))
+    may_be_title = 2 * header[1:].count("") >= len(header)
     if (
         is_number(header[0])
         or any(map(_DECIMAL_NUMBER_PATTERN.fullmatch, header))
@@ -52,9 +58,21 @@ def check_header_is_not_data(layout: CsvLayout, file: str) -> list[str]:
     ):
         raise ParameterError(
             f"line {line} of {file} looks like data, not like column names: {text}",
-            f"{_NO_HEADER_ADVICE} If that line is the header, "
+            (f"{_TITLE_ADVICE} " if may_be_title else "")
+            + f"{_NO_HEADER_ADVICE} If that line is the header, "
             f"pass `skip_lines={layout.preamble_line_count}` or `--skip-lines {layout.preamble_line_count}`.",
         )
+    if may_be_title:
+        few_names = f"names only {sum(map(bool, header))} of the {len(header)} columns"
+        if target.columns and header[0] and not target.column(layout.sample_rows[0][0]):
+            raise ParameterError(
+                f"line {line} of {file} {few_names}, and table {quote_for_message(target.table_name)} "
+                f"has other names: {text}",
+                f"{_TITLE_ADVICE} {_NO_HEADER_ADVICE}",
+            )
+        return [
+            f"Line {line} was read as the header, although it {few_names}. {_TITLE_ADVICE} {_NO_HEADER_ADVICE}"
+        ]
     if header in rows:
         return [f"Row {rows.index(header) + 1} repeats the header, and was loaded like any row."]
     if doubtful := alike or [name for name, cells in zip(header, columns, strict=True) if name in cells]:
@@ -98,11 +116,16 @@ def names_for_headerless_file(width: int, target: TargetTable, file: str) -> lis
     return names
 
 
-def warnings_about_totals_row(last_row: Sequence[str]) -> list[str]:
-    """Return a list with a warning if the file's last row looks like a totals row, or else an empty list."""
+def warnings_about_last_row(last_row: Sequence[str]) -> list[str]:
+    """Return a list with a warning if the file's last row looks like a total or a footnote, or else an empty list."""
     if total := next(filter(_TOTALS_ROW_LABEL_PATTERN.fullmatch, last_row[:2]), ""):
         return [
             f"The last row has {quote_for_message(total)}, so it may be a total. It was loaded like any row."
+        ]
+    if len(last_row) > 2 and _FOOTNOTE_PATTERN.match(last_row[0]) and not any(map(str.strip, last_row[1:])):
+        return [
+            f"The last row has only {quote_for_message(last_row[0])}, so it may be a footnote. "
+            "It was loaded like any row."
         ]
     return []
 

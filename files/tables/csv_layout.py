@@ -322,18 +322,25 @@ def _count_title_rows(rows: Sequence[_SampleRow]) -> int:
     body = rows[len(rows) // 2 :]
     [(width, _)] = Counter(len(row.cells) for row in reversed(body)).most_common(1)
     columns = set[int]().union(*[row.non_empty_columns for row in body if len(row.cells) == width])
-    for at, row in enumerate(rows[:_MAX_TITLE_ROWS_ABOVE_HEADER]):
-        # pandas and R leave the name of the first column empty.
-        if len(row.cells) == width and row.non_empty_columns >= columns - {0}:
-            return at if at and _is_header_below_title(rows, at, len(columns)) else 0
+    # pandas and R leave the name of the first column empty.
+    spanning = (
+        at
+        for at, row in enumerate(rows[:_MAX_TITLE_ROWS_ABOVE_HEADER])
+        if len(row.cells) == width and row.non_empty_columns >= columns - {0}
+    )
+    if not (header_at := next(spanning, 0)):
+        return 0
+    # A header can also name columns that have no values, and so can a row of group names above it.
+    half = max(len(columns), len(rows[header_at].non_empty_columns)) // 2
+    for at, row in enumerate(rows[:header_at]):
         is_comment = row.cells[0].startswith("#") and len(row.cells) != width
         is_apart = any(
             rows[later + 1].line_index > rows[later].line_index + 1
             for later in range(at, min(at + 5, len(rows) - 1))
         )
-        if len(row.non_empty_columns) > max(2 if is_apart else 1, len(columns) // 2) and not is_comment:
+        if len(row.non_empty_columns) > max(2 if is_apart else 1, half) and not is_comment:
             return 0
-    return 0
+    return header_at if _is_header_below_title(rows, header_at, len(columns)) else 0
 
 
 def _is_header_below_title(rows: Sequence[_SampleRow], at: int, columns: int) -> bool:

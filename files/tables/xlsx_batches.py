@@ -126,7 +126,9 @@ class XlsxSource:
         top = _detect_header_and_columns(texts, options, self._target).preamble_line_count + 1
         if title := " ".join(text for number, row in texts.items() if number < top for text in row.values()):
             self._warnings_for_user.append(
-                f"The table starts in row {top}. The text above it was skipped: {quote_for_message(title)}."
+                f"The table starts in row {top}. The text above it was skipped: {quote_for_message(title)}. "
+                "If the header is in another row, pass the number of rows above it as `skip_lines=N` "
+                "or `--skip-lines N`."
             )
         # Without its title, the table may start further to the right.
         table = {number: row for number, row in texts.items() if number >= top}
@@ -137,7 +139,9 @@ class XlsxSource:
         if options.header:
             header = [table[top].get(one, "") for one in numbers]
             if options.skip_lines is None and not self._target.column(header[0].strip()):
-                self._warnings_for_user += csv_header.check_header_is_not_data(layout, self._file_name)
+                self._warnings_for_user += csv_header.check_header_is_not_data(
+                    layout, self._target, self._file_name
+                )
             names = csv_header.column_names_from_header(header, self._target, self._warnings_for_user)
         else:
             known = sum(not one.is_generated for one in self._target.columns.values())
@@ -193,7 +197,7 @@ class XlsxSource:
                 block = []
                 size = 0
         yield _rows_to_column_batch(block, names)
-        self._warnings_for_user += csv_header.warnings_about_totals_row(
+        self._warnings_for_user += csv_header.warnings_about_last_row(
             [str(last.get(one, "")) for one in names]
         )
 

@@ -3,6 +3,7 @@
 import datetime as dt
 import functools
 import random
+import re
 import tracemalloc
 import zipfile
 
@@ -284,6 +285,32 @@ def test_table_is_found_below_a_title(path):
     assert table.rows == [("Ulm", 1, 2), ("Total", 1.5, None)]
     assert all(one in table.notes for one in ("'Sales'", "'n_3'", "may be a total"))
     assert load(path, skip_lines=2).rows == table.rows
+
+
+def test_header_is_found_below_titles_and_group_names(path):
+    header = ["country", "area", *(f"{name}{phase}" for phase in range(4) for name in ("n", "share"))]
+    groups = [None, None, *(one for phase in range(4) for one in (f"Phase {phase}", None))]
+    rows = [("Peru", f"area {at}", at, 0.5, *[None] * 6) for at in range(12)]
+    titles = [["Peru"], ["Analysis 2017-2020"], [None, None, "Current", None, None, None, "Projection"]]
+    table = load(path, workbook([], *titles, groups, header, *rows, [], ["Source: a survey of 2020"]))
+    assert list(table.columns) == header
+    assert table.rows[:-1] == rows
+    assert re.match(r"The table starts in row 6\..*`skip_lines=N` or `--skip-lines N`.*footnote", table.notes)
+
+
+def test_title_that_is_taken_for_the_header_gets_the_first_message(path):
+    columns = {"town": "TEXT", **dict.fromkeys("wxyz", "INTEGER")}
+    rows = [("Ulm", 1, 2, 3, 4)] * 5
+    below_title = [[None, "a", "b", "c"], list(columns), *rows]
+    advice = "If it is a title, [^.]* `skip_lines=N` or `--skip-lines N`"
+    assert re.match(
+        f"Line 1 [^.]* only 1 of the 5 columns. {advice}", load(path, workbook(["Ulm"], *below_title)).notes
+    )
+    assert load(path, skip_lines=2) == (columns, rows, "")
+    with pytest.raises(ParameterError, match=advice):
+        load(path, existing=columns)
+    with pytest.raises(ParameterError, match=advice):
+        load(path, workbook([2024], *below_title))
 
 
 def test_first_row_of_data_is_not_taken_for_a_header(path):
