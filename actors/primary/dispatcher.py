@@ -469,6 +469,10 @@ class QueryDispatcher:
         """
         return self._file.wait_for_max_visible_position(deadline)
 
+    def visible_position(self) -> Bookmark:
+        """Return the position of the newest log entry, which follows SQLite's commit and precedes its response."""
+        return self._file.newest_entry_position
+
     def writer_change_counters(self) -> WriterChangeCounters:
         """Return the write connection's `last_insert_rowid()`, `changes()` and `total_changes()`, for reads."""
         return self._file.engine.last_rowid_and_change_counts

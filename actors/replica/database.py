@@ -241,6 +241,11 @@ class ReplicaDatabase:
         assert self._file is not None, "the file is opened before the read pool"
         return self._file.max_visible_position
 
+    def visible_position(self) -> Bookmark:
+        """Return the position of the newest entry that every new read sees."""
+        assert self._file is not None, "the file is opened before the read pool"
+        return self._file.reader_visible_position
+
     def writer_change_counters(self) -> WriterChangeCounters:
         """Return zeros for SQLite's change counters and last rowid, because a replica forwards queries that use them.
 

@@ -12,7 +12,8 @@ import os
 import struct
 import threading
 from collections import deque
-from functools import lru_cache
+from functools import lru_cache, partial
+from operator import getitem
 from pathlib import Path
 from typing import Final
 
@@ -38,6 +39,9 @@ from raylite.runtime.platform.signals import is_from_signal_handler, reraise_if_
 
 _MAX_VISIBLE_POSITION_OFFSET: Final = 0
 _VISIBLE_POSITION_OFFSET: Final = 2 * PACKED_BOOKMARK_BYTES
+_VISIBLE_POSITION_BYTES: Final = slice(
+    _VISIBLE_POSITION_OFFSET, _VISIBLE_POSITION_OFFSET + PACKED_BOOKMARK_BYTES
+)
 _HEARTBEAT_TIME_OFFSET: Final = 4 * PACKED_BOOKMARK_BYTES
 _HEARTBEAT_TIME_STRUCT = struct.Struct("=d")
 _BOOT_ID_OFFSET: Final = _HEARTBEAT_TIME_OFFSET + _HEARTBEAT_TIME_STRUCT.size
@@ -216,7 +220,10 @@ class InProcessReplica:
                 return None
             if engine is None:
                 engine = Engine.open_reader_in_client_process(
-                    str(self._folder / DATABASE_FILE_NAME), self._config, READ_CONNECTION_EXTENSIONS
+                    str(self._folder / DATABASE_FILE_NAME),
+                    self._config,
+                    READ_CONNECTION_EXTENSIONS,
+                    partial(getitem, self._position_file_mmap, _VISIBLE_POSITION_BYTES),
                 )
                 DIRECTORIES_READ_IN_PROCESS.append(self._directory)
                 self._engines.append(engine)

@@ -48,6 +48,9 @@ class DatabaseStateProvider(Protocol):
         This may block the calling thread, at most until `deadline`, while a commit is being added to the log.
         """
 
+    def visible_position(self) -> Bookmark:
+        """Return a log position that every new read sees. It advances before a client can learn of a commit."""
+
     def writer_change_counters(self) -> WriterChangeCounters:
         """Return the values of `last_insert_rowid()`, `changes()` and `total_changes()`."""
 
@@ -180,7 +183,11 @@ class ReadPool:
         self._database = source
         self._outcome_handler = sink
         open_engine = partial(
-            Engine.open_primary_reader if on_primary else Engine.open_replica_reader, path, config, extensions
+            Engine.open_primary_reader if on_primary else Engine.open_replica_reader,
+            path,
+            config,
+            extensions,
+            source.visible_position,
         )
         resources = self._resources = workers.resources
         self.admission_control = resources.admission_control

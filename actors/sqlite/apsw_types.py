@@ -87,6 +87,9 @@ class Connection(Protocol):
     def status(self, op: int, reset: bool = False) -> tuple[int, int]:
         """Return the current and the highest value of a SQLITE_DBSTATUS_* counter."""
 
+    def txn_state(self) -> int:
+        """Return the SQLITE_TXN_* constant for the kind of transaction that is open."""
+
     def data_version(self) -> int:
         """Return a number that changes when this connection sees a new state of the database."""
 

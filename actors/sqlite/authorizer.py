@@ -117,6 +117,7 @@ _ALWAYS_ALLOWED_ACTIONS: Final = frozenset(
     {apsw.SQLITE_READ, apsw.SQLITE_SELECT, apsw.SQLITE_RECURSIVE, apsw.SQLITE_UPDATE, apsw.SQLITE_DELETE}
 )
 _WRITE_ACTIONS: Final = frozenset({apsw.SQLITE_INSERT, apsw.SQLITE_UPDATE, apsw.SQLITE_DELETE})
+_STATISTICS_ACTIONS: Final = _WRITE_ACTIONS | {apsw.SQLITE_ANALYZE}
 _SCHEMA_CHANGE_ACTIONS: Final = frozenset(
     {
         apsw.SQLITE_CREATE_TABLE, apsw.SQLITE_CREATE_INDEX, apsw.SQLITE_CREATE_VIEW, apsw.SQLITE_CREATE_TRIGGER,
@@ -179,6 +180,8 @@ class Authorizer:
         was_called_since_reset: Whether SQLite has compiled anything since this flag was cleared.
         saw_pragma_setting, saw_schema_change, saw_writing_pragma: Whether that included a PRAGMA that changes a
             setting, a schema statement, or a PRAGMA that writes although SQLite reports it as read-only.
+        saw_statistics_write: Whether SQLite has compiled a write of the planner's statistics, also within a trigger
+            or a PRAGMA. Only `SchemaTracker` clears this, when it expires all statements.
         foreign_keys_pragma_value: The value of the last `PRAGMA foreign_keys` that was compiled.
         last_refusal_error: The reason why the last rejected action was rejected.
     """
@@ -192,6 +195,7 @@ class Authorizer:
         "last_refusal_error",
         "saw_pragma_setting",
         "saw_schema_change",
+        "saw_statistics_write",
         "saw_writing_pragma",
         "was_called_since_reset",
     )
@@ -201,6 +205,7 @@ class Authorizer:
         self.was_called_since_reset = self.saw_pragma_setting = self.saw_schema_change = (
             self.saw_writing_pragma
         ) = False
+        self.saw_statistics_write = False
         self.foreign_keys_pragma_value: str | None = None
         self.last_refusal_error: NotAllowed | None = None
 
@@ -218,6 +223,10 @@ class Authorizer:
         ):
             self.last_refusal_error = refusal
             return apsw.SQLITE_DENY
+        if action in _STATISTICS_ACTIONS and (
+            action == apsw.SQLITE_ANALYZE or _is_statistics_table(first, database)
+        ):
+            self.saw_statistics_write = True
         if action in _ALWAYS_ALLOWED_ACTIONS and not (
             first and first.lower() == _PRAGMA_OPTIMIZE_VIRTUAL_TABLE
         ):
@@ -317,6 +326,10 @@ class Authorizer:
             self.saw_writing_pragma or use is AllowedPragmaKind.WRITE_REPORTED_AS_READ_ONLY
         )
         return None
+
+
+def _is_statistics_table(table: str | None, database: str | None) -> bool:
+    return database == "main" and (table or "").lower().startswith("sqlite_stat")
 
 
 def _check_d1_rules(action: int, first: str, second: str | None) -> NotAllowed | None:

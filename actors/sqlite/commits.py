@@ -19,6 +19,8 @@ class CommitNotifier:
         defers_commit_callback: Whether the running query's commit is held until `deliver_deferred_commit`. Such a query
             commits at most once.
         is_commit_callback_unfinished: True while `on_commit` runs, and permanently if it raised.
+        complete_commit: Called after each commit, before anything else. If it commits too, `on_commit` receives both
+            commits as one.
         on_wal_frame_count_changed: Called with each commit's frame count before `on_commit`.
         started_commit_count: The number of commits that other connections may be able to see.
         finished_commit_count: How many of those were delivered or turned out to change nothing.
@@ -27,6 +29,7 @@ class CommitNotifier:
     def __init__(self, on_commit: CommitCallback | None) -> None:
         self.is_commit_callback_unfinished = False
         self.started_commit_count = self.finished_commit_count = 0
+        self.complete_commit: Callable[[], None] = lambda: None
         self.on_wal_frame_count_changed: Callable[[int], None] = lambda frames: None
         self._on_commit = on_commit
         self._pending_frame_count: int | None = None
@@ -62,11 +65,13 @@ class CommitNotifier:
         `deliver_deferred_commit` instead.
         """
         frames = self._pending_frame_count
-        self._pending_frame_count = None
         if frames is None:
             if self._deferred_frame_count is None:
                 self.finished_commit_count = self.started_commit_count
             return False
+        self.complete_commit()
+        frames = self._pending_frame_count or frames
+        self._pending_frame_count = None
         self.on_wal_frame_count_changed(frames)
         if self.defers_commit_callback:
             self._deferred_frame_count = frames

@@ -5,7 +5,8 @@ checkpoints automatically. `synchronous` is off, because the followers provide d
 
 Errors are returned as values, together with the results that preceded them. A failed statement or batch leaves no
 changes. The exceptions are OR FAIL and the earlier statements of a script, which are reported as `PartlyApplied`.
-A PRAGMA setting lasts until its query or interactive transaction ends.
+A PRAGMA setting lasts until its query or interactive transaction ends. A query gets the rows, errors and plans that it
+would get from a new connection. See `SchemaTracker`.
 
 The engine knows no feature. A feature that must see other code's writes is an `EngineExtension`. A feature that only
 writes passes a function to `call_in_write_transaction`. Neither begins, commits or rolls back a transaction itself.
@@ -51,6 +52,7 @@ from raylite.actors.sqlite.execution import ExecutionResult, GroupCommitRolledBa
 from raylite.actors.sqlite.extension import EngineExtension
 from raylite.actors.sqlite.functions import register_sql_functions
 from raylite.actors.sqlite.internal_sql import (
+    BEGIN_READ_SQL,
     BEGIN_SQL,
     BEGIN_SUBTRANSACTION_SQL,
     COMMIT_SQL,
@@ -64,6 +66,7 @@ from raylite.actors.sqlite.internal_sql import (
 from raylite.actors.sqlite.point_statements import PointStatementDetector
 from raylite.actors.sqlite.pragmas import is_pragma_value_on
 from raylite.actors.sqlite.result_limits import ResultSizeLimiter
+from raylite.actors.sqlite.schema_tracker import SchemaTracker
 from raylite.actors.sqlite.size import DatabaseSizeTracker
 from raylite.actors.sqlite.statement_run import StatementRun, flag_statements_that_changed_db
 from raylite.actors.sqlite.table_rebuilds import TableRebuilds
@@ -114,7 +117,17 @@ EngineExtensionFactories = Sequence[Callable[["Engine"], EngineExtension]]
 """The factories, usually classes, that create an engine's extensions, such as the change feed recorder."""
 WriteTransactionBody = Callable[[], None]
 """A function that writes through the engine's connection, inside a transaction that the engine has opened."""
+VisiblePositionGetter = Callable[[], object]
+"""A function that returns a reader's position in the log, in any form that can be compared, or None if it is unknown.
+
+The value must change after each commit has become visible, and before any client can learn of that commit. A reader
+compares the schema cookie only when the value has changed, or is None.
+"""
 ExtensionT = TypeVar("ExtensionT", bound=EngineExtension)
+
+
+def _unknown_position() -> None:
+    return None
 
 
 class Engine:
@@ -150,6 +163,7 @@ class Engine:
         on_primary: bool = False,
         in_process: bool = False,
         statements: int = STATEMENT_CACHE_SIZE,
+        visible_position: VisiblePositionGetter = _unknown_position,
     ) -> None:
         """Open the connection. Callers use `open_writer` or one of the `*_reader` class methods."""
         self.path = path
@@ -158,6 +172,8 @@ class Engine:
         self._are_query_errors_final = errors_are_final
         self._is_reader_on_primary = on_primary
         self._is_in_client_process = in_process
+        self._get_visible_position = visible_position
+        self._last_visible_position: object = None
         self.limits = DatabaseLimits()
         # The record under which no extension needs another call of `apply_limits`.
         self._settled_limits: DatabaseLimits | None = self.limits
@@ -179,7 +195,10 @@ class Engine:
             raise translate_error(error, path) from error
         try:
             self.internal_sql_runner = InternalSqlRunner(self.connection, self.authorizer)
-            self._point_statements = PointStatementDetector(self.internal_sql_runner)
+            self._schema = SchemaTracker(
+                self.connection, self.authorizer, self.internal_sql_runner, self._current_size_bytes
+            )
+            self._point_statements = PointStatementDetector(self.internal_sql_runner, self._schema)
             self._table_rebuilds = TableRebuilds(self.connection, self.internal_sql_runner)
             self.query_tracer = QueryTracer(
                 self.connection,
@@ -246,17 +265,33 @@ class Engine:
 
     @classmethod
     def open_replica_reader(
-        cls, path: str, config: Config = DEFAULT_CONFIG, extensions: EngineExtensionFactories = ()
+        cls,
+        path: str,
+        config: Config = DEFAULT_CONFIG,
+        extensions: EngineExtensionFactories = (),
+        visible_position: VisiblePositionGetter = _unknown_position,
     ) -> Self:
         """Open a read-only connection to a replica's file.
 
         If a query must run on the primary instead, its result has `needs_writer` set.
         """
-        return cls(path, apsw.SQLITE_OPEN_READONLY, None, config, extensions, reader=True)
+        return cls(
+            path,
+            apsw.SQLITE_OPEN_READONLY,
+            None,
+            config,
+            extensions,
+            reader=True,
+            visible_position=visible_position,
+        )
 
     @classmethod
     def open_primary_reader(
-        cls, path: str, config: Config = DEFAULT_CONFIG, extensions: EngineExtensionFactories = ()
+        cls,
+        path: str,
+        config: Config = DEFAULT_CONFIG,
+        extensions: EngineExtensionFactories = (),
+        visible_position: VisiblePositionGetter = _unknown_position,
     ) -> Self:
         """Open a read-only connection to the primary's file.
 
@@ -264,17 +299,40 @@ class Engine:
         If its client has read-only access, it fails instead. Other errors are not retried elsewhere.
         """
         flags = apsw.SQLITE_OPEN_READONLY
-        return cls(path, flags, None, config, extensions, reader=True, errors_are_final=True, on_primary=True)
+        return cls(
+            path,
+            flags,
+            None,
+            config,
+            extensions,
+            reader=True,
+            errors_are_final=True,
+            on_primary=True,
+            visible_position=visible_position,
+        )
 
     @classmethod
     def open_reader_in_client_process(
-        cls, path: str, config: Config = DEFAULT_CONFIG, extensions: EngineExtensionFactories = ()
+        cls,
+        path: str,
+        config: Config = DEFAULT_CONFIG,
+        extensions: EngineExtensionFactories = (),
+        visible_position: VisiblePositionGetter = _unknown_position,
     ) -> Self:
         """Open a read-only connection to a replica's file from a client application's own process.
 
         It sets no heap limit, which would affect that whole process, and does not wait for locks.
         """
-        return cls(path, apsw.SQLITE_OPEN_READONLY, None, config, extensions, reader=True, in_process=True)
+        return cls(
+            path,
+            apsw.SQLITE_OPEN_READONLY,
+            None,
+            config,
+            extensions,
+            reader=True,
+            in_process=True,
+            visible_position=visible_position,
+        )
 
     @classmethod
     def open_immutable_reader(
@@ -290,7 +348,7 @@ class Engine:
 
     # Queries
 
-    def execute(
+    def execute(  # noqa: PLR0912 - each further call would slow a point read
         self,
         query: Query,
         seconds: float,
@@ -307,7 +365,7 @@ class Engine:
             budget_seconds: The time after which a read stops, so that it can restart on another connection.
             sink: Receives the rows after the first batch of a large result.
         """
-        if self._commits.has_undelivered_commit:
+        if not self._is_read_only and self._commits.has_undelivered_commit:
             return ExecutionResult([], False, self.undelivered_commit_error())
         try:
             validate_query(query)
@@ -330,6 +388,13 @@ class Engine:
         trace.start_query(mode, seconds, query.number, refusal, budget_seconds, query.recalls)
         self._commits.defers_commit_callback = query.mode is not Mode.SCRIPT
         try:
+            if self._is_read_only and not self.in_transaction:
+                position = self._get_visible_position()
+                if position is None or position != self._last_visible_position:
+                    self._schema.may_have_changed = True
+                    self._last_visible_position = position
+            if self._schema.may_have_changed and not self.in_transaction:
+                self._refresh_schema()
             if self.limits is not self._settled_limits:  # saves a call if the database has no limit
                 self._apply_limits(query)
             # This test saves three calls in a point read.
@@ -374,7 +439,8 @@ class Engine:
                 query.transaction and not self.in_transaction and isinstance(problem, ConstraintError)
             ),
         )
-        self._commits.deliver_deferred_commit([execution])
+        if not self._is_read_only:
+            self._commits.deliver_deferred_commit([execution])
         return execution
 
     def execute_group_commit(self, queries: Sequence[Query], seconds: float) -> list[ExecutionResult]:
@@ -394,6 +460,8 @@ class Engine:
         row_id = self.query_tracer.last_row_id
         self._commits.defers_commit_callback = True
         try:
+            if self._schema.may_have_changed:
+                self._refresh_schema()
             self._apply_limits(None)
             self._begin_transaction()
             for query in queries:
@@ -624,7 +692,7 @@ class Engine:
         try:
             self._apply_limits(None)
             overwrite_database(self.connection, source, before_step, self._commits.on_commit_start)
-            self._point_statements.is_schema_version_current = False
+            self._schema.may_have_changed = True
             for extension in self._extensions:
                 extension.on_database_opened()
             # SQLite calls the WAL hook only after a statement succeeds.
@@ -651,9 +719,8 @@ class Engine:
             raise translate_error(error, self.path) from error
         finally:
             commits.deliver_pending_commit()
-        self._point_statements.is_schema_version_current = False
         with contextlib.suppress(*QUERY_ERRORS):  # the commit stands, and the next query meets the same error
-            self.internal_sql_runner.reload_schema_if_changed()
+            self._refresh_schema()
         for extension in self._extensions:
             extension.on_database_opened()
 
@@ -677,7 +744,6 @@ class Engine:
             self.query_tracer.rows_changed_by_last_write = counters[1]
             self.query_tracer.last_row_id = counters[0]
             self.connection.set_last_insert_rowid(counters[0])
-            self._size.invalidate()
 
     def save_change_counters_for_readers(self) -> None:
         """Save the last rowid and the change counts after a client's write, for other threads to read."""
@@ -831,7 +897,9 @@ class Engine:
             extension.after_write()
 
     def _call_in_transaction(self, job: WriteTransactionBody) -> None:
-        self._point_statements.is_schema_version_current = False
+        if self._schema.may_have_changed:
+            self._refresh_schema()
+        self._schema.may_have_changed = True
         self._prepare_extensions_for_write()
         self._notify_transaction_start()
         self._begin_transaction()
@@ -871,7 +939,7 @@ class Engine:
         """
         for extension in self._extensions:
             extension.after_rollback()
-        self._point_statements.is_schema_version_current = False
+        self._schema.may_have_changed = True
         for cursor in (self._traced_cursor, self.cursor_without_exec_trace):
             cursor.close(True)
         self._traced_cursor = self._create_traced_cursor()
@@ -890,7 +958,7 @@ class Engine:
 
     def _reset_after_rollback(self, row_id: int) -> None:
         """Restore `last_insert_rowid()` to `row_id` after a rollback, and mark the schema as possibly changed."""
-        self._point_statements.is_schema_version_current = False
+        self._schema.may_have_changed = True
         self.query_tracer.last_row_id = row_id
         self.connection.set_last_insert_rowid(row_id)
 
@@ -923,6 +991,16 @@ class Engine:
         if self.limits is not self._settled_limits:
             self._apply_limits(None if self.query_tracer.is_running_bulk_job else sql)
 
+    def _refresh_schema(self) -> None:
+        self.query_tracer.set_scanned_row_counting(False)  # the callback would take longer than the PRAGMAs
+        try:
+            self._schema.refresh()
+        finally:
+            self.query_tracer.set_scanned_row_counting(True)
+
+    def _current_size_bytes(self) -> int:
+        return self._size.current_size_bytes()
+
     def _run_query(self, query: Query) -> None:
         if query.transaction and self._is_read_only:
             self._run_in_read_transaction(query)
@@ -941,7 +1019,7 @@ class Engine:
 
     def _run_atomic_statement_batch(self, query: Query) -> None:
         if self._is_read_only:
-            self.internal_sql_runner.execute("BEGIN")
+            self._begin_read_transaction()
             self._run_statements(query)
             self.internal_sql_runner.execute(COMMIT_SQL)
         else:
@@ -957,6 +1035,11 @@ class Engine:
         self._call_in_transaction(job)
         self.query_tracer.record_emulated_statement(statement.sql)
 
+    def _begin_read_transaction(self) -> None:
+        """Take a snapshot, and use its schema for all statements, including those that read no table."""
+        self.internal_sql_runner.execute(BEGIN_READ_SQL)
+        self._refresh_schema()
+
     def _run_in_read_transaction(self, query: Query) -> None:
         """Run the next query of a read-only transaction. Step 0 takes a new snapshot."""
         if query.mode is Mode.ROLLBACK:
@@ -964,8 +1047,7 @@ class Engine:
             return
         if not query.step:
             self.roll_back()
-            self.internal_sql_runner.execute("BEGIN")
-            self.internal_sql_runner.reload_schema_if_changed()  # SQLite takes the snapshot at the first read
+            self._begin_read_transaction()
             self.in_transaction = True
         if not self.in_transaction:
             raise TransactionLost(query.database, "its snapshot was lost when an earlier query failed")
@@ -1030,6 +1112,7 @@ class Engine:
         If an extension records writes, as the change feed does, the statements run in a transaction, between that
         extension's `before_write` and `after_write` hooks.
         """
+        self._table_rebuilds.start_query()
         for extension in self._write_observers:
             if extension.needs_write_hooks and self._prepare_extensions_for_write():
                 break
@@ -1044,7 +1127,6 @@ class Engine:
 
     def _run_statements(self, query: Query) -> None:
         """Run the query's statements in the open transaction, or in autocommit mode if there is none."""
-        self._table_rebuilds.start_query()
         if query.dialect is Dialect.D1:
             self.query_tracer.enable_d1_limits_and_metadata(self._d1_metadata, self._d1_limits)
         if query.mode is Mode.MANY:
@@ -1052,6 +1134,8 @@ class Engine:
             self.query_tracer.parameter_row_number = 0  # a later failure is not caused by the last row
             return
         for statement in query.statements:
+            if self._schema.may_have_changed:
+                self._refresh_schema()
             if statement.is_own:
                 self.query_tracer.result_limits.relax_limits_to_defaults()
             if statement.max_values:
@@ -1113,8 +1197,6 @@ class Engine:
         def compile_only(cursor: apsw.Cursor, sql: str, bindings: object) -> bool:
             return trace.before_statement(cursor, sql, bindings) and not cursor.has_vdbe
 
-        if self._is_read_only:
-            self.internal_sql_runner.reload_schema_if_changed()
         trace.set_next_sql_text(statement.sql)
         probe = self.connection.cursor()
         probe.set_exec_trace(compile_only)
@@ -1137,6 +1219,8 @@ class Engine:
 
     def _run_for_each_parameter_row(self, statement: Statement) -> None:
         """Run a statement with each parameter row. The single result has no rows and sums the changes."""
+        if self._schema.may_have_changed:
+            self._refresh_schema()
         done = self.query_tracer.finished_statements
         for number, row in enumerate(statement.rows):
             self.query_tracer.parameter_row_number = number + 1
@@ -1171,11 +1255,9 @@ class Engine:
         compiled = may_use_statement_cache(statement.sql)
         sql = statement.sql if compiled else self._translate_statement(statement.sql)
         params = statement.params
-        # A schema change is never a cached statement.
-        self._point_statements.is_schema_version_current = False
+        if not (compiled or self._is_read_only):
+            self._schema.may_have_changed = True
         self.query_tracer.set_next_sql_text(sql)
-        if self._is_read_only and not compiled:  # a PRAGMA, maybe
-            self.internal_sql_runner.reload_schema_if_changed()
         kept = compiled and params_fit_statement_cache(params)
         before = len(self.query_tracer.finished_statements)
         self.authorizer.foreign_keys_pragma_value = None
@@ -1213,7 +1295,7 @@ class Engine:
         if not (is_recorded or any(one.should_wrap_script_statements(script) for one in self._extensions)):
             self._run_sql_without_parameters(script)
             return
-        self._point_statements.is_schema_version_current = False
+        self._schema.may_have_changed = True
         self.query_tracer.set_next_sql_text(script)
         # SQLite would compile the next statement before the previous one is committed, and a PRAGMA acts at that time.
         for start, end in statement_spans(script):
@@ -1228,7 +1310,7 @@ class Engine:
                 self._run_on_traced_cursor(translated)
 
     def _run_sql_without_parameters(self, sql: str) -> None:
-        self._point_statements.is_schema_version_current = False
+        self._schema.may_have_changed = True
         self.query_tracer.set_next_sql_text(sql)
         self._run_on_traced_cursor(sql)
 
@@ -1345,6 +1427,7 @@ class Engine:
         max_pages = limits.DATABASE_BYTES // self.page_size_bytes
         self.internal_sql_runner.select_integer(f"PRAGMA max_page_count={max_pages}")
         self.query_tracer.before_script_statement = self._apply_limits_in_script
+        self._commits.complete_commit = self._schema.publish_statistics
         self._commits.on_wal_frame_count_changed = self._size.update_from_commit
 
     def _create_traced_cursor(self) -> Cursor:

@@ -7,7 +7,7 @@ from typing import Final
 
 import apsw
 
-from raylite.actors.sqlite.apsw_types import Connection, Row
+from raylite.actors.sqlite.apsw_types import Connection, Cursor, Row
 from raylite.actors.sqlite.authorizer import RESET_PRAGMA_STATEMENTS, Authorizer
 from raylite.protocol.query import Value
 from raylite.runtime.platform import machine
@@ -17,6 +17,7 @@ _OUT_OF_MEMORY_RETRY_SECONDS: Final = 0.05
 _STATEMENT_CACHE_SECRET: Final = secrets.token_hex(8)
 """A random token that keeps a user's SQL from matching an internal statement in the statement cache."""
 BEGIN_SQL: Final = f"BEGIN IMMEDIATE -- {_STATEMENT_CACHE_SECRET}"
+BEGIN_READ_SQL: Final = f"BEGIN -- {_STATEMENT_CACHE_SECRET}"
 COMMIT_SQL: Final = f"COMMIT -- {_STATEMENT_CACHE_SECRET}"
 SAVEPOINT_SQL: Final = f"SAVEPOINT s_{_STATEMENT_CACHE_SECRET}"
 RELEASE_SAVEPOINT_SQL: Final = f"RELEASE s_{_STATEMENT_CACHE_SECRET}"
@@ -31,6 +32,7 @@ _RELOAD_SCHEMA_SQL: Final = f"SELECT 1 FROM sqlite_schema LIMIT 0 -- {_STATEMENT
 _CACHEABLE_STATEMENTS: Final = frozenset(
     (
         BEGIN_SQL,
+        BEGIN_READ_SQL,
         COMMIT_SQL,
         SAVEPOINT_SQL,
         RELEASE_SAVEPOINT_SQL,
@@ -65,6 +67,14 @@ class InternalSqlRunner:
         self._authorizer.is_bypassed = True
         try:
             return list(self._connection.execute(sql, can_cache=sql in _CACHEABLE_STATEMENTS))
+        finally:
+            self._authorizer.is_bypassed = False
+
+    def start(self, sql: str) -> Cursor:
+        """Run a statement up to its first row. It holds its snapshot until the caller closes the cursor."""
+        self._authorizer.is_bypassed = True
+        try:
+            return self._connection.execute(sql, can_cache=sql in _CACHEABLE_STATEMENTS)
         finally:
             self._authorizer.is_bypassed = False
 
@@ -106,7 +116,7 @@ class InternalSqlRunner:
             self._authorizer.is_bypassed = False
 
     def reload_schema_if_changed(self) -> None:
-        """Reload the schema if another connection changed it. Some PRAGMAs do not do this themselves."""
+        """Read the schema now, instead of with the next statement, if it is missing or has an old cookie."""
         self.execute_retrying_if_interrupted(_RELOAD_SCHEMA_SQL)
 
     def select_integer(self, sql: str) -> int:

@@ -13,7 +13,8 @@ from typing import Final
 import apsw
 
 from raylite.actors.sqlite.authorizer import may_use_statement_cache
-from raylite.actors.sqlite.internal_sql import SCHEMA_VERSION_SQL, InternalSqlRunner
+from raylite.actors.sqlite.internal_sql import InternalSqlRunner
+from raylite.actors.sqlite.schema_tracker import SchemaTracker
 from raylite.protocol import limits
 from raylite.protocol.lru import BoundedStringKeyCache
 from raylite.protocol.query import Statement
@@ -35,18 +36,15 @@ class PointStatementDetector:
     """Recognizes point statements, which touch a fixed number of rows, on one connection.
 
     Only the thread that is using the connection may call these methods.
-
-    Attributes:
-        is_schema_version_current: The engine clears this whenever it runs something that can change the schema.
     """
 
-    def __init__(self, internal: InternalSqlRunner) -> None:
+    def __init__(self, internal: InternalSqlRunner, schema: SchemaTracker) -> None:
+        self._schema = schema
         self._internal_sql = internal
         self._plan_kinds_by_sql: BoundedStringKeyCache[_QueryPlanKind] = BoundedStringKeyCache(
             limits.SQL_CACHE_ENTRIES
         )
-        self._schema_version = -1
-        self.is_schema_version_current = False
+        self._schema_generation = schema.generation
 
     def is_point_statement(self, statement: Statement) -> bool:
         """Return whether the statement is known to touch only a fixed number of rows under the current schema."""
@@ -55,8 +53,8 @@ class PointStatementDetector:
         ) is not _QueryPlanKind.TOUCHES_FIXED_ROW_COUNT or not params_fit_statement_cache(statement.params):
             return False
         try:
-            return not self._reset_if_schema_changed()
-        except apsw.Error:  # running the statement will report it
+            return self._schema.is_ready() and not self._reset_if_schema_changed()
+        except (apsw.Error, MemoryError):  # running the statement will report it
             return False
 
     def record_successful_run(self, statement: Statement) -> None:
@@ -65,13 +63,13 @@ class PointStatementDetector:
         Its bytecode is inspected only after the second execution, so one-off SQL costs nothing.
         """
         sql = statement.sql
+        self._reset_if_schema_changed()
         plan = self._plan_kinds_by_sql.get(sql)
         if plan is None:
             if len(sql) <= _MAX_SQL_CHARACTERS_TO_EXPLAIN and may_use_statement_cache(sql):
                 self._plan_kinds_by_sql.put(sql, _QueryPlanKind.NOT_YET_INSPECTED)
         elif plan is _QueryPlanKind.NOT_YET_INSPECTED:
             try:
-                self._reset_if_schema_changed()
                 opcodes = self._internal_sql.explain_opcodes(sql, statement.params)
             except apsw.Error:
                 return
@@ -86,12 +84,8 @@ class PointStatementDetector:
             )
 
     def _reset_if_schema_changed(self) -> bool:
-        if self.is_schema_version_current:
-            return False
-        version = self._internal_sql.select_integer(SCHEMA_VERSION_SQL)
-        self.is_schema_version_current = True
-        if version == self._schema_version:
+        if self._schema_generation == self._schema.generation:
             return False
         self._plan_kinds_by_sql = BoundedStringKeyCache(limits.SQL_CACHE_ENTRIES)
-        self._schema_version = version
+        self._schema_generation = self._schema.generation
         return True

@@ -89,10 +89,16 @@ def configured(connection: Connection, options: dict[int, int]) -> Generator[Non
         yield
 
 
+def increment_schema_cookie(connection: Connection, internal: InternalSqlRunner) -> None:
+    """Make every connection read the schema again. This also expires the statements of `connection`."""
+    cookie = internal.select_integer(SCHEMA_VERSION_SQL)
+    with configured(connection, {apsw.SQLITE_DBCONFIG_DEFENSIVE: 0}):
+        internal.execute_retrying_if_interrupted(f"PRAGMA schema_version = {cookie + 1}")
+
+
 def edit_schema(connection: Connection, internal: InternalSqlRunner, sql: str, *params: Value) -> None:
     """Run a statement that writes `sqlite_schema`, and make every connection read the schema again."""
-    version = internal.select_integer(SCHEMA_VERSION_SQL)
     with configured(connection, {apsw.SQLITE_DBCONFIG_DEFENSIVE: 0, apsw.SQLITE_DBCONFIG_WRITABLE_SCHEMA: 1}):
         internal.execute_with_params(sql, *params)
-        internal.execute(f"PRAGMA schema_version = {version + 1}")
+        increment_schema_cookie(connection, internal)
     internal.reload_schema_if_changed()

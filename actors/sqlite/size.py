@@ -18,7 +18,7 @@ _FRAME_HEADER_BYTES: Final = 24
 class DatabaseSizeTracker:
     """The size of one database, cached to avoid a PRAGMA after every query.
 
-    A writer updates it at each commit. A reader refreshes it after another connection has committed.
+    A writer updates it at each commit. A reader refreshes it once it has seen another connection's commit.
     """
 
     def __init__(self, path: str, connection: Connection, internal: InternalSqlRunner, reader: bool) -> None:
@@ -40,13 +40,6 @@ class DatabaseSizeTracker:
             self._wal_fd = os.open(f"{self._path}-wal", os.O_RDONLY | os.O_CLOEXEC)
         at = _WAL_HEADER_BYTES + (frames - 1) * (_FRAME_HEADER_BYTES + self.page_size_bytes) + 4
         self._page_count = int.from_bytes(os.pread(self._wal_fd, 4, at), "big")
-
-    def invalidate(self) -> None:
-        """Mark the cached database size as stale, so that it is read again after the next query.
-
-        This is needed because SQLite notices other connections' commits only when a query reads a table.
-        """
-        self._data_version = -1
 
     def current_size_bytes(self) -> int:
         """Return the size in bytes as this connection sees it."""

@@ -503,7 +503,7 @@ class QueryTracer:
         ):
             self.last_row_id = current.last_row_id
         current.scanned_row_count = self._scanned_row_count
-        current.changed_database = self._commits.deliver_pending_commit()
+        current.changed_database = not self._is_read_connection and self._commits.deliver_pending_commit()
         if self._d1_metadata is not None:
             current.database_bytes_after, current.changed_database = (
                 self._d1_metadata.measure_size_and_changed_flag(

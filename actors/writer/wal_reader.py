@@ -83,6 +83,8 @@ class WalReader:
 
         Only page numbers are kept in memory, and `read_page` loads the pages again. Raises `Corrupt` if the frames are
         not one transaction of this WAL. The reader is then unusable.
+
+        A second commit of only page 1 counts as part of the transaction. See `SchemaTracker.publish_statistics`.
         """
         self._load_header()
         latest: dict[int, int] = {}
@@ -102,7 +104,7 @@ class WalReader:
                 page, database_pages, salts, *_ = FRAME_HEADER_STRUCT.unpack_from(
                     data, (frame - first) * FRAME_BYTES
                 )
-                if salts != self._header.salts or ends_before or not page:
+                if salts != self._header.salts or not page or (ends_before and (page, frame) != (1, frames)):
                     raise Corrupt(
                         "the primary's SQLite WAL file",
                         f"frame {frame}",

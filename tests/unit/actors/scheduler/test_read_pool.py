@@ -66,6 +66,9 @@ class Host:
     def wait_for_max_visible_position(self, deadline: float) -> Bookmark:
         return empty_log_bookmark("0123456789abcdef")
 
+    def visible_position(self) -> Bookmark:
+        return empty_log_bookmark("0123456789abcdef")
+
     def writer_change_counters(self) -> WriterChangeCounters:
         return 1, 2, 3
 

@@ -85,6 +85,15 @@ def test_rolled_back_index_ends_the_verdict(engine):
     assert not engine.is_point_query(query)
 
 
+def test_new_statistics_end_the_verdict(engine):
+    run(engine, "ANALYZE", times=1)
+    query = run(engine, "DELETE FROM t WHERE name = ?", 1)
+    assert engine.is_point_query(query)
+    run(engine, "INSERT INTO sqlite_stat1 VALUES ('t', 'names', '9 9')", times=1)
+    run(engine, "SELECT 1", times=1)
+    assert not engine.is_point_query(query)
+
+
 def test_large_parameter_needs_a_thread(engine):
     sql = "INSERT INTO t (n) VALUES (?)"
     run(engine, sql, 1)

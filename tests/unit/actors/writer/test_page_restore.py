@@ -71,6 +71,16 @@ def test_writes_vacuums_and_checkpoints_after_the_snapshot_are_undone_too(life, 
     assert life.file.database_path.read_bytes() == life.entries[-1].image
 
 
+def test_write_connection_reads_the_restored_view(life, tmp_path):
+    life.write("CREATE VIEW v AS WITH r (n) AS (VALUES (1)) SELECT n FROM r")
+    (tmp_path / "past").write_bytes(life.entries[-1].image)
+    life.write("DROP VIEW v")
+    life.write("CREATE VIEW v AS WITH r (n) AS (VALUES (2)) SELECT n FROM r")
+    assert run(life, "SELECT n FROM v").results[0].rows == [(2,)]
+    restore_whole_file(life, tmp_path / "past")
+    assert run(life, "SELECT n FROM v").results[0].rows == [(1,)]
+
+
 def test_equal_pages_are_left_out(life, tmp_path):
     life.write("INSERT INTO t VALUES (randomblob(500000))")
     (tmp_path / "past").write_bytes(life.entries[-1].image)

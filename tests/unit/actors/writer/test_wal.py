@@ -218,6 +218,22 @@ def apply(primary: Primary, op: str, key: int, size: int) -> None:
             primary.checkpoint()
 
 
+@pytest.mark.parametrize(("more", "is_accepted"), [(1, True), (2, False)])
+def test_one_later_commit_of_page_1_belongs_to_the_transaction(primary, more, is_accepted):
+    primary.run("CREATE TABLE t (x)")
+    other = connect(str(primary.path), apsw.SQLITE_OPEN_READWRITE)
+    other.execute("INSERT INTO t VALUES (1)")
+    for number in range(1, more):
+        other.execute(f"PRAGMA user_version = {number}")
+    other.close()
+    if is_accepted:
+        primary.run("PRAGMA user_version = 9")
+        assert [page for page, _ in primary.commits[-1].page_and_frame_numbers] == [1, 2]
+    else:
+        with pytest.raises(Corrupt, match="is not part of the transaction"):
+            primary.run("PRAGMA user_version = 9")
+
+
 def test_a_wal_that_another_wrote_is_refused(primary: Primary) -> None:
     primary.run("CREATE TABLE t (x)")
     other = connect(str(primary.path), apsw.SQLITE_OPEN_READWRITE)
