@@ -18,7 +18,11 @@ from contextlib import ExitStack
 
 import raylite
 
-OPERATIONS = ("dedicated write", "dedicated read", "hosted write", "hosted read")
+OPERATIONS = tuple(
+    f"{placement} {query}"
+    for placement in ("dedicated", "hosted")
+    for query in ("write", "read", "read after a write")
+)
 CALLS_PER_TURN = 50
 WARM_UP_CALLS = 500
 SETTLE_SECONDS = 10
@@ -28,20 +32,22 @@ _REPLY_PREFIX = "= "
 def serve(folder: str) -> None:
     """Run a turn of the operation that each line of standard input names, and print its median time."""
     raylite.init("local", data_dir=folder)
-    functions: list[Callable[[], object]] = []
+    # Of each operation's calls, only the last is timed.
+    operations: list[Sequence[Callable[[], object]]] = []
     for placement in "dedicated", "shared":
         database = raylite.connect(placement, create=True, placement=placement)
         database.exec("CREATE TABLE t (id INTEGER PRIMARY KEY, v)")
-        functions += (
-            database.prepare("INSERT INTO t (v) VALUES (?)").bind("x" * 100).run,
-            database.prepare("SELECT v FROM t WHERE id = 1").all,
-        )
-    for function in functions * WARM_UP_CALLS:
-        function()
+        write = database.prepare("INSERT INTO t (v) VALUES (?)").bind("x" * 100).run
+        read = database.prepare("SELECT v FROM t WHERE id = 1").all
+        operations += [write], [read], [write, read]
+    for calls in operations * WARM_UP_CALLS:
+        calls[-1]()
     print(f"{_REPLY_PREFIX}0", flush=True)
     for line in sys.stdin:
-        function, times = functions[OPERATIONS.index(line.strip())], []
+        (*untimed, function), times = operations[OPERATIONS.index(line.strip())], []
         for _ in range(CALLS_PER_TURN):
+            for call in untimed:
+                call()
             began = time.perf_counter()
             function()
             times.append(1000 * (time.perf_counter() - began))
