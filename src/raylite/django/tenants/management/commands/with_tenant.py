@@ -1,13 +1,21 @@
 """`manage.py with_tenant`."""
 
 from argparse import REMAINDER
-from typing import Any
+from typing import Any, Final
 
-from django.core.management import BaseCommand, CommandParser, execute_from_command_line
+from django.core.management import (
+    BaseCommand,
+    CommandError,
+    CommandParser,
+    call_command,
+    execute_from_command_line,
+)
 
 from raylite.django.tenants.management.commands._errors import as_command_error
 from raylite.integrations.django_tenants.current import visiting
 from raylite.integrations.django_tenants.databases import configured_databases
+
+_PASSED_OPTIONS: Final = ("stdout", "stderr", "no_color", "force_color")
 
 
 class Command(BaseCommand):
@@ -20,8 +28,16 @@ class Command(BaseCommand):
         parser.add_argument("name", help="The tenant's name, or _template.")
         parser.add_argument("command", nargs=REMAINDER, help="The command and its arguments.")
 
-    def handle(self, *_: Any, **options: Any) -> None:
+    def execute(self, *_: Any, **options: Any) -> Any:
+        if not options["command"]:
+            raise CommandError("Name the command to run after the tenant.")
         with as_command_error():
             configured_databases().look_up(options["name"])
         with visiting(options["name"]):
-            execute_from_command_line(["manage.py", *options["command"]])
+            # The command line exits after an error, and closes all connections.
+            if self._called_from_command_line:  # type: ignore[attr-defined]  # its stubs lack it
+                return execute_from_command_line(["manage.py", *options["command"]])
+            passed = {one: options[one] for one in _PASSED_OPTIONS if options.get(one)}
+            if options["verbosity"] != 1:
+                passed["verbosity"] = options["verbosity"]
+            return call_command(*options["command"], **passed)
