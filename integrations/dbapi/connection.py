@@ -357,6 +357,7 @@ class Connection:
     InternalError = errors.InternalError
     ProgrammingError = errors.ProgrammingError
     NotSupportedError = errors.NotSupportedError
+    _imitates_file = False  # if true, SQLAlchemy's dialect keeps the quirks of its dialect for `sqlite3`
 
     __slots__ = (
         "__weakref__",
@@ -424,6 +425,10 @@ class Connection:
             "a DB-API connection cannot be pickled. Pass the raylite.Database, or a function that connects, and call "
             "dbapi.connect() in the other process"
         )
+
+    @property
+    def _database_id(self) -> str:
+        return self._session._executor.database_id  # pyright: ignore[reportPrivateUsage]
 
     @property
     def _router(self) -> Router:

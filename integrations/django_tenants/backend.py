@@ -2,24 +2,30 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from copy import copy
-from typing import Any, Final
+from typing import Any, Final, Self
 
 from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
 from django.db.transaction import TransactionManagementError
 
 from raylite import dbapi
+from raylite.client.sync import Database
 from raylite.integrations.dbapi import django_backend
+from raylite.integrations.dbapi.errors import translate_to_dbapi_errors
 from raylite.integrations.django_tenants.current import (
     NoTenant,
     current_tenant,
     current_visit,
+    default_visit,
     enclosing_visits,
 )
-from raylite.integrations.django_tenants.databases import APP, TenantDatabases
+from raylite.integrations.django_tenants.databases import APP, reachable_databases
 from raylite.integrations.django_tenants.testing import TestTenantsCreation
+from raylite.integrations.django_tenants.visit import Visit
 from raylite.policies.session import FIRST_PRIMARY, FIRST_UNCONSTRAINED
+from raylite.protocol.errors import DatabaseNotFound
 
 CONNECTION_STATE: Final = (
     "connection", "autocommit", "in_atomic_block", "savepoint_state", "savepoint_ids", "atomic_blocks",
@@ -35,7 +41,7 @@ def _current_target(settings: dict[str, Any]) -> str:
             "No tenant is selected. Nothing was run. Use `with tenant(NAME):`, `manage.py with_tenant NAME COMMAND`, "
             "or a request that TenantMiddleware has given a tenant."
         )
-    return TenantDatabases(settings).target(name)
+    return reachable_databases(settings).target(name)
 
 
 class _DbshellClient(django_backend.DbshellClient):
@@ -44,6 +50,33 @@ class _DbshellClient(django_backend.DbshellClient):
         return super().settings_to_cmd_args_env(
             {**settings_dict, "NAME": _current_target(settings_dict)}, parameters
         )
+
+
+class _Cursor(django_backend.Cursor):
+    """Refuses statements inside a block of another tenant than the one in which it was opened."""
+
+    __slots__ = ("tenant",)
+    tenant: str | None
+
+    def execute(self, sql: str, parameters: Any = None) -> Self:
+        self._check_tenant()
+        return super().execute(sql, parameters)
+
+    def executemany(self, sql: str, parameters: Iterable[Any]) -> Self:
+        self._check_tenant()
+        return super().executemany(sql, parameters)
+
+    def executescript(self, sql: str) -> Self:
+        self._check_tenant()
+        return super().executescript(sql)
+
+    def _check_tenant(self) -> None:
+        visit = current_visit()
+        if visit.name not in (self.tenant, None) and visit is not default_visit():
+            raise NoTenant(
+                f"This cursor belongs to the tenant {self.tenant!r}, but the current one is {visit.name!r}. "
+                "Nothing was run. Open a cursor inside each tenant's block."
+            )
 
 
 class DatabaseWrapper(django_backend.DatabaseWrapper):
@@ -66,7 +99,7 @@ class DatabaseWrapper(django_backend.DatabaseWrapper):
     @property
     def state(self) -> dict[str, Any]:
         """The values of `CONNECTION_STATE`."""
-        visit = current_visit()
+        visit = enclosing_visits()[0]  # it does not raise, so that `atomic()` can always roll back
         if visit.name is None:
             return self._state_without_tenant
         if (state := visit.states.get(self)) is None:
@@ -90,23 +123,36 @@ class DatabaseWrapper(django_backend.DatabaseWrapper):
                 **conn_params,
                 "consistency": FIRST_PRIMARY,
             }  # only a request has a bookmark to start from
+        if (database_id := visit.database_id) is not None:
+            conn_params = {**conn_params, "name": self._handle_of(visit, database_id)}
         connection = super().get_new_connection(conn_params)
         if visit.cookie and conn_params["consistency"] == FIRST_UNCONSTRAINED:
             connection.see_untrusted(visit.cookie)
         visit.add_connection(self, connection)
         return connection
 
+    def _handle_of(self, visit: Visit, database_id: str) -> Database:
+        """Return a handle, with which a connection cannot pass from a deleted tenant to its namesake."""
+        assert visit.name is not None
+        databases = reachable_databases(self.settings_dict)
+        with translate_to_dbapi_errors():
+            database = databases.known(visit.name) or databases.look_up(visit.name)
+            if database.inner.executor.database_id != database_id:
+                raise DatabaseNotFound(database.name)
+        return database
+
     def create_cursor(self, name: str | None = None) -> django_backend.Cursor:
         """Return a cursor, unless the caller is inside another tenant's `atomic()`, which would not cover it."""
-        inner, *outers = enclosing_visits()
-        for outer in outers:
-            blocks = outer.states.get(self, {}).get("atomic_blocks", ()) if outer is not inner else ()
-            if not all(one._from_testcase for one in blocks):
+        inner = current_visit()
+        for outer in enclosing_visits():
+            if outer is not inner and outer.in_transaction(self):
                 raise TransactionManagementError(
                     f"A transaction of the tenant {outer.name!r} cannot include a query of {inner.name!r}. "
                     "Run the query outside that atomic() block, or in transaction.on_commit()."
                 )
-        return super().create_cursor(name)
+        cursor = _Cursor(self.connection)
+        cursor.tenant = inner.name
+        return cursor
 
 
 def _copy_values(state: dict[str, Any]) -> dict[str, Any]:

@@ -3,44 +3,59 @@
 from __future__ import annotations
 
 from collections import UserDict
+from contextlib import suppress
+from contextvars import ContextVar
 from importlib import import_module
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 from django.apps import apps
-from django.conf import settings
-from django.core import checks
+from django.db import connections
 
 from raylite.client.sync import Database
-from raylite.integrations.django_tenants.current import Visit, current_tenant, current_visit
-from raylite.integrations.django_tenants.databases import APP, configured_databases
+from raylite.integrations.dbapi.errors import translate_to_dbapi_errors
+from raylite.integrations.django_tenants.current import NoTenant, current_tenant, current_visit, default_visit
+from raylite.integrations.django_tenants.databases import configured_databases, tenant_alias
+from raylite.integrations.django_tenants.visit import Visit
+from raylite.protocol.errors import DatabaseNotFound, InvalidName
 
-_DUMMY_CACHE: Final = "django.core.cache.backends.dummy.DummyCache"
+_is_main_context: Final = ContextVar("raylite.is_main_context", default=False)
+"""Whether code descends from the caller of `django.setup()`, as a command does. A new thread does not."""
 
 
 def cache_key(key: str, key_prefix: str, version: int) -> str:
-    """Return a cache key that includes the current tenant. Use it as the `KEY_FUNCTION` of each entry of `CACHES`.
+    """Return a cache key that identifies the current tenant's database. Use it as each cache's `KEY_FUNCTION`.
+
+    If the request or block has run no query yet, its first key costs one.
 
     Args:
         key: The application's key.
         key_prefix: The cache's `KEY_PREFIX`.
         version: The key's version.
+
+    Raises:
+        NoTenant: A thread has entered no `tenant` block, so it may be working for any tenant.
     """
-    return f"{key_prefix}:{version}:{current_tenant() or ''}:{key}"
+    return f"{key_prefix}:{version}:{_namespace(current_visit())}:{key}"
 
 
-def check_caches(**_: Any) -> list[checks.CheckMessage]:
-    """Report each cache that all tenants would share."""
-    return [
-        checks.Error(
-            f"All tenants share the entries of CACHES[{alias!r}].",
-            hint=f"Set its KEY_FUNCTION to '{APP}.cache_key'. To share the entries on purpose, set it to "
-            "'django.core.cache.backends.base.default_key_func'.",
-            id="raylite.E001",
-        )
-        for alias, cache in settings.CACHES.items()
-        if "KEY_FUNCTION" not in cache and cache["BACKEND"] != _DUMMY_CACHE
-    ]
+def _namespace(visit: Visit) -> str:
+    if visit.name is None:
+        if visit is default_visit() and not _is_main_context.get():
+            raise NoTenant(
+                "No tenant is selected in this thread. The cache was not used. Use `with tenant(NAME):`, or "
+                "`with tenant(None):` for entries that belong to no tenant."
+            )
+        return ""
+    if visit.database_id is None:
+        with (
+            connections[tenant_alias()].wrap_database_errors,
+            translate_to_dbapi_errors(),
+            # A tenant without a database has no rows to protect. Neither has one in a test that may not use it.
+            suppress(DatabaseNotFound, InvalidName, NoTenant),
+        ):
+            visit.database_id = configured_databases().current_id(visit.name)
+    return visit.database_id or f"@{visit.name}"
 
 
 class _TenantDict(UserDict[Any, Any]):
@@ -68,8 +83,9 @@ class _TenantDict(UserDict[Any, Any]):
             self._by_database.pop(database, None)
 
 
-def separate_model_caches() -> None:
-    """Replace the dicts in which Django keeps content types and sites for the life of the process."""
+def separate_caches() -> None:
+    """Replace the dicts in which Django keeps content types and sites, and note which context has set Django up."""
+    _is_main_context.set(True)
     if apps.is_installed("django.contrib.contenttypes"):
         options: Any = apps.get_model("contenttypes.ContentType")._meta
         content_types = _TenantDict()

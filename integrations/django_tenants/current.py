@@ -1,110 +1,81 @@
-"""The current tenant. It is a context variable, so it follows `sync_to_async` and ends with its block."""
+"""The current tenant, and the blocks that choose it."""
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterator
-from contextlib import AbstractContextManager, contextmanager
-from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Generator
+from contextlib import contextmanager
+from functools import partial
+from typing import Final
 
 from django.core.exceptions import ImproperlyConfigured
 from django.db import OperationalError
 
+from raylite.integrations.django_tenants.blocks import Block, surroundings
+from raylite.integrations.django_tenants.deferred import BlockOrDecorator
+from raylite.integrations.django_tenants.visit import Visit
 from raylite.protocol.errors.name_rules import is_database_id
 from raylite.protocol.names import checked_database_name
-
-if TYPE_CHECKING:
-    from raylite.integrations.dbapi.connection import Connection
 
 TEMPLATE: Final = "_template"
 """Stands for the template. It is not a valid name, so no request can ask for it."""
 
 
 class NoTenant(ImproperlyConfigured, OperationalError):
-    """A query ran outside a request of a tenant, and outside a `tenant` block.
+    """Code needs a tenant, but it has none, or it could mean either of two. Nothing was run.
 
     Start-up code that tolerates a missing database, as in `runserver`, catches one of the base classes.
     """
 
 
-class Visit:
-    """The connections of one request or block to one tenant.
-
-    Attributes:
-        states: For each thread's `DatabaseWrapper`, its attributes that describe a connection.
-        connections: The latest connection of each thread, even if Django has closed it.
-        cookie: A request's untrusted bookmark or "". It is None outside a request.
-    """
-
-    def __init__(self, name: str | None, cookie: str | None = None) -> None:
-        self.name = name
-        self.cookie = cookie
-        self.states: dict[object, dict[str, Any]] = {}
-        self.connections: dict[object, Connection] = {}
-        self.has_ended = False
-        self._earlier_bookmark = ""
-
-    @property
-    def written_bookmark(self) -> str:
-        """A bookmark that includes the visit's writes, or "" if it has changed no row."""
-        written = [one.bookmark for one in [*self.connections.values()] if one.total_changes]
-        return max([self._earlier_bookmark, *written])
-
-    def add_connection(self, owner: object, connection: Connection) -> None:
-        """Record a thread's new connection."""
-        self._earlier_bookmark = self.written_bookmark
-        self.connections[owner] = connection
-
-
-class _Frame(NamedTuple):
-    visit: Visit
-    outer: _Frame | None
-
-
-_frame: Final[ContextVar[_Frame]] = ContextVar("raylite.tenant")
-_outermost = _Frame(Visit(None), None)
+_default = Visit(None)
 
 
 def set_default_tenant(name: str | None) -> None:
     """Choose the tenant outside all blocks. Only tests have one, because Django's test cases run queries there."""
-    global _outermost  # noqa: PLW0603 - it applies to all threads
-    _outermost = _Frame(Visit(name), None)
+    global _default  # noqa: PLW0603 - it applies to all threads
+    _default = Visit(name)
+
+
+def default_visit() -> Visit:
+    """Return the visit outside all blocks."""
+    return _default
 
 
 def current_visit() -> Visit:
-    """Return the visit of the innermost block."""
-    return _frame.get(_outermost).visit
+    """Return the visit of the innermost block. Raise `NoTenant` if a generator's block could be meant instead."""
+    blocks, rival = surroundings()
+    if rival is not None:
+        where = rival.frame.f_code.co_qualname if rival.frame else "a generator"
+        raise NoTenant(
+            f"This code could mean the tenant {blocks[0].visit.name!r} or {rival.visit.name!r}, because {where} has "
+            "yielded inside a `tenant` block. Nothing was run. Decorate the generator with @tenant(NAME) instead, or "
+            "put this code into a block of its own."
+        )
+    return blocks[0].visit if blocks else _default
 
 
-def enclosing_visits() -> Iterator[Visit]:
-    """Yield the visits of all blocks around the caller, innermost first."""
-    frame: _Frame | None = _frame.get(_outermost)
-    while frame is not None:
-        yield frame.visit
-        frame = frame.outer
-
-
-@contextmanager
-def resume(visit: Visit) -> Generator[Visit]:
-    """Make a visit the current one for the block."""
-    token = _frame.set(_Frame(visit, _frame.get(_outermost)))
-    try:
-        yield visit
-    finally:
-        _frame.reset(token)
+def enclosing_visits() -> list[Visit]:
+    """Return the visits of all blocks around the caller, innermost first."""
+    return [*(one.visit for one in surroundings().blocks), _default]
 
 
 @contextmanager
 def visiting(name: str | None, cookie: str | None = None) -> Generator[Visit]:
     """Begin a visit, or continue an enclosing one to the same tenant, so that its transaction covers the block."""
-    outer = next((one for one in enclosing_visits() if one.name == name and not one.has_ended), None)
+    outer = next((one for one in enclosing_visits() if one.name == name and _can_continue(one)), None)
     visit = outer or Visit(name, cookie)
     try:
-        with resume(visit):
+        with Block(visit):
             yield visit
     finally:
         if outer is None:
             visit.has_ended = True
+
+
+def _can_continue(visit: Visit) -> bool:
+    """A stream or task can outlast its request. Its blocks start at the primary again, except in a transaction."""
+    is_going_on = not visit.has_ended or any(map(visit.in_transaction, [*visit.states]))
+    return visit.name is not None and is_going_on
 
 
 def checked_tenant_name(name: str) -> str:
@@ -112,23 +83,31 @@ def checked_tenant_name(name: str) -> str:
     return name if is_database_id(name) else checked_database_name(name)
 
 
-@contextmanager
-def tenant(name: str) -> Generator[None]:
-    """Send the block's queries to a tenant's database. It works in async code, and blocks can be nested.
+def tenant(name: str | None) -> BlockOrDecorator[None]:
+    """Send a block's queries to a tenant's database. It works in async code, and blocks can be nested.
+
+    As a decorator, it covers a function, a coroutine or a generator, and the rendering or streaming of a response that
+    the function returns.
 
     Args:
-        name: The tenant's name, which takes the place of the `*` in the database's `NAME`.
+        name: The tenant's name, which takes the place of the `*` in the database's `NAME`. With None, the block has no
+            tenant on purpose, and uses the cache of the pages that have none.
 
     Raises:
         InvalidName: The name has other characters than ASCII letters, digits, `-` and `_`.
     """
-    with visiting(checked_tenant_name(name)):
+    return BlockOrDecorator(partial(_tenant_block, None if name is None else checked_tenant_name(name)))
+
+
+@contextmanager
+def _tenant_block(name: str | None) -> Generator[None]:
+    with visiting(name):
         yield
 
 
-def template() -> AbstractContextManager[object]:
+def template() -> BlockOrDecorator[object]:
     """Send the block's queries to the template, for example to add rows that every new tenant gets."""
-    return visiting(TEMPLATE)
+    return BlockOrDecorator(partial(visiting, TEMPLATE))
 
 
 def current_tenant() -> str | None:

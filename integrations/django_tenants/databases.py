@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import re
+import sys
 from collections.abc import Generator, Mapping
-from contextlib import contextmanager
-from functools import lru_cache
+from contextlib import contextmanager, suppress
+from functools import lru_cache, partial
 from typing import Any, Final
 
 from django.core.exceptions import ImproperlyConfigured
@@ -14,9 +15,16 @@ from django.db import connections
 from raylite.client import api, known_databases
 from raylite.client.sync import Database
 from raylite.integrations.dbapi.django_backend import token_of
-from raylite.integrations.django_tenants.current import TEMPLATE, checked_tenant_name, tenant
+from raylite.integrations.django_tenants.current import (
+    TEMPLATE,
+    NoTenant,
+    checked_tenant_name,
+    enclosing_visits,
+    tenant,
+)
+from raylite.integrations.django_tenants.deferred import BlockOrDecorator
 from raylite.protocol.database_limits import DatabaseLimits
-from raylite.protocol.errors import DatabaseNotFound
+from raylite.protocol.errors import DatabaseExists, DatabaseNotFound
 from raylite.protocol.names import checked_database_name
 from raylite.router.remote.address import database_name
 
@@ -46,9 +54,17 @@ class TenantDatabases:
         """Return the tenant of a database that matches the pattern."""
         return database_name(target).removeprefix(self._prefix).removesuffix(self._suffix)
 
-    def names(self) -> list[str]:
-        """Return the names of all tenants."""
-        return sorted(map(self.tenant_of, api.list_databases(self.pattern(), token=self.token)))
+    def names(self, tenants: str = "*") -> list[str]:
+        """Return the names of the tenants that match a GLOB pattern."""
+        return sorted(map(self.tenant_of, api.list_databases(self.pattern(tenants), token=self.token)))
+
+    def overlaps(self, other: TenantDatabases) -> bool:
+        """Return whether a database could belong to both patterns."""
+        return (
+            self._base == other._base
+            and (self._prefix.startswith(other._prefix) or other._prefix.startswith(self._prefix))
+            and (self._suffix.endswith(other._suffix) or other._suffix.endswith(self._suffix))
+        )
 
     def known(self, name: str) -> Database | None:
         """Return the handle that this process's connections to a tenant use, without a request."""
@@ -63,6 +79,17 @@ class TenantDatabases:
         )
         known_databases.add(target, region, self.token, database)
         return database
+
+    def current_id(self, name: str) -> str:
+        """Return the id of the database that has a tenant's name now. Another process may have replaced it.
+
+        A read tests a known handle. Unlike a lookup, it needs only the nearest replica, and not the registry.
+        """
+        if (database := self.known(name)) is not None:
+            with suppress(DatabaseNotFound):
+                database.with_session().execute("SELECT 1", timeout=self._options.get("timeout"))
+                return database.inner.executor.database_id
+        return self.look_up(name).inner.executor.database_id
 
     def fork_template(self, target: str, limits: DatabaseLimits | None = None) -> Database:
         """Copy the template to a new database."""
@@ -102,7 +129,24 @@ def tenant_alias() -> str:
 
 def configured_databases() -> TenantDatabases:
     """Return the tenants' databases of the project's settings."""
-    return TenantDatabases(connections.settings[tenant_alias()])
+    return reachable_databases(connections.settings[tenant_alias()])
+
+
+def reachable_databases(settings: Mapping[str, Any]) -> TenantDatabases:
+    """Return the databases of an entry of DATABASES. In a test run, raise `NoTenant` while they are the real ones."""
+    if _is_test_run() and settings["TEST"]["NAME"] != settings["NAME"]:
+        raise NoTenant(
+            f"A test run cannot use the real tenants, {database_name(settings['NAME'])!r}. Nothing was run. Django "
+            "creates the tests' own tenants only for tests that declare the database. Use TestCase, `databases` or "
+            "pytest-django's `db` fixture."
+        )
+    return TenantDatabases(settings)
+
+
+def _is_test_run() -> bool:
+    """Django's runner prepares the environment before it imports tests. pytest-django does so only afterwards."""
+    state = getattr(sys.modules.get("django.test.utils"), "_TestState", None)
+    return hasattr(state, "saved_data") or "pytest_django.plugin" in sys.modules
 
 
 def create_tenant(name: str, *, limits: DatabaseLimits | None = None) -> Database:
@@ -113,12 +157,16 @@ def create_tenant(name: str, *, limits: DatabaseLimits | None = None) -> Databas
         limits: The `DatabaseLimits` of its database.
 
     Raises:
-        DatabaseExists: The tenant exists.
+        DatabaseExists: The tenant exists, or one whose name differs only in case, which a host name would ignore.
         DatabaseNotFound: `manage.py migrate` has not yet created the template.
         InvalidName: The name is invalid, or too long.
     """
     databases = configured_databases()
-    return databases.fork_template(databases.target(checked_tenant_name(name)), limits)
+    target = databases.target(checked_tenant_name(name))
+    any_case = "".join(f"[{one.lower()}{one.upper()}]" if one.isalpha() else one for one in name)
+    if twins := databases.names(any_case):
+        raise DatabaseExists(database_name(databases.target(twins[0])))
+    return databases.fork_template(target, limits)
 
 
 def delete_tenant(name: str) -> None:
@@ -129,6 +177,9 @@ def delete_tenant(name: str) -> None:
     """
     databases = configured_databases()
     api.delete_database(databases.target(checked_tenant_name(name)), token=databases.token)
+    for visit in enclosing_visits():
+        if visit.name == name:
+            visit.forget_database()
 
 
 def list_tenants() -> list[str]:
@@ -136,14 +187,18 @@ def list_tenants() -> list[str]:
     return configured_databases().names()
 
 
-@contextmanager
-def temporary_tenant(name: str) -> Generator[str]:
+def temporary_tenant(name: str) -> BlockOrDecorator[str]:
     """Create a tenant for a test, make it the current one for the block, and then delete it.
 
     Args:
         name: The tenant's name, which is also the value of the block.
     """
-    # Outside the tests that may use a database, this fails. The settings would name the real tenants there.
+    return BlockOrDecorator(partial(_temporary_tenant, name))
+
+
+@contextmanager
+def _temporary_tenant(name: str) -> Generator[str]:
+    # This fails in a test that may not use the database.
     connections[tenant_alias()].ensure_connection()
     create_tenant(name)
     try:

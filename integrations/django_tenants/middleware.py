@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
 
 from asgiref.sync import iscoroutinefunction, markcoroutinefunction, sync_to_async
@@ -11,14 +12,16 @@ from django.core.exceptions import ImproperlyConfigured
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseNotFound
 from django.utils.module_loading import import_string
 
+from raylite.integrations.django_tenants.blocks import Block
 from raylite.integrations.django_tenants.current import (
-    Visit,
     checked_tenant_name,
     current_tenant,
-    resume,
+    default_visit,
     visiting,
 )
 from raylite.integrations.django_tenants.databases import configured_databases
+from raylite.integrations.django_tenants.deferred import cover_stream
+from raylite.integrations.django_tenants.visit import Visit
 from raylite.protocol.errors import DatabaseNotFound, InvalidName
 
 _COOKIE_PREFIX: Final = "raylite-"
@@ -88,8 +91,17 @@ class TenantMiddleware:
             if databases.known(checked_tenant_name(name)) is None:
                 databases.look_up(name)
         except (DatabaseNotFound, InvalidName) as error:
+            if default_visit().name is not None and _is_live_server_host(request, name):
+                return default_visit().name
             raise Http404 from error
         return name
+
+
+def _is_live_server_host(request: HttpRequest, name: str) -> bool:
+    """Return whether a name was taken from the host of `LiveServerTestCase`, which is not a tenant's."""
+    host = request.get_host()
+    domain = host.rpartition(":")[0]
+    return domain in ("localhost", "127.0.0.1") and name in (host, domain, domain.partition(".")[0])
 
 
 def _not_found() -> HttpResponse:
@@ -108,24 +120,6 @@ def _finish(request: HttpRequest, response: Any, visit: Visit) -> Any:
         response.set_cookie(
             name, bookmark, _COOKIE_SECONDS, secure=request.is_secure(), httponly=True, samesite="Lax"
         )
-    if response.streaming and getattr(response, "file_to_stream", None) is None:
-        stream = _stream_async if response.is_async else _stream
-        response.streaming_content = stream(response.streaming_content, visit)
+    if response.streaming:
+        cover_stream(response, partial(Block, visit))
     return response
-
-
-def _stream(parts: Iterator[bytes], visit: Visit) -> Iterator[bytes]:
-    """Produce each part in the tenant. The server's own code, between the parts, has none."""
-    while True:
-        with resume(visit):
-            if (part := next(parts, None)) is None:
-                return
-        yield part
-
-
-async def _stream_async(parts: AsyncIterator[bytes], visit: Visit) -> AsyncIterator[bytes]:
-    while True:
-        with resume(visit):
-            if (part := await anext(parts, None)) is None:
-                return
-        yield part

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+from django.core.exceptions import ImproperlyConfigured
+
 from raylite.integrations.dbapi.django_backend import TestDatabaseCreation
 from raylite.integrations.django_tenants.current import TEMPLATE, set_default_tenant, template
 from raylite.integrations.django_tenants.databases import TenantDatabases
@@ -17,6 +19,17 @@ class TestTenantsCreation(TestDatabaseCreation):
 
     def _databases(self, pattern: str) -> TenantDatabases:
         return TenantDatabases({**self.connection.settings_dict, "NAME": pattern})
+
+    def _create_test_db(self, verbosity: int, autoclobber: bool, keepdb: bool = False) -> str:
+        settings = self.connection.settings_dict
+        if self._databases(self._get_test_db_name()).overlaps(TenantDatabases(settings)):
+            raise ImproperlyConfigured(
+                "The patterns NAME and TEST['NAME'] overlap, so the tests would delete real tenants. "
+                "Give each a prefix of its own."
+            )
+        # The tenants are the tests' own for as long as the two names are equal.
+        pattern = settings["TEST"]["NAME"] = super()._create_test_db(verbosity, autoclobber, keepdb)
+        return pattern
 
     def create_test_db(self, *arguments: Any, **options: Any) -> str:
         """Migrate the template, and fork the default tenant from it."""
@@ -37,6 +50,7 @@ class TestTenantsCreation(TestDatabaseCreation):
         """Use the clones, in a process of `manage.py test --parallel`."""
         set_default_tenant(DEFAULT_TEST_TENANT)
         super().setup_worker_connection(_worker_id)
+        self.connection.settings_dict["TEST"]["NAME"] = self.connection.settings_dict["NAME"]
 
     def _create_database(self, name: str) -> None:
         self._databases(name).look_up(TEMPLATE, create=True)

@@ -7,7 +7,7 @@ from django.http import HttpRequest
 
 def subdomain(request: HttpRequest) -> str:
     """Return `acme` for `acme.example.com`."""
-    return request.get_host().split(".")[0]
+    return request.get_host().split(".")[0].lower()
 
 
 RAYLITE_TENANT = subdomain

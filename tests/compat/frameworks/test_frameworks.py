@@ -49,12 +49,52 @@ migrate = Migrate(app, db)
 class Note(db.Model):
     id = db.Column(db.Integer, primary_key=True)
 """
+CLEAN_UP = """
+import pytest
+from raylite.django.tenants import NoTenant, delete_tenant, list_tenants
+
+with pytest.raises(NoTenant):
+    list_tenants()
+
+def test_clean_up():
+    with pytest.raises(NoTenant):
+        delete_tenant("real")
+"""
+WEBSOCKET_TEST = """
+from asgiref.sync import async_to_sync
+from channels.generic.websocket import WebsocketConsumer
+from channels.testing import WebsocketCommunicator
+from notes.models import Note
+from raylite.django.tenants import temporary_tenant
+
+class Notes(WebsocketConsumer):
+    def receive(self, text_data):
+        Note.objects.create(body=text_data)
+        self.send(",".join(one.body for one in Note.objects.all()))
+
+async def talk(name):
+    socket = WebsocketCommunicator(in_tenant(Notes.as_asgi()), "/", [(b"host", f"{name}.localhost".encode())])
+    await socket.connect(30)
+    for _ in range(2):
+        await socket.send_to(name)
+        reply = await socket.receive_from(30)
+    await socket.disconnect(timeout=30)
+    return reply
+
+def test_sockets(transactional_db):
+    with temporary_tenant("one"), temporary_tenant("two"):
+        assert [async_to_sync(talk)(name) for name in ("one", "two")] == ["one,one", "two,two"]
+"""
 
 
 @pytest.fixture(scope="module")
 def environment(tmp_path_factory):
     return create_environment(
-        tmp_path_factory.mktemp("client"), "pytest-django", "pytest-xdist", "flask-migrate"
+        tmp_path_factory.mktemp("client"),
+        "pytest-django",
+        "pytest-xdist",
+        "flask-migrate",
+        "channels[daphne]",
     )
 
 
@@ -136,6 +176,23 @@ def test_pytest_django_runs_tenants_tests_in_parallel(environment, variables, tm
     command = ("pytest", "--ds=notes.settings", "-n2", "notes/tests.py", "test_guide.py")
     assert "3 passed" in environment.run(*command, env=variables, cwd=folder).stdout
     assert raylite.list_databases("*test_*") == []
+
+
+def test_pytest_django_reaches_no_real_tenant(environment, variables, tmp_path):
+    folder = shutil.copytree(ROOT / "examples/django_tenants", tmp_path / "project")
+    (folder / "test_clean_up.py").write_text(CLEAN_UP)
+    raylite.create_database("tenant-real")
+    command = ("pytest", "--ds=notes.settings", "test_clean_up.py")
+    assert "1 passed" in environment.run(*command, env=variables, cwd=folder).stdout
+    raylite.delete_database("tenant-real")
+
+
+def test_guides_wrapper_gives_a_websocket_its_tenant(environment, variables, tmp_path):
+    folder = shutil.copytree(ROOT / "examples/django_tenants", tmp_path / "project")
+    [example] = [one.code for one in examples("docs/guides/django.md") if "in_tenant" in one.code]
+    (folder / "test_socket.py").write_text(example + WEBSOCKET_TEST)
+    command = ("pytest", "--ds=notes.settings", "test_socket.py")
+    assert "1 passed" in environment.run(*command, env=variables, cwd=folder).stdout
 
 
 def test_flask_migrate_reaches_every_tenant(environment, variables, tmp_path):

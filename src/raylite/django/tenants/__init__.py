@@ -9,10 +9,12 @@ from raylite.integrations.django_tenants.databases import (
     temporary_tenant,
 )
 from raylite.integrations.django_tenants.middleware import TenantMiddleware
+from raylite.integrations.django_tenants.sessions import TenantSessionMiddleware
 
 __all__ = [
     "NoTenant",
     "TenantMiddleware",
+    "TenantSessionMiddleware",
     "cache_key",
     "create_tenant",
     "current_tenant",

@@ -1,22 +1,35 @@
 """Tests that `manage.py test` runs in the example project. test_django_tenants.py starts them."""
 
 import asyncio
+import io
+import pickle
+import sys
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
+from functools import partial
+from types import SimpleNamespace
 from unittest.mock import patch
+from urllib.request import urlopen
 
 import pytest
+from asgiref.sync import sync_to_async
+from django.conf import settings
 from django.contrib import admin
 from django.contrib.auth.models import Group, User
 from django.contrib.contenttypes.models import ContentType
 from django.contrib.sites.models import Site
 from django.core import checks
 from django.core.cache import cache
-from django.db import IntegrityError, connection, connections, transaction
+from django.core.handlers.asgi import ASGIHandler
+from django.core.management import CommandError, call_command
+from django.db import IntegrityError, OperationalError, connection, connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.backends.sqlite3 import base as sqlite
 from django.http import JsonResponse, StreamingHttpResponse
-from django.test import TestCase, override_settings
+from django.template import engines
+from django.template.response import SimpleTemplateResponse
+from django.test import LiveServerTestCase, TestCase, override_settings
 from django.urls import path
 from notes.models import Note
 from notes.urls import notes
@@ -24,8 +37,10 @@ from notes.urls import notes
 import raylite
 from raylite.django.tenants import (
     NoTenant,
+    cache_key,
     create_tenant,
     current_tenant,
+    delete_tenant,
     list_tenants,
     temporary_tenant,
     tenant,
@@ -58,7 +73,38 @@ async def stream_async(request):
     return StreamingHttpResponse(parts())
 
 
+async def download(request):
+    async def parts():
+        try:
+            with tenant("globex"):
+                try:
+                    yield "first"
+                    yield "second"
+                finally:
+                    await Note.objects.acreate(body="inside")
+        finally:
+            await Note.objects.acreate(body="outside")
+
+    return StreamingHttpResponse(parts())
+
+
+def each_tenant():
+    for name in TENANTS:
+        with tenant(name):
+            yield name
+
+
+def ids(**changed):
+    with override_settings(**changed):
+        return [one.id for one in checks.run_checks(tags=["caches", "security"])]
+
+
+def local_cache(function):
+    return {"default": {**settings.CACHES["default"], "KEY_FUNCTION": function}}
+
+
 urlpatterns = [
+    path("download", download),
     path("admin/", admin.site.urls),
     path("notes", notes),
     path("fail", fail),
@@ -102,10 +148,24 @@ class Tenants(TestCase):
             assert self.client.get("/name").json() == [None]
             with pytest.raises(NoTenant):
                 self.client.get("/notes")
-        with patch.object(current, "_outermost"), ThreadPoolExecutor(1) as pool:
+        with patch.object(current, "_default"), ThreadPoolExecutor(1) as pool:
             current.set_default_tenant(None)
             assert pool.submit(tenant("acme")(bodies)).result() == ["acme"]
             assert isinstance(pool.submit(bodies).exception(), NoTenant)
+
+    def test_cache_without_a_tenant_is_refused_only_in_a_thread_that_chose_none(self):
+        with patch.object(current, "_default"), ThreadPoolExecutor(1) as pool:
+            current.set_default_tenant(None)
+            cache.set("shared", 1)  # as in a command
+            assert isinstance(pool.submit(cache.get, "shared").exception(), NoTenant)
+            assert pool.submit(tenant(None)(cache.get), "shared").result() == 1
+            assert asyncio.run(cache.aget("shared")) == 1
+            assert tenant("acme")(cache.get)("shared") is None
+
+    async def test_cache_finds_its_database_on_an_event_loop(self):
+        with tenant("acme"):
+            cache.set("loop", 1)
+        assert [await tenant(one)(cache.aget)("loop") for one in TENANTS] == [1, None]
 
     def test_bad_name_is_not_found(self):
         for name in ("nobody", "_template", "", "*", "../x", "acme/", "acme?", "x" * 60, "ä"):
@@ -168,10 +228,169 @@ class Tenants(TestCase):
                     ("globex", "globex", 101),
                 ]
             assert len([one for one in sent if not one.transaction]) == count
-        with override_settings(
-            CACHES={"default": {"BACKEND": "django.core.cache.backends.locmem.LocMemCache"}}
+
+    def test_cache_identifies_the_database_even_if_another_process_replaces_it(self):
+        def visit(*, queries):
+            with tenant("again"):
+                if queries:
+                    bodies()
+                return cache.add("page", 1), cache.add("page", 1)
+
+        for queries in (False, False, True, False):
+            with patch("raylite.client.known_databases.forget"):
+                create_tenant("again")
+                assert (visit(queries=queries), visit(queries=not queries)) == ((True, False), (False, False))
+                with requests() as sent:
+                    visit(queries=queries)
+                assert len([one for one in sent if not one.transaction]) == 1
+                delete_tenant("again")
+        assert visit(queries=False) == (True, False), "a tenant without a database can use the cache"
+
+    def test_long_block_does_not_pass_to_a_namesake(self):
+        def replace():
+            delete_tenant("socket")
+            create_tenant("socket").execute("INSERT INTO notes_note (body) VALUES ('next customer')")
+
+        create_tenant("socket")
+        self.addCleanup(delete_tenant, "socket")
+        with tenant("socket"), ThreadPoolExecutor(1) as elsewhere:
+            assert bodies() == []
+            elsewhere.submit(replace).result()
+            connection.close()  # as Channels does after each message
+            with pytest.raises(OperationalError, match="no database"):
+                bodies()
+            replace()
+            assert bodies() == ["next customer"]
+
+    def test_checks_report_settings_that_share_data(self):
+        engine, shared = (
+            "django.contrib.sessions.backends.",
+            "django.core.cache.backends.base.default_key_func",
+        )
+        assert ids() == ids(SESSION_ENGINE=f"{engine}cache") == ids(CACHES=local_cache(shared)) == []
+        assert ids(CACHES=local_cache(lambda *key: cache_key(*key).upper())) == []
+        assert ids(CACHES={"default": {"BACKEND": settings.CACHES["default"]["BACKEND"]}}) == ["raylite.E001"]
+        for function in (lambda key, *_: key, lambda key, *_: f"{current_tenant()}:{key}"):
+            assert ids(CACHES=local_cache(function)) == ["raylite.W001"]
+        for name in ("file", "signed_cookies", "cache", "cached_db"):
+            assert ids(SESSION_ENGINE=engine + name, CACHES=local_cache(shared)) == ["raylite.W002"]
+        for early in (
+            "django.middleware.cache.UpdateCacheMiddleware",
+            "raylite.django.tenants.TenantSessionMiddleware",
         ):
-            assert [one.id for one in checks.run_checks(tags=["caches"])] == ["raylite.E001"]
+            assert ids(MIDDLEWARE=[early, *settings.MIDDLEWARE]) == ["raylite.W003"]
+            assert ids(MIDDLEWARE=[*settings.MIDDLEWARE, early]) == []
+        with patch.object(sys, "flags", SimpleNamespace(thread_inherit_context=1)):
+            assert ids() == ["raylite.W004"]
+
+    def test_tenants_that_share_cookies_keep_both_logins(self):
+        own = "raylite.django.tenants.TenantSessionMiddleware"
+        middleware = [own if one.endswith(".SessionMiddleware") else one for one in settings.MIDDLEWARE]
+        self.enterContext(override_settings(MIDDLEWARE=middleware))
+        for name in TENANTS:
+            with tenant(name):
+                User.objects.create_superuser("grace", password="x")
+            self.addCleanup(tenant(name)(lambda: User.objects.filter(username="grace").delete()))
+            self.client.post(
+                "/admin/login/", {"username": "grace", "password": "x"}, headers={"tenant": name}
+            )
+        assert [self.get("/admin/", one).status_code for one in TENANTS * 2] == [200] * 4
+        self.client.post("/admin/logout/", headers={"tenant": "acme"})
+        assert [self.get("/admin/", one).status_code for one in TENANTS] == [302, 200]
+
+    def test_name_that_differs_only_in_case_is_taken(self):
+        with pytest.raises(raylite.DatabaseExists, match="tenant-acme"):
+            create_tenant("aCme")
+        with temporary_tenant("Acme-2"):
+            assert bodies() == []
+
+    def test_generator_chooses_the_tenant_only_for_a_consumer_that_has_none(self):
+        assert [bodies() for _ in each_tenant()] == [["acme"], ["globex"]]
+        with tenant(None):
+            assert [bodies() for _ in each_tenant()] == [["acme"], ["globex"]]
+        with tenant("globex"):
+            names = each_tenant()
+            with pytest.raises(NoTenant, match="each_tenant has yielded"), transaction.atomic():  # noqa: PT012
+                Note.objects.create(body="rolled back")
+                next(names)
+                Note.objects.all().delete()
+            names.close()
+            assert (bodies(), connection.in_atomic_block) == (["globex"], False)
+
+    async def test_async_generator_that_is_moved_or_abandoned_uses_no_other_tenant(self):
+        async def count():
+            with tenant("acme"):
+                yield 0
+                yield await Note.objects.acount()
+
+        async def step(counts):
+            return await anext(counts)
+
+        with tenant("globex"):
+            counts = count()
+            await asyncio.create_task(step(counts))
+            with pytest.raises(NoTenant):
+                await asyncio.create_task(step(counts))
+            await anext(count())
+            with pytest.raises(NoTenant):
+                current_tenant()
+            for _ in range(5):  # the event loop closes it in a task
+                await asyncio.sleep(0)
+            assert await sync_to_async(bodies)() == ["globex"]
+
+    def test_decorator_covers_the_response_or_refuses(self):
+        page = engines["django"].from_string("{{ notes.get.body }}")
+        response = tenant("acme")(lambda: SimpleTemplateResponse(page, {"notes": Note.objects}))()
+        after = []
+        response.add_post_render_callback(lambda one: after.append((current_tenant(), pickle.dumps(one))))
+        assert (response.render().content, after[0][0]) == (b"acme", "testserver")
+        assert tenant("acme")(lambda: StreamingHttpResponse(bodies()[0] for _ in "a"))().getvalue() == b"acme"
+        with pytest.raises(TypeError, match="Decorate its methods"):
+            tenant("acme")(TestCase)
+        with pytest.raises(TypeError, match="below @contextmanager"):
+            tenant("acme")(contextmanager(each_tenant))()
+
+    def test_cursor_refuses_another_tenants_block(self):
+        with tenant("acme"):
+            cursor = connection.cursor()
+            with tenant("globex"), pytest.raises(NoTenant, match="cursor belongs"):
+                cursor.execute("DELETE FROM notes_note")
+        assert cursor.execute("SELECT body FROM notes_note").fetchall() == [("acme",)]
+
+    def test_commit_callback_keeps_its_tenant_in_a_shared_database_and_when_captured(self):
+        found = []
+        callback = partial(lambda text: found.append((text, current_tenant())), "ran")
+        connections["shared"] = sqlite.DatabaseWrapper(
+            {**connection.settings_dict, "NAME": ":memory:", "OPTIONS": {}}, "shared"
+        )
+        self.addCleanup(connections.__delitem__, "shared")
+        self.addCleanup(connections["shared"]._close)
+        with tenant("acme"), transaction.atomic("shared"), tenant("globex"):
+            transaction.on_commit(callback, "shared")
+            assert not found
+        with self.captureOnCommitCallbacks(execute=True) as captured:
+            transaction.on_commit(callback)
+        assert found == [("ran", "globex"), ("ran", "testserver")]
+        assert (captured, captured[0].args) == ([callback], ("ran",))
+
+    def test_with_tenant_behaves_as_a_command_under_call_command(self):
+        output = io.StringIO()
+        call_command("with_tenant", "acme", "dumpdata", "notes", "--indent", "1", stdout=output)
+        assert output.getvalue().count('"body": "acme"') == 1
+        with pytest.raises(CommandError, match="No installed app"):
+            call_command("with_tenant", "acme", "dumpdata", "nothing")
+
+    def test_commands_about_the_schema_use_the_template(self):
+        commands = {
+            "showmigrations notes": "[X] 0001_initial",
+            "sqlmigrate notes 0001": "CREATE TABLE",
+            "sqlflush": "notes_note",
+            "inspectdb notes_note": "class NotesNote",
+        }
+        for command, text in commands.items():
+            with tenant(None):
+                call_command(*command.split(), stdout=(output := io.StringIO()))
+            assert text in output.getvalue()
 
     def test_recreated_tenant_starts_empty(self):
         name = str(uuid.UUID(int=1))
@@ -198,7 +417,7 @@ class Tenants(TestCase):
         with requests() as sent:
             assert not self.get("/notes", "acme").cookies
         assert [(one.bookmark, one.primary) for one in sent if not one.transaction] == [(own, False)]
-        for bad in (foreign, "f" + own[1:], "junk", "0", "first-primary", "\0é" * 900):
+        for bad in (foreign, "f" + own[1:], "junk", "0", "first-primary", "%00é" * 900):
             self.client.cookies["raylite-acme"] = bad
             assert self.get("/notes", "acme").json() == {"notes": ["acme", "new"]}
         with requests() as sent, tenant("acme"):
@@ -219,3 +438,40 @@ class Tenants(TestCase):
         plain = django_backend.DatabaseWrapper(connections["default"].settings_dict)
         assert isinstance(plain, BaseDatabaseWrapper)
         assert {one for one in vars(plain) if not one.startswith("_thread")} - shared == {*CONNECTION_STATE}
+
+
+@override_settings(ROOT_URLCONF=__name__)
+class Servers(LiveServerTestCase):
+    def test_live_server_has_the_tests_tenant(self):
+        Note.objects.create(body="live")
+        with urlopen(f"{self.live_server_url}/notes") as page:
+            assert b"live" in page.read()
+        assert b"live" in self.client.get("/notes", headers={"host": "TESTSERVER"}).content
+        assert self.client.get("/notes", headers={"host": "nobody.localhost:80"}).status_code == 404
+
+    def test_async_stream_is_closed_in_its_tenants_after_a_disconnect(self):
+        async def serve():
+            messages = asyncio.Queue()
+            messages.put_nowait({"type": "http.request"})
+
+            async def send(message):
+                if message.get("body"):
+                    messages.put_nowait({"type": "http.disconnect"})
+                    await asyncio.Future()
+
+            scope = {
+                "type": "http",
+                "method": "GET",
+                "path": "/download",
+                "headers": [(b"host", b"acme.localhost")],
+            }
+            await ASGIHandler()(scope, messages.get, send)
+
+        before = {name: tenant(name)(bodies)() for name in TENANTS}
+        asyncio.run(serve())
+        after = [tenant(name)(bodies)() for name in TENANTS]
+        assert after == [[*before["acme"], "outside"], [*before["globex"], "inside"]]
+
+    def setUp(self):
+        for name in {*TENANTS} - {*list_tenants()}:
+            create_tenant(name)

@@ -1,0 +1,59 @@
+"""What one request or block knows about its tenant's database."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from raylite.integrations.dbapi.connection import Connection
+
+
+class Visit:
+    """The connections of one request or block to one tenant.
+
+    Attributes:
+        states: For each thread's `DatabaseWrapper`, its attributes that describe a connection.
+        connections: The latest connection of each thread, even if Django has closed it.
+        cookie: A request's untrusted bookmark or "". It is None outside a request.
+    """
+
+    def __init__(self, name: str | None, cookie: str | None = None, database_id: str | None = None) -> None:
+        self.name = name
+        self.cookie = cookie
+        self.states: dict[object, dict[str, Any]] = {}
+        self.connections: dict[object, Connection] = {}
+        self.has_ended = False
+        self._database_id = database_id
+        self._earlier_bookmark = ""
+
+    @property
+    def database_id(self) -> str | None:
+        """The first database that the visit has reached, or None before that. It never moves on to a namesake."""
+        if self._database_id is None:
+            confirmed = (one for one in [*self.connections.values()] if one.has_confirmed_database)
+            self._database_id = next((one._database_id for one in confirmed), None)
+        return self._database_id
+
+    @database_id.setter
+    def database_id(self, database_id: str) -> None:
+        self._database_id = database_id
+
+    def forget_database(self) -> None:
+        """Let the visit reach a later database of the same name, because its own code has deleted this one."""
+        self._database_id, self._earlier_bookmark = None, ""
+        self.connections.clear()
+
+    @property
+    def written_bookmark(self) -> str:
+        """A bookmark that includes the visit's writes, or "" if it has changed no row."""
+        written = [one.bookmark for one in [*self.connections.values()] if one.total_changes]
+        return max([self._earlier_bookmark, *written])
+
+    def add_connection(self, owner: object, connection: Connection) -> None:
+        """Record a thread's new connection."""
+        self._earlier_bookmark = self.written_bookmark
+        self.connections[owner] = connection
+
+    def in_transaction(self, owner: object) -> bool:
+        """Return whether a thread is inside `atomic()`. The blocks around a `TestCase` do not count."""
+        return not all(one._from_testcase for one in self.states.get(owner, {}).get("atomic_blocks", ()))
