@@ -236,6 +236,8 @@ class Tenants(TestCase):
                     bodies()
                 return cache.add("page", 1), cache.add("page", 1)
 
+        # A new handle waits this long before it believes that its name has another database.
+        self.enterContext(patch("raylite.protocol.limits.CONFIRM_SECONDS", 0))
         for queries in (False, False, True, False):
             with patch("raylite.client.known_databases.forget"):
                 create_tenant("again")
