@@ -94,6 +94,15 @@ def test_new_statistics_end_the_verdict(engine):
     assert not engine.is_point_query(query)
 
 
+def test_replaced_database_ends_the_verdict(engine):
+    query = run(engine, "DELETE FROM t WHERE name = ?", 1)
+    assert engine.is_point_query(query)
+    with closing(apsw.Connection(":memory:")) as source:
+        source.execute("CREATE TABLE t (name)")
+        engine.replace_database(source)
+    assert not engine.is_point_query(query)
+
+
 def test_large_parameter_needs_a_thread(engine):
     sql = "INSERT INTO t (n) VALUES (?)"
     run(engine, sql, 1)
