@@ -119,7 +119,7 @@ def create_migration_file(folder: Path, message: str, now: datetime) -> Path:
 def list_migration_files(folder: Path) -> list[Migration]:
     """Return the SQL files in and below a folder, ordered by number. Hidden files and folders are left out.
 
-    Raises `ParameterError` if there is no such folder.
+    Raises `ParameterError` if there is no such folder, or if it has a framework's migrations instead.
     """
     if not folder.is_dir():
         raise ParameterError(
@@ -127,7 +127,23 @@ def list_migration_files(folder: Path) -> list[Migration]:
             "Choose another folder, or run `raylite migrations create`.",
         )
     found = [Migration(path.relative_to(folder).as_posix(), path) for path in _walk_sql_files(folder)]
+    if not any("/" not in _name_without_suffix(one.name) for one in found):
+        _refuse_framework_folder(folder)
     return sorted(found, key=lambda one: _natural_sort_key(one.name))
+
+
+def _refuse_framework_folder(folder: Path) -> None:
+    """Raise `ParameterError` for Alembic's or Django's folder, where every database would look up to date."""
+    if (folder / "env.py").is_file():
+        raise ParameterError(
+            f"the folder {folder} has Alembic's revisions, and no SQL migrations",
+            "Use `raylite migrations alembic`. With `--check`, it lists the databases that are behind.",
+        )
+    if (folder / "__init__.py").is_file() and any(folder.glob("[0-9][0-9][0-9][0-9]_*.py")):
+        raise ParameterError(
+            f"the folder {folder} has Django's migrations, and no SQL migrations",
+            "Use `manage.py migrate_tenants`. With `--check`, it lists the databases that are behind.",
+        )
 
 
 def _print_warning(message: str) -> None:

@@ -261,3 +261,20 @@ def test_migration_recorded_without_its_folder_does_not_run_twice(migrate, datab
         migrate("2_b/migration.sql")
     database.exec("UPDATE d1_migrations SET name = '1_a/migration.sql' WHERE name = 'migration.sql'")
     assert migrate() == ["1_a/migration.sql", "2_b/migration.sql"]
+
+
+@pytest.mark.parametrize(
+    ("files", "command"),
+    [
+        (("env.py", "versions/seed.sql"), "raylite migrations alembic"),
+        (("__init__.py", "0001_initial.py"), "manage.py migrate_tenants"),
+    ],
+)
+def test_folder_of_a_framework_is_refused_unless_it_has_sql_migrations(tmp_path, files, command):
+    (tmp_path / "versions").mkdir()
+    for name in files:
+        (tmp_path / name).touch()
+    with pytest.raises(ParameterError, match=command):
+        migrations.list_migration_files(tmp_path)
+    (tmp_path / "0001_notes.sql").touch()
+    assert migrations.list_migration_files(tmp_path)[0].name == "0001_notes.sql"
