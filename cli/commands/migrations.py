@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import sys
+from contextlib import redirect_stdout
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
@@ -129,12 +131,18 @@ def apply(
     examples=[
         "raylite migrations alembic template",
         "raylite migrations alembic 'tenant-*' --parallel 8",
+        "raylite migrations alembic 'tenant-*' --check",
         "raylite migrations alembic 'tenant-*' --downgrade --revision 27c6a30d7c24",
     ]
 )
 @database_or_pattern_argument
 @click.option("--revision", default="head", show_default=True, metavar="ID", help="The revision to reach.")
 @click.option("--downgrade", is_flag=True, help="Revert the revisions after --revision.")
+@click.option(
+    "--check",
+    is_flag=True,
+    help="Only list the databases that are behind. If there is one, the exit status is 1.",
+)
 @click.option(
     "--config",
     type=click.Path(dir_okay=False, resolve_path=True, path_type=Path),
@@ -163,6 +171,7 @@ def alembic(
     name: str | None,
     revision: str,
     downgrade: bool,
+    check: bool,
     config: Path,
     section: str,
     x_arguments: tuple[str, ...],
@@ -173,24 +182,29 @@ def alembic(
 ) -> None:
     """Run a project's Alembic revisions on many databases.
 
-    The command runs the project's env.py for each database, and gives Alembic a connection to that database in place
-    of the one that env.py opens. A database's pending revisions are one transaction.
+    The command runs the project's env.py for each database, and leads the connections that env.py opens to that
+    database. Each revision has the effect that it has on a SQLite file, but one that fails leaves nothing behind.
 
     A database that fails does not stop the others. The command then lists the failures, and the exit status is 1. To
     resume after a failure or an interruption, run the command again.
     """
     require_extra("`raylite migrations alembic`", "alembic", "alembic")
-    from raylite.cli.migrations.report import run_framework_rollout_and_report
+    from raylite.cli.migrations.report import report_framework_rollout
+    from raylite.client.matching import count_matching_databases
     from raylite.integrations.migrations.alembic_runner import AlembicRunner, load_config
+    from raylite.integrations.migrations.frameworks import roll_out_with_framework
+    from raylite.router.background import background
 
     if downgrade and revision == "head":
         raise click.UsageError("--downgrade requires --revision.")
     target = resolve_target(name, url, data_dir)
-    runner = AlembicRunner(
-        partial(load_config, config, section, x_arguments), revision, downgrade=downgrade, token=None
-    )
+    get_config = partial(load_config, config, section, x_arguments)
     with open_target(target, data_dir):
-        run_framework_rollout_and_report(target, runner, parallel, None, as_json=as_json)
+        total = background.run(count_matching_databases(target))
+        with redirect_stdout(sys.stderr):
+            runner = AlembicRunner(get_config, revision, downgrade=downgrade, token=None, check=check)
+        rollout = roll_out_with_framework(target, runner, parallel, None)
+        report_framework_rollout(rollout, total, check=check, as_json=as_json)
 
 
 def _migrate(

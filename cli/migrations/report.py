@@ -17,7 +17,6 @@ from raylite.cli.printing import output
 from raylite.cli.printing.progress import console, stderr_console
 from raylite.client.matching import count_matching_databases, iterate_async_generator_blocking
 from raylite.integrations.migrations import migrations
-from raylite.integrations.migrations.frameworks import Migrate, roll_out_with_framework
 from raylite.integrations.migrations.report import build_report, changed_file_warnings
 from raylite.integrations.migrations.rollout import MigrationOutcome, roll_out_migrations
 from raylite.protocol.wording import count_with_noun
@@ -34,20 +33,23 @@ def run_rollout_and_report(pattern: str, folder: Path, parallel: int, *, apply: 
             else migrations.migrations_with_checksums(found)
         )
         total = background.run(count_matching_databases(pattern))
-        _report(
-            roll_out_migrations(pattern, staged, parallel, apply=apply), total, apply=apply, as_json=as_json
-        )
+        rollout = roll_out_migrations(pattern, staged, parallel, apply=apply)
+        if any(one.error for one in _report(rollout, total, apply=apply, as_json=as_json)):
+            raise SystemExit(1)
 
 
-def run_framework_rollout_and_report(
-    pattern: str, migrate: Migrate, parallel: int, token: str | None, *, as_json: bool
+def report_framework_rollout(
+    rollout: AsyncGenerator[MigrationOutcome], total: int, *, check: bool, as_json: bool
 ) -> None:
-    """Run Django's or Alembic's migrations on all matching databases. Exit with status 1 if a database fails."""
-    total = background.run(count_matching_databases(pattern, token))
-    _report(roll_out_with_framework(pattern, migrate, parallel, token), total, apply=True, as_json=as_json)
+    """Run or check Django's or Alembic's migrations. Exit with status 1 if a database fails or is behind."""
+    outcomes = _report(rollout, total, apply=not check, as_json=as_json)
+    if any(one.error or one.pending_migrations for one in outcomes):
+        raise SystemExit(1)
 
 
-def _report(rollout: AsyncGenerator[MigrationOutcome], total: int, *, apply: bool, as_json: bool) -> None:
+def _report(
+    rollout: AsyncGenerator[MigrationOutcome], total: int, *, apply: bool, as_json: bool
+) -> list[MigrationOutcome]:
     with redirect_stdout(sys.stderr), closing(iterate_async_generator_blocking(rollout)) as results:
         outcomes = sorted(
             _collect_migration_outcomes(results, total, apply=apply), key=attrgetter("database")
@@ -60,8 +62,7 @@ def _report(rollout: AsyncGenerator[MigrationOutcome], total: int, *, apply: boo
         output.print_key_value_pairs(_build_json_report(outcomes, apply=apply), as_json=True)
     else:
         _print_summary(outcomes, apply=apply)
-    if any(one.error for one in outcomes):
-        raise SystemExit(1)
+    return outcomes
 
 
 def _collect_migration_outcomes(
@@ -137,6 +138,7 @@ def _build_json_report(outcomes: Sequence[MigrationOutcome], *, apply: bool) -> 
     if apply:
         return report
     checked = report.pop("applied")
+    report.pop("pending", None)  # it omits the databases that are up to date
     return {
         "pending": {one.database: one.pending_migrations for one in outcomes if one.database in checked},
         **report,

@@ -134,11 +134,8 @@ class RayliteDialect(SQLiteDialect):
         return ["SERIALIZABLE", "AUTOCOMMIT"]
 
     def get_isolation_level(self, dbapi_connection: DBAPIConnection) -> Any:
-        return (
-            "AUTOCOMMIT"
-            if cast("dbapi.Connection", dbapi_connection).isolation_level is None
-            else "SERIALIZABLE"
-        )
+        mine = cast("dbapi.Connection", dbapi_connection)
+        return "AUTOCOMMIT" if mine.isolation_level is None and not mine._imitates_file else "SERIALIZABLE"
 
     def set_isolation_level(self, dbapi_connection: DBAPIConnection, level: IsolationLevel) -> None:
         cast("dbapi.Connection", dbapi_connection).isolation_level = None if level == "AUTOCOMMIT" else ""
@@ -179,7 +176,7 @@ class RayliteDialect(SQLiteDialect):
         Otherwise the savepoint would start its own transaction and commit on release. In autocommit mode it still does.
         """
         mine = cast("dbapi.Connection", connection.connection.dbapi_connection)
-        if not mine.in_transaction and mine.isolation_level is not None:
+        if not (mine.in_transaction or mine.isolation_level is None or mine._imitates_file):
             mine.execute("BEGIN")
         super().do_savepoint(connection, name)  # type: ignore[no-untyped-call]  # SQLAlchemy's
 

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
-from contextlib import ExitStack, suppress
+import sys
+from collections.abc import AsyncGenerator
+from contextlib import ExitStack, aclosing, closing, suppress
+from functools import partial
+from operator import attrgetter
 from typing import Any
 
 import django
@@ -11,13 +15,21 @@ from django.core.management import call_command
 from django.core.management.commands import migrate
 from django.db import connections, transaction
 from django.db.migrations import Migration
+from django.db.migrations.executor import MigrationExecutor
+from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.recorder import MigrationRecorder
 
+from raylite.client import api
+from raylite.client.matching import iterate_async_generator_blocking, no_match_error
 from raylite.integrations.dbapi.django_backend import changing_schema
 from raylite.integrations.dbapi.errors import translate_to_dbapi_errors
 from raylite.integrations.django_tenants.current import TEMPLATE, current_tenant, visiting
 from raylite.integrations.django_tenants.databases import configured_databases, tenant_alias
-from raylite.integrations.migrations.frameworks import Attempt
+from raylite.integrations.migrations.frameworks import Attempt, roll_out_with_framework
+from raylite.integrations.migrations.report import MigrationReport, build_report
+from raylite.integrations.migrations.rollout import MigrationOutcome, check_parallel
+from raylite.protocol import limits
+from raylite.router.remote.address import database_name
 
 
 class _PlanOutdated(Exception):
@@ -84,7 +96,98 @@ def migrate_tenant(
         for alias, name in names.items():
             connections.settings[alias]["NAME"] = name
         django.setup()
+    databases = configured_databases()
+    is_template = database_name(target) == database_name(databases.target(TEMPLATE))
+    _unload_migrations()
     command = MigrateCommand()
     command.attempt = attempt
-    with visiting(configured_databases().tenant_of(target)):
-        call_command(command, *labels, database=tenant_alias(), interactive=False, verbosity=0, **options)
+    with visiting(TEMPLATE if is_template else databases.tenant_of(target)):
+        try:
+            call_command(command, *labels, database=tenant_alias(), interactive=False, verbosity=0, **options)
+        except SystemExit:
+            if not options.get("check_unapplied"):
+                raise
+            attempt.pending = _plan(*labels)
+
+
+def _unload_migrations() -> None:
+    """Make Django import the migration files again, so that their variables keep nothing of the previous tenant."""
+    packages = [MigrationLoader.migrations_module(one.label)[0] for one in apps.get_app_configs()]
+    for name in [*sys.modules]:
+        if name.rpartition(".")[0] in packages and hasattr(sys.modules[name], "Migration"):
+            del sys.modules[name]
+
+
+def _plan(app_label: str | None = None, migration_name: str | None = None) -> list[str]:
+    """Return the migrations that `migrate` would run. That command has already accepted the arguments."""
+    executor = MigrationExecutor(connections[tenant_alias()])
+    loader = executor.loader
+    targets: list[Any]
+    if app_label is None or migration_name is None:
+        targets = loader.graph.leaf_nodes(app_label)
+    elif migration_name == "zero":
+        targets = [(app_label, None)]
+    else:
+        migration = loader.get_migration_by_prefix(app_label, migration_name)
+        key = app_label, migration.name
+        # The graph lacks a squashed migration that is partly applied.
+        targets = [key if key in loader.graph.nodes else migration.replaces[-1]]
+    return [str(one) for one, _ in executor.migration_plan(targets)]
+
+
+def count_tenants(tenants: str | None) -> int:
+    """Return the number of tenants that match. Raise `ParameterError` if the pattern or the NAME selects nothing."""
+    databases = configured_databases()
+    pattern = databases.pattern("*" if tenants is None else tenants)
+    total = len(api.list_databases(pattern, token=databases.token))
+    if not (total or (tenants is None and _has_template())):
+        raise no_match_error(pattern)
+    return total
+
+
+def _has_template() -> bool:
+    databases = configured_databases()
+    return bool(api.list_databases(databases.target(TEMPLATE), token=databases.token))
+
+
+def roll_out(
+    labels: list[str], tenants: str | None, parallel: int, *, fake: bool = False, check: bool = False
+) -> AsyncGenerator[MigrationOutcome]:
+    """Migrate or check the tenants that match. A check of all tenants includes the template."""
+    databases = configured_databases()
+    names = {alias: settings["NAME"] for alias, settings in connections.settings.items()}
+    run = partial(migrate_tenant, names, labels, {"fake": fake, "check_unapplied": check})
+    jobs = [(databases.pattern("*" if tenants is None else tenants), parallel)]
+    if check and tenants is None:
+        jobs.insert(0, (databases.target(TEMPLATE), 1))
+
+    async def outcomes() -> AsyncGenerator[MigrationOutcome]:
+        for pattern, processes in jobs:
+            async with aclosing(roll_out_with_framework(pattern, run, processes, databases.token)) as rollout:
+                async for outcome in rollout:
+                    yield outcome
+
+    return outcomes()
+
+
+def check_migrations(
+    *labels: str, tenants: str | None = None, parallel: int = limits.DEFAULT_MIGRATION_PROCESSES
+) -> MigrationReport:
+    """List the tenants that lack a migration, as `manage.py migrate_tenants --check` does. Nothing is changed.
+
+    Args:
+        *labels: An application, and optionally one of its migrations, as for `migrate`.
+        tenants: A GLOB pattern that selects some tenants. The default is all tenants and the template.
+        parallel: The number of processes.
+
+    Returns:
+        A report whose `pending` has the missing migrations by database. `failed` has those that could not be checked.
+
+    Raises:
+        ParameterError: No database matches.
+    """
+    check_parallel(parallel)
+    count_tenants(tenants)
+    rollout = roll_out([*labels], tenants, parallel, check=True)
+    with closing(iterate_async_generator_blocking(rollout)) as outcomes:
+        return build_report(sorted(outcomes, key=attrgetter("database")))

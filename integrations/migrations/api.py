@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import warnings
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import aclosing, closing
+from contextvars import copy_context
 from functools import partial
 from operator import attrgetter
 from os import PathLike
@@ -14,7 +16,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from raylite.client.database import AsyncDatabase
-from raylite.client.matching import check_pattern, iterate_async_generator_blocking
+from raylite.client.matching import check_pattern, count_matching_databases, iterate_async_generator_blocking
 from raylite.client.sync import Database
 from raylite.integrations.migrations.frameworks import roll_out_with_framework
 from raylite.integrations.migrations.migrations import (
@@ -165,6 +167,7 @@ def apply_alembic(
     parallel: int = limits.DEFAULT_MIGRATION_PROCESSES,
     token: str | None = None,
     progress: Callable[[str], object] | None = None,
+    check: bool = False,
 ) -> MigrationReport:
     """Run a project's Alembic revisions on every matching database, as `raylite migrations alembic` does.
 
@@ -173,15 +176,18 @@ def apply_alembic(
 
     Args:
         pattern: A name or a GLOB pattern, which can be the end of a URL.
-        config: The path of Alembic's configuration file, or a function that returns its `Config` in each process.
+        config: The path of Alembic's configuration file, or a function that returns its `Config`. The function
+            runs again for each database.
         revision: The revision to reach.
         downgrade: Whether to revert the revisions after `revision`.
         parallel: The number of processes. With 1, or with `raylite.local`, the revisions run in this process.
         token: For a URL, an API token with the `write` scope for all databases. The default is `RAYLITE_TOKEN`.
         progress: A function that gets the name of each database that has finished or failed.
+        check: Whether to change nothing, and only list the databases that are behind in the report's `pending`.
 
     Raises:
-        ParameterError: No database matches, or the project or the revision does not exist. Nothing was changed.
+        ParameterError: No database matches, the project or the revision does not exist, or `env.py` fails. Nothing
+            was changed.
     """
     require_extra("`apply_alembic`", "alembic", "alembic")
     from raylite.integrations.migrations import alembic_runner  # noqa: PLC0415 - Alembic is an extra
@@ -189,7 +195,17 @@ def apply_alembic(
     check_pattern(pattern, token)
     check_parallel(parallel)
     get_config = config if callable(config) else partial(alembic_runner.load_config, Path(config).resolve())
-    runner = alembic_runner.AlembicRunner(get_config, revision, downgrade=downgrade, token=token)
+    background.run(count_matching_databases(pattern, token))
+    with ThreadPoolExecutor(1) as thread:  # env.py may start an event loop, and the caller may be in one
+        runner = thread.submit(
+            copy_context().run,
+            alembic_runner.AlembicRunner,
+            get_config,
+            revision,
+            downgrade=downgrade,
+            token=token,
+            check=check,
+        ).result()
     outcomes = []
     with closing(
         iterate_async_generator_blocking(roll_out_with_framework(pattern, runner, parallel, token))

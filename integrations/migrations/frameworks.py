@@ -25,7 +25,6 @@ from raylite.client.lifecycle import join_system_of_unpickled_handle
 from raylite.client.matching import (
     map_databases_concurrently,
     matching_databases,
-    no_match_error,
     with_retries,
 )
 from raylite.integrations.migrations.rollout import MigrationOutcome
@@ -44,15 +43,19 @@ class Attempt:
 
     Attributes:
         applied: The migrations that it has committed.
+        pending: The migrations that a check has found missing.
         running: The migration that has begun and not committed, or "".
         is_repeatable: False while a migration runs outside a transaction. Only a person can then decide on a retry.
+        needs_new_process: Whether the run may have failed because an earlier one has left state in the process.
         error: The class name and the text of the exception that ended the run. The exception may not pickle.
         cause: The raylite error behind that exception.
     """
 
     applied: list[str] = field(default_factory=list)
+    pending: list[str] = field(default_factory=list)
     running: str = ""
     is_repeatable: bool = True
+    needs_new_process: bool = False
     error: tuple[str, str] | None = None
     cause: Error | None = None
 
@@ -64,12 +67,11 @@ Migrate = Callable[[str, Attempt], None]
 async def roll_out_with_framework(
     pattern: str, migrate: Migrate, parallel: int, token: str | None
 ) -> AsyncGenerator[MigrationOutcome]:
-    """Migrate each matching database, and yield its outcome. Raise `ParameterError` if none matches."""
+    """Migrate each matching database, and yield its outcome."""
     refuse_greenlets("migrating many databases", "Run this command without gevent's monkey patching.")
     data_dir = "" if is_url(pattern) else (await run_in_daemon_thread(api.settings)).data_dir
-    if data_dir and api.uses_in_process_system():  # no other process can reach it
-        parallel = 1
-    workers = [_Worker(migrate, data_dir) for _ in range(parallel)] if parallel > 1 else []
+    is_reachable = not (data_dir and api.uses_in_process_system())  # from other processes
+    workers = [_Worker(migrate, data_dir, starts_here=parallel == 1) for _ in range(parallel * is_reachable)]
     idle: list[Callable[[str], Attempt]] = [one.run for one in workers] or [partial(_run, migrate)]
 
     async def migrate_on_idle_worker(match: DatabaseEntry | DatabaseUrl) -> MigrationOutcome:
@@ -79,9 +81,8 @@ async def roll_out_with_framework(
         finally:
             idle.append(run)
 
-    outcome = None
     outcomes = map_databases_concurrently(
-        matching_databases(pattern, token), migrate_on_idle_worker, parallel
+        matching_databases(pattern, token), migrate_on_idle_worker, len(idle)
     )
     try:
         async with aclosing(outcomes):
@@ -90,8 +91,6 @@ async def roll_out_with_framework(
     finally:
         for worker in workers:
             await run_in_daemon_thread(worker.stop)
-    if outcome is None:
-        raise no_match_error(pattern)
 
 
 async def _migrate_with_retries(
@@ -108,7 +107,7 @@ async def _migrate_with_retries(
     with suppress(Error):
         await with_retries(attempt)
     last = attempts[-1]
-    outcome = MigrationOutcome(match.name, [name for one in attempts for name in one.applied])
+    outcome = MigrationOutcome(match.name, [name for one in attempts for name in one.applied], last.pending)
     if isinstance(last.cause, DatabaseNotFound) and last.cause.name == match.name and not last.cause.other:
         outcome.was_database_deleted = True
     elif last.error is not None:
@@ -123,34 +122,51 @@ def _run(migrate: Migrate, target: str) -> Attempt:
         migrate(target, attempt)
     except (Exception, SystemExit) as error:  # noqa: BLE001 - the report has it
         attempt.error = type(error).__name__, str(error)
-        cause: BaseException | None = error
-        while cause is not None and not isinstance(cause, Error):
-            cause = cause.__cause__
-        attempt.cause = cause
+        attempt.cause = raylite_cause(error)
     return attempt
+
+
+def raylite_cause(error: BaseException | None) -> Error | None:
+    """Return the raylite error that a framework's exception wraps, if there is one."""
+    while error is not None and not isinstance(error, Error):
+        error = error.__cause__
+    return error
 
 
 class _Worker:
     """A process that starts on first use, and again after a crash. A crash fails only its own database."""
 
-    def __init__(self, migrate: Migrate, data_dir: str) -> None:
-        self._job = data_dir, cloudpickle.dumps(migrate)
+    def __init__(self, migrate: Migrate, data_dir: str, *, starts_here: bool) -> None:
+        """With `starts_here`, use the calling process until a database needs a new one."""
+        self._migrate = migrate
+        self._data_dir = data_dir
+        self._is_here = starts_here
+        self._is_stopped = False
         self._process: Any = None
 
     def run(self, target: str) -> Attempt:
         """Migrate a database. Its queries and transactions have time limits, but the migration's own code has none."""
+        attempt = _run(self._migrate, target) if self._is_here else self._run_in_process(target)
+        if attempt.needs_new_process and not self._is_stopped:
+            self._is_here = False
+            self._kill()
+            applied, attempt = attempt.applied, self._run_in_process(target)
+            attempt.applied[:0] = applied
+        return attempt
+
+    def _run_in_process(self, target: str) -> Attempt:
         messages: list[object] = [target]
         if self._process is None:
+            messages.insert(0, (self._data_dir, cloudpickle.dumps(self._migrate)))
             command = [sys.executable, "-c", _WORKER_PROGRAM, *sys.path]
             self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
-            messages.insert(0, self._job)
         process = self._process
         try:
             for message in messages:
                 _send(process.stdin, message)
             attempt: Attempt = pickle.load(process.stdout)
         except (EOFError, OSError, ValueError, pickle.UnpicklingError):
-            self.stop()
+            self._kill()
             return Attempt(
                 error=("ChildProcessError", f"the worker process ended with status {process.returncode}")
             )
@@ -158,6 +174,10 @@ class _Worker:
 
     def stop(self) -> None:
         """Kill the process. The primary rolls back a migration that it was running."""
+        self._is_stopped = True
+        self._kill()
+
+    def _kill(self) -> None:
         process, self._process = self._process, None
         if process is not None:
             with suppress(OSError), process:

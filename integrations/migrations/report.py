@@ -38,12 +38,14 @@ class MigrationReport(msgspec.Struct, frozen=True, omit_defaults=True):
         failed: A `MigrationFailure` for each database that still lacks a migration, or may lack one.
         deleted: The databases that were deleted during the call.
         over_limit: The databases that a migration has left above their size limit. JSON omits an empty list.
+        pending: After a check, the missing migrations of each database that is behind.
     """
 
     applied: dict[str, list[str]]
     failed: dict[str, MigrationFailure]
     deleted: list[str]
     over_limit: list[str] = []
+    pending: dict[str, list[str]] = {}
 
 
 def build_report(outcomes: Sequence[MigrationOutcome]) -> MigrationReport:
@@ -61,6 +63,11 @@ def build_report(outcomes: Sequence[MigrationOutcome]) -> MigrationReport:
         },
         [one.database for one in outcomes if one.was_database_deleted],
         [one.database for one in outcomes if one.is_over_limit],
+        {
+            one.database: one.pending_migrations
+            for one in outcomes
+            if one.pending_migrations and not one.error
+        },
     )
 
 

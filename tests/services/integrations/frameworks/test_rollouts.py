@@ -114,6 +114,7 @@ def test_pattern_without_a_match_is_an_error(project):
 
 @pytest.mark.release
 def test_alembic_refuses_a_revision_that_is_relative_or_unknown(alembic_project):
+    alembic_project.create_tenants(1)
     for revision, message in (("+1", "is relative"), ("nope", "nope")):
         assert (
             message

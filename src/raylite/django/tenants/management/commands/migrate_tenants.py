@@ -2,21 +2,17 @@
 
 import sys
 from contextlib import redirect_stdout
-from functools import partial
 from typing import Any
 
 from django.core.management import BaseCommand, CommandParser, call_command
-from django.db import connections
 
-from raylite.cli.migrations.report import run_framework_rollout_and_report
-from raylite.client.matching import count_matching_databases
+from raylite.cli.migrations.report import report_framework_rollout
 from raylite.django.tenants.management.commands._errors import as_command_error
 from raylite.integrations.django_tenants.current import template
-from raylite.integrations.django_tenants.databases import configured_databases, tenant_alias
-from raylite.integrations.django_tenants.migrating import MigrateCommand, migrate_tenant
+from raylite.integrations.django_tenants.databases import tenant_alias
+from raylite.integrations.django_tenants.migrating import MigrateCommand, count_tenants, roll_out
 from raylite.integrations.migrations.rollout import check_parallel
 from raylite.protocol import limits
-from raylite.router.background import background
 
 
 class Command(BaseCommand):
@@ -43,29 +39,29 @@ class Command(BaseCommand):
             help="The number of processes. The default is %(default)s.",
         )
         parser.add_argument("--fake", action="store_true", help="Record the migrations without running them.")
+        parser.add_argument(
+            "--check",
+            action="store_true",
+            help="Only list the databases that are behind. If there is one, the exit status is 1.",
+        )
         parser.add_argument("--json", action="store_true", help="Print the report as JSON.")
 
     def handle(self, *_: Any, **options: Any) -> None:
-        databases = configured_databases()
-        pattern = databases.pattern("*" if options["tenants"] is None else options["tenants"])
         labels = [one for one in (options["app_label"], options["migration_name"]) if one]
-        flags = {"fake": options["fake"]}
+        tenants, fake, check = options["tenants"], options["fake"], options["check"]
         with as_command_error():
             check_parallel(options["parallel"])
-            background.run(
-                count_matching_databases(pattern, databases.token)
-            )  # a wrong NAME must create no template
-            if options["tenants"] is None:
+            total = count_tenants(tenants)  # first, because a wrong NAME must create no template
+            if tenants is None and check:
+                total += 1
+            elif tenants is None:
                 with template(), redirect_stdout(sys.stderr):
                     call_command(
                         MigrateCommand(),
                         *labels,
                         database=tenant_alias(),
                         verbosity=options["verbosity"],
-                        **flags,
+                        fake=fake,
                     )
-            names = {alias: settings["NAME"] for alias, settings in connections.settings.items()}
-            migrate = partial(migrate_tenant, names, labels, flags)
-            run_framework_rollout_and_report(
-                pattern, migrate, options["parallel"], databases.token, as_json=options["json"]
-            )
+            rollout = roll_out(labels, tenants, options["parallel"], fake=fake, check=check)
+            report_framework_rollout(rollout, total, check=check, as_json=options["json"])
