@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from functools import partial
 from typing import Final
 
@@ -59,17 +58,26 @@ def enclosing_visits() -> list[Visit]:
     return [*(one.visit for one in surroundings().blocks), _default]
 
 
-@contextmanager
-def visiting(name: str | None, cookie: str | None = None) -> Generator[Visit]:
+class _Visiting:
+    """It is no `@contextmanager`, because the collector could close that before the generator that is inside it."""
+
+    def __init__(self, name: str | None, cookie: str | None) -> None:
+        outer = next((one for one in enclosing_visits() if one.name == name and _can_continue(one)), None)
+        self._block = Block(outer or Visit(name, cookie))
+        self._is_new = outer is None
+
+    def __enter__(self) -> Visit:
+        return self._block.__enter__()
+
+    def __exit__(self, *_: object) -> None:
+        self._block.__exit__()
+        if self._is_new:
+            self._block.visit.has_ended = True
+
+
+def visiting(name: str | None, cookie: str | None = None) -> AbstractContextManager[Visit]:
     """Begin a visit, or continue an enclosing one to the same tenant, so that its transaction covers the block."""
-    outer = next((one for one in enclosing_visits() if one.name == name and _can_continue(one)), None)
-    visit = outer or Visit(name, cookie)
-    try:
-        with Block(visit):
-            yield visit
-    finally:
-        if outer is None:
-            visit.has_ended = True
+    return _Visiting(name, cookie)
 
 
 def _can_continue(visit: Visit) -> bool:
@@ -96,18 +104,12 @@ def tenant(name: str | None) -> BlockOrDecorator[None]:
     Raises:
         InvalidName: The name has other characters than ASCII letters, digits, `-` and `_`.
     """
-    return BlockOrDecorator(partial(_tenant_block, None if name is None else checked_tenant_name(name)))
+    return BlockOrDecorator(partial(visiting, None if name is None else checked_tenant_name(name)), None)
 
 
-@contextmanager
-def _tenant_block(name: str | None) -> Generator[None]:
-    with visiting(name):
-        yield
-
-
-def template() -> BlockOrDecorator[object]:
+def template() -> BlockOrDecorator[None]:
     """Send the block's queries to the template, for example to add rows that every new tenant gets."""
-    return BlockOrDecorator(partial(visiting, TEMPLATE))
+    return BlockOrDecorator(partial(visiting, TEMPLATE), None)
 
 
 def current_tenant() -> str | None:

@@ -193,16 +193,16 @@ def temporary_tenant(name: str) -> BlockOrDecorator[str]:
     Args:
         name: The tenant's name, which is also the value of the block.
     """
-    return BlockOrDecorator(partial(_temporary_tenant, name))
+    return BlockOrDecorator(partial(_temporary_tenant, name), name)
 
 
 @contextmanager
-def _temporary_tenant(name: str) -> Generator[str]:
+def _temporary_tenant(name: str) -> Generator[None]:
     # This fails in a test that may not use the database.
     connections[tenant_alias()].ensure_connection()
     create_tenant(name)
     try:
         with tenant(name):
-            yield name
+            yield
     finally:
         delete_tenant(name)

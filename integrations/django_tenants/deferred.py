@@ -22,17 +22,19 @@ _NewBlock = Callable[[], AbstractContextManager[Any]]
 
 
 class BlockOrDecorator(Generic[_T]):
-    """A context manager. As a decorator, it covers a function's body whenever that runs."""
+    """A context manager with the given value. As a decorator, it covers a function's body whenever that runs."""
 
-    def __init__(self, new_block: Callable[[], AbstractContextManager[_T]]) -> None:
+    def __init__(self, new_block: _NewBlock, value: _T) -> None:
         self._new_block = new_block
-        self._block: AbstractContextManager[_T] | None = None
+        self._value = value
+        self._block: AbstractContextManager[Any] | None = None
 
     def __enter__(self) -> _T:
         if self._block is not None:
             raise RuntimeError("A tenant's block can be entered only once. Create another one.")
         self._block = self._new_block()
-        return self._block.__enter__()
+        self._block.__enter__()
+        return self._value
 
     def __exit__(self, *error: Any) -> None:
         assert self._block is not None

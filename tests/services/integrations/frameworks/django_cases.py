@@ -1,6 +1,7 @@
 """Tests that `manage.py test` runs in the example project. test_django_tenants.py starts them."""
 
 import asyncio
+import gc
 import io
 import pickle
 import sys
@@ -339,6 +340,49 @@ class Tenants(TestCase):
             for _ in range(5):  # the event loop closes it in a task
                 await asyncio.sleep(0)
             assert await sync_to_async(bodies)() == ["globex"]
+
+    async def test_tasks_of_a_stream_keep_its_block_between_parts_and_after_it(self):
+        events, tasks = [asyncio.Event(), asyncio.Event()], []
+
+        async def name_after(event):
+            await event.wait()
+            return current_tenant()
+
+        async def parts():
+            with tenant("acme"):
+                tasks.extend(asyncio.create_task(name_after(one)) for one in events)
+                yield "first"
+            yield "second"
+
+        content = tenant("globex")(lambda: StreamingHttpResponse(parts()))().streaming_content
+        for event, index in zip(events, (0, 1), strict=True):
+            await asyncio.wait([asyncio.ensure_future(anext(content))])
+            event.set()
+            assert await tasks[index] == "acme"
+
+    async def test_unfinished_async_generator_ends_in_its_tenant(self):
+        ended = asyncio.Queue()
+
+        async def parts(cycle):
+            try:
+                yield "first"
+            finally:
+                await asyncio.sleep(0)
+                ended.put_nowait(current_tenant())
+
+        response = tenant("acme")(lambda: StreamingHttpResponse(parts(None)))()
+        await anext(content := response.streaming_content)
+        await sync_to_async(response.close)()
+        assert ended.get_nowait() == "acme"
+        await content.aclose()
+
+        cycle = []
+        cycle.append(tenant("acme")(parts)(cycle))
+        await anext(cycle[0])
+        del cycle
+        with tenant("globex"):
+            gc.collect()
+        assert await asyncio.wait_for(ended.get(), 30) == "acme"
 
     def test_decorator_covers_the_response_or_refuses(self):
         page = engines["django"].from_string("{{ notes.get.body }}")
