@@ -9,6 +9,7 @@ from raylite.integrations.django_tenants.databases import (
     temporary_tenant,
 )
 from raylite.integrations.django_tenants.middleware import TenantMiddleware
+from raylite.integrations.django_tenants.migrating import check_migrations
 from raylite.integrations.django_tenants.sessions import TenantSessionMiddleware
 
 __all__ = [
@@ -16,6 +17,7 @@ __all__ = [
     "TenantMiddleware",
     "TenantSessionMiddleware",
     "cache_key",
+    "check_migrations",
     "create_tenant",
     "current_tenant",
     "delete_tenant",
