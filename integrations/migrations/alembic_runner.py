@@ -21,7 +21,12 @@ from alembic.script import ScriptDirectory
 from alembic.util import CommandError
 
 from raylite.integrations.migrations.frameworks import Attempt, raylite_cause
-from raylite.integrations.migrations.redirection import Redirection, count_listeners
+from raylite.integrations.migrations.listeners import (
+    count_listeners,
+    has_leftover_listeners,
+    recording_listeners,
+)
+from raylite.integrations.migrations.redirection import Redirection
 from raylite.integrations.migrations.shared_transaction import SharedTransaction
 from raylite.protocol.errors import ParameterError
 
@@ -76,6 +81,7 @@ class AlembicRunner:
         self.is_downgrade = downgrade
         self.token = token
         self.is_check = check
+        self.source_id: str | None = None
         run = _Run(self, None, "", Attempt(), None)
         try:
             copy_context().run(run.run_env)
@@ -90,6 +96,9 @@ class AlembicRunner:
 
     def __call__(self, target: str, attempt: Attempt) -> None:
         while True:  # each round has at least one revision less to run
+            if has_leftover_listeners():
+                attempt.needs_new_process = True
+                raise _listeners_differ()
             run = _Run(self, self._source, target, attempt, self._first_listeners.get(os.getpid()))
             try:
                 copy_context().run(run.run_env)
@@ -98,6 +107,14 @@ class AlembicRunner:
                 attempt.needs_new_process = run.listeners != first
             if not run.is_overtaken:
                 return
+
+
+def _listeners_differ() -> ParameterError:
+    return ParameterError(
+        "the project's SQLAlchemy listeners differ from those of its first run in this process, "
+        "so the database was not migrated",
+        "Register them in a module that env.py imports, or on an engine that env.py creates.",
+    )
 
 
 class _Run:
@@ -124,13 +141,18 @@ class _Run:
         self._first_listeners = first_listeners
         self._listeners_by_connection: list[tuple[str | None, tuple[int, ...]]] = []
         self._redirection = Redirection(
-            source, target, runner.token, self._record_listeners, is_dry_run=runner.is_check or source is None
+            source,
+            target,
+            runner.token,
+            self._record_listeners,
+            is_dry_run=runner.is_check or source is None,
+            source_id=runner.source_id,
         )
         self._has_started = False
         self._error: BaseException | None = None
 
     def run_env(self) -> None:
-        with suppress(_Stop), self._redirection.applied():
+        with suppress(_Stop), recording_listeners(), self._redirection.applied():
             config = self._runner.get_config()
             scripts = ScriptDirectory.from_config(config)
             sys.path[:] = dict.fromkeys(sys.path)  # each run adds the project's folders again
@@ -140,8 +162,8 @@ class _Run:
             environment.run_migrations = partial(self._run_migrations, environment, scripts)
             with environment:
                 scripts.run_env()
-        if self._error is not None:  # env.py has caught it
-            raise self._error
+        if (error := self._error or self._redirection.refusal) is not None:  # the project has caught it
+            raise error
         if not self._has_started:
             raise ParameterError("env.py did not call `context.run_migrations`")
         if self._attempt.running:
@@ -159,11 +181,7 @@ class _Run:
         self.listeners = [counts for source, counts in self._listeners_by_connection if source == self.source]
         first = self._first_listeners
         if first is not None and self.listeners != first[: len(self.listeners)]:
-            self._error = ParameterError(
-                "the project's SQLAlchemy listeners differ from those of its first run in this process, "
-                "so the database was not migrated",
-                "Register them in a module that env.py imports, or on an engine that env.py creates.",
-            )
+            self._error = _listeners_differ()
             raise self._error
 
     def _run_migrations(
@@ -175,6 +193,8 @@ class _Run:
             is_discovery = self.source is None
             self._start(context)
             if is_discovery:
+                if self.source in self._redirection.transactions:
+                    self._runner.source_id = self._transaction.database_id
                 scripts.get_revisions(self._runner.revision)
                 raise _Stop
             if self._runner.is_check:
@@ -238,6 +258,8 @@ class _Run:
                     raise _Stop
             self._attempt.running = step.revision.revision
             yield step
+            if self._redirection.refusal is not None:  # the revision has ignored its thread's error
+                raise self._redirection.refusal
             self._transaction.on_commit.append(partial(self._record_commit, step.revision.revision))
 
     def _record_commit(self, revision: str) -> None:

@@ -1,13 +1,13 @@
 """Leads the SQLAlchemy engines of a project to another database, so that their listeners and options apply there.
 
 The listeners of this module stay registered, because SQLAlchemy cannot remove one safely while other threads connect.
-They act only in the context of a `Redirection`.
+They act only while a `Redirection` is applied.
 """
 
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from contextvars import ContextVar
 from functools import partial
@@ -15,16 +15,17 @@ from typing import Any, Final
 
 import sqlalchemy
 from sqlalchemy import event, exc
-from sqlalchemy.engine.events import ConnectionEvents, DialectEvents
 from sqlalchemy.pool import ConnectionPoolEntry
-from sqlalchemy.pool.events import PoolEvents
 
 from raylite import dbapi
 from raylite.integrations.dbapi.sqlalchemy_dialect import RayliteDialect
 from raylite.integrations.migrations.shared_transaction import SharedTransaction, SharingConnection
 from raylite.policies.session import FIRST_PRIMARY
+from raylite.protocol.errors import ParameterError
 
 _current: Final[ContextVar[Redirection | None]] = ContextVar("raylite.redirection", default=None)
+_applied: Final[list[Redirection]] = []
+"""The redirections of all threads."""
 
 
 class Redirection:
@@ -36,6 +37,7 @@ class Redirection:
     Attributes:
         sources: The name, URL or file that each DB-API connection has asked for.
         transactions: The `SharedTransaction` behind the connections to each source.
+        refusal: The error that another thread got when it asked for the source.
     """
 
     def __init__(
@@ -46,7 +48,10 @@ class Redirection:
         on_connect: Callable[[sqlalchemy.Connection], object],
         *,
         is_dry_run: bool,
+        source_id: str | None = None,
     ) -> None:
+        self.refusal: ParameterError | None = None
+        self._source_id = source_id
         self.sources: dict[object, str] = {}
         self.transactions: dict[str, SharedTransaction] = {}
         self._source = source
@@ -62,6 +67,8 @@ class Redirection:
         """Redirect the block's connections. Afterwards, roll them back and remove them from their pools."""
         with self._cleanup:
             self._cleanup.callback(_current.reset, _current.set(self))
+            _applied.append(self)
+            self._cleanup.callback(_applied.remove, self)
             try:
                 yield
             finally:
@@ -75,7 +82,7 @@ class Redirection:
     def connect(self, dialect: Any, *arguments: Any, **options: Any) -> Any:
         """Open a DB-API connection in place of `Dialect.connect`."""
         is_raylite = isinstance(dialect, RayliteDialect)
-        source = str(options["name"] if is_raylite else arguments[0])
+        source = self._identify(dialect, arguments, options)
         if source == self._source:
             if not is_raylite:  # its own method asks for temporary tables
                 dialect._get_table_pragma = partial(RayliteDialect._get_table_pragma, dialect)
@@ -88,6 +95,26 @@ class Redirection:
             connection = type(dialect).connect(dialect, *arguments, **options)
         self.sources[connection] = source
         return connection
+
+    def _identify(self, dialect: Any, arguments: Sequence[Any], options: dict[str, Any]) -> str:
+        """Return the database that a connection asks for. Another name or URL of the source gives the source."""
+        if not isinstance(dialect, RayliteDialect):
+            return str(arguments[0])
+        name = str(options["name"])
+        if self._source is not None and self._source_id is not None and name != self._source:
+            with closing(dbapi.connect(**options)) as connection:
+                if connection._database_id == self._source_id:
+                    return self._source
+        return name
+
+    def refuse_source(self, dialect: Any, arguments: Sequence[Any], options: dict[str, Any]) -> None:
+        """Raise if another thread asks for the source. It may be a revision's, and must not change the template."""
+        if self._identify(dialect, arguments, options) == self._source:
+            self.refusal = ParameterError(
+                "another thread cannot connect to the database of env.py while a tenant is migrated",
+                "Use the database only on the revision's own thread.",
+            )
+            raise self.refusal
 
     def _connect_sharing(
         self, source: str, real_options: dict[str, Any], options: dict[str, Any]
@@ -117,23 +144,10 @@ class Redirection:
             self._on_connect(connection)
 
 
-def count_listeners(connection: sqlalchemy.Connection) -> tuple[int, ...]:
-    """Return the number of listeners for each event of a connection, its pool and its dialect."""
-    targets: dict[type, Any] = {
-        ConnectionEvents: connection,
-        PoolEvents: connection.engine.pool,
-        DialectEvents: connection.dialect,
-    }
-    return tuple(
-        len(getattr(target.dispatch, name))
-        for kind, target in targets.items()
-        for name in vars(kind)
-        if not name.startswith("_") and name != "dispatch"
-    )
-
-
 def _connect(dialect: Any, *arguments: Any, **options: Any) -> Any:
     if (redirection := _current.get()) is None:
+        for other in [*_applied]:
+            other.refuse_source(dialect, arguments, options)
         return type(dialect).connect(dialect, *arguments, **options)
     return redirection.connect(dialect, *arguments, **options)
 
@@ -141,7 +155,7 @@ def _connect(dialect: Any, *arguments: Any, **options: Any) -> Any:
 @event.listens_for(sqlalchemy.Engine, "do_connect")
 def _before_connect(dialect: Any, *_: object) -> None:
     """Replace the dialect's method. Returning a connection would skip the project's listeners for this event."""
-    if _current.get() is not None and _can_redirect(dialect):
+    if _applied and _can_redirect(dialect):
         dialect.connect = partial(_connect, dialect)
 
 
@@ -151,6 +165,9 @@ def _on_checkout(connection: object, entry: ConnectionPoolEntry, _: object) -> N
         redirection.check_out(connection, entry)
     elif isinstance(connection, SharingConnection):  # another thread uses the same engine
         raise exc.DisconnectionError
+    else:
+        for other in [*_applied]:
+            other.check_out(connection, entry)
 
 
 @event.listens_for(sqlalchemy.Engine, "engine_connect")

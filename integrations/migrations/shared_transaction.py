@@ -55,6 +55,11 @@ class SharedTransaction:
         self._owner: SharingConnection | None = None
         self._pragmas: set[str] = set()
 
+    @property
+    def database_id(self) -> str:
+        """The id of the database."""
+        return self._connection._database_id
+
     def connect(self, **options: Any) -> SharingConnection:
         """Return another connection. The options are `isolation_level` and `autocommit`."""
         return SharingConnection(self, self._connection, **options)

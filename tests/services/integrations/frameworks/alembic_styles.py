@@ -114,6 +114,11 @@ class Style(NamedTuple):
     downgrades: bool = False
 
 
+TABLE_LISTENER = """
+def log(table, connection, **_):
+    connection.exec_driver_sql("INSERT INTO log VALUES (?)", (table.name,))
+sa.event.listen(sa.Table, "after_create", log)
+"""
 FEW = ("rebuild", "delete")
 PRAGMA_IN_ENV = f"""{OWN_ENGINE}
 with engine.connect() as connection:
@@ -184,10 +189,20 @@ with engine.begin() as other: other.exec_driver_sql("INSERT INTO log VALUES ('se
 """,
         scenarios=(*FEW, "failure"),
     ),
+    "engine with another URL of the template": Style(
+        OWN_ENGINE
+        + MIGRATE
+        + """
+with sa.create_engine(URL.replace("127.0.0.1", "localhost")).begin() as other:
+    other.exec_driver_sql("INSERT INTO log VALUES ('seed')")
+""",
+        scenarios=FEW,
+    ),
     "URL of a file": Style(ENFORCING + MIGRATE, url="sqlite:///development.db", scenarios=(*FEW, "pragma", "failure")),
     # In these, a process's second run of env.py has other listeners than its first.
     "global listener in env.py": Style(OWN_ENGINE + "begin_explicitly(sa.Engine)\n" + MIGRATE, scenarios=FEW),
     "listener that a revision imports": Style(template("generic"), GLOBAL_LISTENER, "import app", scenarios=FEW),
+    "table listener in env.py": Style(OWN_ENGINE + TABLE_LISTENER + MIGRATE, scenarios=FEW),
 }  # fmt: skip
 
 
