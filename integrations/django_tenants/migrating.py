@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import weakref
 from collections.abc import AsyncGenerator
 from contextlib import ExitStack, aclosing, closing, suppress
 from functools import partial
@@ -14,10 +15,13 @@ from django.apps import apps
 from django.core.management import call_command
 from django.core.management.commands import migrate
 from django.db import connections, transaction
+from django.db.backends.signals import connection_created
 from django.db.migrations import Migration
 from django.db.migrations.executor import MigrationExecutor
 from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.recorder import MigrationRecorder
+from django.db.models import signals
+from django.dispatch import Signal
 
 from raylite.client import api
 from raylite.client.matching import iterate_async_generator_blocking, no_match_error
@@ -111,11 +115,29 @@ def migrate_tenant(
 
 
 def _unload_migrations() -> None:
-    """Make Django import the migration files again, so that their variables keep nothing of the previous tenant."""
+    """Make Django import the migration files again, so that no variable or receiver of the previous tenant stays."""
     packages = [MigrationLoader.migrations_module(one.label)[0] for one in apps.get_app_configs()]
-    for name in [*sys.modules]:
-        if name.rpartition(".")[0] in packages and hasattr(sys.modules[name], "Migration"):
-            del sys.modules[name]
+    files = {
+        name
+        for name, module in [*sys.modules.items()]
+        if name.rpartition(".")[0] in packages and hasattr(module, "Migration")
+    }
+    for name in files:
+        del sys.modules[name]
+    every: list[Any] = [
+        connection_created,
+        *(one for one in vars(signals).values() if isinstance(one, Signal)),
+    ]
+    for signal in every:
+        # Django can disconnect only a receiver whose sender and `dispatch_uid` the caller knows.
+        with signal.lock:
+            signal.receivers = [one for one in signal.receivers if _module_of(one[1]) not in files]
+            signal.sender_receivers_cache.clear()
+
+
+def _module_of(receiver: Any) -> str | None:
+    receiver = receiver() if isinstance(receiver, weakref.ref) else receiver
+    return getattr(receiver.func if isinstance(receiver, partial) else receiver, "__module__", None)
 
 
 def _plan(app_label: str | None = None, migration_name: str | None = None) -> list[str]:

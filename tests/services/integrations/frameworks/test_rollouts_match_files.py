@@ -136,6 +136,15 @@ UNSUITABLE = {
         'migrate(engine.connect(), on_version_apply=lambda **_: engine.connect().exec_driver_sql("SELECT 1"))',
         "second connection",
     ),
+    "thread whose error is ignored": (
+        "from concurrent.futures import ThreadPoolExecutor\n"
+        "def write():\n"
+        '    with engine.begin() as one: one.exec_driver_sql("DELETE FROM child")\n'
+        "def apply(**_):\n"
+        "    with ThreadPoolExecutor(1) as pool: pool.submit(write)\n"
+        "migrate(engine.connect(), on_version_apply=apply)",
+        "another thread",
+    ),
     "caught error": (
         "try: migrate(engine.connect(), on_version_apply=lambda **_: 1 / 0)\nexcept Exception: pass",
         "ZeroDivisionError",
@@ -201,7 +210,10 @@ import raylite, app
 from alembic.config import Config
 from raylite import migrations
 
+# Neither an imported module's listeners nor those of a run's own tables call for a new process.
 def config():
+    import models
+    app.sa.event.listen(app.sa.Table("own", app.sa.MetaData()), "after_create", print)
     return Config("alembic.ini", attributes={{"connection": engine.connect()}})
 
 with raylite.local():
@@ -224,6 +236,9 @@ with raylite.local():
 def test_connection_in_the_config_reaches_each_tenant_and_then_the_template_again(run, tmp_path):
     write_project(tmp_path, Style('migrate(context.config.attributes["connection"])'))
     (tmp_path / "deploy.py").write_text(IN_PROCESS)
+    (tmp_path / "models.py").write_text(
+        'import sqlalchemy as sa\nsa.event.listen(sa.Table, "after_drop", lambda *_, **__: 0)'
+    )
     done = run(tmp_path, write_config(tmp_path, ""), "deploy")
     assert (done.returncode, done.stderr) == (0, "")
 
@@ -280,15 +295,22 @@ DJANGO_MIGRATIONS = {
     "0005_ignored_pragma": (True, 'sql("PRAGMA foreign_keys = ON; REPLACE INTO shop_parent VALUES (1, 0)")'),
     "0006_cascade": (False, 'sql("PRAGMA foreign_keys = ON; DELETE FROM shop_parent WHERE id = 4")'),
     "0007_rebuild": (False, 'migrations.AddField("parent", "rank", models.IntegerField(default=0, db_index=True))'),
-    "0008_variable": (True, 'python(lambda apps, _: apps.get_model("shop.Parent").objects.update(rank=next(calls)))'),
+    "0008_variable": (True, "python(use_variable_and_signal)"),
     "0009_dangling": (True, 'sql("DELETE FROM shop_parent WHERE id = 2")'),
 }  # fmt: skip
 DJANGO_MIGRATION = """
 import functools, itertools
-from django.db import migrations, models
+from django.db import connection, migrations, models
 sql = functools.partial(migrations.RunSQL, reverse_sql="")
 python = functools.partial(migrations.RunPython, reverse_code=migrations.RunPython.noop)
 calls = itertools.count(1)
+
+def seed(**_):
+    connection.cursor().execute("INSERT INTO log VALUES ('seed')")
+
+def use_variable_and_signal(apps, _):
+    apps.get_model("shop.Parent").objects.update(rank=next(calls))
+    models.signals.post_migrate.connect(seed, weak=False)
 
 class Migration(migrations.Migration):
     atomic, dependencies = {atomic}, {dependencies}
