@@ -195,6 +195,8 @@ def _classify() -> _Classified:
     others = [one for one in inherited if one not in on_stack]
     suspended = [one for one in others if one.is_suspended]
     others = [one for one in others if one not in suspended]
+    # Once the block around a generator has ended, such as a request's, later code here is not its consumer.
+    suspended = [one for one in suspended if not one.enclosing or one.enclosing[0] in (*inherited, *on_stack)]
     inner = [one for one in others if on_stack and one.is_inside(on_stack[0])]
     return _Classified([*inner, *on_stack, *(one for one in others if one not in inner)], suspended, on_stack)
 
