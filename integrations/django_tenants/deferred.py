@@ -81,7 +81,9 @@ def _cover(result: Any, new_block: _NewBlock) -> Any:
     if isinstance(result, StreamingHttpResponse):
         cover_stream(result, new_block)
     elif isinstance(result, SimpleTemplateResponse) and not result.is_rendered:
-        vars(result)["render"] = partial(_render, result, result.render, new_block)
+        vars(result)["render"] = partial(
+            _render, result, result.render, len(cast("Any", result)._post_render_callbacks), new_block
+        )
     return result
 
 
@@ -90,11 +92,11 @@ async def _await(coroutine: Awaitable[Any], new_block: _NewBlock) -> Any:
         return _cover(await coroutine, new_block)
 
 
-def _render(response: SimpleTemplateResponse, render: Callable[[], Any], new_block: _NewBlock) -> Any:
-    """Render in the block. The callbacks after rendering belong to the caller: one of them stores a cached page."""
-    untyped: Any = response
+def _render(response: Any, render: Callable[[], Any], own_callbacks: int, new_block: _NewBlock) -> Any:
+    """Render in the block. Callbacks that the caller has added since, as `cache_page` does, run outside it."""
     vars(response).pop("render", None)  # it would not pickle
-    callbacks, untyped._post_render_callbacks = untyped._post_render_callbacks, []
+    callbacks = response._post_render_callbacks[own_callbacks:]
+    del response._post_render_callbacks[own_callbacks:]
     with new_block():
         result = render()
     for callback in callbacks:

@@ -320,6 +320,18 @@ class Tenants(TestCase):
             names.close()
             assert (bodies(), connection.in_atomic_block) == (["globex"], False)
 
+    def test_unfinished_generator_does_not_affect_later_requests(self):
+        def feed():
+            with tenant("acme"), transaction.atomic():
+                yield
+
+        with tenant("globex"):
+            next(unfinished := feed())
+        self.addCleanup(unfinished.close)
+        assert current_tenant() == "testserver"
+        assert self.get("/notes", "globex").json() == {"notes": ["globex"]}
+        assert not tenant("acme")(lambda: connection.in_atomic_block)()
+
     async def test_async_generator_that_is_moved_or_abandoned_uses_no_other_tenant(self):
         async def count():
             with tenant("acme"):
@@ -386,10 +398,16 @@ class Tenants(TestCase):
 
     def test_decorator_covers_the_response_or_refuses(self):
         page = engines["django"].from_string("{{ notes.get.body }}")
-        response = tenant("acme")(lambda: SimpleTemplateResponse(page, {"notes": Note.objects}))()
         after = []
-        response.add_post_render_callback(lambda one: after.append((current_tenant(), pickle.dumps(one))))
-        assert (response.render().content, after[0][0]) == (b"acme", "testserver")
+
+        def add_callback(response):
+            response.add_post_render_callback(
+                lambda one: after.append(pickle.dumps(one) and current_tenant())
+            )
+            return response
+
+        view = tenant("acme")(lambda: add_callback(SimpleTemplateResponse(page, {"notes": Note.objects})))
+        assert (add_callback(view()).render().content, after) == (b"acme", ["acme", "testserver"])
         assert tenant("acme")(lambda: StreamingHttpResponse(bodies()[0] for _ in "a"))().getvalue() == b"acme"
         with pytest.raises(TypeError, match="Decorate its methods"):
             tenant("acme")(TestCase)

@@ -50,7 +50,7 @@ def test_tenants_stay_apart(django_project):
     django_project.configure(WITH_ADMIN)
     shutil.copy(Path(__file__).with_name("django_cases.py"), django_project.folder)
     raylite.create_database("tenant-acme")
-    assert "Ran 30 tests" in django_project.manage("test", "django_cases").stderr
+    assert "Ran 31 tests" in django_project.manage("test", "django_cases").stderr
     assert raylite.list_databases() == ["tenant-acme"]
 
 
