@@ -66,6 +66,9 @@ def outcome(folder, page_size, script, replace=(b"", b"")):
     except raylite.Error as error:
         return type(error), error.summary
     schema = db.execute("SELECT name, hex(sql), rootpage > 0 FROM sqlite_schema ORDER BY 1").rows
+    schema = [
+        one for one in schema if "_raylite_vector_" not in one[0]
+    ]  # an index is built in the background
     tables = [name for name, _, is_stored in schema if is_stored and name in ("w", "song", "sqlite_sequence")]
     queries = ["PRAGMA user_version", "SELECT rowid, * FROM t", *(f"SELECT * FROM {one}" for one in tables)]
     if "song" in tables:
