@@ -31,7 +31,7 @@ def serving(application, *, on_background_loop=False, **options):
         if on_background_loop:
             wait = asyncio.run_coroutine_threadsafe(server.serve([bound]), background.loop).result
         else:
-            thread = threading.Thread(target=uvloop.run, args=(server.serve([bound]),), daemon=True)
+            thread = threading.Thread(target=uvloop.run, args=(serve_and_drain(server, bound),), daemon=True)
             thread.start()
             wait = thread.join
         try:
@@ -39,6 +39,16 @@ def serving(application, *, on_background_loop=False, **options):
         finally:
             server.should_exit = True
             wait(20)
+
+
+async def serve_and_drain(server, bound):
+    """A cancelled request can start another task, such as a rollback, which `run` would leave pending."""
+    await server.serve([bound])
+    for _ in range(10):
+        tasks = asyncio.all_tasks() - {asyncio.current_task()}
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(asyncio.sleep(0), *tasks, return_exceptions=True)
 
 
 def unassigned_port():
