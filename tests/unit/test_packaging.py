@@ -120,7 +120,7 @@ import raylite
 need_more = ("dataset", "datasink", "sqlalchemy_dialect", "yoyo_backend")
 need_more += ("arrow_batches", "csv_batches", "csv_cells", "csv_separators", "csv_types", "tables.sources")
 need_more += ("arrow_sizes", "parquet_batches", "saved_index", "xlsx_batches", "xlsx_cells", "xlsx_package")
-need_more += ("alembic_runner", "mcp.server", "raylite.sqlalchemy")
+need_more += ("alembic_runner", "migrations.listeners", "migrations.redirection", "mcp.server", "raylite.sqlalchemy")
 for module in pkgutil.walk_packages(raylite.__path__, "raylite."):
     if not module.name.endswith(need_more) and ".django" not in module.name:
         importlib.import_module(module.name)
