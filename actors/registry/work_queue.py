@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Awaitable, Callable
 from itertools import islice
 from typing import Final
@@ -62,22 +63,59 @@ class Lane:
         del self.pending[name]
 
 
+class Job:
+    """Work that is repeated for as long as the registry runs.
+
+    Attributes:
+        error: Why the last run failed, or "".
+    """
+
+    def __init__(self, work: Callable[[], Awaitable[object]], seconds: float) -> None:
+        self._work = work
+        self._seconds = seconds
+        self._is_due = asyncio.Event()
+        self.error = ""
+
+    def run_soon(self) -> None:
+        """Make sure that a run begins after this call, without the pause."""
+        self._is_due.set()
+
+    async def run(self) -> None:
+        while True:
+            self._is_due.clear()
+            try:
+                await self._work()
+                self.error = ""
+            except Error as error:
+                self.error = error.summary
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(self._seconds):
+                    await self._is_due.wait()
+
+
 class WorkQueue:
-    """Creates the lanes, and reports their errors. `spawn` starts a background task of the registry."""
+    """Creates the lanes and jobs, and reports their errors. `spawn` starts a background task of the registry."""
 
     def __init__(self, spawn: SpawnTaskCallback) -> None:
         self.spawn = spawn
         self._lanes: list[tuple[str, Lane]] = []
+        self._jobs: list[tuple[str, Job]] = []
 
     def lane(self, failure: str, work: Work, limit: int, backoff: Backoff) -> Lane:
         """Return a new lane. `failure` begins its lines in the status, with a replacement field for the name."""
         self._lanes.append((failure, lane := Lane(work, limit, backoff, self.spawn)))
         return lane
 
+    def every(self, seconds: float, work: Callable[[], Awaitable[object]], failure: str) -> Job:
+        """Run `work` now, and again `seconds` after each run has ended. `failure` begins its line in the status."""
+        self._jobs.append((failure, job := Job(work, seconds)))
+        self.spawn(job.run())
+        return job
+
     @property
     def problem_messages(self) -> list[str]:
         """The last errors of the work that is being retried."""
-        found = []
+        found = [f"{failure}: {job.error}" for failure, job in self._jobs if job.error]
         for failure, lane in self._lanes:
             listed = islice(lane.errors.items(), _MAX_LISTED_PROBLEMS)
             found += [f"{failure.format(name)}: {why}" for name, why in listed]
