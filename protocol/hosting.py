@@ -28,12 +28,19 @@ PrimaryOrReplicaConfig = PrimaryConfig | ReplicaConfig
 class PlacementMode(enum.StrEnum):
     """Whether a database has Ray actors of its own (DEDICATED), or shares them with other databases (SHARED).
 
-    AUTO lets raylite choose, and move the database as its load changes.
+    AUTO lets raylite choose, and move the database as its load changes. A DEDICATED database runs in a host for a
+    short time after a failover or a drain. An ISOLATED database never does, so it waits for a new process.
     """
 
     AUTO = "auto"
     DEDICATED = "dedicated"
+    ISOLATED = "isolated"
     SHARED = "shared"
+
+    @property
+    def is_dedicated(self) -> bool:
+        """Whether this mode gives a database actors of its own, whatever its load."""
+        return self in (PlacementMode.DEDICATED, PlacementMode.ISOLATED)
 
     @classmethod
     def parse(cls, text: object) -> PlacementMode:
@@ -41,7 +48,7 @@ class PlacementMode(enum.StrEnum):
         for mode in cls:
             if mode == text:
                 return mode
-        raise ParameterError(f"{text!r} is not a placement", "Use auto, dedicated or shared.")
+        raise ParameterError(f"{text!r} is not a placement", "Use auto, dedicated, isolated or shared.")
 
 
 class HostActorAssignments(msgspec.Struct, frozen=True):
