@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Sequence
+from functools import partial
 from typing import Any, Final
 
 import msgspec
@@ -38,7 +39,7 @@ from raylite.actors.registry.lifecycle.relocation import Relocator
 from raylite.actors.registry.lifecycle.removal import ColdStorageRemover, FollowerDataRemover
 from raylite.actors.registry.lifecycle.waking import DatabaseWaker
 from raylite.actors.registry.overview import ClusterOverviewBuilder
-from raylite.actors.registry.periodic_checks import PeriodicChecks
+from raylite.actors.registry.periodic_checks import NewRegions
 from raylite.actors.registry.placement.balancer import PlacementBalancer
 from raylite.actors.registry.placement.host_supervisor import HostSupervisor
 from raylite.actors.registry.placement.hosts import HostPool
@@ -55,7 +56,7 @@ from raylite.actors.registry.supervision.liveness import FailureDetector
 from raylite.actors.registry.supervision.node_watch import NodeWatch
 from raylite.actors.registry.supervision.supervisor import ActorSupervisor
 from raylite.actors.registry.usage.collector import UsageCollector
-from raylite.actors.registry.work_queue import WorkQueue
+from raylite.actors.registry.work_queue import Job, WorkQueue
 from raylite.actors.service.metrics import MetricSample
 from raylite.policies.backoff import Backoff
 from raylite.policies.failover import NodeState, PrimaryReport
@@ -301,8 +302,11 @@ class Registry:
         self._catalogue_open_error: StorageFull | UnsupportedVersion | None = None
         self._undelete_lock = asyncio.Lock()
         self._rebuild_lock = asyncio.Lock()
-        self._periodic_checks = PeriodicChecks(
-            databases, reconciler, surveyor, self._publisher, self._data_remover, spawn
+        self._data_removal: Job
+        self._node_check = queue.every(
+            limits.REGISTRY_MAINTENANCE_INTERVAL_SECONDS,
+            self._check_nodes,
+            "could not check the nodes and their followers",
         )
         self._drain_coordinator = DrainCoordinator(
             catalogue_primary,
@@ -323,12 +327,11 @@ class Registry:
             self._log_audit,
             cluster,
             settings,
-            self._periodic_checks.request_node_check,
+            self._node_check.run_soon,
         )
         self._dead_nodes = queue.lane(
             "Ray's dead nodes could not be removed", self._remove_dead_nodes, 1, Backoff(3.0, 3.0)
         )
-        spawn(self._periodic_checks.run_node_checks(self._on_nodes_checked))
 
     def __repr__(self) -> str:
         return repr(self.catalogue_primary)
@@ -410,25 +413,41 @@ class Registry:
         self._is_catalogue_open = True
         self._catalogue_open_error = None
         self._catalogue_open_attempted.set()
-        self._periodic_checks.on_catalogue_open()
+        self._node_check.run_soon()
         for name in moving:
             self._relocator.schedule(name)
         for name in [*self._balancer.displaced]:
             self._balancer.promote_later(name)
         for name in self._awake.entries_by_name:  # the system's placement may have changed
             self._balancer.schedule_placement_check(name)
-        for task in (
-            self._publisher.run(),
-            self._periodic_checks.run_follower_data_removal(self.catalogue_primary.quorum_unix_time_us),
-            self._cold_remover.run(),
-            self._log_audit.run(),
-            self._drain_coordinator.run(),
-            self._usage_collector.run(),
-            self._gateway_keeper.run(),
-        ):
-            self.catalogue_primary.spawn(task)
+        self._start_jobs()
         if not self._settings.simulated_region_names:
             self._start_failover_tasks()
+
+    def _start_jobs(self) -> None:
+        queue, seconds = self._queue, limits.REGISTRY_MAINTENANCE_INTERVAL_SECONDS
+        queue.spawn(self._publisher.run())
+        check_routing = partial(self._publisher.check_routing_actor, self._catalogue.check_lease)
+        queue.every(seconds, check_routing, "could not update the routing actor")
+        regions = NewRegions(self._databases, self._reconciler, self._node_monitor)
+        queue.every(seconds, regions.add_replicas, "could not add replicas in a new region")
+        queue.every(seconds, self._gateway_keeper.check, "could not start the gateways")
+        queue.every(
+            lambda _: limits.HIBERNATED_LOG_AUDIT_PAUSE_SECONDS,
+            self._log_audit.audit,
+            "could not audit the followers",
+        )
+        self._data_removal = queue.every(
+            seconds, self._drop_deleted_logs, "could not remove deleted databases from the followers"
+        )
+        for part in (self._cold_remover, self._drain_coordinator, self._usage_collector):
+            part.start(queue)
+
+    async def _drop_deleted_logs(self) -> None:
+        if self._data_remover.may_have_databases_to_drop:
+            await self._data_remover.drop_deleted_database_logs(
+                await self._followers_on_live_nodes(), self.catalogue_primary.quorum_unix_time_us()
+            )
 
     def _start_failover_tasks(self) -> None:
         tasks = [
@@ -452,7 +471,6 @@ class Registry:
             unopened,
             self.catalogue_primary.process_context.successor_watch.problem,
             self._standby_keeper.problem,
-            self._cold_remover.last_error_message,
             self._overview_builder.unverified_fault_tolerance_warning,
             self._overview_builder.low_fault_tolerance_problem(self._follower_reconciler.last_error_message),
         )
@@ -467,6 +485,17 @@ class Registry:
                 if not self._node_monitor.has_node_in(regions)
             ),
         )
+
+    async def _check_nodes(self) -> None:
+        """Keep the followers running, even without a quorum. A check can wait long for Ray's head or a silent node."""
+        check = asyncio.create_task(self._node_monitor.check_nodes_and_start_followers())
+        try:
+            while not check.done():
+                await asyncio.wait([check], timeout=limits.REGISTRY_MAINTENANCE_INTERVAL_SECONDS)
+                self._on_nodes_checked()
+            check.result()
+        finally:
+            check.cancel()
 
     def _on_nodes_checked(self) -> None:
         monitor, watch = self._node_monitor, self._locations.watch
@@ -485,7 +514,7 @@ class Registry:
         heard = [node for node, state in states.items() if state is not NodeState.LOST]
         has_quorum = await self.catalogue_primary.has_lease()
         if await self._cluster.remove_dead_nodes(heard if has_quorum else (), has_quorum=has_quorum):
-            self._periodic_checks.request_node_check()
+            self._node_check.run_soon()
 
     def _on_catalogue_write_in_doubt(self, name: str) -> None:
         self._reconciler.schedule_reconcile(name)
@@ -952,7 +981,8 @@ class Registry:
         try:
             await self._deleter.delete(name, database_id)
         finally:
-            self._periodic_checks.on_database_deleted()
+            self._data_remover.may_have_databases_to_drop = True
+            self._data_removal.run_soon()
         await self._publisher.publish_pending_changes()
 
     async def undelete(self, name: str, new_name: str = "") -> DatabaseEntry:

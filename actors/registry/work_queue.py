@@ -14,9 +14,13 @@ from raylite.protocol.errors import Error
 from raylite.runtime.platform import machine
 
 _MAX_LISTED_PROBLEMS: Final = 10
+_FIRST_JOB_RETRY_SECONDS: Final = 3.0
+"""Pause after a job's first failure. It doubles with each further failure, up to the job's usual pause."""
 
 Work = Callable[[str], Awaitable[bool | None]]
 """Does whatever is left to do for a name. It raises an `Error`, or returns False without one, to be retried."""
+Pause = float | Callable[[Error | None], float]
+"""The seconds between two runs of a job, or a function that derives them from the last run's error."""
 
 
 class Lane:
@@ -67,10 +71,10 @@ class Job:
     """Work that is repeated for as long as the registry runs.
 
     Attributes:
-        error: Why the last run failed, or "".
+        error: Why the last run failed, or "". A single failure is not reported, because a retry often succeeds.
     """
 
-    def __init__(self, work: Callable[[], Awaitable[object]], seconds: float) -> None:
+    def __init__(self, work: Callable[[], Awaitable[object]], seconds: Pause) -> None:
         self._work = work
         self._seconds = seconds
         self._is_due = asyncio.Event()
@@ -80,17 +84,32 @@ class Job:
         """Make sure that a run begins after this call, without the pause."""
         self._is_due.set()
 
-    async def run(self) -> None:
+    async def run(self, delay_seconds: float) -> None:
+        """Repeat the work until cancelled."""
+        if delay_seconds:
+            await self._pause(delay_seconds)
+        retry_seconds = 0.0
         while True:
             self._is_due.clear()
             try:
                 await self._work()
-                self.error = ""
             except Error as error:
-                self.error = error.summary
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(self._seconds):
-                    await self._is_due.wait()
+                self.error = error.summary if retry_seconds else ""
+                pause = retry_seconds = min(
+                    2 * retry_seconds or _FIRST_JOB_RETRY_SECONDS, self._seconds_after(error)
+                )
+            else:
+                self.error, retry_seconds = "", 0.0
+                pause = self._seconds_after(None)
+            await self._pause(pause)
+
+    def _seconds_after(self, error: Error | None) -> float:
+        return self._seconds(error) if callable(self._seconds) else self._seconds
+
+    async def _pause(self, seconds: float) -> None:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await self._is_due.wait()
 
 
 class WorkQueue:
@@ -106,10 +125,15 @@ class WorkQueue:
         self._lanes.append((failure, lane := Lane(work, limit, backoff, self.spawn)))
         return lane
 
-    def every(self, seconds: float, work: Callable[[], Awaitable[object]], failure: str) -> Job:
-        """Run `work` now, and again `seconds` after each run has ended. `failure` begins its line in the status."""
+    def every(
+        self, seconds: Pause, work: Callable[[], Awaitable[object]], failure: str, delay_seconds: float = 0.0
+    ) -> Job:
+        """Run `work` after `delay_seconds`, and again `seconds` after each run has ended, or sooner after an `Error`.
+
+        `failure` begins its line in the status.
+        """
         self._jobs.append((failure, job := Job(work, seconds)))
-        self.spawn(job.run())
+        self.spawn(job.run(delay_seconds))
         return job
 
     @property

@@ -10,7 +10,6 @@ Ray's notice alone usually announces a restart. The node then keeps its follower
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Callable, Collection, Mapping, Sequence
 
 import msgspec
@@ -20,13 +19,14 @@ from raylite.actors.registry.draining.evacuation import NodeEvacuator
 from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
 from raylite.actors.registry.repair.audit import FollowerLogAudit, member_follower_names
 from raylite.actors.registry.repair.reconciler import FollowerReconciler
+from raylite.actors.registry.work_queue import Job, WorkQueue
 from raylite.policies.placement.draining import (
     has_usable_node_after_drain,
     is_expected_to_return,
     is_needed_for_a_quorum,
 )
 from raylite.protocol import limits
-from raylite.protocol.errors import DrainIncomplete, Error, NotAllowed
+from raylite.protocol.errors import DrainIncomplete, NotAllowed
 from raylite.protocol.status import DrainStatus, SystemOverview
 from raylite.protocol.system import (
     REGISTRY_ACTOR_NAME,
@@ -74,18 +74,14 @@ class DrainCoordinator:
         self._leaving_nodes: set[str] = set()
         self._next_check_at = 0.0
         self._check_lock = asyncio.Lock()
-        self._check_requested = asyncio.Event()
+        self._job: Job
 
-    async def run(self) -> None:
-        """Periodically look for draining nodes and advance their drains, until cancelled."""
-        self._catalogue_primary.spawn(self._follower_reconciler.run(self._evacuator.primary_moves_done_event))
-        while True:
-            self._check_requested.clear()
-            with contextlib.suppress(Error):  # the next check tries again
-                await self._advance_drains_if_due()
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(limits.NODE_DRAIN_POLL_INTERVAL_SECONDS):
-                    await self._check_requested.wait()
+    def start(self, queue: WorkQueue) -> None:
+        """Periodically look for draining nodes and advance their drains."""
+        self._follower_reconciler.start(queue, self._evacuator.primary_moves_done_event)
+        self._job = queue.every(
+            limits.NODE_DRAIN_POLL_INTERVAL_SECONDS, self._advance_drains_if_due, "could not check for drains"
+        )
 
     async def start_drain(self, node: str) -> DrainStatus:
         """Start to drain a node, and return the progress. See `Registry.start_node_drain`."""
@@ -221,7 +217,7 @@ class DrainCoordinator:
         # A follower shows that a node works. Without one, Ray could start a moved actor where it was.
         has_target = can_leave and any(site.node in alive and site.node not in draining for site in sites)
         movable = {actor: node for actor, node in actors.items() if has_target and actor not in followers}
-        self._evacuator.start_next_actor_moves(movable, self._check_requested.set)
+        self._evacuator.start_next_actor_moves(movable, self._job.run_soon)
         members_on = {one.node for one in unfinished if one.databases and can_leave}
         self._follower_reconciler.set_draining_followers(
             [site.follower for site in sites if site.node in members_on]

@@ -62,7 +62,6 @@ class FollowerNodeMonitor:
         self._absent_by_empty_node: dict[str, set[str]] = {}
         self._disk_problems: tuple[str, ...] = ()
         self._refusals: dict[str, str] = {}
-        self._check_errors: tuple[str, ...] = ()
         self._cluster = cluster
         self._simulated_regions = tuple(virtual)
         self._clock = clock
@@ -76,19 +75,14 @@ class FollowerNodeMonitor:
         self._eligible_nodes: Sequence[Node] = ()
 
     async def check_nodes_and_start_followers(self) -> None:
-        """Check the nodes and start missing followers. Record a failure in `problems` instead of raising it."""
-        try:
-            await self._start_followers_and_scan_if_due()
-            await self._drain_superseded_nodes()
-        except Error as error:
-            self._check_errors = (f"could not check the nodes and their followers: {error.summary}",)
-        else:
-            self._check_errors = ()
+        """Check the nodes and start missing followers. Raises an `Error` if a request to the cluster fails."""
+        await self._start_followers_and_scan_if_due()
+        await self._drain_superseded_nodes()
 
     @property
     def problem_messages(self) -> tuple[str, ...]:
-        """Messages for the status: why the last node check failed, or else which disks the last scan found unusable."""
-        return self._check_errors or (*self._disk_problems, *filter(None, [self._describe_refusals()]))
+        """Messages for the status: which disks and nodes the last scan found unusable."""
+        return (*self._disk_problems, *filter(None, [self._describe_refusals()]))
 
     def _describe_refusals(self) -> str:
         free = {node.id for node in self._usable_nodes_without_followers()} if self._refusals else ()

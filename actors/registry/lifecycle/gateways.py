@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import math
 from collections.abc import Callable, Collection, Sequence
 from typing import Final
@@ -11,8 +10,6 @@ from typing import Final
 import msgspec
 
 from raylite.actors.registry.catalogue.gateways import GatewayStore
-from raylite.protocol import limits
-from raylite.protocol.errors import Error
 from raylite.protocol.gateways import GatewayOptions, gateway_name
 from raylite.protocol.status import SystemOverview
 from raylite.protocol.system import FollowerLocation, NodeSuitability, Settings
@@ -42,8 +39,7 @@ class GatewayKeeper:
         self._settings = settings
         self._started_at: dict[str, float] = {}
         self._lock = asyncio.Lock()
-        self._may_have_work = asyncio.Event()
-        self._may_have_work.set()
+        self._may_have_work = True
         self._wanted_names: tuple[str, ...] = ()
 
     async def kept(self, port: int) -> GatewayOptions | None:
@@ -53,7 +49,7 @@ class GatewayKeeper:
     async def keep(self, port: int, options: GatewayOptions | None) -> None:
         """Record the options for a port, or withdraw them. Afterwards no gateway starts with earlier options."""
         async with self._lock:
-            self._may_have_work.set()  # even a write that raises may have committed
+            self._may_have_work = True  # even a write that raises may have committed
             self._started_at.clear()
             self._wanted_names = ()
             await (self._store.put(options) if options else self._store.remove(port))
@@ -62,18 +58,15 @@ class GatewayKeeper:
         """Return the overview with the gateways that should run, so that the status reports a missing one."""
         return msgspec.structs.replace(overview, actors=(*overview.actors, *self._wanted_names))
 
-    async def run(self) -> None:
-        """Check the gateways periodically until cancelled. Do nothing while the catalogue asks for none."""
-        while True:
-            await self._may_have_work.wait()
-            with contextlib.suppress(Error):  # the next check tries again
-                async with self._lock:
-                    # The read needs the lease, so a registry that was replaced starts nothing.
-                    if kept := await self._store.options_by_port():
-                        await self._start_missing(kept.values())
-                    else:
-                        self._may_have_work.clear()
-            await asyncio.sleep(limits.REGISTRY_MAINTENANCE_INTERVAL_SECONDS)
+    async def check(self) -> None:
+        """Start the missing gateways. Make no call while the catalogue asks for none."""
+        if self._may_have_work:
+            async with self._lock:
+                # The read needs the lease, so a registry that was replaced starts nothing.
+                if kept := await self._store.options_by_port():
+                    await self._start_missing(kept.values())
+                else:
+                    self._may_have_work = False
 
     async def _start_missing(self, kept: Collection[GatewayOptions]) -> None:
         # The names come first. If a drain has stopped a gateway, the list of nodes then shows that drain.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection
+from functools import partial
 
 from raylite.actors.cold import encryption, marker
 from raylite.actors.cold.archive import Archive
@@ -12,6 +13,7 @@ from raylite.actors.cold.fork import fork
 from raylite.actors.cold.retention import advance_lagging_retention_clock, delete_archive, find_orphaned_forks
 from raylite.actors.cold.store import Store
 from raylite.actors.registry.catalogue.catalogue import Catalogue, DeletedDatabase, Tombstone
+from raylite.actors.registry.work_queue import WorkQueue
 from raylite.protocol.catalogue import Fork
 from raylite.protocol.errors import Error, NotAllowed, Unavailable
 from raylite.protocol.jurisdictions import Jurisdiction, id_suffix_of
@@ -120,9 +122,6 @@ class ColdStorageRemover:
         open_at: Opens the store at a location.
         is_foreign: Returns whether cold storage holds another history of the catalogue, so that this system may be a
             clone.
-
-    Attributes:
-        last_error_message: Why the last round could not remove something, or "".
     """
 
     def __init__(
@@ -134,8 +133,6 @@ class ColdStorageRemover:
         open_at: Callable[[str], Store] = open_store,
         is_foreign: Callable[[], Awaitable[bool]] | None = None,
     ) -> None:
-        self.last_error_message = ""
-        self._is_store_unavailable = False
         self._open_store = open_at
         self._has_archive_conflict = is_foreign
         self._catalogue = catalogue
@@ -143,57 +140,41 @@ class ColdStorageRemover:
         self._settings = settings
         self._get_unix_time_us = clock_us
 
-    async def run(self) -> None:
-        """Remove expired data from cold storage once a day until cancelled, and sooner after a failure.
+    def start(self, queue: WorkQueue) -> None:
+        """Remove expired data from each cold store once a day, and sooner after a failure."""
 
-        Do nothing if the system has no cold storage.
-        """
-        while self._settings.cold:
-            await self.run_once()
-            pause = COLD_MAINTENANCE_SECONDS if self.last_error_message else UNREFERENCED_OBJECT_GRACE_SECONDS
-            await asyncio.sleep(COLD_STORAGE_MAX_RETRY_SECONDS if self._is_store_unavailable else pause)
+        def pause_seconds(error: Error | None) -> float:
+            if isinstance(error, Unavailable):
+                return COLD_STORAGE_MAX_RETRY_SECONDS
+            return COLD_MAINTENANCE_SECONDS if error else UNREFERENCED_OBJECT_GRACE_SECONDS
 
-    async def run_once(self) -> None:
-        """Remove the expired data of deleted databases from cold storage.
+        for one in self._settings.cold_stores if self._settings.cold else ():
+            work = partial(self.remove_expired_data, one)
+            queue.every(pause_seconds, work, "could not remove deleted databases from cold storage")
 
-        Failures are recorded in `last_error_message`.
-        """
-        self._is_store_unavailable = False
-        problems = [await self._remove_from_store(one) for one in self._settings.cold_stores]
-        self.last_error_message = "; ".join(filter(None, problems))
-
-    async def _remove_from_store(self, jurisdiction: Jurisdiction) -> str:
-        """Remove the expired data in one store. Return an error message, or ""."""
-        problems: list[str] = []
-        try:
-            store = await asyncio.to_thread(self._open_cold_store, jurisdiction)
-            now = await asyncio.to_thread(store.now)
-            skew = now - self._get_unix_time_us() / 1e6
-            if abs(skew) > MAX_OBJECT_STORE_CLOCK_SKEW_SECONDS:
-                problems.append(
-                    f"the clock of cold storage differs from the registry's clock by {skew:+.0f} s. "
-                    "Deleted databases stay in cold storage until the wrong clock is corrected"
-                )
-            else:
-                settled_at = await asyncio.to_thread(advance_lagging_retention_clock, store, now)
-                if (
-                    settled_at is not None
-                    and self._has_archive_conflict is not None
-                    and await self._has_archive_conflict()
-                ):
-                    problems.append(
-                        "deleted databases are not removed from cold storage, because cold storage holds a "
-                        "conflicting history of the catalogue. See docs/operations/conflicts.md"
-                    )
-                elif settled_at is not None:
-                    await self._tombstone_abandoned_forks(store, jurisdiction, settled_at)
-                    until_us = int((settled_at - self._settings.retention_seconds) * 1e6)
-                    due = _ids_in(jurisdiction, await self._catalogue.tombstone_ids(until_us))
-                    problems += [await self._remove_expired_objects(store, one, settled_at) for one in due]
-        except Error as error:
-            self._is_store_unavailable |= isinstance(error, Unavailable)
-            problems.append(f"could not remove deleted databases from cold storage: {error.summary}")
-        return "; ".join(filter(None, problems))
+    async def remove_expired_data(self, jurisdiction: Jurisdiction) -> None:
+        """Remove the expired data of deleted databases from one store. Raises an `Error` if any of it has to stay."""
+        store = await asyncio.to_thread(self._open_cold_store, jurisdiction)
+        now = await asyncio.to_thread(store.now)
+        skew = now - self._get_unix_time_us() / 1e6
+        if abs(skew) > MAX_OBJECT_STORE_CLOCK_SKEW_SECONDS:
+            raise Error(
+                f"the clock of cold storage differs from the registry's clock by {skew:+.0f} s. "
+                "Deleted databases stay in cold storage until the wrong clock is corrected"
+            )
+        settled_at = await asyncio.to_thread(advance_lagging_retention_clock, store, now)
+        if settled_at is None:
+            return
+        if self._has_archive_conflict is not None and await self._has_archive_conflict():
+            raise Error(
+                "cold storage holds a conflicting history of the catalogue. See docs/operations/conflicts.md"
+            )
+        await self._tombstone_abandoned_forks(store, jurisdiction, settled_at)
+        until_us = int((settled_at - self._settings.retention_seconds) * 1e6)
+        due = _ids_in(jurisdiction, await self._catalogue.tombstone_ids(until_us))
+        problems = [await self._remove_expired_objects(store, one, settled_at) for one in due]
+        if any(problems):
+            raise Error("; ".join(filter(None, problems)))
 
     async def fork_deleted_database(self, former: DeletedDatabase, fork_id: str) -> Fork:
         """Create the archive of a new database, `fork_id`, from a deleted database's last state in cold storage.
@@ -240,7 +221,7 @@ class ColdStorageRemover:
             if await asyncio.to_thread(delete_archive, store, database_id, now):
                 await self._catalogue.remove_tombstone(database_id)
         except Error as error:
-            return f"could not remove deleted database {database_id} from cold storage: {error.summary}"
+            return f"database {database_id}: {error.summary}"
         return ""
 
     async def _tombstone_abandoned_forks(self, store: Store, jurisdiction: Jurisdiction, now: float) -> None:

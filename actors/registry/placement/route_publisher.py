@@ -133,7 +133,7 @@ class RoutePublisher:
     async def check_routing_actor(self, check_lease: Callable[[], Awaitable[None]]) -> None:
         """Resend the routing table if the routing actor's is out of date, and replace that actor if it hangs.
 
-        Never raises.
+        Raises an `Error` if the routing actor cannot get the table.
         """
         with contextlib.suppress(Error):
             expected = self._delivered_version
@@ -142,12 +142,11 @@ class RoutePublisher:
             ):
                 await self.publish()
             return
-        with contextlib.suppress(Error):
-            if failure := await self._failure_detector.wait_for_failure_or_recovery(
-                ROUTING_ACTOR_NAME, self._cluster.actor_proxy(Routing, ROUTING_ACTOR_NAME).pid
-            ):
-                await check_lease()  # it may be the registry that is cut off
-                await self._cluster.replace_routing_actor()
-                restarts.report_actor_restart(ROUTING_ACTOR_NAME, failure.cause)
-                self._failure_detector.record_actor_replacement(ROUTING_ACTOR_NAME)
-            await self.publish()
+        if failure := await self._failure_detector.wait_for_failure_or_recovery(
+            ROUTING_ACTOR_NAME, self._cluster.actor_proxy(Routing, ROUTING_ACTOR_NAME).pid
+        ):
+            await check_lease()  # it may be the registry that is cut off
+            await self._cluster.replace_routing_actor()
+            restarts.report_actor_restart(ROUTING_ACTOR_NAME, failure.cause)
+            self._failure_detector.record_actor_replacement(ROUTING_ACTOR_NAME)
+        await self.publish()

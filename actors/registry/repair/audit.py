@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from itertools import islice
 from typing import Final
 
 from raylite.protocol import limits
 from raylite.protocol.catalogue import DatabaseEntry
-from raylite.protocol.errors import Error
+from raylite.protocol.errors import DatabaseNotFound, Error
 from raylite.protocol.quorum import Members, majority
 from raylite.protocol.replication import messages as m
 from raylite.runtime.platform.machine import boottime
@@ -98,6 +97,7 @@ class FollowerLogAudit:
         self._get_max_repairs = max_repairs
         self._now_seconds = clock
         self._last_name = ""
+        self._failed_repair = ""
         self._silent_since: dict[str, float] = {}
         self._last_repair_at: dict[str, float] = {}
         self._sets_this_pass: set[frozenset[str]] = set()
@@ -130,21 +130,31 @@ class FollowerLogAudit:
         self._sets_last_pass = {one for one in self._sets_last_pass if one.isdisjoint(followers)}
         self._sets_this_pass = {one for one in self._sets_this_pass if one.isdisjoint(followers)}
 
-    async def run(self) -> None:
-        """Check every database's follower logs once without repairs. Then check and repair them until cancelled."""
-        await self.scan_all_databases()
+    async def audit(self) -> None:
+        """Check the followers' logs of every database. Except for the first time, also repair them, and pause often.
+
+        Raises an `Error` at the end if a repair has failed, or at once if the catalogue cannot be read.
+        """
+        if not self.first_scan_done.is_set():
+            await self.scan_all_databases()
+            return
+        self._failed_repair = ""
         while True:
-            await asyncio.sleep(
-                limits.HIBERNATED_LOG_AUDIT_PAUSE_SECONDS
-                / (_PAGES_PER_AUDIT_INTERVAL if self._last_name else 1)
-            )
-            with contextlib.suppress(Error):
-                while not await self.audit_next_page():
-                    pass
+            while not await self.audit_next_page():
+                pass
+            if not self._last_name:
+                break
+            await asyncio.sleep(limits.HIBERNATED_LOG_AUDIT_PAUSE_SECONDS / _PAGES_PER_AUDIT_INTERVAL)
+        if self._failed_repair:
+            raise Error(self._failed_repair)
 
     async def scan_all_databases(self) -> None:
-        """Check every database's follower logs once, without pauses or repairs, and discard the older results."""
+        """Check every database's follower logs once, without pauses or repairs, and discard the older results.
+
+        Raises an `Error` if the catalogue cannot be read.
+        """
         async with self._scan_lock:
+            self._sets_this_scan = set()
             await self._scan_pages()
             self._sets_last_pass = set()
             self._sets_this_pass, self._sets_this_scan = self._sets_this_scan, set()
@@ -159,11 +169,7 @@ class FollowerLogAudit:
             return None if follower in silent else await self._check_logs(follower, message)
 
         while True:
-            try:
-                entries = await self._fetch_catalogue_page(after, DATABASES_PER_AUDIT_PAGE)
-            except Error:
-                await asyncio.sleep(limits.REGISTRY_MAINTENANCE_INTERVAL_SECONDS)
-                continue
+            entries = await self._fetch_catalogue_page(after, DATABASES_PER_AUDIT_PAGE)
             found = await find_missing_logs(ask, entries)
             silent.update(one for one, lost in found.items() if lost is None)
             self._record_followers_holding_logs(entries, found)
@@ -227,8 +233,12 @@ class FollowerLogAudit:
                     return False
                 self.database_ids_needing_compaction.discard(entry.database_id)
                 self._last_repair_at[entry.database_id] = self._now_seconds()
-                with contextlib.suppress(Error):  # the next pass tries again
+                try:
                     await self._repair_database(entry, next((one for one in lost if one in gone), ""))
+                except DatabaseNotFound:
+                    pass
+                except Error as error:  # the next pass tries again
+                    self._failed_repair = f"the repair of database {entry.name!r} failed: {error.summary}"
                 return True
 
         self._last_repair_at = {

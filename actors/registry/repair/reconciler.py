@@ -11,6 +11,7 @@ import contextlib
 from collections import Counter
 from collections.abc import AsyncGenerator, Collection, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final, NamedTuple
 
 from raylite.actors.primary.primary import Primary
@@ -22,6 +23,7 @@ from raylite.actors.registry.lifecycle.hibernation import MIN_IDLE_SECONDS_BEFOR
 from raylite.actors.registry.lifecycle.waking import DatabaseWaker
 from raylite.actors.registry.repair.audit import FollowerLogAudit
 from raylite.actors.registry.repair.requests import RepairRequest, RepairRequests
+from raylite.actors.registry.work_queue import Job, WorkQueue
 from raylite.actors.service.service import ActorService
 from raylite.policies.backoff import Backoff
 from raylite.policies.placement.followers import plan_spreading_swaps
@@ -121,7 +123,10 @@ class FollowerReconciler:
         self._replaced_by_operator: set[FollowerLocation] = set()
         self._working: set[str] = set()
         self._has_follower_recovered = False
-        self._wakeup = asyncio.Event()
+        self._job: Job
+        self._goal: _Goal | None = None
+        self._next_pass_at = 0.0
+        self._unfinished_passes = 0
         self._running_repairs = 0
         self._slot_queue = asyncio.Lock()
         self._slot_freed = asyncio.Event()
@@ -136,7 +141,7 @@ class FollowerReconciler:
     def set_draining_followers(self, followers: Collection[str]) -> None:
         """Set the followers that must leave all databases because of a drain."""
         self._draining = tuple(followers)
-        self._wakeup.set()
+        self._job.run_soon()
 
     def set_working_followers(self, followers: set[str]) -> None:
         """Make a pass soon if a follower works again, because the databases created meanwhile have avoided it."""
@@ -157,7 +162,7 @@ class FollowerReconciler:
                 )
             self._requests.add(request_id, follower, other)
             self._replaced_by_operator.update(sites)  # spreading must not undo the operator's choice
-            self._wakeup.set()
+            self._job.run_soon()
         return await self._requests.poll(request_id)
 
     async def max_concurrent_repairs(self) -> int:
@@ -179,36 +184,34 @@ class FollowerReconciler:
                 with contextlib.suppress(TimeoutError):
                     await self._swap_followers(entry.name, primary, [(gone, "")])
 
-    async def run(self, primaries_have_moved: asyncio.Event) -> None:
-        """Make a pass whenever the followers change or a pass has left work, until cancelled."""
-        goal: _Goal | None = None
-        due_at = 0.0
-        attempts = 0
-        while True:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(limits.REGISTRY_MAINTENANCE_INTERVAL_SECONDS):
-                    await self._wakeup.wait()
-            self._wakeup.clear()
-            if not self._node_monitor.has_scanned_disks:
-                continue
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_WAIT_FOR_PRIMARY_MOVES_SECONDS):
-                    await primaries_have_moved.wait()
-            with contextlib.suppress(Error):  # Ray has not listed the nodes yet
-                if goal is None:
-                    await self._node_monitor.find_empty_nodes(self.count_databases_using_followers)
-                if goal != (goal := await self._current_goal()):
-                    attempts = 0
-                elif boottime() < due_at and not self._has_follower_recovered:
-                    continue
-                self._has_follower_recovered = False
-                if await self._make_pass(goal):
-                    attempts = 0
-                    due_at = boottime() + _PASS_INTERVAL_SECONDS
-                else:
-                    chance = machine.current_machine.random()
-                    due_at = boottime() + _RETRY_BACKOFF.delay_seconds(attempts, chance)
-                    attempts += 1
+    def start(self, queue: WorkQueue, primaries_have_moved: asyncio.Event) -> None:
+        """Make a pass whenever the followers change or a pass has left work."""
+        seconds = limits.REGISTRY_MAINTENANCE_INTERVAL_SECONDS
+        work = partial(self._make_pass_if_due, primaries_have_moved)
+        self._job = queue.every(seconds, work, "could not spread or replace followers", delay_seconds=seconds)
+
+    async def _make_pass_if_due(self, primaries_have_moved: asyncio.Event) -> None:
+        if not self._node_monitor.has_scanned_disks:
+            return
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_WAIT_FOR_PRIMARY_MOVES_SECONDS):
+                await primaries_have_moved.wait()
+        if self._goal is None:
+            await self._node_monitor.find_empty_nodes(self.count_databases_using_followers)
+        goal = await self._current_goal()
+        if goal != self._goal:
+            self._goal, self._unfinished_passes = goal, 0
+        elif boottime() < self._next_pass_at and not self._has_follower_recovered:
+            return
+        self._has_follower_recovered = False
+        self._next_pass_at = 0.0  # a pass that raises is repeated
+        if await self._make_pass(goal):
+            self._unfinished_passes = 0
+            self._next_pass_at = boottime() + _PASS_INTERVAL_SECONDS
+        else:
+            chance = machine.current_machine.random()
+            self._next_pass_at = boottime() + _RETRY_BACKOFF.delay_seconds(self._unfinished_passes, chance)
+            self._unfinished_passes += 1
 
     async def _current_goal(self) -> _Goal:
         available = await self._node_monitor.available_follower_locations(cached=True)
@@ -233,12 +236,16 @@ class FollowerReconciler:
         except Error as error:
             work.error, work.problem = error, error.summary
         if goal != await self._current_goal():
-            self._wakeup.set()
+            self._job.run_soon()
             return False
         self.last_error_message = work.problem
         has_changed, self._has_changed_members = self._has_changed_members, False
         if has_changed:  # the reported fault tolerance comes from the audit
-            await self._log_audit.scan_all_databases()
+            try:
+                await self._log_audit.scan_all_databases()
+            except Error:
+                self._has_changed_members = True
+                raise
         if work.error or not work.is_waiting:
             for request in goal.requests:
                 request.finish(work.error)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import compress
 from typing import Final, TypeVar
 
@@ -12,6 +13,7 @@ from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
 from raylite.actors.registry.usage import store
 from raylite.actors.registry.usage.queries import build_statement
 from raylite.actors.registry.usage.sizes import list_sizes
+from raylite.actors.registry.work_queue import WorkQueue
 from raylite.protocol import limits
 from raylite.protocol.errors import Error, Overloaded
 from raylite.protocol.features.usage import HOUR_SECONDS, ReportId, UsageQuery, UsageRows, is_statement_label
@@ -46,25 +48,30 @@ class UsageCollector:
         self._write_slots = asyncio.Semaphore(_CONCURRENT_REPORT_WRITES)
         self._read_lock = asyncio.Lock()
         self._reader_count = 0
+        self._pruned_hour = 0
 
-    async def run(self) -> None:
-        """Collect from all actors periodically, and prune once an hour, until cancelled."""
-        pruned_hour = 0
-        with suppress(Error):
-            await store.erase_restricted_sql(self._catalogue)
-        while True:
-            await asyncio.sleep(limits.USAGE_COLLECTION_SECONDS)
-            await self.collect()
-            if pruned_hour != (hour := self._current_hour()):
-                with suppress(Error):
-                    await store.prune(self._catalogue, hour)
-                    pruned_hour = hour
-                    await store.erase_restricted_sql(self._catalogue)  # in case the first attempt failed
+    def start(self, queue: WorkQueue) -> None:
+        """Collect from all actors periodically, and prune once an hour."""
+        seconds = limits.USAGE_COLLECTION_SECONDS
+        queue.every(seconds, self._collect_and_prune, "could not store usage", delay_seconds=seconds)
+        erase = partial(store.erase_restricted_sql, self._catalogue)
+        queue.every(HOUR_SECONDS, erase, "could not erase the SQL of databases in jurisdictions from usage")
 
-    async def collect(self, database_ids: Sequence[str] | None = None) -> list[str]:
+    async def _collect_and_prune(self) -> None:
+        errors: list[Error] = []
+        await self.collect(errors=errors)
+        if self._pruned_hour != (hour := self._current_hour()):
+            await store.prune(self._catalogue, hour)
+            self._pruned_hour = hour
+        if errors:
+            raise errors[0]
+
+    async def collect(
+        self, database_ids: Sequence[str] | None = None, errors: list[Error] | None = None
+    ) -> list[str]:
         """Collect from all hosts, and from the dedicated actors of these databases, by default of all.
 
-        Return the actors that responded.
+        Return the actors that responded. The errors of storing their reports are added to `errors`.
         """
         awake = self._awake
         entries = (awake.entries_by_name[name] for name in awake.databases_with_own_processes)
@@ -75,7 +82,7 @@ class UsageCollector:
             for actor in entry.host_actor_by_primary_or_replica
         ]
         actors = (*self._host_names(), *dedicated)
-        return [*compress(actors, await asyncio.gather(*map(self._collect_from, actors)))]
+        return [*compress(actors, await asyncio.gather(*(self._collect_from(one, errors) for one in actors)))]
 
     async def collect_last_reports(self, actor: str) -> None:
         """Collect from an actor that is about to be killed, without delaying that for long."""
@@ -86,16 +93,21 @@ class UsageCollector:
     def _reporter(self, actor: str) -> UsageReporter:
         return self._cluster.actor_proxy(UsageReporter, actor, seconds=limits.LIVENESS_CHECK_TIMEOUT_SECONDS)
 
-    async def _collect_from(self, actor: str) -> bool:
+    async def _collect_from(self, actor: str, errors: list[Error] | None = None) -> bool:
         """Store an actor's reports, and return whether it responded."""
-        reports = None
-        with suppress(Error):
+        try:
             reports = await self._reporter(actor).usage_reports(self._stored_by_actor.get(actor, ReportId()))
+        except Error:  # the status names the actors that do not respond
+            return False
+        try:
             for report in reports:
                 async with self._write_slots:
                     await store.store_report(self._catalogue, report, self._current_hour(), self._clock_us())
                 self._stored_by_actor.put(actor, report.id)
-        return reports is not None
+        except Error as error:
+            if errors is not None:
+                errors.append(error)
+        return True
 
     async def read(self, queries: Sequence[UsageQuery]) -> list[UsageRows]:
         """Collect the current usage, and run queries that all concern the same databases."""

@@ -116,7 +116,8 @@ def test_undelete_restores_the_newest_database_despite_a_wrong_clock() -> None:
             await call("delete", "shop")
             node.wall_us = 0
             await asyncio.sleep(60)
-        await system.actors[REGISTRY_ACTOR_NAME].service._cold_remover.run_once()
+        registry = system.service(REGISTRY_ACTOR_NAME)
+        await registry._cold_remover.remove_expired_data(registry._settings.cold_stores[0])
         await call("undelete", "shop")
         assert await rows(await driver.connect("shop")) == [1]
 

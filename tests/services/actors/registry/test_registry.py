@@ -347,7 +347,7 @@ def test_a_region_whose_first_node_comes_later_gets_a_replica_of_what_wants_one_
             await world.now.create(name, "", "enam", replication)
         assert (await world.now.lookup("a")).replica_regions == ("apac", "enam", "weur")
         world.cluster.alive.append(Node("late", "oc"))
-        world.now._periodic_checks._node_check_wakeup.set()  # pyright: ignore[reportPrivateUsage]
+        world.now._node_check.run_soon()  # pyright: ignore[reportPrivateUsage]
 
         async def routed() -> bool:
             return "oc" in [one.region for one in world.cluster.table.routes["a"].replicas]
@@ -373,7 +373,7 @@ def test_followers_of_what_began_on_one_node_move_to_those_that_came_later(tmp_p
         for number in (6, 7):
             world.system.start_follower(number)
         world.cluster.alive += [Node(str(number), "weur") for number in (5, 6, 7)]
-        world.now._periodic_checks._node_check_wakeup.set()  # pyright: ignore[reportPrivateUsage]
+        world.now._node_check.run_soon()  # pyright: ignore[reportPrivateUsage]
 
         async def has_room() -> bool:
             return (await world.now.overview()).followers_share_nodes

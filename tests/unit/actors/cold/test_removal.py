@@ -35,7 +35,7 @@ from raylite.actors.registry.lifecycle.removal import ColdStorageRemover, Follow
 from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
 from raylite.protocol.catalogue import DatabaseEntry, Fork
-from raylite.protocol.errors import BookmarkError, Corrupt, NotAllowed
+from raylite.protocol.errors import BookmarkError, Corrupt, Error, NotAllowed
 from raylite.protocol.limits import (
     COLD_RETENTION_SECONDS,
     MAX_OBJECT_STORE_CLOCK_SKEW_SECONDS,
@@ -315,6 +315,7 @@ class World:
         settings = Settings("system", str(path), b"", Regions(), cold="memory")
         self.removal = FollowerDataRemover(self.catalogue, dropped, cold=True)
         self.off_seconds = 0.0
+        self.jurisdiction = settings.cold_stores[0]
         self.cold = ColdStorageRemover(
             self.catalogue, self.removal, settings, self.now_us, lambda _: self.store
         )
@@ -324,7 +325,11 @@ class World:
 
     async def look(self) -> None:
         self.store.settle()
-        await self.cold.run_once()
+        self.error = ""
+        try:
+            await self.cold.remove_expired_data(self.jurisdiction)
+        except Error as error:
+            self.error = error.summary
 
     async def notes(self) -> list[str]:
         return await self.catalogue.tombstone_ids()
@@ -390,15 +395,15 @@ def test_nothing_goes_while_clocks_disagree_or_the_store_is_another_s(tmp_path: 
             -MAX_OBJECT_STORE_CLOCK_SKEW_SECONDS - 1,
         ):
             await world.look()
-            assert "stay in cold storage until the wrong clock is corrected" in world.cold.last_error_message
+            assert "stay in cold storage until the wrong clock is corrected" in world.error
         world.off_seconds = 0.0
         marker.take_over_store(world.store, OwnerMarker("successor"), "system")
         await world.look()
-        assert "belongs to system successor" in world.cold.last_error_message
+        assert "belongs to system successor" in world.error
         assert of(world.store, OTHER)
         world.store.delete("successors/00000001")
         await world.look()
-        assert (world.cold.last_error_message, of(world.store, OTHER)) == ("", set())
+        assert (world.error, of(world.store, OTHER)) == ("", set())
 
     run(tmp_path, case)
 
@@ -412,7 +417,7 @@ def test_one_that_cannot_be_removed_holds_no_other_up(tmp_path: Path) -> None:
         world.store.change(str(name), b"damaged")
         world.store.time += COLD_RETENTION_SECONDS
         await world.look()
-        assert DATABASE in world.cold.last_error_message
+        assert DATABASE in world.error
         assert not of(world.store, OTHER)
 
     run(tmp_path, case)
@@ -478,7 +483,7 @@ def test_clone_does_not_remove_a_database_that_the_original_still_writes(tmp_pat
         before = of(world.store, OTHER)
         await world.look()
         assert of(world.store, OTHER) == before
-        assert not world.cold.last_error_message  # a restored backup has new timestamps too
+        assert not world.error  # a restored backup has new timestamps too
 
     run(tmp_path, case)
 
@@ -490,6 +495,6 @@ def test_nothing_is_removed_while_cold_storage_holds_another_catalogue(tmp_path)
         world.cold._has_archive_conflict = lambda: asyncio.sleep(0, True)
         await world.look()
         assert of(world.store, OTHER)
-        assert "conflicting history of the catalogue" in world.cold.last_error_message
+        assert "conflicting history of the catalogue" in world.error
 
     run(tmp_path, case)

@@ -19,7 +19,7 @@ from raylite.actors.registry.supervision.supervisor import ActorSupervisor, dete
 from raylite.protocol import limits
 from raylite.protocol.bookmark import empty_log_bookmark
 from raylite.protocol.catalogue import DatabaseEntry
-from raylite.protocol.errors import DatabaseNotFound
+from raylite.protocol.errors import DatabaseNotFound, Error
 from raylite.protocol.quorum import Member, Members
 from raylite.protocol.replication import messages as m
 from raylite.protocol.system import FollowerLocation, Node, PrimaryConfig
@@ -306,8 +306,8 @@ def test_what_goes_wrong_is_said_and_tried_again() -> None:
     looking = Looking()
     looking.cluster.alive.append(Node("5", "apac"))
     looking.cluster.broken = True
-    looking.look()
-    assert "cannot be read" in looking.surveyor.problem_messages[0]
+    with pytest.raises(Error, match="cannot be read"):
+        looking.look()
     looking.cluster.broken = False
     assert looking.look() == [("survey", False)]
     assert looking.surveyor.problem_messages == ()

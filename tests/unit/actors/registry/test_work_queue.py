@@ -50,3 +50,20 @@ def test_name_that_is_added_during_its_attempt_runs_once_more():
         assert sorted(began) == ["a", "a", "b", "c"]
 
     asyncio.run(main())
+
+
+def test_job_is_reported_from_its_second_failure_until_it_succeeds():
+    async def main():
+        async def work():
+            if is_failing:
+                raise Unreachable("the bucket", "it is down")
+
+        queue, seen = WorkQueue(asyncio.create_task), []
+        job = queue.every(3600.0, work, "could not look")
+        for is_failing in (True, False, True, True, False):  # noqa: B007 - `work` reads it
+            job.run_soon()
+            await settle()
+            seen.append(queue.problem_messages)
+        assert seen == [[], [], [], ["could not look: the bucket: it is down"], []]
+
+    asyncio.run(main())
