@@ -45,11 +45,6 @@ class Livelock(Exception):
     """There is no end to what happens."""
 
 
-def vars_of(handle: asyncio.Handle, name: str) -> Any:
-    """What asyncio keeps of a callback, and shows nobody."""
-    return getattr(handle, name)
-
-
 class GoOn:
     """Lets a thread go on, or an event loop that was blocked; once."""
 
@@ -91,7 +86,7 @@ class Process:
 
     def run(self, handle: asyncio.Handle) -> None:
         """Runs this callback, or keeps it for later. A dead process's stay: no `finally` of it may run either."""
-        of_thread = isinstance(vars_of(handle, "_callback"), GoOn)
+        of_thread = type(handle._callback) is GoOn
         if not self.alive or self._paused or (self._blocked and not of_thread):
             self._kept.append(handle)
             return
@@ -205,6 +200,10 @@ class Loop(asyncio.BaseEventLoop):
 
     # The event loop
 
+    get_debug = staticmethod(
+        bool
+    )  # every callback and future asks, and this returns False without a Python frame
+
     def time(self) -> float:
         return self.now
 
@@ -253,7 +252,8 @@ class Loop(asyncio.BaseEventLoop):
         *args: *Ts,
         context: contextvars.Context | None = None,
     ) -> asyncio.TimerHandle:
-        return self.call_at(self.now + delay / self.clock_rate(), callback, *args, context=context)
+        when = self.now + (delay / self.clock_rate() if self.clock_rates else delay)
+        return self.call_at(when, callback, *args, context=context)
 
     def call_at(
         self,
@@ -274,7 +274,7 @@ class Loop(asyncio.BaseEventLoop):
     def _run_once(self) -> None:
         """One turn: all that is ready, or what comes next, at its time."""
         timers = self._timers
-        while timers and timers[0][2].cancelled():
+        while timers and timers[0][2]._cancelled:
             heapq.heappop(timers)
         if not self.ready:
             if not timers:
@@ -284,11 +284,9 @@ class Loop(asyncio.BaseEventLoop):
             self.ready.append(heapq.heappop(timers)[2])
         for _ in range(len(self.ready)):
             handle = self.ready.popleft()
-            context: contextvars.Context = vars_of(handle, "_context")
-            process = context.get(running)
-            if handle.cancelled():
+            if handle._cancelled:
                 continue
-            if process:
+            if process := handle._context.get(running):
                 process.run(handle)
             else:
                 self.note(process, handle)
@@ -299,7 +297,7 @@ class Loop(asyncio.BaseEventLoop):
         self.events += 1
         if self.events > self.most_events:
             raise Livelock(f"{self.events} events")
-        callback = vars_of(handle, "_callback")
+        callback = handle._callback
         owner = getattr(callback, "__self__", None)
         named = owner.get_coro() if isinstance(owner, Task) else callback
         what = getattr(named, "__qualname__", "")

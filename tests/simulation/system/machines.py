@@ -22,8 +22,8 @@ class Node:
     """A machine. boots: how often it started; wall_us: how wrong its wall clock is; slow: the share of jobs that take
     long, as an import or a large statement does."""
 
-    def __init__(self, name: str, region: str) -> None:
-        self.name, self.region = name, region
+    def __init__(self, name: str, region: str, zone: str = "") -> None:
+        self.name, self.region, self.zone = name, region, zone
         self.up = True
         self.boots = 1
         self.wall_us = 0

@@ -17,6 +17,10 @@ _SYSTEM_BYTES = 256 << 10
 """What the operating systems of both sides hold of a connection, beyond what its writer counts as waiting."""
 _SYN_SECONDS = 1.0
 _RETRANSMIT_SECONDS = 3.0
+_ROUND_TRIP_SECONDS = {("enam", "weur"): 0.08, ("weur", "apac"): 0.16, ("enam", "apac"): 0.2}
+ONE_WAY_SECONDS = {
+    pair: trip / 2 for (a, b), trip in _ROUND_TRIP_SECONDS.items() for pair in ((a, b), (b, a))
+}
 
 
 class Connected(Loop):
@@ -42,6 +46,8 @@ class Network:
         self.mute, self.deaf = set[str](), set[str]()
         self.cuts: set[tuple[str, str]] = set()
         self.extra_delays: dict[tuple[str, str], float] = {}
+        self.regions: dict[str, str] = {}
+        """The region of each node that is at a distance from the other regions."""
         self.messages = 0
         self._listeners: dict[tuple[str, int], Listener] = {}
         self._ports = count(20_000)
@@ -58,6 +64,10 @@ class Network:
     def latency(self) -> float:
         """How long the next thing that is sent takes."""
         return self.loop.random.uniform(*self.delay)
+
+    def distance(self, one: str, other: str) -> float:
+        """Return the seconds that the regions of two nodes add to a message between them."""
+        return ONE_WAY_SECONDS.get((self.regions.get(one), self.regions.get(other)), 0.0)
 
     def listen(self, factory: Callable[[], asyncio.BaseProtocol], host: str) -> Listener:
         """Somebody listens on a free port."""
@@ -79,7 +89,7 @@ class Network:
         me = running.get()
         assert me is not None, "only processes dial"
         while True:
-            await asyncio.sleep(2 * self.latency())
+            await asyncio.sleep(2 * (self.latency() + self.distance(me.node, host)))
             listener = self._listeners.get((host, port))
             there = listener.process.node if listener else host
             if not (self.is_cut(me.node, there) or self.is_cut(there, me.node)):
@@ -256,7 +266,8 @@ class Transport(asyncio.Transport):
         """Sends what waits, if it gets through."""
         if self._network.is_cut(self.process.node, self.peer.process.node):
             return
-        distance = self._network.extra_delays.get((self.process.node, self.peer.process.node), 0.0)
+        link = self.process.node, self.peer.process.node
+        distance = self._network.extra_delays.get(link, 0.0) + self._network.distance(*link)
         while self._sending:
             self._arrives = max(self._arrives, self._loop.now + self._network.latency() + distance)
             context = self.peer.context.copy()

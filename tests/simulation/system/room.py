@@ -96,7 +96,7 @@ class Played(msgspec.Struct):
 def play(seed: int, scenario: Scenario, *, log: Path | None = None, **options: Any) -> Played:
     """What comes of it; the same seed gives the same. log: gets a line for all that happens.
 
-    options: those of `System`, and `limits`, which replaces values of that module.
+    options: those of `System`, `limits`, which replaces values of that module, and `kind`, a subclass of `System`.
     """
     reading, writing = os.pipe()
     directory = Path(
@@ -170,7 +170,7 @@ def _play(
 
     async def main() -> Any:
         nonlocal system
-        system = System(loop, seed, directory, **options)
+        system = options.pop("kind", System)(loop, seed, directory, **options)
         machine.current_machine, event_log.log_guest_failure = system.machine, system.guest_crashed
         vfs = Vfs(system.machine)
         apsw.connection_hooks.append(closed_with_its_process)

@@ -9,6 +9,7 @@ from greenlet import getcurrent
 from tests.simulation.system.loop import Device, Loop, running
 
 from raylite.actors.cold.store import PAGE_OBJECTS, ObjectInfo
+from raylite.protocol import limits
 from raylite.protocol.errors import Error, Unreachable
 
 ADDRESS = "simulated://bucket"
@@ -62,6 +63,10 @@ class Bucket:
         self.error: Error | None = None
         self.is_hanging = False
         self.unreachable_from: set[str] = set()
+        self.stalled_from: set[str] = set()
+        """The nodes whose requests get no response until the store's timeout."""
+        self.round_trips: dict[str, float] = {}
+        """The seconds that a request from each distant node takes in addition."""
         self.objects = Objects()
         self._loop, self._clock = loop, clock
 
@@ -107,6 +112,8 @@ class Bucket:
 
     def _serve(self, size: int = 0) -> None:
         self.requests += 1
+        if (process := running.get()) and (seconds := self.round_trips.get(process.node)):
+            self._loop.park(seconds)
         self._server.occupy(self.request_seconds + size / self.bytes_per_second)
 
     def _wait(self) -> None:
@@ -115,7 +122,10 @@ class Bucket:
             self._loop.park(self._loop.random.uniform(0, self.seconds))
             while self.is_hanging:
                 self._loop.park(1.0)
-        if (process := running.get()) and process.node in self.unreachable_from:
+        if (process := running.get()) and process.node in self.stalled_from:
+            self._loop.park(limits.OBJECT_STORE_TIMEOUT_SECONDS)
+            raise Unreachable("the bucket", "the request timed out")
+        if process and process.node in self.unreachable_from:
             raise Unreachable("the bucket", f"{process.node} has no route to it")
         if self.error is not None:
             raise self.error

@@ -224,9 +224,14 @@ class System:
     async def _start_actors(self) -> None:
         for node in self.nodes:
             self.start_follower(node)
-        peers = self.driver("founder", "enam").peers
+        followers = [*map(follower_actor_name, range(limits.FOLLOWERS))]
+        await self._create_catalogue_log(self.driver("founder", "enam").peers, followers)
+        self.start_routing()
+        self.start_registry()
+
+    async def _create_catalogue_log(self, peers: PeerActorClient, followers: Sequence[str]) -> None:
         joined: list[Member] = []
-        for name in map(follower_actor_name, range(limits.FOLLOWERS)):
+        for name in followers:
             while not isinstance(
                 answer := await self.told(peers, name, m.CreateLogRequest(REGISTRY_ID)), m.CreateLogReply
             ):
@@ -240,8 +245,6 @@ class System:
                 member.follower,
                 m.BootstrapLogRequest(REGISTRY_ID, member.incarnation, self.members, base),
             )
-        self.start_routing()
-        self.start_registry()
 
     async def told(
         self, peers: PeerActorClient, follower: str, message: m.FollowerRequest
@@ -254,6 +257,10 @@ class System:
         """A process outside the system's nodes that uses it. beside: a node whose files it sees nevertheless."""
         settings = self.settings_on(self.nodes[beside]) if beside else self.settings
         return Driver(self, Process(self.loop, name, name), region, settings)
+
+    def peer_client(self, process: Process) -> PeerActorClient:
+        """Return the client through which a process calls actors."""
+        return PeerActorClient(partial(self.call, process))
 
     # Actors
 
@@ -573,7 +580,7 @@ class SimulatedSurroundings:
 
     def __init__(self, system: System, process: Process) -> None:
         self._system, self._process = system, process
-        self.actor_client = PeerActorClient(partial(system.call, process))
+        self.actor_client = system.peer_client(process)
 
     def node_address(self) -> str:
         return self._process.node
@@ -775,11 +782,7 @@ class Driver:
     """A program that uses the system from a region, over the real router. All that it does is to run in `start`."""
 
     def __init__(self, system: System, process: Process, region: str, settings: Settings) -> None:
-        self.region, self.process, self.peers = (
-            region,
-            process,
-            PeerActorClient(partial(system.call, process)),
-        )
+        self.region, self.process, self.peers = region, process, system.peer_client(process)
         self._loop, self._context = system.loop, contextvars.copy_context()
         self._context.run(running.set, process)
         self._runtime: Runtime = self._context.run(partial(Runtime, settings, peers=self.peers))
