@@ -87,6 +87,11 @@ simulate *args:
 simulate-system *args:
     PYTHONPATH=. uv run --locked --all-extras python -m tests.simulation.system {{args}}
 
+# simulate the loss and return of a region, e.g. `just simulate-regions --seed 7` or `--seeds 200`
+[group("simulate")]
+simulate-regions *args:
+    PYTHONPATH=. uv run --locked --all-extras python -m tests.simulation.system --regions {{args}}
+
 # feed corrupt bytes to every decoder, e.g. `just fuzz 20000` (examples per decoder)
 [group("simulate")]
 fuzz examples="5000" *args:

@@ -7,20 +7,25 @@ import multiprocessing
 import sys
 import time
 from collections import Counter
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
 import pytest
-from tests.simulation.system import backups, history, liveness
+from tests.simulation.system import backups, history, liveness, regions
 from tests.simulation.system.room import Played, Scenario, play
 from tests.simulation.system.run import HOSTED, Report, everything
 
 TOLD = ("acknowledged", "refused", "unknown")
 
 
-def played(scenario: Scenario, options: dict, seed: int) -> Played:
+Options = dict | Callable[[int], dict]
+"""The options of `play`, or a function that returns those of a seed."""
+
+
+def played(scenario: Scenario, options: Options, seed: int, log: Path | None = None) -> Played:
     """The run of this seed."""
-    return play(seed, scenario, **options)
+    return play(seed, scenario, log=log, **(options(seed) if callable(options) else options))
 
 
 def main() -> int:
@@ -44,6 +49,9 @@ def main() -> int:
     parser.add_argument(
         "--backups", action="store_true", help="300 tenants: drain a backlog, kill backups, and restore"
     )
+    parser.add_argument(
+        "--regions", action="store_true", help="lose a region or a node, and require service and convergence"
+    )
     given = parser.parse_args()
     scenario, options = partial(everything, hosted_share=given.hosted), {"resident": given.resident}
     if given.liveness:
@@ -52,6 +60,8 @@ def main() -> int:
         scenario = history.merged_history
     elif given.backups:
         scenario, options = backups.backups, backups.OPTIONS
+    elif given.regions:
+        scenario, options = regions.lose_and_return, regions.options
     number: int | None = given.defect
     if number is not None:
         from tests.simulation.system.test_defects import DEFECTS
@@ -59,7 +69,7 @@ def main() -> int:
         print(DEFECTS[number].what)
         DEFECTS[number].put_back(pytest.MonkeyPatch())
     if given.log or given.seeds == 1:
-        return _one(play(given.seed, scenario, log=given.log, **options))
+        return _one(played(scenario, options, given.seed, given.log))
     return _many(given, scenario, options)
 
 
@@ -71,7 +81,7 @@ def _one(run: Played) -> int:
     return 1 if run.error else 0
 
 
-def _many(given: argparse.Namespace, scenario: Scenario, options: dict) -> int:
+def _many(given: argparse.Namespace, scenario: Scenario, options: Options) -> int:
     began, steps, faults, writes = time.monotonic(), Counter[str](), Counter[str](), Counter[str]()
     failed: list[Played] = []
     runs = changes = 0
