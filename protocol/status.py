@@ -256,7 +256,7 @@ class SystemOverview(msgspec.Struct, frozen=True):
         hibernating_database_count: The number of hibernating databases. Their members are taken from the
             catalogue.
         followers_share_nodes: Whether some database's followers share a node although less used nodes could
-            replace them. See `followers_sharing_nodes`.
+            replace them.
         hosted_database_count: The number of awake databases whose primaries run in host actors.
         drains: The nodes that raylite is leaving.
         survival_by_durability: What a new database would survive, by "multi-region" or "region in NAME".

@@ -13,12 +13,12 @@ from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
 from raylite.actors.registry.repair.audit import FollowerLogAudit, find_missing_logs, member_follower_names
 from raylite.policies.placement.followers import (
     assign_follower_actors_to_nodes,
-    attainable_node_losses,
     choose_followers,
-    followers_sharing_nodes,
-    tolerated_node_losses,
+    layout_strength,
+    strongest_layout,
+    survival,
 )
-from raylite.policies.placement.location import sites_in, survival
+from raylite.policies.placement.location import sites_in
 from raylite.policies.placement.storage_nodes import nodes_eligible_for_followers
 from raylite.protocol import limits
 from raylite.protocol.catalogue import DatabaseEntry
@@ -210,21 +210,31 @@ def _compute_fault_tolerance(
     the followers on live nodes. Followers that all lie in one of `region_sets` are assumed to be confined to it.
     """
     scopes = [*sorted((sites_in(present, regions) for regions in region_sets), key=len), [*present]]
-    choices = [({site.follower for site in one}, one, attainable_node_losses(one)) for one in scopes]
-    found: set[tuple[int, int]] = set()
+    layouts = [({site.follower for site in one}, strongest_layout(one)) for one in scopes]
+    choices = [(names, layout_strength(best), survival(best)) for names, best in layouts]
+    tolerated: set[int] = set()
+    shortfalls: set[tuple[int, int, int, str]] = set()
     is_crowded = False
     for names in holder_sets:
-        _, candidates, attainable = next((one for one in choices if names <= one[0]), choices[-1])
+        _, strongest, attainable = next((one for one in choices if names <= one[0]), choices[-1])
         holders = [site for site in present if site.follower in names]
-        found.add((tolerated_node_losses(holders, limits.FOLLOWERS), attainable))
-        if not is_crowded and len(names) == limits.FOLLOWERS:
-            is_crowded = bool(followers_sharing_nodes("", candidates, names, "", Regions()))
-    shortfalls = (
-        f"some databases tolerate the loss of {count_with_noun(actual, 'node')}, but the nodes allow {attainable}"
-        for actual, attainable in sorted(found)
-        if actual < attainable
+        strength, actual = layout_strength(holders), survival(holders)
+        tolerated.add(actual.nodes)
+        is_crowded |= len(holders) == limits.FOLLOWERS and strength.node_spread < strongest.node_spread
+        losses = [("node", actual.nodes, attainable.nodes)]
+        if strength < strongest:  # a stronger layout can survive fewer regions or zones
+            losses += [
+                ("region", actual.regions, attainable.regions),
+                ("zone", actual.zones, attainable.zones),
+            ]
+        shortfalls.update(
+            (order, has, allowed, noun) for order, (noun, has, allowed) in enumerate(losses) if has < allowed
+        )
+    messages = (
+        f"some databases tolerate the loss of {count_with_noun(has, noun)}, but the nodes allow {allowed}"
+        for _, has, allowed, noun in sorted(shortfalls)
     )
-    return min(found)[0], is_crowded, next(shortfalls, "")
+    return min(tolerated), is_crowded, next(messages, "")
 
 
 async def find_followers_holding_logs(

@@ -61,7 +61,7 @@ from raylite.actors.service.metrics import MetricSample
 from raylite.policies.backoff import Backoff
 from raylite.policies.failover import NodeState, PrimaryReport
 from raylite.policies.placement import location
-from raylite.policies.placement.followers import choose_primary_region
+from raylite.policies.placement.followers import choose_primary_region, survival
 from raylite.policies.placement.location import ANYWHERE, LocationRequest
 from raylite.policies.placement.replication import ReplicationSetting
 from raylite.protocol import limits
@@ -949,7 +949,7 @@ class Registry:
         entry = await self.lookup(name)
         members = {one.follower for one in entry.members.current} if entry.members else ()
         present = await self._node_monitor.followers_on_live_nodes(cached=True)
-        survives = location.survival([site for site in present if site.follower in members])
+        survives = survival([site for site in present if site.follower in members])
         is_one_machine = bool(self._settings.simulated_region_names)
         return entry, LocationStatus(
             survives,

@@ -1,17 +1,31 @@
-"""Where a database's primary and its durability followers run."""
+"""Where a database's primary and its durability followers run.
+
+A *layout* is the set of places of a database's followers. `layout_strength` says which of two layouts survives more,
+and `crowding_beside` builds the strongest one, a follower at a time. Every choice of followers or of their nodes uses
+these two.
+"""
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from hashlib import blake2b
-from itertools import count
+from itertools import count, product
+from typing import Final, NamedTuple
+
+import msgspec
 
 from raylite.protocol.errors import InvalidName
 from raylite.protocol.limits import FOLLOWER_NODES, FOLLOWERS
 from raylite.protocol.quorum import majority
 from raylite.protocol.regions import BUILT_IN_REGIONS, Regions
+from raylite.protocol.status import Survival
 from raylite.protocol.system import FollowerLocation, Node, NodeSuitability, follower_actor_name
+
+MAX_FOLLOWERS_LOST: Final = FOLLOWERS - majority(FOLLOWERS)
+"""The number of followers that a database can lose. It survives the loss of a region that has no more than these."""
+MIN_DOMAINS_TO_SURVIVE_ONE: Final = -(-FOLLOWERS // MAX_FOLLOWERS_LOST)
+"""The number of nodes, zones or regions that a database needs to survive the loss of any one of them."""
 
 
 def node_failure_domain(site: FollowerLocation) -> tuple[str, ...]:
@@ -35,6 +49,74 @@ FAILURE_DOMAIN_KEY_FUNCTIONS: tuple[Callable[[FollowerLocation], tuple[str, ...]
     region_failure_domain,
 )
 """The functions that give a follower's node, zone and region. The domain that fails most often comes first."""
+
+
+class LayoutStrength(NamedTuple):
+    """How much a layout survives. The greater of two values is the better layout.
+
+    Nodes come first because they fail most often, so followers never share a node for the sake of a region. Regions
+    come before zones, because a layout that survives the loss of a region also survives that of a zone.
+
+    Attributes:
+        followers: The number of followers.
+        node_spread: Minus the number of pairs of followers that share a node.
+        regions: The number of arbitrary regions that can be lost.
+        zones: The number of arbitrary zones that can be lost.
+    """
+
+    followers: int
+    node_spread: int
+    regions: int
+    zones: int
+
+
+class Crowding(NamedTuple):
+    """What a further follower would share with a layout. The candidate with the least value is the best.
+
+    Attributes:
+        on_node: The number of followers on its node.
+        gives_region_a_quorum: Whether its region would hold a quorum, although there are enough regions to avoid that.
+        in_zone: The number of followers in its zone.
+        in_region: The number of followers in its region.
+    """
+
+    on_node: int
+    gives_region_a_quorum: bool
+    in_zone: int
+    in_region: int
+
+
+def layout_strength(sites: Sequence[FollowerLocation]) -> LayoutStrength:
+    """Return the value by which layouts are compared. `sites` has the locations of a database's live followers."""
+    return LayoutStrength(
+        len(sites),
+        -sum(held * (held - 1) // 2 for held in Counter(map(node_failure_domain, sites)).values()),
+        tolerated_failure_domain_losses(sites, region_failure_domain, FOLLOWERS),
+        tolerated_failure_domain_losses(sites, zone_failure_domain, FOLLOWERS),
+    )
+
+
+def crowding_beside(
+    chosen: Sequence[FollowerLocation], candidates: Sequence[FollowerLocation]
+) -> Callable[[FollowerLocation], Crowding]:
+    """Return a sort key for the candidates that could join the followers in `chosen`.
+
+    Adding the least crowded candidate each time gives a layout of the greatest `layout_strength`.
+    """
+    nodes, zones, regions = (Counter(map(domain, chosen)) for domain in FAILURE_DOMAIN_KEY_FUNCTIONS)
+    usable = {site.region for site in (*chosen, *_most_suitable(candidates))}
+    can_survive_region = len(usable) >= MIN_DOMAINS_TO_SURVIVE_ONE
+
+    def crowding(site: FollowerLocation) -> Crowding:
+        in_region = regions[region_failure_domain(site)]
+        return Crowding(
+            nodes[node_failure_domain(site)],
+            can_survive_region and in_region >= MAX_FOLLOWERS_LOST,
+            zones[zone_failure_domain(site)],
+            in_region,
+        )
+
+    return crowding
 
 
 def choose_primary_region(
@@ -73,59 +155,93 @@ def choose_followers(
     The criteria, most important first, are:
 
     1. Avoid spot, GPU, excluded and draining nodes.
-    2. Spread the database's followers over nodes, then zones, then regions.
+    2. Survive as much as possible, and spread evenly. See `crowding_beside`.
     3. Prefer the region that is nearest to the region `near`.
     4. Prefer the followers in `preferred`, which have the log already.
     5. Order by a hash of the database id and the follower's name, to spread databases over followers.
     """
-    left = list(sites)
+
+    def preference(site: FollowerLocation) -> tuple[float, bool, bytes, str]:
+        distance = regions.distance_km(near, site.region)
+        spread = blake2b(f"{database_id}/{site.follower}".encode(), digest_size=8).digest()
+        return (
+            float("inf") if distance is None else distance,
+            site.follower not in preferred,
+            spread,
+            site.follower,
+        )
+
+    left = sorted(sites, key=preference)
     chosen = list(beside)
     while left and len(chosen) < count + len(beside):
-        used = [Counter(map(domain, chosen)) for domain in FAILURE_DOMAIN_KEY_FUNCTIONS]
-        best = min(
-            left,
-            key=lambda site: _follower_choice_sort_key(site, used, database_id, near, regions, preferred),
-        )
-        left.remove(best)
-        chosen.append(best)
+        chosen.append(min(_most_suitable(left), key=crowding_beside(chosen, left)))
+        left.remove(chosen[-1])
     return tuple(site.follower for site in chosen[len(beside) :])
 
 
-def followers_sharing_nodes(
-    database_id: str, sites: Sequence[FollowerLocation], members: Collection[str], near: str, regions: Regions
-) -> tuple[str, ...]:
-    """Return the members that `plan_spreading_swaps` would replace."""
-    return tuple(leaving for leaving, _ in plan_spreading_swaps(database_id, sites, members, near, regions))
+def strongest_layout(sites: Sequence[FollowerLocation]) -> list[FollowerLocation]:
+    """Return a layout of the most suitable of these followers that survives as much as any other."""
+    chosen = choose_followers("", _most_suitable(sites), "", Regions())
+    return [site for site in sites if site.follower in chosen]
 
 
-def plan_spreading_swaps(
-    database_id: str, sites: Sequence[FollowerLocation], members: Collection[str], near: str, regions: Regions
-) -> tuple[tuple[str, str], ...]:
-    """Return pairs of a member and its replacement, which spread a database's followers evenly over nodes.
+def plan_follower_swaps(
+    database_id: str,
+    sites: Sequence[FollowerLocation],
+    members: Sequence[str],
+    near: str,
+    regions: Regions,
+    *,
+    is_moving: bool = False,
+) -> list[tuple[str, str]]:
+    """Return pairs of a member and its replacement, which lead to the strongest layout of the followers in `sites`.
 
-    Each such member shares its node with another, while a less used node has a follower available.
+    Each swap is the one that leaves the strongest layout, so none weakens the database. The plan ends as soon as no
+    layout is stronger. It is empty if a member is not in `sites`, because that member must be replaced first.
 
-    `sites` has the locations of all followers. If a member is not among them, the result is empty, because
-    the missing member must be replaced first.
+    With `is_moving`, the plan gives the database the layout of a new one near `near`, even if that survives no more.
+    It then also replaces the members that are not in `sites`.
     """
-    found = list[tuple[str, str]]()
-    stay = [site for site in sites if site.follower in members]
-    best = min((site.suitability for site in sites), default=NodeSuitability.GOOD)
-    left = [site for site in sites if site.follower not in members and site.suitability is best]
-    if len(stay) < len(members):
-        return ()
-    while len({site.node for site in stay}) < len(stay):
-        used = Counter(map(node_failure_domain, stay))
-        fullest = max(stay, key=lambda site: (used[node_failure_domain(site)], site.follower))
-        stay.remove(fullest)
-        chosen = choose_followers(database_id, left, near, regions, 1, stay)
-        newcomers = [site for site in left if site.follower in chosen]
-        if not newcomers or used[node_failure_domain(newcomers[0])] + 2 > used[node_failure_domain(fullest)]:
+    if not is_moving:
+        # A member may stay on a less suitable node, but no database spreads to one.
+        suitable = {site.follower for site in _most_suitable(sites)}.union(members)
+        sites = [ignoring_suitability(site) for site in sites if site.follower in suitable]
+    by_name = {site.follower: site for site in sites}
+    if not (is_moving or by_name.keys() >= {*members}):
+        return []
+
+    def strength(names: Iterable[str]) -> LayoutStrength:
+        return layout_strength([by_name[name] for name in names if name in by_name])
+
+    wanted = choose_followers(database_id, sites, near, regions, preferred=members)
+    layout = [*members]
+    swaps: list[tuple[str, str]] = []
+    while is_moving or strength(layout) < strength(wanted):
+        leaving = [name for name in layout if name not in wanted]
+        joining = [name for name in wanted if name not in layout]
+        outcomes = {
+            (old, new): [new if name == old else name for name in layout]
+            for old, new in product(leaving, joining)
+        }
+        if not outcomes:
             break
-        found.append((fullest.follower, newcomers[0].follower))
-        left.remove(newcomers[0])
-        stay += newcomers
-    return tuple(found)
+        swap, layout = max(outcomes.items(), key=lambda outcome: strength(outcome[1]))
+        swaps.append(swap)
+    return swaps
+
+
+def followers_of_weak_layouts(sites: Sequence[FollowerLocation]) -> list[str]:
+    """Return followers of which every layout that could be stronger has at least one.
+
+    The result is empty for most small clusters, in which all layouts are equally strong.
+    """
+    found: set[str] = set()
+    for domain in FAILURE_DOMAIN_KEY_FUNCTIONS if len(sites) > FOLLOWERS else ():
+        held = Counter(map(domain, sites))
+        if len(held) >= (2 if domain is node_failure_domain else MIN_DOMAINS_TO_SURVIVE_ONE):
+            harmless = 1 if domain is node_failure_domain or len(held) >= FOLLOWERS else MAX_FOLLOWERS_LOST
+            found.update(site.follower for site in sites if held[domain(site)] > harmless)
+    return sorted(found)
 
 
 def assign_follower_actors_to_nodes(
@@ -146,21 +262,20 @@ def assign_follower_actors_to_nodes(
     if not nodes:
         return ()
     by_id = {node.id: node for node in nodes}
-    sites = [_build_follower_location(number, by_id[home]) for number, home in sorted(homes.items())]
+    sites = [follower_location_on(by_id[home], number) for number, home in sorted(homes.items())]
     for number in count(first_new):
-        used = [Counter(map(domain, sites)) for domain in FAILURE_DOMAIN_KEY_FUNCTIONS]
-        node = min(nodes, key=lambda one: _node_choice_sort_key(one, used))
-        alone = not used[0][(node.id,)] and len(sites) < FOLLOWER_NODES
+        node = _node_for_next_follower(nodes, sites)
+        alone = all(site.node != node.id for site in sites) and len(sites) < FOLLOWER_NODES
         if not alone and len(sites) >= least:
             break
-        sites.append(_build_follower_location(number, node))
+        sites.append(follower_location_on(node, number))
     return tuple(sites)
 
 
 def follower_for_fault_tolerance(
     nodes: Sequence[Node], sites: Sequence[FollowerLocation], number: int
 ) -> tuple[FollowerLocation, ...]:
-    """Return a further follower on one of `nodes` if that lets databases tolerate more lost nodes, or else ().
+    """Return a further follower on one of `nodes` if that lets databases survive more, or else ().
 
     A cluster that has grown from one node to three has five followers on the first and one on each other. Every
     database would keep a majority on the first.
@@ -169,16 +284,17 @@ def follower_for_fault_tolerance(
     there = [site for site in sites if site.node in ids]
     if len(there) < FOLLOWERS:
         return ()
-    used = [Counter(map(domain, there)) for domain in FAILURE_DOMAIN_KEY_FUNCTIONS]
-    added = _build_follower_location(number, min(nodes, key=lambda one: _node_choice_sort_key(one, used)))
-    return (added,) if attainable_node_losses([*there, added]) > attainable_node_losses(there) else ()
+    added = follower_location_on(_node_for_next_follower(nodes, there), number)
+    before, after = (survival(strongest_layout(one)) for one in (there, [*there, added]))
+    return (added,) if (after.nodes, after.regions) > (before.nodes, before.regions) else ()
 
 
-def attainable_node_losses(sites: Sequence[FollowerLocation]) -> int:
-    """Return how many nodes a database can lose if it is spread over the most suitable of these followers."""
-    best = min((site.suitability for site in sites), default=NodeSuitability.GOOD)
-    chosen = choose_followers("", [site for site in sites if site.suitability is best], "", Regions())
-    return tolerated_node_losses([site for site in sites if site.follower in chosen], FOLLOWERS)
+def survival(members: Sequence[FollowerLocation]) -> Survival:
+    """Return what a database survives whose live followers are at these locations."""
+    losses = [
+        tolerated_failure_domain_losses(members, domain, FOLLOWERS) for domain in FAILURE_DOMAIN_KEY_FUNCTIONS
+    ]
+    return Survival(*(min(one, losses[0]) for one in losses))  # simulated regions share a node
 
 
 def tolerated_failure_domain_losses(
@@ -210,46 +326,27 @@ def tolerated_node_losses(sites: Sequence[FollowerLocation], members: int | None
     return tolerated_failure_domain_losses(sites, node_failure_domain, members)
 
 
-def _follower_choice_sort_key(
-    site: FollowerLocation,
-    used: Sequence[Counter[tuple[str, ...]]],
-    database_id: str,
-    near: str,
-    regions: Regions,
-    preferred: Collection[str],
-) -> tuple[int, int, int, int, float, bool, bytes, str]:
-    nodes, zones, in_region = _followers_per_failure_domain(site, used)
-    distance = regions.distance_km(near, site.region)
-    spread = blake2b(f"{database_id}/{site.follower}".encode(), digest_size=8).digest()
-    kilometres = float("inf") if distance is None else distance
-    return (
-        site.suitability,
-        nodes,
-        zones,
-        in_region,
-        kilometres,
-        site.follower not in preferred,
-        spread,
-        site.follower,
-    )
-
-
-def _node_choice_sort_key(
-    node: Node, used: Sequence[Counter[tuple[str, ...]]]
-) -> tuple[bool, int, int, bool, int, int]:
-    followers, zones, in_region = _followers_per_failure_domain(_build_follower_location(0, node), used)
-    return followers > 0, node.suitability, followers, followers > 0 and node.head, zones, in_region
-
-
-def _followers_per_failure_domain(
-    site: FollowerLocation, used: Sequence[Counter[tuple[str, ...]]]
-) -> tuple[int, int, int]:
-    """Return how many of the followers chosen so far are on the same node, zone and region as the candidate `site`."""
-    nodes, zones, in_region = (
-        counts[domain(site)] for counts, domain in zip(used, FAILURE_DOMAIN_KEY_FUNCTIONS, strict=True)
-    )
-    return nodes, zones, in_region
-
-
-def _build_follower_location(number: int, node: Node) -> FollowerLocation:
+def follower_location_on(node: Node, number: int = 0) -> FollowerLocation:
+    """Return the location that the follower with this number would have on a node."""
     return FollowerLocation(follower_actor_name(number), node.id, node.region, node.zone)
+
+
+def ignoring_suitability(site: FollowerLocation) -> FollowerLocation:
+    """Return a follower's location as if its node were an ordinary one."""
+    return msgspec.structs.replace(site, suitability=NodeSuitability.GOOD)
+
+
+def _most_suitable(sites: Sequence[FollowerLocation]) -> list[FollowerLocation]:
+    best = min((site.suitability for site in sites), default=None)
+    return [site for site in sites if site.suitability is best]
+
+
+def _node_for_next_follower(nodes: Sequence[Node], sites: Sequence[FollowerLocation]) -> Node:
+    """Return a node without a follower, or else one of the most suitable. Ray's head gets the fewest followers."""
+    crowding = crowding_beside(sites, [*map(follower_location_on, nodes)])
+
+    def cost(node: Node) -> tuple[bool, int, int, bool, Crowding]:
+        found = crowding(follower_location_on(node))
+        return found.on_node > 0, node.suitability, found.on_node, found.on_node > 0 and node.head, found
+
+    return min(nodes, key=cost)

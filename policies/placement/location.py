@@ -7,16 +7,11 @@ from typing import Final
 
 import msgspec
 
-from raylite.policies.placement.followers import (
-    FAILURE_DOMAIN_KEY_FUNCTIONS,
-    choose_followers,
-    tolerated_failure_domain_losses,
-)
 from raylite.protocol.catalogue import DatabaseEntry, DatabaseInfo, describe_database
 from raylite.protocol.config import check_setting
 from raylite.protocol.errors import NotAllowed, ParameterError, Unreachable
 from raylite.protocol.jurisdictions import find_jurisdiction
-from raylite.protocol.limits import FOLLOWER_NODES, FOLLOWERS
+from raylite.protocol.limits import FOLLOWER_NODES
 from raylite.protocol.names import checked_region_name
 from raylite.protocol.regions import Regions
 from raylite.protocol.status import LocationStatus, Survival
@@ -123,26 +118,6 @@ def follower_regions(entry: DatabaseEntry, with_nodes: Iterable[str], regions: R
 def sites_in(sites: Iterable[FollowerLocation], regions: Collection[str]) -> list[FollowerLocation]:
     """Return the followers in `regions`, or all followers if it is empty."""
     return [site for site in sites if not regions or site.region in regions]
-
-
-def plan_follower_swaps(
-    entry: DatabaseEntry, members: Sequence[str], candidates: Sequence[FollowerLocation], regions: Regions
-) -> list[tuple[str, str]]:
-    """Return pairs of a member and its replacement, which give the database the layout of a new one."""
-    wanted = choose_followers(
-        entry.database_id, candidates, entry.moving_to or entry.region, regions, preferred=members
-    )
-    leaving = [one for one in members if one not in wanted]
-    joining = [one for one in wanted if one not in members]
-    return [*zip(leaving, joining, strict=False)]
-
-
-def survival(members: Sequence[FollowerLocation]) -> Survival:
-    """Return what a database survives whose live followers are at these locations."""
-    losses = [
-        tolerated_failure_domain_losses(members, domain, FOLLOWERS) for domain in FAILURE_DOMAIN_KEY_FUNCTIONS
-    ]
-    return Survival(*(min(one, losses[0]) for one in losses))  # simulated regions share a node
 
 
 def too_few_nodes_warning(entry: DatabaseEntry, survives: Survival) -> str:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 
 import msgspec
@@ -11,6 +10,8 @@ from raylite.policies.placement.storage_nodes import (
     MAX_FOLLOWER_SPREAD_REQUEST,
     nodes_eligible_for_followers,
     nodes_for_new_followers,
+    region_losses_allowed_by,
+    surplus_follower_nodes,
 )
 from raylite.protocol.json_encoding import make_json_encodable
 from raylite.protocol.limits import FOLLOWERS
@@ -84,7 +85,7 @@ def build_node_report(
         node.id
         for node in nodes_eligible_for_followers(nodes, requires_storage_label=goal.requires_storage_label)
     }
-    chosen = Counter(node.region for node in held if node.id in storage and node.id in usable)
+    chosen = [node for node in held if node.id in storage and node.id in usable]
     described: list[HeldNode] = []
     for node in held:
         names = tuple(sorted(actors.get(node.id, ())))
@@ -119,14 +120,17 @@ def describe_refused_nodes(refusals: Mapping[str, str]) -> str:
     )
 
 
-def _reason_for_using_node(node: Node, chosen: Counter[str]) -> str:
+def _reason_for_using_node(node: Node, chosen: Sequence[Node]) -> str:
     if node.storage_opt_in_label:
         return "label"
     if node.suitability is not NodeSuitability.GOOD:
         return "fallback"
-    if chosen.total() <= FOLLOWERS:
+    if len(chosen) <= FOLLOWERS:
         return "quorum"
-    return "region" if chosen[node.region] == 1 else "journal"
+    others = [one for one in chosen if one is not node]
+    is_only_one = all(one.region != node.region for one in others)
+    is_needed = is_only_one or region_losses_allowed_by(others) < region_losses_allowed_by(chosen)
+    return "region" if is_needed else "journal"
 
 
 def _warning_for_unsuitable_node(node: Node, reason: str) -> str:
@@ -149,7 +153,7 @@ def _warning_for_unsuitable_node(node: Node, reason: str) -> str:
 
 
 def _node_usage_advice(
-    nodes: Sequence[Node], storage: Collection[str], goal: FollowerNodeCountTarget, chosen: Counter[str]
+    nodes: Sequence[Node], storage: Collection[str], goal: FollowerNodeCountTarget, chosen: Sequence[Node]
 ) -> tuple[str, ...]:
     if more := nodes_for_new_followers(nodes, storage, goal, MAX_FOLLOWER_SPREAD_REQUEST):
         return (
@@ -159,9 +163,10 @@ def _node_usage_advice(
         )
     if goal.requires_storage_label:
         return ()
-    if (surplus := chosen.total() - max(FOLLOWERS, len(chosen))) > 0:
+    if surplus := surplus_follower_nodes(chosen):
         return (
-            f"raylite holds {_format_node_count(surplus)} more than it needs, unless regional or restricted "
+            f"raylite holds {_format_node_count(len(surplus))} more than it needs "
+            f"({', '.join(node.id[:8] for node in surplus)}), unless regional or restricted "
             "databases use them. `raylite drain NODE` releases a node.",
         )
     avoided = [
@@ -169,7 +174,7 @@ def _node_usage_advice(
         for node in nodes
         if node.id not in storage and node.suitability in (NodeSuitability.GPU, NodeSuitability.SPOT)
     ]
-    if avoided and chosen.total() < FOLLOWERS:
+    if avoided and len(chosen) < FOLLOWERS:
         return (
             f"raylite avoids {_format_node_count(len(avoided))} with a GPU or from "
             "the spot market. To use such nodes, give every "

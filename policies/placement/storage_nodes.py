@@ -6,12 +6,17 @@ actors run on held nodes too.
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from typing import Final
 
 import msgspec
 
+from raylite.policies.placement.followers import (
+    crowding_beside,
+    follower_location_on,
+    layout_strength,
+    strongest_layout,
+)
 from raylite.protocol.limits import FOLLOWER_NODES, FOLLOWERS
 from raylite.protocol.quorum import majority
 from raylite.protocol.system import REGION_OF_UNLABELLED_NODES, FollowerNodeCountTarget, Node, NodeSuitability
@@ -91,8 +96,9 @@ def nodes_for_new_followers(
     """Return the Ray nodes without a follower on which raylite should start a follower now.
 
     Every node whose storage label is `true` gets a follower. Without such labels, nodes are added until
-    `goal.count` nodes, and one node in each region, have a follower. An autoscaled worker may exist only
-    for a Ray task, so it is added for the sake of its region only if `growth` asks for that.
+    `goal.count` nodes, and one node in each region, have a follower. A further node is added if databases
+    then survive the loss of a region. An autoscaled worker may exist only for a Ray task, so it is added for the
+    sake of its region only if `growth` asks for that.
 
     Args:
         nodes: All live nodes.
@@ -116,12 +122,14 @@ def nodes_for_new_followers(
     while len(taken) < room:
         have = [*kept, *taken]
         covered = {node.region for node in have}
+        lacking = _regions_lacking_a_node(have, free)
         needed = [
             node
             for node in free
             if node.storage_opt_in_label
             or len(have) < wanted
-            or (node.region not in covered and _is_node_wanted_for_its_region(node, growth))
+            or (node.region not in covered and node.region in growth.wanted_regions)
+            or (node.region in lacking and _may_take_node_for_its_region(node, growth))
         ]
         if not needed:
             break
@@ -144,6 +152,18 @@ def recompute_follower_node_count_target(
     return FollowerNodeCountTarget(
         count, goal.requires_storage_label or any(node.storage_opt_in_label for node in nodes)
     )
+
+
+def region_losses_allowed_by(nodes: Sequence[Node]) -> int:
+    """Return how many regions a database can lose if each of its followers runs on another one of these nodes."""
+    sites = [follower_location_on(node, number) for number, node in enumerate(nodes)]
+    return layout_strength(strongest_layout(sites)).regions
+
+
+def surplus_follower_nodes(nodes: Sequence[Node]) -> list[Node]:
+    """Return those of the nodes with a follower that raylite needs neither for fault tolerance nor for a region."""
+    needed = nodes_for_new_followers(nodes, (), growth=MAX_FOLLOWER_SPREAD_REQUEST)
+    return [node for node in nodes if node not in needed]
 
 
 def nodes_for_non_follower_actors(
@@ -213,22 +233,30 @@ def _needed_follower_node_count(nodes: Iterable[Node]) -> int:
     return max(FOLLOWERS, len({node.region for node in nodes}))
 
 
-def _is_node_wanted_for_its_region(node: Node, growth: ExtraFollowerNodeRequest) -> bool:
-    if node.region in growth.wanted_regions:
-        return True
+def _regions_lacking_a_node(have: Sequence[Node], free: Sequence[Node]) -> set[str]:
+    """Return the regions of `free` that have no follower, or in which one more lets databases survive a region."""
+    one_by_region = {node.region: node for node in free}
+    lacking = one_by_region.keys() - {node.region for node in have}
+    # Followers share the nodes of a smaller cluster, and so can already be spread evenly over its regions.
+    if len(have) >= FOLLOWERS and not region_losses_allowed_by(have):
+        lacking |= {
+            region for region, node in one_by_region.items() if region_losses_allowed_by([*have, node])
+        }
+    return lacking
+
+
+def _may_take_node_for_its_region(node: Node, growth: ExtraFollowerNodeRequest) -> bool:
     return node.region != REGION_OF_UNLABELLED_NODES and (
         growth.wants_all_useful_nodes or not node.autoscaled
     )
 
 
 def _best_node_to_add(candidates: Sequence[Node], have: Sequence[Node]) -> Node:
-    """Return the node that should get the next follower, so that followers are spread over zones and regions.
+    """Return the node that should get the next follower, so that databases survive as much as possible.
 
     Ties go to nodes that cost nothing to keep: first workers that are not autoscaled, then the head.
     """
-    zones = Counter((one.region, one.zone) for one in have)
-    regions = Counter(one.region for one in have)
+    crowding = crowding_beside([*map(follower_location_on, have)], [*map(follower_location_on, candidates)])
     return min(
-        candidates,
-        key=lambda node: (zones[node.region, node.zone], regions[node.region], node.autoscaled, node.head),
+        candidates, key=lambda node: (crowding(follower_location_on(node)), node.autoscaled, node.head)
     )

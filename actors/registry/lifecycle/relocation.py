@@ -20,7 +20,7 @@ from raylite.actors.registry.placement.moves import DatabaseMover, Destination
 from raylite.actors.registry.work_queue import WorkQueue
 from raylite.policies.backoff import Backoff
 from raylite.policies.failover import Urgency
-from raylite.policies.placement.location import plan_follower_swaps
+from raylite.policies.placement.followers import plan_follower_swaps
 from raylite.protocol import limits
 from raylite.protocol.catalogue import DatabaseEntry
 from raylite.protocol.errors import DatabaseNotFound, Unreachable
@@ -119,7 +119,10 @@ class Relocator:
         if not members or len(candidates) < limits.FOLLOWERS:
             raise Unreachable(actor, "too few followers are available, or the membership is still changing")
         primary = self._cluster.actor_proxy(Primary, actor, host=entry.primary_host_actor, seconds=seconds)
-        for leaving, joining in plan_follower_swaps(entry, members, candidates, self._regions):
+        swaps = plan_follower_swaps(
+            entry.database_id, candidates, members, entry.moving_to, self._regions, is_moving=True
+        )
+        for leaving, joining in swaps:
             self._step_by_name[entry.name] = f"replacing {leaving} with {joining}"
             await primary.replace_follower(leaving, joining)
             self._lane.errors.pop(entry.name, None)

@@ -1,4 +1,4 @@
-"""Gives every database five working followers, on as many nodes as possible (docs/reference/storage-nodes.md).
+"""Gives every database five working followers, in a layout that survives the most (docs/reference/storage-nodes.md).
 
 Each pass derives its work from the catalogue and the followers' locations, so a new registry continues it. The
 primaries make the changes, as ordinary membership changes.
@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections import Counter
 from collections.abc import AsyncGenerator, Collection, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -26,7 +25,14 @@ from raylite.actors.registry.repair.requests import RepairRequest, RepairRequest
 from raylite.actors.registry.work_queue import Job, WorkQueue
 from raylite.actors.service.service import ActorService
 from raylite.policies.backoff import Backoff
-from raylite.policies.placement.followers import plan_spreading_swaps
+from raylite.policies.placement.followers import (
+    LayoutStrength,
+    followers_of_weak_layouts,
+    ignoring_suitability,
+    layout_strength,
+    plan_follower_swaps,
+    strongest_layout,
+)
 from raylite.policies.placement.location import sites_in
 from raylite.protocol import limits
 from raylite.protocol.catalogue import DatabaseEntry
@@ -76,6 +82,8 @@ class _Pass:
     """One pass over the databases.
 
     Attributes:
+        strongest: The strength that no layout exceeds, by the regions to which a database is confined.
+        has_probed: Whether the followers were asked for their status. Only a weak layout causes that.
         responding: The followers that responded. A database is spread only if all its members did.
         targets: The followers to which databases may be spread.
         error: The first failure, and `problem` its description.
@@ -83,15 +91,25 @@ class _Pass:
     """
 
     goal: _Goal
+    strongest: dict[tuple[str, ...], LayoutStrength] = field(default_factory=dict)
+    has_probed: bool = False
     responding: list[FollowerLocation] = field(default_factory=list)
     targets: set[str] = field(default_factory=set)
     error: Error | None = None
     problem: str = ""
     is_waiting: bool = False
 
+    def could_survive_more(self, members: Collection[str], within: tuple[str, ...]) -> bool:
+        """Return whether all of a database's members are available, and a stronger layout may exist."""
+        sites = sites_in(self.goal.available, within)
+        if within not in self.strongest:
+            self.strongest[within] = layout_strength(strongest_layout([*map(ignoring_suitability, sites)]))
+        layout = [site for site in sites if site.follower in members]
+        return len(layout) == len(members) and layout_strength(layout) < self.strongest[within]
+
 
 class FollowerReconciler:
-    """Replaces followers that drain or that an operator names, and spreads those that share a node.
+    """Replaces followers that drain or that an operator names, and spreads those that could survive more.
 
     It also performs the repairs that `FollowerLogAudit` finds, so that one limit covers all of them.
 
@@ -220,7 +238,7 @@ class FollowerReconciler:
     async def _make_pass(self, goal: _Goal) -> bool:
         """Reconcile every database once, and answer the goal's requests. Return whether no work is left."""
         work = _Pass(goal)
-        crowded = _followers_that_could_spread(goal.available)
+        crowded = followers_of_weak_layouts(goal.available)
         try:
             if goal.draining and len(goal.available) < limits.FOLLOWERS:
                 # Without replacements, every database would be woken in vain.
@@ -229,8 +247,6 @@ class FollowerReconciler:
                     "waiting for followers to start",
                     f"the other nodes have {len(goal.available)} of {limits.FOLLOWERS}",
                 )
-            if crowded:
-                await asyncio.gather(*(self._probe(site, work) for site in goal.available))
             if followers := [*goal.replacements, *crowded]:
                 await self._reconcile_databases_using(followers, work)
         except Error as error:
@@ -249,7 +265,9 @@ class FollowerReconciler:
         if work.error or not work.is_waiting:
             for request in goal.requests:
                 request.finish(work.error)
-        lacks_targets = crowded and len(work.targets) < len({*goal.available} - self._replaced_by_operator)
+        lacks_targets = work.has_probed and len(work.targets) < len(
+            {*goal.available} - self._replaced_by_operator
+        )
         return not (work.error or work.is_waiting or has_changed or lacks_targets or goal.draining)
 
     async def _probe(self, site: FollowerLocation, work: _Pass) -> None:
@@ -295,9 +313,14 @@ class FollowerReconciler:
         if swaps or not members or members.incoming or (entry and entry.moving_to):
             return swaps
         within = await self._bootstrapper.follower_regions(entry) if entry else ()
+        if not work.could_survive_more(names, within):
+            return ()
+        if not work.has_probed:
+            work.has_probed = True
+            await asyncio.gather(*(self._probe(site, work) for site in work.goal.available))
         usable = (site for site in work.responding if site.follower in work.targets or site.follower in names)
         database = entry or catalogue.config
-        return plan_spreading_swaps(
+        return plan_follower_swaps(
             database.database_id, sites_in(usable, within), names, database.region, catalogue.settings.regions
         )
 
@@ -382,13 +405,6 @@ class FollowerReconciler:
             await asyncio.sleep(max(MIN_IDLE_SECONDS_BEFORE_EVICTION, idle_seconds / 4))
         if failure is not None:
             raise failure
-
-
-def _followers_that_could_spread(available: Sequence[FollowerLocation]) -> list[str]:
-    """Return the followers that share a node, unless no database can have an unused follower on another node."""
-    counts = Counter(site.node for site in available)
-    has_choice = len(counts) > 1 and len(available) > limits.FOLLOWERS
-    return [site.follower for site in available if has_choice and counts[site.node] > 1]
 
 
 async def _check_has_no_conflict(primary: Primary) -> None:

@@ -235,7 +235,9 @@ def test_commands_wait_for_the_reconciler_which_respects_the_operators_choice():
         assert (await requested(driver)).new_followers == spread
         assert (await ask(driver, "overview")).tolerated_node_losses == 2
 
-        assert (await requested(driver, "follower:6")).new_followers == dict.fromkeys(spread, "follower:5")
+        back = (await requested(driver, "follower:6")).new_followers
+        assert back.keys() == spread.keys()
+        assert {*back.values()} <= {"follower:0", "follower:5"}, "they share a node, so either has left"
         await asyncio.sleep(10)
         assert (await requested(driver, "follower:6")).new_followers == {}
         assert isinstance((await requested(driver, "follower:2", "follower:3")).error, NotAllowed)

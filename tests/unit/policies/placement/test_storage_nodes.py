@@ -10,7 +10,7 @@ from raylite.cli.status.node_lines import format_node_report
 from raylite.policies.placement.followers import (
     assign_follower_actors_to_nodes,
     choose_followers,
-    followers_sharing_nodes,
+    plan_follower_swaps,
 )
 from raylite.policies.placement.hosts import HostActorOccupancy, choose_node_for_host_actor
 from raylite.policies.placement.node_report import build_node_report, cold_storage_hints
@@ -182,7 +182,7 @@ def test_followers_on_spot_nodes_become_members_last():
     names = {site.follower for site in good}
     assert set(choose_followers("id", good + spot, "enam", Regions())) == names
     assert len(choose_followers("id", good[1:] + spot, "enam", Regions())) == 5
-    assert followers_sharing_nodes("id", good + spot, names, "enam", Regions()) == ()
+    assert plan_follower_swaps("id", good + spot, sorted(names), "enam", Regions()) == []
 
 
 def report(nodes, storage, actors=None):
