@@ -9,7 +9,7 @@ from raylite.client import pickles
 from raylite.client.admin.by_url import GatewayAdmin, check_may_name_database
 from raylite.client.database import AsyncDatabase
 from raylite.client.handles import database_on
-from raylite.policies.placement.location import REGIONAL, LocationRequest
+from raylite.policies.placement.location import REGIONAL, LocationRequest, may_have_warning
 from raylite.protocol import operations as ops
 from raylite.protocol.config import DEFAULT_CONFIG, config_with_overrides
 from raylite.protocol.database_limits import LimitChanges
@@ -59,7 +59,7 @@ async def connect(
                 limits=limits,
             )
         )
-        if created.allowed_regions or REGIONAL in (created.durability, where.durability):
+        if may_have_warning(created) or where.durability == REGIONAL:
             with suppress(Unavailable):  # the database exists in any case
                 if warning := (await admin.send(ops.GetStatus(database=name))).warning:
                     warnings.warn(warning, RuntimeWarning, stacklevel=2)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Iterable
+from contextlib import suppress
 
 from raylite.client import pickles  # noqa: F401 - it defines how handles are pickled
 from raylite.client.admin.by_registry import ask_registry
@@ -15,10 +16,15 @@ from raylite.client.process import process
 from raylite.client.regions import check_region_is_known
 from raylite.client.runtime import client_region
 from raylite.client.sync import Database
-from raylite.policies.placement.location import REGIONAL, LocationRequest, jurisdiction_name
+from raylite.policies.placement.location import (
+    LocationRequest,
+    describe_entry,
+    jurisdiction_name,
+    may_have_warning,
+)
 from raylite.protocol.catalogue import DatabaseEntry, DatabaseState
 from raylite.protocol.database_limits import DatabaseLimits, limits_of_new_database
-from raylite.protocol.errors import NotAllowed, ParameterError
+from raylite.protocol.errors import NotAllowed, ParameterError, Unavailable
 from raylite.protocol.hosting import PlacementMode
 from raylite.router.background import background
 from raylite.router.remote.address import default_url, is_url
@@ -160,14 +166,11 @@ async def connect_async(
     )
     where.check_is_met(entry.name, entry.allowed_regions, jurisdiction_name(entry, joined))
     database = open_database_handle(runtime, entry, here)
-    is_confined = entry.allowed_regions or entry.durability == REGIONAL
-    if (
-        create
-        and is_confined
-        and entry.state is DatabaseState.CREATING
-        and (text := (await database.info()).warning)
-    ):
-        warnings.warn(text, RuntimeWarning, stacklevel=2)
+    if create and entry.state is DatabaseState.CREATING and may_have_warning(describe_entry(entry, joined)):
+        with suppress(Unavailable):  # the database exists in any case
+            _, status = await ask_registry(runtime, lambda registry: registry.location_status(entry.name))
+            if status.warning:
+                warnings.warn(status.warning, RuntimeWarning, stacklevel=2)
     return database
 
 

@@ -227,7 +227,7 @@ class DatabaseInfo(msgspec.Struct, frozen=True):
         allowed_regions: The only regions that may store the database. The tuple is empty if any region may.
         jurisdiction: The jurisdiction that contains the allowed regions and the cold storage, or `""`.
         survives: What the followers' current nodes can survive, as a `Survival` object.
-        warning: A note that the database's regions have too few nodes, or `""`.
+        warning: A note that the database lacks the nodes to survive the loss of a node or of a region, or `""`.
         moving_to: The target region of an unfinished move or change of durability, or `""`.
         move_step: What that move is doing.
         move_problem: Why the last attempt of that move failed, or `""`.

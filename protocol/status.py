@@ -219,7 +219,7 @@ class LocationStatus(msgspec.Struct, frozen=True):
     Attributes:
         move_step: What an unfinished move is doing, or "".
         move_problem: Why its last attempt failed, or "".
-        warning: That the database's regions have too few nodes, or "".
+        warning: That the database lacks the nodes to survive the loss of a node or of a region, or "".
     """
 
     survives: Survival = Survival()

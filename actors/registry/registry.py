@@ -950,12 +950,17 @@ class Registry:
         members = {one.follower for one in entry.members.current} if entry.members else ()
         present = await self._node_monitor.followers_on_live_nodes(cached=True)
         survives = survival([site for site in present if site.follower in members])
+        warning = location.too_few_nodes_warning(entry, survives) or location.quorum_in_one_region_warning(
+            entry,
+            [site for site in self._node_monitor.follower_locations if site.follower in members],
+            await self._node_monitor.available_follower_locations(cached=True),
+        )
         is_one_machine = bool(self._settings.simulated_region_names)
         return entry, LocationStatus(
             survives,
             location.jurisdiction_name(entry, self._settings),
             *self._relocator.step_and_problem(entry.name),
-            "" if is_one_machine else location.too_few_nodes_warning(entry, survives),
+            "" if is_one_machine else warning,
         )
 
     async def start_replica_in_region(self, name: str, region: str) -> None:

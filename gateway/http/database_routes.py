@@ -28,7 +28,7 @@ from raylite.gateway.http.models import (
 from raylite.gateway.http.operations import send_to_database
 from raylite.gateway.http.ports import DatabaseManager
 from raylite.gateway.http.reading import checked_new_database_name, normalize_database_name_or_id
-from raylite.policies.placement.location import REGIONAL, LocationRequest
+from raylite.policies.placement.location import LocationRequest, may_have_warning
 from raylite.protocol import limits
 from raylite.protocol import operations as ops
 from raylite.protocol.catalogue import DatabaseEntry, DatabaseInfo
@@ -124,7 +124,7 @@ class DatabaseRoutes:
         )
         created = await self._manager.admin.send(operation)
         result = {**_summary(created, details), "created_in_region": created.region.upper()}
-        if created.allowed_regions or created.durability == REGIONAL:
+        if may_have_warning(created):
             with suppress(Unavailable):  # the database exists in any case
                 warning = (
                     await send_to_database(self._manager, created.database_id, ops.GetStatus())

@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from typing import Final
 
 import msgspec
 
+from raylite.policies.placement.followers import MAX_FOLLOWERS_LOST, MIN_DOMAINS_TO_SURVIVE_ONE
+from raylite.policies.placement.replication import ReplicationMode
 from raylite.protocol.catalogue import DatabaseEntry, DatabaseInfo, describe_database
 from raylite.protocol.config import check_setting
 from raylite.protocol.errors import NotAllowed, ParameterError, Unreachable
 from raylite.protocol.jurisdictions import find_jurisdiction
-from raylite.protocol.limits import FOLLOWER_NODES
+from raylite.protocol.limits import FOLLOWER_NODES, FOLLOWERS
 from raylite.protocol.names import checked_region_name
 from raylite.protocol.regions import Regions
 from raylite.protocol.status import LocationStatus, Survival
-from raylite.protocol.system import FollowerLocation, Settings
+from raylite.protocol.system import REGION_OF_UNLABELLED_NODES, FollowerLocation, Settings
 
 REGIONAL: Final = "region"
 
@@ -129,6 +132,49 @@ def too_few_nodes_warning(entry: DatabaseEntry, survives: Survival) -> str:
         f"Database {entry.name!r} cannot survive the loss of a node, because its followers in {', '.join(regions)} "
         "run on fewer than three nodes. Add nodes there, then run `raylite rebalance` on a cluster node."
     )
+
+
+def quorum_in_one_region_warning(
+    entry: DatabaseEntry, members: Sequence[FollowerLocation], available: Sequence[FollowerLocation]
+) -> str:
+    """Return a warning if one of several regions holds the quorum of a multi-region database, or "".
+
+    `members` has the locations of the database's followers, and `available` those of all that could replace them.
+    """
+    sites = sites_in(available, entry.allowed_regions)
+    regions = {site.region for site in sites}
+    if entry.durability == REGIONAL or not members or len(regions - {REGION_OF_UNLABELLED_NODES}) <= 1:
+        return ""
+    ((crowded, held),) = Counter(site.region for site in members).most_common(1)
+    if held <= MAX_FOLLOWERS_LOST:
+        return ""
+    nodes = Counter({site.node: site.region for site in sites}.values())
+    missing = FOLLOWERS - sum(min(count, MAX_FOLLOWERS_LOST) for count in nodes.values())
+    rebalance = "then run `raylite rebalance` on a cluster node."
+    if 0 < len(entry.allowed_regions) < MIN_DOMAINS_TO_SURVIVE_ONE:
+        advice = f"That needs three regions, but it is restricted to {', '.join(entry.allowed_regions)}."
+    elif len(regions) < MIN_DOMAINS_TO_SURVIVE_ONE:
+        advice = (
+            f"Add a third region, so that three regions have at least two, two and one nodes, {rebalance}"
+        )
+    elif missing > 0:
+        small = sorted(region for region in regions if nodes[region] < MAX_FOLLOWERS_LOST)
+        advice = f"Add a node in {' or '.join(small)}, {rebalance}"
+    else:
+        advice = "Wait for the automatic repair, or run `raylite rebalance` on a cluster node."
+    return (
+        f"Database {entry.name!r} cannot survive the loss of the region {crowded}, which has {held} of its "
+        f"{FOLLOWERS} followers. {advice}"
+    )
+
+
+def may_have_warning(created: DatabaseInfo) -> bool:
+    """Return whether a new database can have a warning about its followers. If not, its creator need not ask.
+
+    With automatic replication, `replicas` lists the regions that have nodes.
+    """
+    has_one_region = created.replication == ReplicationMode.AUTO and len(created.replicas) <= 1
+    return bool(created.allowed_regions) or created.durability == REGIONAL or not has_one_region
 
 
 def describe_entry(entry: DatabaseEntry, settings: Settings) -> DatabaseInfo:

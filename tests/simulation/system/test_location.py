@@ -2,19 +2,24 @@
 
 import asyncio
 import warnings
+from collections import Counter
 from functools import partial
 from itertools import permutations
+from unittest import mock
 
 import pytest
 from tests.simulation.system.helpers import core_of, insert, rows, until, used
 from tests.simulation.system.residency import check_stays_in, created, regions_with_marker, retried
 from tests.simulation.system.system import REGIONS
+from tests.simulation.system.test_draining import hibernate, members
 
+from raylite.actors.registry.lifecycle.waking import DatabaseWaker
+from raylite.actors.registry.repair.reconciler import FollowerReconciler
 from raylite.policies.placement import location
 from raylite.policies.placement.location import LocationRequest
 from raylite.protocol import limits
 from raylite.protocol.config import Config
-from raylite.protocol.errors import Error, InvalidName, NotAllowed, OutcomeUnknown
+from raylite.protocol.errors import Error, InvalidName, NotAllowed, OutcomeUnknown, Unreachable
 from raylite.protocol.features.usage import statement_label
 from raylite.protocol.query import Statement
 from raylite.protocol.regions import Regions
@@ -357,3 +362,61 @@ def test_a_starting_registry_erases_the_sql_that_an_earlier_release_stored():
         assert [one.sql for one in (await database.usage()).statements] == [statement_label("SELECT secret")]
 
     used(use, resident=True)
+
+
+async def layouts(system, driver, names):
+    """Return how many followers the catalogue and each database have in their regions, the greatest number first."""
+    groups = [[one.follower for one in system.members.current]]
+    groups += [await retried(partial(members, driver, name)) for name in names]
+    counts = (Counter(system.actors[one].node.region for one in group) for group in groups)
+    return [sorted(one.values(), reverse=True) for one in counts]
+
+
+async def until_layouts(system, driver, names, layout):
+    for _ in range(120):
+        if (found := await layouts(system, driver, names)) == [layout] * len(found):
+            return
+        await asyncio.sleep(1)
+    raise AssertionError(found)
+
+
+@pytest.mark.slow
+def test_followers_return_to_a_region_after_its_outage_and_then_stay(monkeypatch):
+    async def use(system, driver):
+        limits.FOLLOWER_GONE_SECONDS = limits.HIBERNATED_LOG_AUDIT_PAUSE_SECONDS = 10.0
+        names, registry = ["busy", "idle", "new"], driver.peers.registry_proxy()
+        busy = await created(driver, "busy", LocationRequest())
+        await created(driver, "idle", LocationRequest())
+        await hibernate(system, driver, "idle")
+        assert await layouts(system, driver, names[:2]) == [[2, 2, 1]] * 3
+        assert not (await busy.info()).warning
+
+        system.power_off("node-2")
+        await created(driver, "new", LocationRequest())
+        await until_layouts(system, driver, names, [3, 2])
+        assert "Add a third region" in (await busy.info()).warning
+        await hibernate(system, driver, "new")
+
+        with monkeypatch.context() as patch:
+            patch.setattr(
+                FollowerReconciler, "_swap_followers", mock.AsyncMock(side_effect=Unreachable("a", "b"))
+            )
+            system.power_on("node-2")
+            await asyncio.sleep(10)
+            await registry.overview()
+            assert "the loss of 0 regions, but the nodes allow 1" in str((await registry.status()).problems)
+        await under_load(busy, until_layouts(system, driver, names, [2, 2, 1]))
+        await asyncio.sleep(10)
+        assert (await registry.overview()).hibernating_database_count == 2
+        assert not (await registry.status()).problems
+        assert not (await busy.info()).warning
+
+        calls = []
+        monkeypatch.setattr(DatabaseWaker, "wake", lambda *arguments, **_: calls.append(arguments))
+        monkeypatch.setattr(FollowerReconciler, "_probe", lambda *arguments: calls.append(arguments))
+        async with asyncio.timeout(30):
+            while (found := await registry.repair_followers("id", "", "")).new_followers is None:
+                pass
+        assert (found.new_followers, calls) == ({}, [])
+
+    used(use, config=Config(placement="shared"), regions=[*REGIONS, "enam", "weur", "enam", "weur"])

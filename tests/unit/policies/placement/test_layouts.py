@@ -3,6 +3,7 @@
 import random
 from collections import Counter
 from itertools import combinations
+from types import SimpleNamespace
 
 import pytest
 
@@ -13,6 +14,7 @@ from raylite.policies.placement.followers import (
     followers_of_weak_layouts,
     plan_follower_swaps,
 )
+from raylite.policies.placement.location import quorum_in_one_region_warning
 from raylite.policies.placement.node_report import build_node_report
 from raylite.policies.placement.storage_nodes import (
     MAX_FOLLOWER_SPREAD_REQUEST,
@@ -192,3 +194,28 @@ def test_report_does_not_call_a_node_surplus_that_ends_a_regions_quorum():
     found = build_node_report(nodes, ids(nodes), {}, FIVE)
     assert [one.reason for one in found.held] == ["journal"] * 3 + ["region"] * 3
     assert "holds 1 node more than it needs (enam2)" in found.hints[0]
+
+
+@pytest.mark.parametrize(
+    ("zones", "durability", "allowed", "advice"),
+    [
+        (
+            ["abc", "a", "a"],
+            "multi-region",
+            (),
+            "enam, which has 3 of its 5 followers. Add a node in apac or weur",
+        ),
+        (["abc", "aa"], "multi-region", (), "Add a third region"),
+        (["abc", "aa", "aa"], "multi-region", (), "Wait for the automatic repair"),
+        (["abc", "aa", "aa"], "multi-region", ("enam", "weur"), "restricted to enam, weur"),
+        (["aa", "aa", "a"], "multi-region", (), ""),
+        (["abcde"], "multi-region", (), ""),
+        (["abcde", "aa"], "multi-region", ("enam",), ""),
+        (["abcde", "aa"], "region", (), ""),
+    ],
+)
+def test_warning_about_a_quorum_in_one_region_says_what_to_add(zones, durability, allowed, advice):
+    entry = SimpleNamespace(name="shop", durability=durability, allowed_regions=allowed)
+    sites = followers_on(nodes_in(*zones))
+    warning = quorum_in_one_region_warning(entry, sites[:5], sites)
+    assert advice in warning if advice else not warning
