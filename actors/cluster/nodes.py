@@ -284,12 +284,17 @@ def run_on_nodes(
 
 def run_on_head(function: Callable[[], ResultT]) -> ResultT | None:
     """Run a function that is pickled by value in a task on the head node. Return None if that fails. Blocks."""
+
+    # The GCS keeps a task's first definition, with the values that it has captured, so `function` is an argument.
+    def call(work: Callable[[], object]) -> object:
+        return work()
+
     for node in (one for one in live_nodes() if one.head):
         task = _make_remote_task(
-            function, scheduling_strategy=NodeAffinitySchedulingStrategy(node.id, soft=False)
+            call, scheduling_strategy=NodeAffinitySchedulingStrategy(node.id, soft=False)
         )
         with suppress(RayError):
-            result: ResultT = ray.get(task.remote(), timeout=limits.NODE_DISK_SCAN_TIMEOUT_SECONDS)
+            result: ResultT = ray.get(task.remote(function), timeout=limits.NODE_DISK_SCAN_TIMEOUT_SECONDS)
             return result
     return None
 
