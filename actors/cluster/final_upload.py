@@ -18,7 +18,16 @@ from typing import Final
 
 import msgspec
 
-from raylite.actors.cluster import driver, nodes, previous_run, ray_actors, ray_calls, system, upgrade_record
+from raylite.actors.cluster import (
+    driver,
+    head_status,
+    nodes,
+    previous_run,
+    ray_actors,
+    ray_calls,
+    system,
+    upgrade_record,
+)
 from raylite.actors.cluster.head_probe import check_head_responds
 from raylite.actors.cluster.primaries import for_each_primary
 from raylite.actors.cluster.system import ClusterFile
@@ -66,11 +75,16 @@ class UploadOutcome(Enum):
 
 
 class UploadReport(msgspec.Struct, frozen=True):
-    """How the upload to cold storage at shutdown ended and, if writes may have been left out, the reason."""
+    """How the upload to cold storage at shutdown ended and, if writes may have been left out, the reason.
+
+    Attributes:
+        node_timeout_seconds: If Ray keeps running, the silence after which its head declares a node dead. Otherwise 0.
+    """
 
     outcome: UploadOutcome
     reason: str = ""
     has_stopped_actors: bool = False
+    node_timeout_seconds: int = 0
 
     def __str__(self) -> str:
         return (
@@ -131,7 +145,9 @@ def main() -> None:
         with nodes.cluster_lock("the start of the system", limits.ACTOR_CALL_TIMEOUT_SECONDS):
             previous_run.stop()
             upgrade_record.delete()
-        report = msgspec.structs.replace(report, has_stopped_actors=True)
+        report = msgspec.structs.replace(
+            report, has_stopped_actors=True, node_timeout_seconds=head_status.read_node_timeout_seconds()
+        )
     with answer:
         answer.write(b"\n" + msgspec.json.encode(report))
     os._exit(0)  # an orderly exit would wait for calls that hang

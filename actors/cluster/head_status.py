@@ -54,7 +54,8 @@ def read_head_status() -> HeadStatus:
     That depends on the GCS's storage, the actors on the head, and the workers' reconnect timeouts.
     """
     actors = nodes.actors_by_node()
-    heads = {node.id for node in nodes.live_nodes() if node.head}
+    live = nodes.live_nodes()
+    heads = {node.id for node in live if node.head}
     worker_seconds = [
         int(
             ray_private.kv_get(_RECONNECT_TIMEOUT_GCS_KEY_PREFIX + node.encode())
@@ -67,5 +68,5 @@ def read_head_status() -> HeadStatus:
         ray_private.gcs_storage_type(),
         head_actors,
         worker_seconds,
-        read_node_timeout_seconds() if worker_seconds else 0,
+        read_node_timeout_seconds() if len(live) > 1 else 0,
     )

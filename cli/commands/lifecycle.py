@@ -211,7 +211,8 @@ def down(data_dir: Path | None, as_json: bool) -> None:
     in the data directory, and raylite uploads them after its next start.
 
     If you started the Ray cluster yourself, the command stops raylite's actors, and Ray keeps running. The next
-    `raylite up` may have other options, or come from a newer release.
+    `raylite up` may have other options, or come from a newer release. The command warns if the cluster's head leaves it
+    to raylite to find dead nodes, because other workloads then wait a long time for a lost node.
     """
     from raylite.cli.lifecycle import cluster
 

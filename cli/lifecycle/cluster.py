@@ -42,6 +42,7 @@ from raylite.cli.printing import output
 from raylite.cli.printing.escaping import escape_control_characters
 from raylite.cli.printing.progress import show_progress_spinner
 from raylite.client.moments import format_time_us
+from raylite.client.monitoring.wording import warn_of_unwatched_nodes
 from raylite.protocol import limits
 from raylite.protocol.config import check_settings_match_running_config, config_with_overrides
 from raylite.protocol.errors import Error, NotAllowed, Unreachable
@@ -331,6 +332,8 @@ def stop_raylite_system(data_dir: Path | None) -> dict[str, object]:
         if recorded is not None and (recorded.pids or not recorded.is_joinable):
             step("stopping the Ray head node and its processes")
             ended = _stop_head_and_remove_cluster_file(path, recorded)
+    if warning := warn_of_unwatched_nodes(report.node_timeout_seconds):
+        print(warning, file=sys.stderr)
     has_stopped = bool(ended) or report.has_stopped_actors
     if report.outcome is UploadOutcome.VERSION_MISMATCH and has_stopped:  # the usual first step of an upgrade
         print(f"Warning: {report}", file=sys.stderr)

@@ -81,7 +81,10 @@ def describe_head_node_loss(head: HeadStatus | None, tolerated_nodes: int) -> li
     if head is None:
         return []
     if not head.outlive_seconds:
-        return ["Ray's head node runs all of raylite, and is a single point of failure."]
+        return [
+            "Ray's head node runs all of raylite, and is a single point of failure.",
+            *_describe_node_removal(head.node_timeout_seconds),
+        ]
     outlive = f"Awake databases keep serving for {_format_duration(head.outlive_seconds)} without"
     if head.gcs_fault_tolerance:
         lines = [
@@ -99,8 +102,11 @@ def describe_head_node_loss(head: HeadStatus | None, tolerated_nodes: int) -> li
     if 0 < head.node_timeout_seconds <= limits.SILENT_NODE_SECONDS:
         lines.append(
             f"Warning: Ray ends a node that its head cannot reach for {_format_duration(head.node_timeout_seconds)}, "
-            f"so a partition can stop every database. Start the head with {HEALTH_CHECK_ADVICE}."
+            f"so a partition can stop every database. Start the head with {HEALTH_CHECK_ADVICE}. "
+            f"Other workloads then wait {_format_duration(round(limits.SILENT_NODE_SECONDS))} for a lost node's tasks "
+            "and actors to restart, and a day while raylite is stopped or has no quorum."
         )
+    lines += _describe_node_removal(head.node_timeout_seconds)
     # Other copies take over from a follower or replica.
     if stopping := [one for one in head.actors if not one.startswith(("follower:", "replica:"))]:
         more = (
@@ -108,6 +114,28 @@ def describe_head_node_loss(head: HeadStatus | None, tolerated_nodes: int) -> li
         )
         lines.append(f"These actors stop with the head: {', '.join(stopping[:_MAX_LISTED_ACTORS])}{more}.")
     return lines
+
+
+def _describe_node_removal(node_timeout_seconds: int) -> list[str]:
+    if node_timeout_seconds <= limits.SILENT_NODE_SECONDS:
+        return []
+    return [
+        "raylite tells Ray which nodes are dead, also for other workloads. A lost node's tasks and actors restart "
+        f"after {_format_duration(round(limits.SILENT_NODE_SECONDS))}, or after at least "
+        f"{_format_duration(node_timeout_seconds, exact=False)} while raylite is stopped or has no quorum."
+    ]
+
+
+def warn_of_unwatched_nodes(node_timeout_seconds: int) -> str:
+    """Return the warning for a Ray cluster that continues without raylite, or "" if its head finds dead nodes."""
+    if node_timeout_seconds <= limits.SILENT_NODE_SECONDS:
+        return ""
+    return (
+        "Warning: without raylite, this Ray cluster takes at least "
+        f"{_format_duration(node_timeout_seconds, exact=False)} to notice a dead node, and to restart its tasks and "
+        "actors. If other workloads use the cluster, start raylite again, or restart the head with the defaults of "
+        "RAY_health_check_failure_threshold and RAY_health_check_period_ms."
+    )
 
 
 def fault_tolerance_summary(tolerated_nodes: int, head: HeadStatus | None) -> str:
