@@ -11,21 +11,26 @@ from typing import NamedTuple
 from raylite.protocol import limits
 
 
-class UnreachableNode(NamedTuple):
-    """A node that Ray lists as alive, and whose raylet does not respond.
+class Absence(NamedTuple):
+    """An unbroken series of checks in which both an observer and Ray's head have missed a node.
 
     Attributes:
-        has_successor: Whether a newer node has its address or its follower's journal.
-        refuses: Whether its address refuses connections. A firewall can cause that too.
-        seconds: The time for which an observer with a quorum has missed it, or None for an observer without one.
+        since: The time of the first of these checks.
+        refusing_since: The time since which the node's machine has refused them both, or None. A firewall can cause a
+            refusal too, so one is not enough.
     """
 
-    has_successor: bool
-    refuses: bool
-    seconds: float | None
+    since: float
+    refusing_since: float | None = None
 
-    @property
-    def is_dead(self) -> bool:
-        if self.has_successor or self.seconds is None:
-            return self.has_successor
-        return self.seconds >= (limits.REFUSING_NODE_SECONDS if self.refuses else limits.SILENT_NODE_SECONDS)
+    def extended(self, now: float, *, refuses: bool) -> Absence:
+        """Return the absence after one more failed check."""
+        if not refuses:
+            return Absence(self.since)
+        return Absence(self.since, now if self.refusing_since is None else self.refusing_since)
+
+    def means_death(self, now: float) -> bool:
+        """Return whether the node counts as dead."""
+        if self.refusing_since is not None and now - self.refusing_since >= limits.REFUSING_NODE_SECONDS:
+            return True
+        return now - self.since >= limits.SILENT_NODE_SECONDS

@@ -8,11 +8,13 @@ from contextlib import suppress
 from typing import Final
 
 from raylite.actors.cluster import ray_private
-from raylite.actors.cluster.node_probe import HTTP2_GREETING, SETTINGS_FRAME_TYPE
 from raylite.protocol.errors import Unreachable
 
 PROBE_SECONDS: Final = 4.0
 """Time that the head has to accept a connection, and then to greet it."""
+_SETTINGS_FRAME_TYPE: Final = b"\x04"
+_HTTP2_GREETING: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes(3) + _SETTINGS_FRAME_TYPE + bytes(5)
+"""What a gRPC client sends first. The server responds with its own settings, and needs no token for that."""
 _ADVICE: Final = (
     "Check the address, and that Ray's head node is running. Commands need the head, but databases on other nodes may "
     "still be serving: ask a gateway for /ready, or run `raylite logs` on a node. See docs/operations/head-node.md."
@@ -43,7 +45,7 @@ def _probe(address: str) -> str:
         return "the port is not valid"
     try:
         with socket.create_connection((host.strip("[]"), int(port)), PROBE_SECONDS) as connection:
-            connection.sendall(HTTP2_GREETING)
+            connection.sendall(_HTTP2_GREETING)
             frame_type = b""
             with suppress(ConnectionResetError), connection.makefile("rb") as reply:
                 frame_type = reply.read(4)[3:]
@@ -54,6 +56,6 @@ def _probe(address: str) -> str:
     # With TLS, the head shows that it runs by rejecting the greeting.
     return (
         ""
-        if uses_tls or frame_type == SETTINGS_FRAME_TYPE
+        if uses_tls or frame_type == _SETTINGS_FRAME_TYPE
         else "the server there does not respond as Ray does"
     )

@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import time
 from collections.abc import Collection
+from contextlib import suppress
 from typing import Final
 
 from raylite.actors.cluster import dead_nodes, nodes, ray_actors, restarter
 from raylite.actors.startup.data_directory import DataDirectory, DirectoryContents
+from raylite.policies.placement.storage_nodes import nodes_eligible_for_followers
 from raylite.protocol import limits
 from raylite.protocol.errors import Unreachable
 from raylite.protocol.gateways import GATEWAY_NAME_PREFIX
@@ -20,6 +22,8 @@ from raylite.protocol.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME, STA
 
 NODE_DEATH_WAIT_SECONDS: Final = 120.0
 """The time for Ray to declare the nodes of the previous run dead. Its health checks can take more than a minute."""
+_OTHER_NODES_WAIT_SECONDS: Final = limits.SILENT_NODE_SECONDS + 60
+"""The time for any other missing node to respond, or to count as dead."""
 _SUPERVISORS: Final = ROUTING_ACTOR_NAME, REGISTRY_ACTOR_NAME, STANDBY_ACTOR_NAME
 _ACTOR_NAME_PREFIXES: Final = ("follower:", "primary:", "replica:", "gateway:", HOST_ACTOR_NAME_PREFIX)
 
@@ -55,22 +59,31 @@ def check_data_was_found(disks: Collection[DirectoryContents]) -> None:
 def wait_until_ended(*, is_lost: bool = False) -> None:
     """Wait until Ray has declared every storage node of the previous run dead, or raise `Unreachable`.
 
-    Nodes that this process cannot reach may still serve. They are therefore removed only once half of them are known
-    to be dead, or if an operator says that the system `is_lost`.
+    Storage nodes that this process cannot reach may still serve. They are therefore removed only once half of them are
+    known to be dead, or if an operator says that the system `is_lost`.
+
+    A first start and a recovery must read the disk of every node that may store data. They therefore also wait until
+    such a node responds or counts as dead, which takes as long as in a running system.
     """
-    deadline = time.monotonic() + NODE_DEATH_WAIT_SECONDS
+    began = time.monotonic()
+    needs_every_node = is_lost or not nodes.has_run_a_system()
     remover = dead_nodes.DeadNodeRemover()
     while True:
-        previous, listed = nodes.recorded_storage_nodes(), {one.id for one in nodes.live_nodes()}
-        if previous & listed and (time.monotonic() >= deadline or not nodes.has_system_stopped()):
+        live = nodes.live_nodes()
+        previous, listed = nodes.recorded_storage_nodes(), {one.id for one in live}
+        waited = time.monotonic() - began
+        if previous & listed and (waited >= NODE_DEATH_WAIT_SECONDS or not nodes.has_system_stopped()):
             raise Unreachable(
                 "the Ray cluster",
                 "raylite was not started again, because Ray still lists some of its storage nodes as alive",
                 "Check that this machine can reach the nodes of `ray status`, then try again.",
             )
+        has_ended = is_lost or 2 * len(previous & listed) <= len(previous)
         if len(listed) > 1:
-            remover.check(is_stopped=is_lost or 2 * len(previous & listed) <= len(previous))
-        if not previous & listed:
+            with suppress(Unreachable):  # a head that has just started may run no task yet
+                remover.check(has_quorum=needs_every_node, lost=previous if has_ended else ())
+        is_undecided = any(one.id in remover.absences for one in nodes_eligible_for_followers(live))
+        if not (previous & listed or (is_undecided and waited < _OTHER_NODES_WAIT_SECONDS)):
             return
         time.sleep(limits.RETRY_DELAY_SECONDS)
 

@@ -10,12 +10,13 @@ import importlib
 import json
 import logging
 import re
+import socket
 import sys
 from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
 from functools import cache
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, Literal, NamedTuple
 from uuid import UUID
 
 from raylite.protocol import limits
@@ -24,6 +25,7 @@ from raylite.protocol.system import RAY_NAMESPACE
 
 _GCS_KV_NAMESPACE: Final = RAY_NAMESPACE.encode()
 _FIXED_REMOTE_FUNCTION_UUID: Final = UUID(int=0)
+_HEALTH_STATUS_SERVING: Final = 1
 _LAZY_WORKER_IMPORTS: Final = (
     "ray._common.usage.usage_lib",
     "ray._common.pydantic_compat",
@@ -211,6 +213,55 @@ def live_raylets() -> dict[str, Raylet]:
     }
 
 
+RayletMiss = Literal["refuses", "silent"]
+"""How a raylet fails a health check. It "refuses" if its port is closed, or belongs to another raylet by now."""
+
+
+def make_raylet_health_check(seconds: float) -> Callable[[str, str, int], RayletMiss | None]:
+    """Return a blocking function that checks a raylet as Ray's head does, given the node's id, host and port.
+
+    A raylet reports to gRPC's health service under its node's id. A proxy in front of a dead raylet therefore fails the
+    check, and so does a later raylet on the same port. The function is pickled by value, and needs no raylite.
+    """
+
+    def check(node: str, host: str, port: int) -> RayletMiss | None:
+        grpc, wrappers = map(importlib.import_module, ("grpc", "google.protobuf.wrappers_pb2"))
+        options = [
+            *importlib.import_module("ray._private.ray_constants").GLOBAL_GRPC_OPTIONS,
+            ("grpc.use_local_subchannel_pool", 1),  # a shared connection would still back off after a failure
+        ]
+        address = f"{f'[{host}]' if ':' in host else host}:{port}"
+        with importlib.import_module("ray._private.grpc_utils").init_grpc_channel(
+            address, options
+        ) as channel:
+            # The wrappers are encoded like the service's messages, whose package the head may lack.
+            call = channel.unary_unary(
+                "/grpc.health.v1.Health/Check",
+                request_serializer=wrappers.StringValue.SerializeToString,
+                response_deserializer=wrappers.Int32Value.FromString,
+            )
+            try:
+                status = call(wrappers.StringValue(value=node), timeout=seconds).value
+            except grpc.RpcError as error:
+                code = error.code()
+            else:
+                return None if status == _HEALTH_STATUS_SERVING else "silent"
+        if code is grpc.StatusCode.UNAVAILABLE:  # gRPC has one code for all failures to connect
+            try:
+                socket.create_connection((host, port), seconds).close()
+            except OSError as error:
+                return "refuses" if isinstance(error, ConnectionRefusedError) else "silent"
+        return "refuses" if code is grpc.StatusCode.NOT_FOUND else "silent"
+
+    return check
+
+
+def _open_grpc_channel(address: str) -> Any:
+    """Open a channel with Ray's token and TLS settings. Like Ray's own, it ignores `http_proxy` by default."""
+    options = _import_private_ray_module("ray._private.ray_constants").GLOBAL_GRPC_OPTIONS
+    return _import_private_ray_module("ray._private.grpc_utils").init_grpc_channel(address, options)
+
+
 def unregister_node(node: str, reason: str) -> None:
     """Have Ray declare a node dead, with the request that a raylet sends as it exits."""
     client = _import_private_ray_module("ray._private.worker").global_worker.gcs_client
@@ -218,7 +269,7 @@ def unregister_node(node: str, reason: str) -> None:
         node_id=bytes.fromhex(node),
         node_death_info={"reason": "UNEXPECTED_TERMINATION", "reason_message": reason},
     )
-    with _import_private_ray_module("ray._private.grpc_utils").init_grpc_channel(client.address) as channel:
+    with _open_grpc_channel(client.address) as channel:
         head = _import_private_ray_module("ray.core.generated.gcs_service_pb2_grpc").NodeInfoGcsServiceStub(
             channel
         )
@@ -494,7 +545,7 @@ def prestart_worker(node: dict[str, Any], job_id: str, serialized_runtime_env: s
     )
     host = node["NodeManagerAddress"]
     address = f"{f'[{host}]' if ':' in host else host}:{node['NodeManagerPort']}"
-    with _import_private_ray_module("ray._private.grpc_utils").init_grpc_channel(address) as channel:
+    with _open_grpc_channel(address) as channel:
         raylet = _import_private_ray_module(
             "ray.core.generated.node_manager_pb2_grpc"
         ).NodeManagerServiceStub(channel)

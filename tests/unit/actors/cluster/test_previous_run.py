@@ -7,9 +7,9 @@ import pytest
 from click.testing import CliRunner
 
 from raylite.actors.cluster import (
+    dead_nodes,
     head_status,
     job_environment,
-    node_probe,
     nodes,
     previous_run,
     ray_actors,
@@ -50,7 +50,7 @@ class Cluster:
     def __init__(self, monkeypatch, path):
         self.path, self.is_listening, self.now = path, False, 0.0
         self.ports, self.disks = {"old": 1, "head": 0}, {}
-        self.stored, self.later, self.killed = {}, [], []
+        self.stored, self.later, self.killed, self.silent = {}, [], [], set()
         clock = SimpleNamespace(monotonic=lambda: self.now, sleep=self._sleep)
         for module, name, value in [
             (ray_private, "kv_get", self.stored.get),
@@ -59,7 +59,9 @@ class Cluster:
             (ray_private, "kv_keys", lambda prefix: [key for key in self.stored if key.startswith(prefix)]),
             (ray_private, "cluster_auth_token", str),
             (nodes.ray, "init", lambda *_, **__: pytest.fail("Ray was started")),
-            (node_probe, "_greet", self._greet),
+            (ray_private, "make_raylet_health_check", lambda _: self._check),
+            (nodes, "run_on_head", lambda function: function()),
+            (dead_nodes, "boottime", lambda: self.now),
             (ray_private, "live_raylets", self._raylets),
             (ray_private, "unregister_node", lambda node, _: self.ports.pop(node)),
             (head_status, "leaves_nodes_to_raylite", lambda: False),
@@ -89,10 +91,10 @@ class Cluster:
             for at, (node, port) in enumerate(self.ports.items())
         }
 
-    def _greet(self, address):
-        return (
-            node_probe.Reply.REFUSES if address[1] == 1 and not self.is_listening else node_probe.Reply.GREETS
-        )
+    def _check(self, node, _host, _port):
+        if node in self.silent:
+            return "silent"
+        return "refuses" if node == "old" and not self.is_listening else None
 
     def _scan(self, there, *_, **__):
         return {one.id: self.disks.get(one.id, DirectoryContents()) for one in there}
@@ -141,8 +143,6 @@ def test_system_runs_only_while_a_storage_node_responds(cluster):
     assert system.running_system_settings() is None
     cluster.is_listening = True
     assert system.running_system_settings().system_id == "system"
-    cluster.ports["successor"] = cluster.ports["old"]
-    assert system.running_system_settings() is None
 
 
 def test_other_release_is_refused_only_while_it_runs(cluster):
@@ -177,6 +177,41 @@ def test_only_a_recovery_removes_most_storage_nodes(cluster, monkeypatch):
     cluster.check_refused("still lists")
     previous_run.wait_until_ended(is_lost=True)
     assert "old" not in cluster.ports
+
+
+@pytest.fixture
+def silent_node(cluster, monkeypatch):
+    """A node that does not respond, in a cluster whose head leaves dead nodes to raylite."""
+    monkeypatch.setattr(head_status, "leaves_nodes_to_raylite", lambda: True)
+    node = cluster.join_empty()
+    cluster.silent.add(node)
+    cluster.declare_dead()
+    return node
+
+
+def test_restart_neither_removes_nor_awaits_a_node_that_had_no_data(cluster, silent_node):
+    cluster.join_with_data()
+    assert cluster.start() == "system"
+    assert (silent_node in cluster.ports, cluster.now) == (True, 0)
+
+
+@pytest.mark.parametrize("is_lost", [False, True])
+@pytest.mark.parametrize("returns", [False, True])
+def test_first_start_and_recovery_give_a_silent_node_two_minutes(cluster, silent_node, is_lost, returns):
+    if not is_lost:
+        cluster.stored.clear()
+    cluster.later = [lambda: returns and cluster.now > 110 and cluster.silent.clear()] * 10_000
+    previous_run.wait_until_ended(is_lost=is_lost)
+    assert (silent_node in cluster.ports) == returns
+    assert cluster.now == pytest.approx(110 if returns else 120, abs=2)
+
+
+def test_first_start_does_not_await_a_node_that_may_store_nothing(cluster, silent_node, monkeypatch):
+    cluster.stored.clear()
+    live = [Node("head", "enam"), Node(silent_node, "enam", storage_opt_in_label=False)]
+    monkeypatch.setattr(nodes, "live_nodes", lambda: live)
+    previous_run.wait_until_ended()
+    assert (silent_node in cluster.ports, cluster.now) == (True, 0)
 
 
 def test_no_second_system_starts_while_the_disks_are_away(cluster):
