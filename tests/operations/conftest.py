@@ -58,10 +58,23 @@ def cluster(shared, request, tmp_path_factory):
         deployment.start()
     failures = request.session.testsfailed
     yield deployment
-    _pauses.extend(f"{one}, load {os.getloadavg()[0]:.0f}" for one in deployment.pauses)
-    deployment.pauses.clear()
+    record_pauses(deployment)
     if request.session.testsfailed == failures:
         healthy.append(deployment)
+
+
+@pytest.fixture
+def regional_cluster(tmp_path):
+    """A deployment in three regions that has not started. Its databases hibernate soon."""
+    with new_machines(tmp_path, in_regions=True) as found:
+        deployment = Deployment(found, "--hibernate 20")
+        yield deployment
+        record_pauses(deployment)
+
+
+def record_pauses(deployment):
+    _pauses.extend(f"{one}, load {os.getloadavg()[0]:.0f}" for one in deployment.pauses)
+    deployment.pauses.clear()
 
 
 def pytest_terminal_summary(terminalreporter):

@@ -11,6 +11,7 @@ from tests.cluster.ray_processes import until
 from tests.operations import history, programs, proxy
 from tests.operations.machines import ADDRESS, STORAGE, WORKERS
 from tests.operations.programs import DATABASES
+from tests.operations.regions import LANS, NODES
 from tests.operations.units import PRODUCTION, read_environment
 
 DEADLINE_SECONDS = 240
@@ -34,6 +35,10 @@ _SETTINGS = {
 
 def say(text):
     print(f"{time.strftime('%X')} {text}", flush=True)
+
+
+def _regional_prefix(region):
+    return f"http://{NODES[region][0]}:8787/db/"
 
 
 class Deployment:
@@ -86,6 +91,21 @@ class Deployment:
         client = self.lan.spawn("client", [*_PROGRAM, "write", _URL_PREFIX, "url"], self._url_environment)
         self._outputs["url"].append(client.output)
 
+    def start_regional_clients(self, token, home, regions):
+        """Create the databases in the region `home`. Each of `regions` writes to them through its own gateway."""
+        self._url_environment["RAYLITE_TOKEN"] = token
+        self.lan.run(*_PROGRAM, "create", _URL_PREFIX, home, environment=self._url_environment)
+        for region in regions:
+            machine = self.machines[LANS[region]]
+            machine.boot()
+            command = [*_PROGRAM, "write", _regional_prefix(region), region]
+            self._outputs[region] = [machine.spawn("client", command, self._url_environment).output]
+
+    def run_in_region(self, region, program, *arguments):
+        """Run a program of programs.py beside a region's client, and return what it has printed."""
+        command = *_PROGRAM, program, _regional_prefix(region), *arguments
+        return json.loads(self.machines[LANS[region]].run(*command, environment=self._url_environment)[1])
+
     def start_direct_client(self):
         """Start the application, and restart it until it can connect."""
         command = [*_PROGRAM, "write", "", f"direct-{len(self._outputs['direct'])}"]
@@ -101,7 +121,8 @@ class Deployment:
 
     @property
     def _running_clients(self):
-        return ["direct", "url"] if self._direct_client else ["url"]
+        stopped = () if self._direct_client else ("direct",)
+        return [kind for kind, outputs in self._outputs.items() if outputs and kind not in stopped]
 
     def sign_up(self):
         """Wait for the failover. Then create a database by URL, and use it."""

@@ -19,6 +19,7 @@ class Event(NamedTuple):
     error: str = ""
     may_have_applied: bool = True
     is_stale: bool = False
+    region: str = ""
 
 
 def violations(events, stored):

@@ -24,11 +24,10 @@ def for_each_database(function):
         return dict(zip(DATABASES, pool.map(function, DATABASES), strict=True))
 
 
-def create(prefix):
+def create(prefix, location=None):
     def work(name):
-        db = raylite.connect(
-            prefix + name, create=True, placement="dedicated" if name == DEDICATED else "shared"
-        )
+        placement = "dedicated" if name == DEDICATED else "shared"
+        db = raylite.connect(prefix + name, create=True, placement=placement, location_hint=location)
         db.exec(
             "CREATE TABLE counters (client TEXT PRIMARY KEY, n); CREATE TABLE marks (client, number, padding)"
         )
@@ -55,8 +54,8 @@ def write(prefix, client):
                     "INSERT INTO counters VALUES (?, 1) ON CONFLICT DO UPDATE SET n = n + 1"
                 )
                 mark = session.prepare("INSERT INTO marks VALUES (?, ?, randomblob(4000))")
-                session.batch([increment.bind(client), mark.bind(client, number)])
-                record(**event)
+                result, _ = session.batch([increment.bind(client), mark.bind(client, number)])
+                record(**event, region=result.meta.served_by_region)
                 event["step"], acknowledged = "read", acknowledged + 1
                 seen = session.prepare("SELECT n FROM counters WHERE client = ?").bind(client).first("n")
                 if (seen or 0) < acknowledged:
@@ -75,6 +74,37 @@ def sign_up(prefix, name):
     db = raylite.connect(prefix + name, create=True, placement="shared")
     db.exec("CREATE TABLE t AS SELECT 1 AS n")
     assert db.prepare("SELECT n FROM t").first("n") == 1
+
+
+def write_once(prefix, name):
+    """Connect and add a row. Print the time that this took, the region that served it and the number of rows."""
+    import raylite.client.by_url  # the import is no part of the time
+
+    began = time.monotonic()
+    db = raylite.connect(prefix + name)
+    queries = "CREATE TABLE IF NOT EXISTS t (n)", "INSERT INTO t VALUES (1)", "SELECT n FROM t"
+    *_, result = db.batch([db.prepare(one) for one in queries])
+    seconds = time.monotonic() - began
+    print(
+        json.dumps({"seconds": seconds, "region": result.meta.served_by_region, "rows": len(result.results)})
+    )
+
+
+def describe(prefix):
+    """Print each database's settings, the actor that runs its primary, and the regions that serve two reads."""
+
+    def work(name):
+        db = raylite.connect(prefix + name)
+        info = db.info()
+        settings = "region", "moving_to", "placement", "durability", "replication", "replicas"
+        return {
+            "settings": {one: getattr(info, one) for one in settings},
+            "process": info.host or f"primary:{name}",
+            "primary_read": db.prepare("SELECT 1").run().meta.served_by_region,
+            "session_read": db.with_session().prepare("SELECT 1").run().meta.served_by_region,
+        }
+
+    print(json.dumps(for_each_database(work)))
 
 
 def use_libsql(prefix, name):
@@ -105,4 +135,5 @@ def dump(prefix):
 
 
 if __name__ == "__main__":
-    {one.__name__: one for one in (create, write, sign_up, use_libsql, dump)}[sys.argv[1]](*sys.argv[2:])
+    programs = create, write, write_once, describe, sign_up, use_libsql, dump
+    {one.__name__: one for one in programs}[sys.argv[1]](*sys.argv[2:])
