@@ -32,6 +32,8 @@ JOB_SECONDS = (0.00002, 0.0004)
 """How long a thread is busy with a job that it was handed."""
 BRIEF_SECONDS = 0.01
 """The longest wait for a thread that an event loop may make."""
+MAX_EVENTS_AT_ONCE = 200_000
+"""More events at one instant are a busy loop, in which simulated time would never pass."""
 
 running: contextvars.ContextVar[Process | None] = contextvars.ContextVar("process", default=None)
 """Whose code runs: callbacks and threads belong to the process that made them."""
@@ -186,6 +188,7 @@ class Loop(asyncio.BaseEventLoop):
         self.now = 1000.0
         self.random = Random(f"world {seed}")
         self.events, self.most_events = 0, 3_000_000
+        self._events_before_now = 0
         self.trace = 0
         self.clock_rates: dict[str, float] = {}
         self._names: dict[str, int] = {}
@@ -279,7 +282,10 @@ class Loop(asyncio.BaseEventLoop):
         if not self.ready:
             if not timers:
                 raise Deadlock
-            self.now = max(self.now, timers[0][0])
+            self.now, self._events_before_now = max(self.now, timers[0][0]), self.events
+        elif self.events - self._events_before_now > MAX_EVENTS_AT_ONCE:
+            handle = self.ready[0]
+            raise Livelock(f"{handle._context.get(running)} loops without waiting, in {handle}")
         while timers and timers[0][0] <= self.now:
             self.ready.append(heapq.heappop(timers)[2])
         for _ in range(len(self.ready)):

@@ -121,7 +121,6 @@ class World:
         self._numbers = count(1)
         self._tasks: list[asyncio.Task[None]] = []
         self._creations: list[asyncio.Task[None]] = []
-        system.loop.most_events = 30_000_000
 
     def fail(self, name: str, message: str) -> None:
         if name not in self.failures:
