@@ -56,7 +56,8 @@ def connect(
             A URL has the region of its gateway.
         location_hint: The preferred region for the primary of a new database. The default is the client's region.
         placement: Where a new database runs: `"dedicated"` in its own Ray actors, or `"shared"` in a host together with
-            other databases. `"auto"` follows the system's `placement` setting. An existing database is not changed.
+            other databases. `"isolated"` is like `"dedicated"`, but does not use a host even during a failover.
+            `"auto"` follows the system's `placement` setting. An existing database is not changed.
         token: The API token for a URL. The default is the environment variable `RAYLITE_TOKEN`.
         durability: `"region"` or `"multi-region"` for a new database. The default is the system's setting.
         allowed_regions: The only regions that may [store](../operations/regions.md) a new database.

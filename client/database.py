@@ -361,7 +361,7 @@ class AsyncDatabase(AsyncDatabaseOrSession):
         return await self._send(ops.GetStatus())
 
     async def set_placement(self, placement: str) -> None:
-        """Choose where the database runs: `"auto"`, `"dedicated"` or `"shared"`. See `Database.set_placement`."""
+        """Choose where the database runs. See `Database.set_placement`."""
         await self._send(ops.SetPlacement(PlacementMode.parse(placement)))
 
     async def set_read_replication(self, enabled: bool) -> None:

@@ -70,8 +70,9 @@ def init(
             stored in the data directory, and a setting that the mapping omits keeps its previous value. If raylite is
             already running, the given values must match its settings.
         placement: Where databases run, unless they have their own placement: `"dedicated"` in their own Ray actors,
-            `"shared"` in hosts, or `"auto"` in either. This is the setting `placement`, and it takes precedence over
-            the value in `settings`. The default is the previous setting, or `"auto"` on the first start.
+            `"shared"` in hosts, or `"auto"` in either. `"isolated"` is like `"dedicated"`, but does not use a host even
+            during a failover. This is the setting `placement`, and it takes precedence over the value
+            in `settings`. The default is the previous setting, or `"auto"` on the first start.
         dashboard: Whether an embedded Ray node runs Ray's dashboard, which starts in the background. Without it, the
             node needs less memory, but Ray's job and state APIs do not work.
         object_store_memory: The size in bytes of an embedded Ray node's object store. The default is Ray's: 30% of the

@@ -219,7 +219,7 @@ class DatabaseInfo(msgspec.Struct, frozen=True):
         fork: The origin of a fork, or None if the database is not a fork. The origin has the attributes `parent` (the
             source database's name), `bookmark` and `time_us` (Unix time in microseconds).
         asleep: Whether the database is hibernating. The next query wakes a hibernating database.
-        placement: The placement that was chosen for this database: `auto`, `dedicated` or `shared`.
+        placement: The placement that was chosen for this database: `auto`, `dedicated`, `isolated` or `shared`.
         host: The name of the host that runs the primary. It is `""` if the primary is a dedicated actor, and while the
             database hibernates.
         on_demand: The regions in `replicas` whose replica has not started. It starts at the first session read there.

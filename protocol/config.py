@@ -13,7 +13,7 @@ from raylite.protocol.limits import COLD_SEGMENT_SECONDS
 from raylite.protocol.port_range import ANY_PORT, parse_port_range
 
 _DAY_SECONDS = 86_400
-PLACEMENT_MODE_NAMES = ("auto", "dedicated", "shared")
+PLACEMENT_MODE_NAMES = ("auto", "dedicated", "isolated", "shared")
 DURABILITY_NAMES = ("multi-region", "region")
 CHOICES_BY_SETTING = {
     "placement": PLACEMENT_MODE_NAMES,
@@ -87,7 +87,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     """Length of a primary's lease. A new primary cannot take over from a hung one until the lease expires."""
     placement: str = "auto"
     """Where databases run, unless a database has its own placement: `dedicated` in their own actors, `shared` in
-    hosts, or `auto` in either."""
+    hosts, or `auto` in either. `isolated` is like `dedicated`, but does not use a host even during a failover."""
     dedicated_per_node: int = 4
     """Number of databases per node that `auto` placement runs in their own actors. In a system with more databases,
     awake or not, each one wakes in a host, and only load gives it its own actors."""

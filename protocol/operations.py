@@ -370,7 +370,10 @@ class CancelQuery(Operation[QueryInFlight], frozen=True):
 
 
 class SetPlacement(Operation[None], frozen=True):
-    """Choose whether a database runs in its own actors, or shares a host with other databases."""
+    """Choose whether a database runs in its own actors, or shares a host with other databases.
+
+    A `dedicated` database runs in a host for a short time after a failover or a drain. An `isolated` one never does.
+    """
 
     placement: PlacementMode
 

@@ -207,7 +207,10 @@ def info(name: str, data_dir: Path | None, as_json: bool) -> None:
         "Placements": {
             "auto": "Follow `raylite up --placement`. By default, the first few databases and the busiest ones are "
             "dedicated, and the others are shared.",
-            "dedicated": "The primary and each replica have a process of their own.",
+            "dedicated": "The primary and each replica have a process of their own. After a failover or a drain, "
+            "the database runs in a host for a short time.",
+            "isolated": "Like dedicated, but the database never runs in a host. A failover takes longer, and needs "
+            "Ray's head.",
             "shared": "The primary and replicas run in hosts, which are processes that many databases share.",
         }
     },
@@ -216,7 +219,7 @@ def info(name: str, data_dir: Path | None, as_json: bool) -> None:
 @target_argument
 @argument(
     "mode",
-    "The new placement: auto, dedicated or shared. Omit it to show the current one.",
+    "The new placement: auto, dedicated, isolated or shared. Omit it to show the current one.",
     type=click.Choice(PLACEMENT_MODE_NAMES),
     required=False,
     metavar="[PLACEMENT]",

@@ -340,7 +340,8 @@ class Database(DatabaseOrSession):
         Args:
             name: The name of the new database.
             moment: A bookmark or a time, as for `Database.at`. The default is the current state.
-            placement: Where the new database runs. See `Database.set_placement`.
+            placement: Where the new database runs. See `Database.set_placement`. With `"auto"`, the fork of an isolated
+                database is isolated too.
             limits: The `DatabaseLimits` of the new database. It does not inherit those of this one.
 
         Returns:
@@ -712,7 +713,9 @@ class Database(DatabaseOrSession):
 
         Args:
             placement: `"dedicated"` for actors of its own, `"shared"` for hosts that it shares with other databases, or
-                `"auto"` to follow the system's `placement` setting.
+                `"auto"` to follow the system's `placement` setting. A dedicated database runs in a host for a short
+                time after a failover or a drain. With `"isolated"` it never does, but a failover takes longer and needs
+                Ray's head.
 
         Raises:
             ParameterError: `placement` is none of these values.

@@ -104,7 +104,7 @@ class NewDatabase(BaseModel):
     jurisdiction: str | None = None
     allowed_regions: list[str] | None = None
     durability: Literal["multi-region", "region"] | None = None
-    placement: Literal["auto", "dedicated", "shared"] = "auto"
+    placement: Literal["auto", "dedicated", "isolated", "shared"] = "auto"
     replication: Annotated[str, Field(max_length=1000)] = "auto"
     read_replication: ReadReplication | None = None
     limits: dict[str, object] | None = None

@@ -31,7 +31,7 @@ def test_placement_accepts_only_the_modes() -> None:
     assert tuple(PlacementMode) == PLACEMENT_MODE_NAMES
     assert non_default_settings(config_with_overrides({"placement": "shared"})) == {"placement": "shared"}
     for value in ("Shared", "", 1, None, ["auto"]):
-        with pytest.raises(ParameterError, match="auto, dedicated or shared"):
+        with pytest.raises(ParameterError, match="auto, dedicated, isolated or shared"):
             check_setting("placement", value)
 
 

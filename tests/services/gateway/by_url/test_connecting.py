@@ -145,9 +145,9 @@ def test_time_travel_fork_export_import_and_deletion(db, gateway, tokens, tmp_pa
     assert (count(db), count(db.at(restored.undo))) == (1, 2)
     assert (db.span().newest >= restored.bookmark, db.verify().problems) == (True, ())
     db.export(tmp_path / "all.db")
-    copy = raylite.connect(f"{gateway[0]}/db/branch-2", token=admin, create=True, placement="dedicated")
+    copy = raylite.connect(f"{gateway[0]}/db/branch-2", token=admin, create=True, placement="isolated")
     copy.import_file(tmp_path / "all.db")
-    assert (count(copy), copy.info().placement) == (1, "dedicated")
+    assert (count(copy), copy.info().placement) == (1, "isolated")
     assert raylite.list_databases(f"{gateway[0]}/db/br?nch*", token=admin) == ["branch", "branch-2"]
     raylite.delete_database(copy.url, token=admin)
     with pytest.raises(raylite.DatabaseNotFound):
