@@ -547,6 +547,8 @@ OBJECT_PUT_CONFLICT_RETRY_SECONDS = 0.1
 
 It doubles for each further retry.
 """
+DOWNLOAD_STALL_SECONDS = 8.0
+"""Time without any data from cold storage after which a database that is being downloaded tries another node."""
 MAX_HUNG_OBJECT_STORE_CALLS = 16
 """Maximum number of object store calls that have timed out but not returned. At this number, new calls are refused."""
 COLD_READ_AHEAD_BYTES = 32 << 20

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import operator
 from collections.abc import Callable
 from concurrent.futures import Executor
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final, Protocol, TypeVar
 
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.connections import STORE_OWNERSHIP_CHECK_TTL_SECONDS, connect_for_database
@@ -28,14 +29,28 @@ class StoreFencedError(Exception):
     """
 
 
+class RequestSender(Protocol):
+    """Runs a request to a store, and returns its result."""
+
+    def __call__(self, request: Callable[[], ResultT], /) -> ResultT: ...
+
+
 class FencedStore:
     """A `Store` that connects at its first request and sends none once `is_fenced` returns True.
 
     A stopped service does not wait for a thread that uses cold storage, because the store can hang. The fence ends that
     thread at its next request. As with a killed process, only a request that was already sent can still take effect.
+    `send` runs each read and listing.
     """
 
-    def __init__(self, address: str, connect: Callable[[], Store], is_fenced: Callable[[], bool]) -> None:
+    def __init__(
+        self,
+        address: str,
+        connect: Callable[[], Store],
+        is_fenced: Callable[[], bool],
+        send: RequestSender = operator.call,
+    ) -> None:
+        self._send = send
         self._path_or_url = address
         self._connect = connect
         self._is_fenced = is_fenced
@@ -52,10 +67,10 @@ class FencedStore:
         self._get_connected_store().ensure_object_durable(name)
 
     def read(self, name: str, first: int = 0, size: int | None = None) -> bytes | None:
-        return self._get_connected_store().read(name, first, size)
+        return self._send(lambda: self._get_connected_store().read(name, first, size))
 
     def list(self, prefix: str, after: str = "", *, one_page: bool = False) -> list[ObjectInfo]:
-        return self._get_connected_store().list(prefix, after, one_page=one_page)
+        return self._send(lambda: self._get_connected_store().list(prefix, after, one_page=one_page))
 
     def delete(self, name: str) -> None:
         self._get_connected_store().delete(name)
@@ -86,7 +101,10 @@ class RevocableArchiveAccess:
         """
         address = "of the database's jurisdiction" if id_suffix_of(self.database_id) else self._settings.cold
         connected = partial(connect_for_database, self._settings, self.database_id, marker_age_seconds)
-        return Archive(FencedStore(address, connected, lambda: self.is_fenced), self.database_id)
+        return Archive(FencedStore(address, connected, lambda: self.is_fenced, self._send), self.database_id)
+
+    def _send(self, request: Callable[[], ResultT]) -> ResultT:
+        return request()
 
     def fence(self) -> None:
         """Revoke access to the archive: reject new jobs, and fail running jobs at their next request to the store."""

@@ -21,8 +21,11 @@ from typing import Final, TypeVar
 
 from raylite.actors.cold import marker
 from raylite.actors.cold.object_store import (
+    PROGRESS_BYTES,
     STORE_OPENERS_BY_SCHEME,
     StoreWithTimeouts,
+    join_parts,
+    progress_listener,
     translate_error,
 )
 from raylite.actors.cold.store import PAGE_OBJECTS, ObjectInfo, Store
@@ -102,6 +105,7 @@ class FolderStore(StoreWithTimeouts):
         self._call_with_timeout(lambda: self._fsyncer.fsync_folder((self._path / name).parent))
 
     def read(self, name: str, first: int = 0, size: int | None = None) -> bytes | None:
+        on_progress = progress_listener.get()
 
         def read_file() -> bytes | None:
             count_request("GET")
@@ -111,7 +115,13 @@ class FolderStore(StoreWithTimeouts):
                     if left <= 0:
                         return b""
                     file.seek(first)
-                    return file.read(left if size is None else min(size, left))
+                    wanted = left if size is None else min(size, left)
+                    if on_progress is None:
+                        return file.read(wanted)
+                    starts = range(0, wanted, PROGRESS_BYTES)
+                    return join_parts(
+                        (file.read(min(PROGRESS_BYTES, wanted - one)) for one in starts), on_progress
+                    )
             except (FileNotFoundError, IsADirectoryError):
                 return None
 

@@ -11,8 +11,9 @@ import functools
 import hashlib
 import os
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
+from contextvars import ContextVar
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 from urllib.parse import unquote, urlsplit
@@ -39,6 +40,7 @@ from raylite.runtime.platform.executor import DaemonThreadPoolExecutor
 from raylite.runtime.platform.machine import describe_exception, token_hex
 
 if TYPE_CHECKING:  # obstore defines these names only for type checkers
+    from obstore import GetOptions
     from obstore.store import ClientConfig, RetryConfig
     from obstore.store import ObjectStore as Backend
 import threading
@@ -72,6 +74,25 @@ _REQUEST_EXECUTOR: Final = DaemonThreadPoolExecutor(1024, "cold-storage")
 
 It stays far below its maximum size, because its callers run in smaller pools.
 """
+PROGRESS_BYTES: Final = 64 << 10
+"""The amount of an object after which a read reports progress."""
+
+progress_listener: Final[ContextVar[Callable[[], None] | None]] = ContextVar(
+    "progress_listener", default=None
+)
+"""Called for each response and each part of an object that this thread receives. It raises to end a read."""
+
+
+def join_parts(parts: Iterable[bytes], on_progress: Callable[[], None]) -> bytes:
+    """Return an object's bytes, and call `on_progress` as each part arrives."""
+    received = []
+    try:
+        for part in parts:
+            on_progress()
+            received.append(part)
+    finally:
+        del parts  # an error's traceback would keep the connection open
+    return b"".join(received)
 
 
 class StoreWithTimeouts(Store):
@@ -108,7 +129,7 @@ class StoreWithTimeouts(Store):
 
     def _call_with_timeout(self, call: Callable[[], ResultT], seconds: float | None = None) -> ResultT:
         try:
-            return self._call_runner.run(call, seconds or self._timeout_seconds)
+            result = self._call_runner.run(call, seconds or self._timeout_seconds)
         except (
             BaseError,
             OSError,
@@ -116,6 +137,9 @@ class StoreWithTimeouts(Store):
             NotImplementedError,  # the provider lacks the operation
         ) as error:
             raise translate_error(self._path_or_url, error) from error
+        if on_progress := progress_listener.get():
+            on_progress()
+        return result
 
 
 class ObjectStore(StoreWithTimeouts):
@@ -209,14 +233,17 @@ class ObjectStore(StoreWithTimeouts):
         return True
 
     def read(self, name: str, first: int = 0, size: int | None = None) -> bytes | None:
+        on_progress = progress_listener.get()
+        end = _READ_TO_END_OFFSET if size is None else first + size
+        options: GetOptions = {} if size is None and not first else {"range": (first, end)}
 
         def read_range() -> bytes | None:
             count_request("GET")
             try:
-                if size is None and not first:
-                    return bytes(obstore.get(self._backend, name).bytes())
-                end = _READ_TO_END_OFFSET if size is None else first + size
-                return bytes(obstore.get_range(self._backend, name, start=first, end=end))
+                response = obstore.get(self._backend, name, options=options)
+                if on_progress is None:  # each part would have to wait for the GIL
+                    return bytes(response.bytes())
+                return join_parts(response.stream(PROGRESS_BYTES), on_progress)
             except FileNotFoundError as error:
                 if _NO_BUCKET_PATTERN.search(str(error)):
                     raise

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import asyncio
 from pathlib import Path
 
-from raylite.actors.cold import pools
-from raylite.actors.cold.access import ArchiveJobRunner, RevocableArchiveAccess
+from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.catch_up import catch_up
+from raylite.actors.cold.download import Download
 from raylite.actors.storage.directory import DatabaseDirectory
 from raylite.actors.storage.generation import DatabaseFileGeneration
+from raylite.protocol.errors import Unreachable
 from raylite.protocol.system import Settings
 
 
@@ -20,24 +20,22 @@ async def prefetch(settings: Settings, database_id: str, path: Path) -> None:
     against the followers' log.
 
     Raises:
-        Unreachable: Another process uses the directory, or cold storage does not respond.
+        Unreachable: Another process uses the directory, or the download fails or stalls.
         StorageFull: The disk has too little free space for the database.
     """
     if not settings.cold:
         return
-    access = RevocableArchiveAccess(settings, database_id)
 
-    def download() -> None:
+    def download(archive: Archive) -> None:
         directory = DatabaseDirectory.create_and_lock(path, 0)
         try:
-            catch_up(
-                access.open_archive(), DatabaseFileGeneration.take_over_previous_file(directory, database_id)
-            )
+            catch_up(archive, DatabaseFileGeneration.take_over_previous_file(directory, database_id))
         finally:
             directory.unlock()
 
-    try:
-        await ArchiveJobRunner(access, pools.create_restore_executor()).run_in_thread(download)
-    except asyncio.CancelledError:
-        access.fence()
-        raise
+    await Download(settings, database_id).run(download, _give_up)
+
+
+def _give_up(stall: Unreachable | None) -> None:
+    if stall is not None:
+        raise stall

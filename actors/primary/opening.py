@@ -50,6 +50,14 @@ class StartupRequestGate:
         self.database_open_error = problem
         self._ended.set()
 
+    def on_download_stalled(self, stall: Unreachable | None) -> None:
+        """Treat a stalled download as a failed attempt to open the database, until None says that it continues."""
+        if stall is not None:
+            self.on_open_failed(stall)
+        elif not self._is_closed:
+            self.database_open_error = None
+            self._ended.clear()
+
     def on_opened(self, dispatcher: QueryDispatcher) -> None:
         """Route requests to the dispatcher from now on."""
         self.database_open_error = None

@@ -618,6 +618,7 @@ class Primary(ActorService):
             database_id,
             position,
             self._on_file_adopted,
+            self._startup_gate.on_download_stalled,
             hosted=self.runs_in_host_actor,
         )
         generation, self._file = await recover_and_open_database_file(

@@ -5,12 +5,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable
 from contextlib import suppress
-from functools import partial
 from typing import Protocol
 
-from raylite.actors.cold import pools
-from raylite.actors.cold.access import RevocableArchiveAccess
+from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.catch_up import catch_up, catch_up_file_to_entry
+from raylite.actors.cold.download import Download, StallCallback
 from raylite.actors.storage.directory import DatabaseDirectory
 from raylite.actors.storage.files import translate_disk_full
 from raylite.actors.storage.generation import DatabaseFileGeneration, DatabaseFileReplay
@@ -32,7 +31,10 @@ class LogChunkReader(Protocol):
 class ArchivedLogReplayer:
     """Applies the log in cold storage to a file, never beyond the entry `until`."""
 
-    def __init__(self, settings: Settings, database_id: str, until: Bookmark) -> None:
+    def __init__(
+        self, settings: Settings, database_id: str, until: Bookmark, on_stall: StallCallback = lambda _: None
+    ) -> None:
+        self._on_stall = on_stall
         self._settings = settings
         self._database_id = database_id
         self._limit_position = until
@@ -42,31 +44,22 @@ class ArchivedLogReplayer:
     ) -> DatabaseFileGeneration:
         """Replay the archived log into the file, up to `goal` or else to its end. Do nothing without cold storage.
 
-        A thread does the replay and writes to the primary's directory, so a cancellation waits for that thread. The
-        thread then ends at its next request to cold storage.
+        A thread does the replay and writes to the primary's directory, so a cancellation waits for that thread. See
+        `Download.run`.
         """
         if not self._settings.cold:
             return generation
-        access = RevocableArchiveAccess(self._settings, self._database_id)
-        archive = access.open_archive()
-        job = (
-            partial(catch_up_file_to_entry, archive, generation, goal)
-            if goal
-            else partial(catch_up, archive, generation, self._limit_position)
-        )
-        future = asyncio.get_running_loop().run_in_executor(pools.create_restore_executor(), job)
-        try:
-            await asyncio.wait([future])
-        except asyncio.CancelledError:
-            access.fence()
-            with suppress(Exception):
-                await threads.await_thread_result(future)
-            raise
-        return future.result()
+
+        def replay(archive: Archive) -> DatabaseFileGeneration:
+            if goal:
+                return catch_up_file_to_entry(archive, generation, goal)
+            return catch_up(archive, generation, self._limit_position)
+
+        return await Download(self._settings, self._database_id).run(replay, self._on_stall)
 
 
 class DetachedLogReplayer(ArchivedLogReplayer):
-    """An `ArchivedLogReplayer` whose cancellation does not wait for cold storage, which may hang.
+    """An `ArchivedLogReplayer` whose cancellation does not wait for the thread.
 
     The file moves to a sibling directory for the replay. A cancellation abandons it there, and leaves an empty database
     in the primary's directory.

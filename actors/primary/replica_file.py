@@ -13,6 +13,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Final
 
+from raylite.actors.cold.download import StallCallback
 from raylite.actors.primary.replay import (
     ArchivedLogReplayer,
     DetachedLogReplayer,
@@ -47,6 +48,7 @@ async def recover_own_or_replica_file(
     database_id: str,
     position: Bookmark,
     on_adopted: Callable[[], None],
+    on_stall: StallCallback,
     *,
     hosted: bool,
 ) -> DatabaseFileGeneration:
@@ -59,7 +61,7 @@ async def recover_own_or_replica_file(
     replica = None if own_sequence else await _lock_usable_replica(replicas, read, database_id)
     try:
         if replicas and replica is None:
-            detached = DetachedLogReplayer(settings, database_id, position)
+            detached = DetachedLogReplayer(settings, database_id, position, on_stall)
             recovery = asyncio.create_task(
                 recover_database_file(read, detached, directory, database_id, position)
             )
@@ -87,7 +89,7 @@ async def recover_own_or_replica_file(
     finally:
         if replica is not None:
             replica.unlock()
-    catch_up = ArchivedLogReplayer(settings, database_id, position)
+    catch_up = ArchivedLogReplayer(settings, database_id, position, on_stall)
     return await recover_database_file(read, catch_up, directory, database_id, position)
 
 
