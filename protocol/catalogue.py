@@ -63,6 +63,7 @@ class RouteEntry(msgspec.Struct, frozen=True):
     """The actors that a client sends one database's queries to.
 
     `on_demand_regions` lists the regions whose replica starts only when a session first reads there.
+    `placement_mode` is the `PlacementMode` that was set for the database.
     """
 
     database_id: str
@@ -70,6 +71,7 @@ class RouteEntry(msgspec.Struct, frozen=True):
     primary: ActorPlacement
     replicas: tuple[ActorPlacement, ...]
     on_demand_regions: tuple[str, ...] = ()
+    placement_mode: str = "auto"
 
 
 class DatabaseEntry(msgspec.Struct, frozen=True):
@@ -171,7 +173,9 @@ class DatabaseEntry(msgspec.Struct, frozen=True):
         started = (region for region in self.replica_regions if region not in self.on_demand_regions)
         replicas = tuple(placed(replica_actor_name(self.name, region), region) for region in started)
         primary = placed(primary_actor_name(self.name), self.region)
-        return RouteEntry(self.database_id, self.name, primary, replicas, self.on_demand_regions)
+        return RouteEntry(
+            self.database_id, self.name, primary, replicas, self.on_demand_regions, self.placement_mode
+        )
 
 
 class PageOfDatabaseEntries(msgspec.Struct, frozen=True):

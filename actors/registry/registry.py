@@ -891,6 +891,7 @@ class Registry:
             entry = await self._databases.commit_entry(
                 msgspec.structs.replace(entry, placement_mode=mode.value)
             )
+        self._publisher.mark_route_changed(name)
         self._balancer.schedule_placement_check(name)
         return entry
 

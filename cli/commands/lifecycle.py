@@ -78,7 +78,8 @@ from raylite.protocol.wording import count_with_noun
     "mode",
     type=click.Choice(PLACEMENT_MODE_NAMES),
     help="Where databases run: `dedicated` in their own actors, `shared` in hosts, or `auto` in either. "
-    "`isolated` never uses a host, even during a failover. See `raylite placement`.  [default: the previous setting, or auto]",
+    "`isolated` never uses a host, even during a failover. See `raylite placement`.  "
+    "[default: the previous setting, or auto]",
 )
 @click.option(
     "--set",

@@ -21,15 +21,15 @@ class DatabaseRoute(msgspec.Struct, frozen=True):
         database_id: The database's id.
         primary: The primary's actor.
         actors_nearest_first: The actors that can serve a read, best first. The list includes the primary.
-        nearest_actor_shares_process: Whether the first of those runs in a host actor, which serves many
-            databases. Only the host process may then open its database file.
+        forbids_in_process_reads: Whether only the first of those may open its database file. That is so if it runs
+            in a host. It is also so for an isolated database, because a client such as a gateway serves others too.
         on_demand_replica_region: The region of a nearer replica that a session read should start, or "".
     """
 
     database_id: str
     primary: str
     actors_nearest_first: list[str]
-    nearest_actor_shares_process: bool = False
+    forbids_in_process_reads: bool = False
     on_demand_replica_region: str = ""
 
     @classmethod

@@ -59,7 +59,7 @@ class ClientTransport:
         self.region = region
         self._actor_client = peers
         self._is_direct = streams
-        self._route_cache = RouteCache(routing, region, settings.regions)
+        self._route_cache = RouteCache(routing, region, settings.regions, settings.config)
         self._routing_table = routing
         self._replica_starter = ReplicaStartRequester(peers.call)
         self._connection_pool = ConnectionPool(settings, region, peers, self._route_cache.round_trip_samples)

@@ -69,7 +69,7 @@ class LocalReplicaReaders:
         Reading the file does not reset the database's idle timer. To prevent hibernation, this periodically
         returns None, which sends one read to the actor.
         """
-        if route.nearest_actor_shares_process:
+        if route.forbids_in_process_reads:
             return None
         replica_actor_name = route.actors_nearest_first[0]
         now = boottime()

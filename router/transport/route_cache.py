@@ -6,8 +6,11 @@ from collections.abc import Collection, Mapping
 
 import msgspec
 
+from raylite.policies.placement.hosts import effective_placement_mode
 from raylite.policies.routing import Candidate
 from raylite.protocol.catalogue import ActorPlacement, RouteEntry
+from raylite.protocol.config import Config
+from raylite.protocol.hosting import PlacementMode
 from raylite.protocol.regions import Regions
 from raylite.protocol.routes import actor_health_until_first_report, replicas_and_primary
 from raylite.protocol.status import ActorHealth
@@ -28,7 +31,8 @@ class RouteCache:
             `rank_and_cache_route` if it is missing.
     """
 
-    def __init__(self, routing: RoutingTableWatcher, region: str, regions: Regions) -> None:
+    def __init__(self, routing: RoutingTableWatcher, region: str, regions: Regions, config: Config) -> None:
+        self._config = config
         self._routing_table = routing
         self._client_region = region
         self._latencies = regions
@@ -80,9 +84,11 @@ class RouteCache:
         route = DatabaseRoute.from_candidate_actors(
             entry.database_id, entry.primary.actor, copies, routing.routing_policy, self._client_region
         )
+        is_isolated = effective_placement_mode(entry.placement_mode, self._config) is PlacementMode.ISOLATED
         return msgspec.structs.replace(
             route,
-            nearest_actor_shares_process=any(
+            forbids_in_process_reads=is_isolated
+            or any(
                 one.host_actor
                 for one in replicas_and_primary(entry)
                 if one.actor == route.actors_nearest_first[0]

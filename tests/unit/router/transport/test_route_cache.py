@@ -1,6 +1,9 @@
 from types import SimpleNamespace
 
+import pytest
+
 from raylite.protocol.catalogue import ActorPlacement, RouteEntry
+from raylite.protocol.config import Config
 from raylite.router.transport.route_cache import RouteCache
 
 
@@ -25,10 +28,27 @@ def test_new_round_trip_ranks_again_only_the_routes_with_replicas():
         unresponsive_hosts=(),
         routing_policy=Fastest(),
     )
-    cache = RouteCache(table, "enam", None)
+    cache = RouteCache(table, "enam", None, Config())
     alone = cache.rank_and_cache_route("alone")
     cache.rank_and_cache_route("shop")
     for host, ms, nearest in ("host:0", 5.0, "primary:shop"), ("host:1", 1.0, "replica:shop"):
         cache.round_trip_samples.record_round_trip(host, ms)
         assert cache.ranked_routes_by_database == {"alone": alone}
         assert cache.rank_and_cache_route("shop").actors_nearest_first[0] == nearest
+
+
+@pytest.mark.parametrize(
+    ("own", "default", "is_forbidden"),
+    [("isolated", "auto", True), ("auto", "isolated", True), ("dedicated", "isolated", False)],
+)
+def test_sql_of_an_isolated_database_does_not_run_in_the_client(own, default, is_forbidden):
+    shop = record("shop")
+    shop.route = RouteEntry("shop", "shop", ActorPlacement("primary:shop", "enam"), (), placement_mode=own)
+    table = SimpleNamespace(
+        route_change_listeners=[],
+        route_records_by_name={"shop": shop},
+        unresponsive_hosts=(),
+        routing_policy=Fastest(),
+    )
+    cache = RouteCache(table, "enam", None, Config(placement=default))
+    assert cache.rank_and_cache_route("shop").forbids_in_process_reads == is_forbidden
