@@ -13,6 +13,7 @@ class Fault(enum.StrEnum):
     OPENING = "is still opening"
     NO_QUORUM = "has no quorum"
     CANNOT_WRITE = "cannot write"
+    CANNOT_READ = "cannot read"
     CANNOT_OPEN = "cannot open"
     BLOCKED = "may hold the only evidence of a lost write"
 
@@ -31,7 +32,7 @@ class Readiness(enum.IntEnum):
     """How well a node could run one database's primary, from worst to best."""
 
     UNFIT = 0
-    """The node reaches no quorum of the database's followers, or cannot write."""
+    """The node reaches no quorum of the database's followers, or its disk fails."""
     NEEDS_DOWNLOAD = 1
     HAS_FILE = 2
     """A file on the node and the followers' logs suffice, without cold storage."""

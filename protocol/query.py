@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from raylite.protocol import errors
+from raylite.protocol.unreadable import Unreadable
 
 if TYPE_CHECKING:
     Value = None | int | float | str | bytes
@@ -259,7 +260,7 @@ def error_to_failure(error: errors.Error, bookmark: str = "") -> Failure:
 
     `bookmark` names the newest log entry that the query may have seen, or is "".
     """
-    return Failure(*errors.encode(error), bookmark)
+    return Failure(*errors.encode(error.for_clients() if isinstance(error, Unreadable) else error), bookmark)
 
 
 def error_from_failure(failure: Failure) -> errors.Error:

@@ -7,8 +7,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 from collections.abc import Awaitable, Collection, Sequence
 from functools import partial
+from typing import Final
 
 import msgspec
 
@@ -55,6 +57,11 @@ from raylite.actors.service.service import ActorService
 from raylite.actors.storage.directory import DatabaseDirectory
 from raylite.actors.storage.fork_clones import ForkClones
 from raylite.actors.storage.generation import DatabaseFileGeneration
+from raylite.actors.storage.read_failures import (
+    READ_FAILURE_SECONDS,
+    has_recent_read_failure,
+    record_read_failure,
+)
 from raylite.actors.storage.spool import ImportExportTempFolder
 from raylite.actors.writer.file import PrimaryDatabaseFile
 from raylite.actors.writer.handoff import LogChunkHandoffQueue
@@ -77,6 +84,7 @@ from raylite.protocol.quorum import Members
 from raylite.protocol.replication import messages as m
 from raylite.protocol.status import ActorStatus, DatabaseFileCheck, Restored, TimeSpan, Verified
 from raylite.protocol.system import REGISTRY_DATABASE_NAME, PrimaryConfig, Settings, primary_actor_name
+from raylite.protocol.unreadable import Unreadable
 from raylite.runtime.platform import log, operations
 from raylite.runtime.platform.machine import boottime, token_hex, wall_seconds, wall_us
 from raylite.runtime.platform.shutdown import RunOnceShutdown
@@ -84,6 +92,9 @@ from raylite.runtime.ports.actors import RegistryMethodsForActors
 from raylite.runtime.ports.cluster import ActorEnvironment
 from raylite.runtime.stream.codec import WireMessage
 from raylite.runtime.stream.connection import Connection
+
+_REBUILD_DELAY_SECONDS: Final = 10.0
+"""Time that the registry gets to move a primary off a disk that fails reads, before the next rebuild on that disk."""
 
 
 class Primary(ActorService):
@@ -141,6 +152,7 @@ class Primary(ActorService):
         self._opened_at = 0.0
         self._corruption_message = ""
         self._was_file_rebuilt = False
+        self._read_failed_at = -math.inf
         self._restart_timer = QuiescedPrimaryRestartTimer(self)
         self._run_once_shutdown = RunOnceShutdown()
         self._generation: DatabaseFileGeneration | None = None
@@ -284,6 +296,8 @@ class Primary(ActorService):
                 *self.listen_port_errors(),
                 describe_error_for_status(full) if full else "",
                 self._corruption_message,
+                self._read_problem()
+                and f"{self._read_problem()}. The log is intact. Repair or replace that disk",
                 self._follower_replacer.problem_message if self._follower_replacer else "",
                 self._restore_check.problem_message if self._restore_check else "",
                 self._adoption_check.problem_message if self._adoption_check else "",
@@ -306,7 +320,13 @@ class Primary(ActorService):
             self.replicator.state_machine if self.replicator else None,
             self._startup_gate.database_open_error,
             self._file.engine.last_disk_failure if self._file else (0.0, ""),
+            self._read_problem(),
         )
+
+    def _read_problem(self) -> str:
+        if boottime() - self._read_failed_at >= READ_FAILURE_SECONDS:
+            return ""
+        return f"the disk of {self.data_subdirectory('')} keeps failing reads"
 
     async def is_checking_adopted_file(self) -> bool:
         """Return whether a move to another node would abandon an `AdoptionCheck` or its finding."""
@@ -545,6 +565,8 @@ class Primary(ActorService):
         if self.is_fenced:  # a takeover would fence the rightful primary
             return
         self._was_file_rebuilt = self._directory.is_database_file_invalidated()
+        if self._was_file_rebuilt and has_recent_read_failure(self.data_subdirectory("")):
+            self._read_failed_at = boottime()
         spool = ImportExportTempFolder(self._directory.temp_file_folder, clear=False)
         self._transfers = PrimaryImportExportHandler(
             self.name, self.region, spool, self._startup_gate, self._usage_meter.record_import
@@ -608,6 +630,8 @@ class Primary(ActorService):
         assert self._cursors is not None, "the cursors are created with the directory"
         assert self.replicator is not None, "the replicator asks for the replay"
         assert self._entry_writer is not None, "the first entry is made first"
+        if self._read_problem():
+            await asyncio.sleep(_REBUILD_DELAY_SECONDS)
         database_id = self.config.database_id
         read = partial(self.replicator.read_log_from_followers, committed=True)
         replay = partial(
@@ -736,16 +760,20 @@ class Primary(ActorService):
     def _handle_corruption(self, generation: DatabaseFileGeneration, error: Exception) -> None:
         """Discard the corrupt database file and restart the primary.
 
-        If the file was just rebuilt, the corruption is in the log itself, so it is only reported. The primary
-        still restarts if its file holds a commit that has no log entry.
+        If the file was just rebuilt, the disk keeps failing reads or the log itself is corrupt, so that is only
+        reported. The primary still restarts if its file holds a commit that has no log entry.
         """
         if self._was_file_rebuilt and boottime() - self._opened_at < limits.DAMAGED_AGAIN_SECONDS:
-            cause = error.summary if isinstance(error, Error) else str(error)
-            self._corruption_message = (
-                f"the database is still corrupt after the primary rebuilt its file: {cause}. "
-                "Recover an earlier state with `raylite time-travel restore` or `raylite fork`. "
-                "For a remote system, add `--url`"
-            )
+            if isinstance(error, Unreadable):
+                self._read_failed_at = boottime()
+                record_read_failure(self.data_subdirectory(""))
+            else:
+                cause = error.summary if isinstance(error, Error) else str(error)
+                self._corruption_message = (
+                    f"the database is still corrupt after the primary rebuilt its file: {cause}. "
+                    "Recover an earlier state with `raylite time-travel restore` or `raylite fork`. "
+                    "For a remote system, add `--url`"
+                )
             if self._dispatcher is None or not self._dispatcher.writer.has_commit_missing_from_log:
                 return
         generation.invalidate()

@@ -19,9 +19,15 @@ _DISK_FAILURE_SECONDS: Final = 5.0
 
 
 def primary_trouble(
-    core: PrimaryStateMachine | None, open_error: Error | None, disk_failure: tuple[float, str]
+    core: PrimaryStateMachine | None,
+    open_error: Error | None,
+    disk_failure: tuple[float, str],
+    read_problem: str,
 ) -> Trouble | None:
-    """Return why a primary cannot serve, or None. `disk_failure` is the time and text of its last failed write."""
+    """Return why a primary cannot serve, or None.
+
+    `disk_failure` is the time and text of its last failed write. `read_problem` is "" unless its reads fail.
+    """
     now = boottime()
     if core is not None:
         takeover = core.takeover
@@ -29,6 +35,8 @@ def primary_trouble(
             return Trouble(Fault.BLOCKED)
         if core.leader is not None and not core.leader.can_commit(now):
             return Trouble(Fault.NO_QUORUM)
+    if read_problem:
+        return Trouble(Fault.CANNOT_READ, read_problem)
     if open_error is not None:
         return Trouble(Fault.CANNOT_OPEN, open_error.summary)
     if core is None or core.phase is not PrimaryPhase.OPEN:

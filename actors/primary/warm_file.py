@@ -15,6 +15,7 @@ from raylite.actors.storage.directory import DatabaseDirectory
 from raylite.actors.storage.disk_probe import DiskProbe
 from raylite.actors.storage.files import translate_disk_full
 from raylite.actors.storage.generation import read_current_metadata
+from raylite.actors.storage.read_failures import has_recent_read_failure
 from raylite.protocol import limits
 from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
 from raylite.protocol.errors import Error, Unreachable
@@ -72,13 +73,13 @@ async def update_primary_file(
 
 
 async def check_readiness(service: ActorService, disk: DiskProbe, config: PrimaryConfig) -> Readiness:
-    """Return whether a primary on a service's node could write, and would find a quorum and a usable file."""
+    """Return whether a primary on a service's node could write and read, and would find a quorum and a usable file."""
 
     async def ask(follower: str, request: WireMessage) -> object:
         reply = await service.request_over_new_connection(follower, request)
         return None if isinstance(reply, m.LogStatusReply) and not reply.has_disk_space else reply
 
-    if await disk.problem():
+    if await disk.problem() or has_recent_read_failure(service.data_subdirectory("")):
         return Readiness.UNFIT
     database_id, members = config.database_id, config.members
     path = service.data_subdirectory(config.directory)

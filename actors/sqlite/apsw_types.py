@@ -61,6 +61,9 @@ class Connection(Protocol):
         Return whether the whole range exists, and the bytes, padded with zeros if it does not.
         """
 
+    def file_control(self, dbname: str, op: int, pointer: int) -> bool:
+        """Run a SQLITE_FCNTL_* operation on the database file. `pointer` is the address of its argument."""
+
     def release_memory(self) -> None:
         """Free the cached pages that are not in use."""
 

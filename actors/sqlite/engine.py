@@ -47,7 +47,7 @@ from raylite.actors.sqlite.d1_metadata import D1MetadataTracker
 from raylite.actors.sqlite.deadline import QueryDeadline
 from raylite.actors.sqlite.describe import register_describe_function
 from raylite.actors.sqlite.digest import digest_database_pages
-from raylite.actors.sqlite.errors import QUERY_ERRORS, disk_failure_error, translate_error
+from raylite.actors.sqlite.errors import QUERY_ERRORS, disk_failure_error, hidden_read_error, translate_error
 from raylite.actors.sqlite.execution import ExecutionResult, GroupCommitRolledBack
 from raylite.actors.sqlite.extension import EngineExtension
 from raylite.actors.sqlite.functions import register_sql_functions
@@ -233,8 +233,9 @@ class Engine:
             self._d1_limits = D1Limits(self.connection, self.authorizer, self.internal_sql_runner)
             self._d1_metadata = D1MetadataTracker(self.connection, self.internal_sql_runner)
         except (apsw.Error, MemoryError) as error:
+            unreadable = hidden_read_error(self.connection, path)
             self.connection.close(True)  # the error's traceback would keep the file open
-            raise translate_error(error, path) from error
+            raise unreadable or translate_error(error, path) from error
 
     @classmethod
     def open_writer(
@@ -1356,6 +1357,8 @@ class Engine:
         return self._explain_disk_failure(caught)
 
     def _explain_disk_failure(self, caught: Exception) -> Error | None:
+        if isinstance(caught, apsw.CorruptError):
+            return hidden_read_error(self.connection, self.path)
         if not isinstance(caught, apsw.IOError):
             return None
         if (error := disk_failure_error(caught, self.connection.system_errno, self.path)) is not None:

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import ctypes
+import errno
 import os
 from typing import Final
 
 import apsw
 
+from raylite.actors.sqlite.apsw_types import Connection
 from raylite.actors.sqlite.connection import heap_limit_bytes
 from raylite.protocol import limits
 from raylite.protocol.errors import (
@@ -19,6 +22,7 @@ from raylite.protocol.errors import (
     StorageFull,
     Unreachable,
 )
+from raylite.protocol.unreadable import Unreadable
 from raylite.protocol.wording import shorten
 from raylite.runtime.platform.transfer_files import NO_SPACE_ERRNOS
 
@@ -31,6 +35,7 @@ _DISK_READ_ERROR_CODES: Final = frozenset(
         apsw.SQLITE_IOERR_DATA,
     )
 )
+_ERRNOS_REPORTED_AS_CORRUPTION: Final = frozenset((errno.EIO, errno.ENXIO, errno.ERANGE))
 _DISK_ERRORS: Final = (apsw.FullError, apsw.IOError)
 _BUSY_ERRORS: Final = (apsw.BusyError, apsw.LockedError, apsw.ProtocolError, apsw.CantOpenError)
 _MEMORY_LIMIT_ERROR_TEXT: Final = "the memory that the statement needs"
@@ -64,7 +69,9 @@ def _translate_sqlite_error(error: apsw.Error, path: str) -> Error:
     if code == apsw.SQLITE_CORRUPT_VTAB:  # an FTS5 table's content was changed without its index
         message += ". A virtual table's index does not match its content, so rebuild the index"
         return StatementError(message, code, error_offset(error))
-    if isinstance(error, _DATABASE_CORRUPTION_ERRORS) or code in _DISK_READ_ERROR_CODES:
+    if code in _DISK_READ_ERROR_CODES:
+        return Unreadable("the database file", path, message)
+    if isinstance(error, _DATABASE_CORRUPTION_ERRORS):
         return Corrupt("the database file", path, message)
     if isinstance(error, apsw.NoMemError):
         return out_of_memory_error(heap_limit_bytes())
@@ -80,11 +87,27 @@ def _translate_sqlite_error(error: apsw.Error, path: str) -> Error:
     return StatementError(message, code, error_offset(error))
 
 
-def disk_failure_error(error: apsw.IOError, errno: int, path: str) -> Unreachable | None:
+def disk_failure_error(error: apsw.IOError, number: int, path: str) -> Unreachable | None:
     """Return the error for a write that failed although there is space. Clients retry it, since the primary moves."""
-    if not errno or errno in NO_SPACE_ERRNOS or sqlite_extended_result_code(error) in _DISK_READ_ERROR_CODES:
+    if (
+        not number
+        or number in NO_SPACE_ERRNOS
+        or sqlite_extended_result_code(error) in _DISK_READ_ERROR_CODES
+    ):
         return None
-    return Unreachable(f"the disk of {path} cannot be written", os.strerror(errno))
+    return Unreachable(f"the disk of {path} cannot be written", os.strerror(number))
+
+
+def hidden_read_error(connection: Connection, path: str) -> Unreadable | None:
+    """Return the failed read of the database file behind a `CorruptError`, or None if there was none.
+
+    Within a statement, SQLite reports EIO as SQLITE_CORRUPT. Only the file's own record has the errno.
+    """
+    number = ctypes.c_int()
+    connection.file_control("main", apsw.SQLITE_FCNTL_LAST_ERRNO, ctypes.addressof(number))
+    if number.value not in _ERRNOS_REPORTED_AS_CORRUPTION:
+        return None
+    return Unreadable("the database file", path, os.strerror(number.value))
 
 
 def sqlite_extended_result_code(error: apsw.Error) -> int:

@@ -9,6 +9,7 @@ file. Closing the reader's descriptor drops no lock, because SQLite never locks 
 
 from __future__ import annotations
 
+import errno
 import os
 from pathlib import Path
 
@@ -25,6 +26,7 @@ from raylite.actors.storage.wal_format import (
     frame_offset,
 )
 from raylite.protocol.errors import Corrupt
+from raylite.protocol.unreadable import Unreadable
 
 
 class WalCommit(msgspec.Struct, frozen=True):
@@ -92,7 +94,7 @@ class WalReader:
         end = self._committed_end_offset
         for first in range(self._committed_frame_count + 1, frames + 1, FRAMES_PER_IO_BATCH):
             count = min(FRAMES_PER_IO_BATCH, frames + 1 - first)
-            data = os.pread(self._fd, count * FRAME_BYTES, end)
+            data = self._read(count * FRAME_BYTES, end)
             if len(data) != count * FRAME_BYTES:
                 raise Corrupt(
                     "the primary's SQLite WAL file", f"frame {first}", f"the file ends before frame {frames}"
@@ -133,9 +135,7 @@ class WalReader:
         offset = (frame - recent.first_frame_number) * FRAME_BYTES + FRAME_HEADER_BYTES
         if 0 <= offset < len(recent.raw_frame_bytes):
             return recent.raw_frame_bytes[offset : offset + PAGE_SIZE]
-        page = (
-            os.pread(self._fd, PAGE_SIZE, frame_offset(frame) + FRAME_HEADER_BYTES) if self._fd >= 0 else b""
-        )
+        page = self._read(PAGE_SIZE, frame_offset(frame) + FRAME_HEADER_BYTES) if self._fd >= 0 else b""
         if len(page) != PAGE_SIZE:
             raise Corrupt(
                 "the primary's SQLite WAL file", f"frame {frame}", "the file ends before this frame"
@@ -147,7 +147,7 @@ class WalReader:
 
         Call this on the write connection's thread.
         """
-        if self._page_one_frame_number and os.pread(self._fd, WAL_HEADER_BYTES, 0) == self._header_bytes:
+        if self._page_one_frame_number and self._read(WAL_HEADER_BYTES, 0) == self._header_bytes:
             return self.read_page(self._page_one_frame_number)
         return None
 
@@ -173,7 +173,7 @@ class WalReader:
     def _load_header(self) -> None:
         if self._fd < 0:
             self._fd = os.open(self._path, os.O_RDONLY | os.O_CLOEXEC)
-        raw = os.pread(self._fd, WAL_HEADER_BYTES, 0)
+        raw = self._read(WAL_HEADER_BYTES, 0)
         if raw != self._header_bytes:
             self._header = WalHeader.decode(raw)
             self._header_bytes = raw
@@ -181,3 +181,13 @@ class WalReader:
             self._committed_frame_count = 0
             self._committed_end_offset = WAL_HEADER_BYTES
             self._page_one_frame_number = 0
+
+    def _read(self, size: int, offset: int) -> bytes:
+        try:
+            return os.pread(self._fd, size, offset)
+        except OSError as error:
+            if error.errno == errno.EBADF:  # another thread has closed the file
+                raise
+            raise Unreadable(
+                "the primary's SQLite WAL file", str(self._path), error.strerror or ""
+            ) from error

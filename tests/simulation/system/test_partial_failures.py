@@ -1,21 +1,31 @@
 """What liveness.py cannot see: the status during a fault, reserved incarnations, and the calls of an upgrade."""
 
 import asyncio
+import errno
+import os
+from types import SimpleNamespace
 
+import apsw
 import pytest
 from tests.simulation.system.helpers import insert, rows, until, used
+from tests.simulation.system.loop import running
 from tests.simulation.system.system import SimulatedCluster
-from tests.simulation.system.test_failover import FIVE, fleet, node_of
+from tests.simulation.system.test_failover import FIVE, fleet, hosts, node_of
 from tests.simulation.system.test_liveness import returning
 from tests.simulation.system.test_placement import ask, created
 
+from raylite.actors.registry.catalogue.awake import primary_config
 from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
 from raylite.actors.registry.repair.membership import MembershipRepair
 from raylite.actors.registry.repair.reconciler import FollowerReconciler
 from raylite.actors.registry.standby import Standby
+from raylite.actors.sqlite.engine import Engine
+from raylite.actors.storage.read_failures import READ_FAILURE_SECONDS
+from raylite.actors.writer import wal_reader
 from raylite.policies.placement.storage_nodes import NO_EXTRA_FOLLOWER_NODES
 from raylite.protocol import limits
 from raylite.protocol.errors import Unreachable
+from raylite.protocol.health import Readiness
 from raylite.protocol.replication import messages as m
 from raylite.protocol.system import Node
 
@@ -302,5 +312,161 @@ def test_database_that_avoided_a_full_disk_spreads_once_it_has_space(has_mechani
         system.disks[node].capacity = 10**10
         await asyncio.sleep(25)
         assert await count_nodes() == 4 + has_mechanism
+
+    used(use, **FIVE)
+
+
+def fail_sqlite_reads(node):
+    run = Engine._run_query
+
+    def fail(engine, query):
+        if running.get().node != node:
+            return run(engine, query)
+        error = apsw.IOError("disk I/O error")
+        error.extendedresult = apsw.SQLITE_IOERR_READ
+        raise error
+
+    Engine._run_query = fail
+
+
+def fail_wal_reads(node):
+    """Fail the read that follows each commit, so that the primary must restart each time."""
+
+    def pread(*arguments):
+        if running.get().node == node:
+            raise OSError(errno.EIO, os.strerror(errno.EIO))
+        return os.pread(*arguments)
+
+    wal_reader.os = SimpleNamespace(**vars(os) | {"pread": pread})
+
+
+def on_plain_node(system, databases):
+    """Return a database whose node has neither the registry nor the standby, and that node."""
+    taken = node_of(system, "registry"), node_of(system, "standby")
+    return next(
+        (one, node) for one in databases if (node := node_of(system, f"primary:{one.name}")) not in taken
+    )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("own", [0, 5])
+@pytest.mark.parametrize("fail_reads", [fail_sqlite_reads, fail_wal_reads])
+def test_database_leaves_a_disk_that_fails_reads_and_its_client_sees_no_error(fail_reads, own):
+    async def use(system, driver):
+        database, node = on_plain_node(system, await fleet(system, driver, 5, own=own))
+        fail_reads(node)
+        async with asyncio.timeout(15):
+            await insert(database, 1)
+        assert await rows(database) == [0, 1]
+        config = primary_config(await ask(driver, "lookup", database.name))
+        host = next(one for one in hosts(system) if node_of(system, one) == node)
+        assert await driver.peers.call(host, "readiness", config) is Readiness.UNFIT
+        await asyncio.sleep(READ_FAILURE_SECONDS)
+        assert await driver.peers.call(host, "readiness", config) is not Readiness.UNFIT
+
+    used(use, **FIVE)
+
+
+def test_status_blames_the_disk_and_not_the_log_for_failed_reads():
+    async def use(system, driver):
+        database = await created(driver, "shop")
+        fail_sqlite_reads(node_of(system, "primary:shop"))
+        read, found = asyncio.create_task(rows(database)), set()
+        while not read.done():
+            await asyncio.sleep(0.1)
+            if system.find("primary:shop") and (primary := system.service("primary:shop")):
+                found.update((await primary.status()).problems)
+        assert await read == []
+        assert any("keeps failing reads. The log is intact" in one for one in found)
+        assert not any("restore" in one for one in found)
+
+    used(use)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("own", [0, 1])
+def test_replica_on_a_disk_that_fails_reads_fails_no_read(own):
+    async def use(system, driver):
+        (database,) = await fleet(system, driver, 1, replicas=True, own=own)
+        session = database.with_session()
+        assert not (await session.prepare("SELECT n FROM t").all()).meta.served_by_primary
+        fail_sqlite_reads(node_of(system, "replica:db0:enam"))
+        for _ in range(40):
+            async with asyncio.timeout(3):
+                assert await rows(session) == [0]
+            await asyncio.sleep(0.5)
+
+    used(use, **FIVE)
+
+
+def stall_bucket(system, nodes):
+    """Let the requests of the nodes in the set `nodes` time out."""
+    wait = system.bucket._wait
+
+    def stall():
+        if running.get() and running.get().node in nodes:
+            system.loop.park(limits.OBJECT_STORE_TIMEOUT_SECONDS)
+            raise Unreachable("the bucket", "the request timed out")
+        wait()
+
+    system.bucket._wait = stall
+
+
+async def compacted_fleet(system, driver):
+    limits.LOG_COMPACTION_DELAY_SECONDS = 1.0
+    databases = await fleet(system, driver, 4)
+    await asyncio.sleep(12)
+    return databases
+
+
+@pytest.mark.slow
+def test_failover_leaves_a_node_whose_download_stalls():
+    async def use(system, driver):
+        databases = await compacted_fleet(system, driver)
+        database, lost = on_plain_node(system, databases)
+        (empty,) = set(system.nodes) - {node_of(system, f"primary:{one.name}") for one in databases}
+        stall_bucket(system, {empty})
+        system.power_off(lost)
+        await until(
+            lambda: system.find(actor := f"primary:{database.name}") and node_of(system, actor) == empty
+        )
+        async with asyncio.timeout(13):
+            await insert(database, 1)
+        assert await rows(database) == [0, 1]
+        await asyncio.sleep(2)
+        for host in hosts(system):
+            if node_of(system, host) == empty:
+                assert not system.service(host).guest_supervisor._stop_tasks
+
+    used(use, **FIVE)
+
+
+@pytest.mark.slow
+def test_prefetch_that_stalls_raises_and_releases_the_directory():
+    async def use(system, driver):
+        databases = await compacted_fleet(system, driver)
+        (empty,) = stalled = set(system.nodes) - {node_of(system, f"primary:{one.name}") for one in databases}
+        (follower,) = (site.follower for site in system.sites if site.node == empty)
+        database_id = (await ask(driver, "lookup", "db0")).database_id
+        stall_bucket(system, stalled)
+        with pytest.raises(Unreachable, match="no data has arrived"):
+            await driver.peers.call(follower, "prefetch_database_file", database_id, seconds=10.0)
+        stalled.clear()
+        await driver.peers.call(follower, "prefetch_database_file", database_id, seconds=2.0)
+
+    used(use, **FIVE)
+
+
+@pytest.mark.slow
+def test_database_opens_after_a_stall_of_the_whole_bucket():
+    async def use(system, driver):
+        database, lost = on_plain_node(system, await compacted_fleet(system, driver))
+        await insert(database, 1)
+        stall_bucket(system, stalled := set(system.nodes))
+        system.power_off(lost)
+        await asyncio.sleep(100)
+        stalled.clear()
+        await database.prepare("INSERT INTO t VALUES (2)").run(timeout=25)
+        assert await rows(database) == [0, 1, 2]
 
     used(use, **FIVE)

@@ -1,5 +1,7 @@
 from __future__ import annotations
 
+import ctypes
+import errno
 import itertools
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -27,6 +29,7 @@ from raylite.protocol.errors import (
     Unreachable,
 )
 from raylite.protocol.query import Mode, Query, Rows, Statement, Value
+from raylite.protocol.unreadable import Unreadable
 from raylite.runtime.platform.machine import boottime
 
 
@@ -405,8 +408,34 @@ def test_integrity_check_tells_what_is_wrong(tmp_path: Path, database: Database)
     (tmp_path / "bad").write_bytes(image)
     engine = Engine.open_writer(str(tmp_path / "bad"))
     assert engine.integrity_check() != []
-    assert isinstance(run(engine, "SELECT * FROM t").error, Corrupt)
+    assert type(run(engine, "SELECT * FROM t").error) is Corrupt
     engine.close()
+
+
+def test_failed_read_is_not_mistaken_for_corruption(database: Database) -> None:
+    """SQLite itself reports the EIO of a statement as SQLITE_CORRUPT."""
+
+    @ctypes.CFUNCTYPE(ctypes.c_ssize_t, use_errno=True)
+    def fail() -> int:
+        ctypes.set_errno(errno.EIO)
+        return -1
+
+    database.run("INSERT INTO t VALUES (1, 'a')")
+    database.writer.checkpoint_passive()
+    engine = Engine.open_writer(str(database.path))
+    run(engine, "SELECT * FROM sqlite_schema")
+    vfs = apsw.VFS("failing-reads", "")
+    calls = {name: call for name in ("pread", "pread64") if (call := vfs.xGetSystemCall(name))}
+    try:
+        for name in calls:
+            vfs.xSetSystemCall(name, ctypes.cast(fail, ctypes.c_void_p).value)
+        error = run(engine, "SELECT * FROM t").error
+    finally:
+        for name, call in calls.items():
+            vfs.xSetSystemCall(name, call)
+        vfs.unregister()
+        engine.close()
+    assert isinstance(error, Unreadable)
 
 
 def test_full_text_and_r_tree_tables_work_through_the_authoriser(database: Database) -> None:
