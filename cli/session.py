@@ -58,7 +58,7 @@ class CliSession:
             return replace_follower(follower, other, lambda done, of: step(f"{done} of {of} databases"))
 
     def rebalance_followers(self) -> dict[str, str]:
-        """In every database, replace followers that share a node with followers on less used nodes.
+        """In every database, replace followers if others would survive more.
 
         Return the comma-separated names of the new followers, by database name.
         """
