@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 from collections import OrderedDict
 from collections.abc import Mapping, Sequence
 from typing import Final
@@ -15,7 +17,7 @@ from raylite.gateway.http.ports import TargetDatabase
 from raylite.policies.placement.location import check_regions_allowed, describe_entry
 from raylite.protocol import limits
 from raylite.protocol.catalogue import DatabaseEntry, DatabaseInfo, RouteEntry
-from raylite.protocol.errors import NoQuorum, NotPrimary, Unreachable
+from raylite.protocol.errors import DatabaseNotFound, NoQuorum, NotPrimary, Unreachable
 from raylite.protocol.features.usage import UsageQuery, UsageRows
 from raylite.protocol.lru import BoundedStringKeyCache
 from raylite.protocol.system import REGION_OF_UNLABELLED_NODES
@@ -42,6 +44,7 @@ class GatewayDatabaseManager:
         self._actors = runtime.actor_client
         self._routers: OrderedDict[str, Router] = OrderedDict()
         self._ids_by_former_id = BoundedStringKeyCache[str](limits.MAX_GATEWAY_CACHED_ROUTERS)
+        self._lookups: dict[str, asyncio.Task[DatabaseEntry]] = {}
         self.admin = RegistryAdmin(self._get_runtime, region)
 
     async def _get_runtime(self) -> Runtime:
@@ -74,10 +77,33 @@ class GatewayDatabaseManager:
         watcher = self._runtime.routing_table_watcher
         if (current := self._ids_by_former_id.get(name)) and (route := watcher.cached_route(current)):
             return route
-        entry = await self.lookup(name)
+        return await retry(lambda: self._share_lookup(name), REGISTRY_PATIENCE)
+
+    async def _share_lookup(self, name: str) -> DatabaseEntry | RouteEntry:
+        """Ask the registry together with the other requests for this name, which pile up while it is late.
+
+        A lookup that began before this request may have missed the database's creation. Its result therefore counts
+        only if it has become a cached route, which the routing actor keeps current.
+        """
+        if earlier := self._lookups.get(name):
+            with contextlib.suppress(DatabaseNotFound):
+                await asyncio.shield(earlier)
+            if route := self._runtime.routing_table_watcher.cached_route(name):
+                return route
+        if name not in self._lookups:
+            self._lookups[name] = asyncio.create_task(self._fetch_route(name))
+            # Every request may have left before an error arrives.
+            self._lookups[name].add_done_callback(lambda task: task.cancelled() or task.exception())
+        return await asyncio.shield(self._lookups[name])
+
+    async def _fetch_route(self, name: str) -> DatabaseEntry:
+        try:
+            entry = await self._actors.registry_proxy().lookup(name)
+        finally:
+            del self._lookups[name]
         if name not in (entry.name, entry.database_id):  # a token keeps the id from before an undelete
             self._ids_by_former_id.put(name, entry.database_id)
-        watcher.cache_route_from_registry(entry)
+        self._runtime.routing_table_watcher.cache_route_from_registry(entry)
         return entry
 
     def _get_router(self, name: str, database_id: str) -> Router:

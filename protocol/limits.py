@@ -667,7 +667,7 @@ MAX_UNSENT_BYTES_PER_CONNECTION = MAX_FRAME_BYTES
 CONNECTION_CLOSE_TIMEOUT_SECONDS = 1.0
 """Time that a closed connection has to send the data in its buffer."""
 ACTOR_LOOKUP_RETRY_SECONDS = 0.1
-"""Interval at which a lookup of an actor is repeated. Earlier attempts stay in flight."""
+"""Shortest interval at which a lookup of an actor is repeated. Earlier attempts stay in flight."""
 SPARE_WORKER_REQUEST_INTERVAL_SECONDS = 1.0
 """Minimum interval at which the actors of a node ask Ray for a spare worker process."""
 PRIMARY_OPEN_WAIT_SECONDS = 1.0

@@ -23,6 +23,7 @@ from raylite.protocol.replication import messages as m
 from raylite.protocol.system import RAY_NAMESPACE, REGISTRY_ACTOR_NAME
 from raylite.protocol.versions import PROTOCOL
 from raylite.runtime.platform.executor import DaemonThreadPoolExecutor, run_in_daemon_thread
+from raylite.runtime.platform.machine import boottime
 from raylite.runtime.ports.rpc import ACTOR_NOT_RUNNING_REASON, actor_display_name
 from raylite.runtime.stream.codec import decode_wire_message, encode_wire_message
 
@@ -32,6 +33,9 @@ _handle_lookup_executor: Final = DaemonThreadPoolExecutor(8, "raylite-lookup")
 """Threads that look up actor handles. A lookup blocks while Ray's head is down, and must not starve other work."""
 _registry_hang_check_tasks: Final[dict[tuple[asyncio.AbstractEventLoop, Any], asyncio.Task[bool]]] = {}
 """The running tasks that check whether the registry actor hangs, by event loop and actor handle."""
+_next_hang_check_at: Final[dict[Any, float]] = {}
+"""The earliest time for the next check of the registry actor that has last responded to one, by its handle."""
+_MAX_HANG_CHECK_PAUSE_SECONDS: Final = 5.0
 _dead_node_remover: Final = DeadNodeRemover()
 
 
@@ -97,6 +101,8 @@ async def _await_registry_reply(registry: Any, reply: Any) -> Any:
     waiting = asyncio.ensure_future(reply)
     try:
         while not (await asyncio.wait([waiting], timeout=limits.REGISTRY_RESPONSE_WAIT_SECONDS))[0]:
+            if boottime() < _next_hang_check_at.get(registry, 0.0):
+                continue
             check = _get_or_start_registry_hang_check(registry)  # it needs Ray's head, and the reply does not
             await asyncio.wait([waiting, check], return_when=asyncio.FIRST_COMPLETED)
             if check.done() and check.result():
@@ -129,6 +135,13 @@ async def _try_replace_hung_registry(registry: Any) -> bool:
         return False
 
 
+def _postpone_hang_check(registry: Any, response_seconds: float) -> None:
+    """Spare a registry that has responded to a check: the later the response, the longer."""
+    pause = 2 * (limits.REGISTRY_RESPONSE_WAIT_SECONDS + response_seconds)
+    _next_hang_check_at.clear()
+    _next_hang_check_at[registry] = boottime() + min(pause, _MAX_HANG_CHECK_PAUSE_SECONDS)
+
+
 async def _replace_registry_if_hung(registry: Any) -> bool:
     plan = await run_head_request(nodes.load_registry_start_args)
     if plan is None:
@@ -144,8 +157,10 @@ async def _replace_registry_if_hung(registry: Any) -> bool:
 
     async def responds() -> bool:
         nonlocal has_responded
+        began = boottime()
         try:
             await registry.status.remote(protocol=PROTOCOL)
+            _postpone_hang_check(registry, boottime() - began)
         except ActorUnavailableError as error:  # its node may be gone, although Ray lists both as alive
             raise Unreachable(actor_display_name(REGISTRY_ACTOR_NAME), "it cannot be reached") from error
         except RayError:  # another process has replaced the actor, or it has died

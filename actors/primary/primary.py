@@ -401,15 +401,16 @@ class Primary(ActorService):
 
         The database opens after the first attempt, so that a failover does not depend on the registry.
         """
-        registry = self.environment.actor_client.registry_proxy_for_actors(
-            limits.LIVENESS_CHECK_TIMEOUT_SECONDS
-        )
+        seconds = limits.LIVENESS_CHECK_TIMEOUT_SECONDS
         database_id = self.config.database_id
         while True:
+            registry = self.environment.actor_client.registry_proxy_for_actors(seconds)
             try:
                 return await self.set_limits(database_id, await registry.current_limits(database_id))
             except Error:
-                pass
+                seconds = (
+                    limits.ACTOR_CALL_TIMEOUT_SECONDS
+                )  # nothing waits any more, and the registry may be late
             finally:
                 self._limits_fetched.set()
             await asyncio.sleep(limits.LIVENESS_CHECK_TIMEOUT_SECONDS)

@@ -49,12 +49,11 @@ class RegistryLookupBudget:
         if (process := primary.host_actor or primary.actor) in self._bucket_full_at:
             self._bucket_full_at[process] -= 1 / REGISTRY_LOOKUPS_PER_SECOND
 
-    def admit_unresponsive_primary_report(self, primary: ActorPlacement, now: float) -> bool:
-        """Return whether the primary may be reported as unresponsive now, and if so, record the time.
+    def admit_unresponsive_primary_report(self, process: str, now: float) -> bool:
+        """Return whether a process that runs primaries may be reported as unresponsive now, and if so, record the time.
 
         Reports are rate-limited per process, so one report covers all databases of a host actor.
         """
-        process = primary.host_actor or primary.actor
         if (
             now - self._reported_at.get(process, -UNRESPONSIVE_REPORT_INTERVAL_SECONDS)
             < UNRESPONSIVE_REPORT_INTERVAL_SECONDS

@@ -23,7 +23,7 @@ from raylite.protocol.catalogue import ActorPlacement, DatabaseEntry, RouteEntry
 from raylite.protocol.errors import DatabaseNotFound, Error, Unavailable, Unreachable
 from raylite.protocol.routes import MAX_CACHED_ROUTES_PER_CLIENT, RouteChanges, replicas_and_primary
 from raylite.protocol.status import ActorHealth
-from raylite.protocol.system import Settings
+from raylite.protocol.system import Settings, primary_actor_name
 from raylite.router import backends
 from raylite.router.transport.lookup_budget import RegistryLookupBudget
 from raylite.router.transport.route_feed import RouteSubscription
@@ -188,8 +188,10 @@ class RoutingTableWatcher:
     async def report_unresponsive_primary(self, name: str) -> None:
         """Report an unresponsive primary to the registry, unless its process has just been reported. Never raise."""
         record = self._get_or_create_route_record(name)
-        if record.route is None or self._lookup_budget.admit_unresponsive_primary_report(
-            record.route.primary, self._loop.time()
+        # Without a route, all queries that wait for a late registry get here.
+        host = record.route.primary.host_actor if record.route else ""
+        if self._lookup_budget.admit_unresponsive_primary_report(
+            host or primary_actor_name(name), self._loop.time()
         ):
             # The database may be hibernating.
             await asyncio.wait([self._start_or_join_registry_lookup(name, record)])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from functools import partial
 from typing import Any, Final, TypeVar
 
@@ -36,6 +36,9 @@ _MAX_CACHED_ACTOR_LOCATIONS: Final = 10_000
 """The number of primaries and replicas whose hosts a process caches."""
 _HOST_LOOKUP_BATCH_SECONDS: Final = 0.1
 """Pause between two requests that ask the registry for actors' hosts. Lookups made meanwhile share a request."""
+_MAX_ROUND_TRIP_SECONDS: Final = 0.5
+"""More than any round trip between regions. A slower response has waited for something else, such as a start."""
+_HEDGE_AFTER_ROUND_TRIPS: Final = 1.5
 
 
 class PeerActorClient:
@@ -57,6 +60,9 @@ class PeerActorClient:
         self._should_look_up = is_lookup_slow
         self._host_by_actor: BoundedStringKeyCache[str] = BoundedStringKeyCache(_MAX_CACHED_ACTOR_LOCATIONS)
         self._next_guess_at: BoundedStringKeyCache[float] = BoundedStringKeyCache(_MAX_CACHED_ACTOR_LOCATIONS)
+        self._round_trip_seconds: BoundedStringKeyCache[float] = BoundedStringKeyCache(
+            _MAX_CACHED_ACTOR_LOCATIONS
+        )
         self._actors_to_look_up: dict[str, None] = {}
         self._lookup_batch_task: asyncio.Task[None] | None = None
         self._lookup_lock = asyncio.Lock()
@@ -76,11 +82,17 @@ class PeerActorClient:
         """
         if actor in (REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME):
             return await self.standby.call(actor, method, *arguments, seconds=seconds)
+        return await self._call_where_it_runs(
+            actor, lambda call: call(actor, method, *arguments, seconds=seconds), seconds
+        )
+
+    async def _call_where_it_runs(
+        self, actor: str, request: Callable[[ActorMethodCaller], Awaitable[ResultT]], seconds: float
+    ) -> ResultT:
+        """Make a request at the actor's last known location. If it is not there, ask the registry once."""
         cached = self.cached_host_of_actor(actor)
         try:
-            return await route_calls_through_host(self.call_top_level_actor, cached)(
-                actor, method, *arguments, seconds=seconds
-            )
+            return await request(route_calls_through_host(self.call_top_level_actor, cached))
         except Unreachable as error:
             if not (is_primary_or_replica(actor) and is_actor_not_running_error(error)):
                 raise
@@ -93,9 +105,7 @@ class PeerActorClient:
             if host == cached:
                 raise
         self.cache_host_of_actor(actor, host)
-        return await route_calls_through_host(self.call_top_level_actor, host)(
-            actor, method, *arguments, seconds=seconds
-        )
+        return await request(route_calls_through_host(self.call_top_level_actor, host))
 
     # The hosts of guests
 
@@ -110,29 +120,33 @@ class PeerActorClient:
     async def locate_actor_process(self, actor: str, *, refresh: bool) -> str:
         """Return the name of the Ray actor that runs a primary or replica: its host actor's, or else its own.
 
-        Without `refresh`, or if the registry does not respond, the result is the last known location. Never
-        raises. Use this method on one event loop only.
+        Without `refresh`, or if the registry does not respond, the result is the last known location. Use this
+        method on one event loop only.
 
         Lookups share calls to the registry. Hundreds of replicas lose their primaries together when a host
         actor dies, and a call for each would starve the registry.
+
+        Raises:
+            Unreachable: The registry does not respond, and neither this process nor the standby knows a location.
         """
         if refresh or actor not in self._host_by_actor:
             self._actors_to_look_up[actor] = None
             if self._lookup_batch_task is None:
                 self._lookup_batch_task = asyncio.create_task(self._run_host_lookup_batch())
-            await asyncio.shield(self._lookup_batch_task)
+            await asyncio.wait([self._lookup_batch_task], timeout=limits.LIVENESS_CHECK_TIMEOUT_SECONDS)
+        if actor not in self._host_by_actor and actor not in self.standby.notice.endpoints:
+            raise Unreachable(actor, "the registry has not said yet where the actor runs")
         return self.cached_host_of_actor(actor) or actor
 
     async def _run_host_lookup_batch(self) -> None:
+        """Ask for the hosts of all waiting actors. The request outlasts its callers, so a late response counts."""
         async with self._lookup_lock:
             await asyncio.sleep(self._last_lookup_at + _HOST_LOOKUP_BATCH_SECONDS - boottime())
             actors = tuple(self._actors_to_look_up)
             self._actors_to_look_up = {}
             self._lookup_batch_task = None
             with contextlib.suppress(Error):  # the last known locations stay
-                hosts = await self.registry_proxy(
-                    limits.LIVENESS_CHECK_TIMEOUT_SECONDS
-                ).locate_hosts_of_actors(actors)
+                hosts = await self.registry_proxy().locate_hosts_of_actors(actors)
                 for actor, host in zip(actors, hosts, strict=True):
                     self.cache_host_of_actor(actor, host)
             self._last_lookup_at = boottime()
@@ -143,16 +157,18 @@ class PeerActorClient:
         """Return the named actor's current endpoint, or raise `Unreachable`.
 
         A call that is sent before Ray has noticed the death of an actor's process fails only a second or two later,
-        when the next process may be listening already. This method therefore sends further calls meanwhile.
+        when the next process may be listening already. This method therefore sends further calls meanwhile, each
+        after the actor's measured round trip has passed. The registry and the routing actor, which all processes share,
+        get only one call.
 
         Without Ray's head, a first call to an actor is impossible. If the actor does not respond at once, the result
         is therefore the endpoint that the standby last saw. That may be stale, so a prompt retry waits for the actor.
         """
         known = self.standby.notice.endpoints.get(actor)
         if known is None or boottime() < self._next_guess_at.get(actor, 0.0):
-            return await run_hedged_actor_lookup(partial(self._look_up_endpoint, actor), actor)
+            return await self._look_up_endpoint(actor)
         with contextlib.suppress(TimeoutError, Unreachable):
-            async with asyncio.timeout(limits.ACTOR_LOOKUP_RETRY_SECONDS):
+            async with asyncio.timeout(self._hedge_seconds(actor, unmeasured=0.0)):
                 return await self.ask_actor_for_endpoint(actor)
         self._next_guess_at.put(actor, boottime() + 2 * limits.CONNECT_TIMEOUT_SECONDS)
         return known
@@ -162,13 +178,33 @@ class PeerActorClient:
             return await make_actor_proxy(
                 RoutingActorMethods, self.call, ROUTING_ACTOR_NAME, limits.CONNECT_TIMEOUT_SECONDS
             ).look_up_actor_endpoint(actor)
-        return await self.ask_actor_for_endpoint(actor)
+        if actor in (REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME):
+            return await self.ask_actor_for_endpoint(actor)
+        pause = self._hedge_seconds(actor, unmeasured=_MAX_ROUND_TRIP_SECONDS)
+        return await self._call_where_it_runs(
+            actor,
+            lambda call: run_hedged_actor_lookup(partial(self._ask_and_measure, call, actor), actor, pause),
+            limits.CONNECT_TIMEOUT_SECONDS,
+        )
+
+    def _hedge_seconds(self, actor: str, *, unmeasured: float) -> float:
+        """Return the time after which an actor's response is overdue."""
+        round_trip = self._round_trip_seconds.get(actor, unmeasured)
+        return max(limits.ACTOR_LOOKUP_RETRY_SECONDS, _HEDGE_AFTER_ROUND_TRIPS * round_trip)
+
+    async def _ask_and_measure(self, call: ActorMethodCaller, actor: str) -> Endpoint:
+        began = boottime()
+        found = await make_actor_proxy(
+            CommonActorMethods, call, actor, limits.CONNECT_TIMEOUT_SECONDS
+        ).endpoint()
+        if (seconds := boottime() - began) > _MAX_ROUND_TRIP_SECONDS:
+            seconds = self._round_trip_seconds.get(actor, 0.0)
+        self._round_trip_seconds.put(actor, seconds)
+        return found
 
     async def ask_actor_for_endpoint(self, actor: str) -> Endpoint:
         """Ask an actor once for its network endpoint. Raises `Unreachable` if it does not respond."""
-        return await make_actor_proxy(
-            CommonActorMethods, self.call, actor, limits.CONNECT_TIMEOUT_SECONDS
-        ).endpoint()
+        return await self._ask_and_measure(self.call, actor)
 
     # The registry
 
@@ -207,9 +243,9 @@ class PeerActorClient:
 
 
 async def run_hedged_actor_lookup(
-    attempt: Callable[[], Coroutine[object, object, ResultT]], actor: str
+    attempt: Callable[[], Coroutine[object, object, ResultT]], actor: str, pause_seconds: float
 ) -> ResultT:
-    """Start an actor lookup every `ACTOR_LOOKUP_RETRY_SECONDS`, and return the first successful result.
+    """Start an actor lookup every `pause_seconds`, and return the first successful result.
 
     If all attempts that were started have failed, raise the last one's error. Raise `Unreachable` at the deadline.
     """
@@ -219,7 +255,7 @@ async def run_hedged_actor_lookup(
             while True:
                 running.add(asyncio.create_task(attempt()))
                 done, running = await asyncio.wait(
-                    running, timeout=limits.ACTOR_LOOKUP_RETRY_SECONDS, return_when=asyncio.FIRST_COMPLETED
+                    running, timeout=pause_seconds, return_when=asyncio.FIRST_COMPLETED
                 )
                 succeeded = [one for one in done if one.exception() is None]
                 if succeeded or (done and not running):

@@ -35,6 +35,7 @@ _REPEATABLE_METHODS: Final = frozenset(
         "status",
         "overview",
         "lookup",
+        "locate_hosts_of_actors",
         "wake",
         "tokens",
         "token_changes",

@@ -53,6 +53,7 @@ class World:
         self.positions: dict[str, str] = {}
         self.asleep, self.down = set[str](), set[str]()
         self.calls = Counter[str]()
+        self.registry_seconds = 0.001
         self.routes_sent, self.version, self.kept, self.lose_response = 0, 0, b"", False
         self._told: dict[str, dict[str, str]] = {}
         self.actor_client = PeerActorClient(self.call_process)
@@ -97,7 +98,7 @@ class World:
         if actor == "standby":
             raise Unreachable(actor, "there is none")
         self.calls[method] += 1
-        await asyncio.sleep(0.001)
+        await asyncio.sleep(self.registry_seconds if actor == "registry" else 0.001)
         if actor in self.down:
             raise Unreachable(actor, "no response")
         if actor == "routing":

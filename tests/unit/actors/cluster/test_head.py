@@ -5,11 +5,14 @@ from __future__ import annotations
 import asyncio
 import threading
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
+from tests.unit.virtual_loop import now, run
 
 from raylite.actors.cluster import handle_cache, head, ray_calls
 from raylite.actors.cluster.actor_environment import make_ray_peer_client
+from raylite.actors.registry.supervision import supervisor
 from raylite.protocol import limits
 from raylite.protocol.errors import Unreachable
 
@@ -61,6 +64,31 @@ def test_first_connection_gets_the_endpoint_from_the_routing_actor(outage, monke
         "primary:shop",
     )
     assert asyncio.run(make_ray_peer_client(call).endpoint("primary:known")) == ("primary:known", "endpoint")
+
+
+def test_registry_that_responds_late_is_checked_less_often(monkeypatch):
+    class Registry:
+        def __init__(self):
+            self.status, self.checks = self, 0
+
+        async def remote(self, protocol):
+            self.checks += 1
+            await asyncio.sleep(0.5)
+
+    async def at_once(*_):
+        return mock.Mock(sites=())
+
+    async def detect(_detector, responds, *_):
+        await responds()
+
+    monkeypatch.setattr(ray_calls, "run_head_request", at_once)
+    monkeypatch.setattr(ray_calls, "run_in_daemon_thread", at_once)
+    monkeypatch.setattr(ray_calls, "boottime", now)
+    monkeypatch.setattr(ray_calls, "launch", mock.Mock())
+    monkeypatch.setattr(supervisor, "detect_registry_failure", detect)
+    registry = Registry()
+    run(ray_calls._await_registry_reply(registry, asyncio.sleep(30)))
+    assert 5 <= registry.checks <= 9
 
 
 def test_late_reply_of_the_registry_does_not_wait_for_the_head(monkeypatch):

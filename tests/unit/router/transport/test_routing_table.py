@@ -11,6 +11,7 @@ from tests.unit.virtual_loop import now
 
 from raylite.actors.routing.routing import Routing
 from raylite.client.handles import open_database_handle
+from raylite.gateway.databases import GatewayDatabaseManager
 from raylite.policies.routing import Nearest
 from raylite.protocol.catalogue import RoutingTable
 from raylite.protocol.errors import DatabaseNotFound
@@ -46,6 +47,35 @@ def test_first_query_needs_no_lookup_after_open_and_one_shared_lookup_without() 
         assert now() - began < 0.002
         with pytest.raises(DatabaseNotFound):
             await world.query("missing")
+
+    in_world(case)
+
+
+def test_queries_that_wait_for_a_late_registry_share_one_report():
+    async def case(world):
+        world.catalogue["shop"], world.registry_seconds = database("shop"), 5.0
+        watcher = world.runtime.routing_table_watcher
+        await asyncio.gather(*(watcher.report_unresponsive_primary("shop") for _ in range(50)))
+        assert (world.calls["wake"], world.calls["report_primary_missing"]) == (1, 1)
+
+    in_world(case)
+
+
+def test_requests_to_a_gateway_share_the_lookup_of_a_late_registry():
+    async def case(world):
+        await world.add(database("shop"))
+        gateway, world.registry_seconds = GatewayDatabaseManager(world.runtime, "weur"), 5.0
+        assert {*await asyncio.gather(*map(gateway.look_up_database_id, ["shop"] * 50))} == {"id-shop"}
+        assert world.calls["lookup"] == 1
+
+        early = asyncio.create_task(gateway.look_up_database_id("new"))
+        await asyncio.sleep(1)
+        late = asyncio.gather(*map(gateway.look_up_database_id, ["new"] * 50))
+        with pytest.raises(DatabaseNotFound):
+            await early
+        await world.add(database("new"))
+        assert {*await late} == {"id-new"}, "the response to an earlier request may be out of date"
+        assert world.calls["lookup"] == 3
 
     in_world(case)
 

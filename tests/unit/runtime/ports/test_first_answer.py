@@ -33,14 +33,13 @@ class Calls:
 
 @pytest.fixture(autouse=True)
 def soon(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "ACTOR_LOOKUP_RETRY_SECONDS", 0.02)
     monkeypatch.setattr(limits, "CONNECT_TIMEOUT_SECONDS", 0.5)
 
 
 def test_a_call_that_errs_late_holds_nobody_up_and_is_given_up() -> None:
     async def case() -> None:
         calls = Calls((60.0, ""), (0.0, "here"))
-        assert await run_hedged_actor_lookup(calls.one, "primary:shop") == "here"
+        assert await run_hedged_actor_lookup(calls.one, "primary:shop", 0.02) == "here"
         await asyncio.sleep(0)
         assert (calls.made, calls.cancelled) == (2, 1)
 
@@ -51,7 +50,7 @@ def test_one_that_errs_at_once_ends_it_if_no_other_is_under_way() -> None:
     async def case() -> None:
         calls = Calls((0.0, ""))
         with pytest.raises(Unreachable, match="it died"):
-            await run_hedged_actor_lookup(calls.one, "primary:shop")
+            await run_hedged_actor_lookup(calls.one, "primary:shop", 0.02)
         assert calls.made == 1
 
     asyncio.run(case())
@@ -60,7 +59,7 @@ def test_one_that_errs_at_once_ends_it_if_no_other_is_under_way() -> None:
 def test_an_early_call_that_errs_while_another_is_under_way_is_no_answer() -> None:
     async def case() -> None:
         calls = Calls((0.03, ""), (0.1, "here"))
-        assert await run_hedged_actor_lookup(calls.one, "primary:shop") == "here"
+        assert await run_hedged_actor_lookup(calls.one, "primary:shop", 0.02) == "here"
 
     asyncio.run(case())
 
@@ -70,7 +69,7 @@ def test_nobody_who_answers_is_said_in_time() -> None:
     async def case() -> None:
         calls = Calls((60.0, "never"))
         with pytest.raises(Unreachable, match=r"within 0\.5 s"):
-            await run_hedged_actor_lookup(calls.one, "primary:shop")
+            await run_hedged_actor_lookup(calls.one, "primary:shop", 0.02)
         await asyncio.sleep(0)
         assert calls.cancelled == calls.made > 2
 
