@@ -107,6 +107,8 @@ class ActorStatus(msgspec.Struct, frozen=True):
         progress: The long operations that run for the database in this process, such as
             `downloading: 120 of 2,000 pages`.
         backup_seconds: In the registry's status, the age of the last verified backup, or None if there is none.
+        conflicting_followers: The followers whose committed log entries conflict with a primary's log. They may hold
+            the only copy of some writes.
     """
 
     actor: str
@@ -135,6 +137,7 @@ class ActorStatus(msgspec.Struct, frozen=True):
     confirm_lag_ms: float | None = None
     progress: tuple[str, ...] = ()
     backup_seconds: float | None = None
+    conflicting_followers: tuple[str, ...] = ()
 
 
 def with_zero_lag_if_caught_up(statuses: Iterable[ActorStatus]) -> tuple[ActorStatus, ...]:

@@ -15,6 +15,7 @@ from raylite.actors.storage.generation import DatabaseFileGeneration, DatabaseFi
 from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.protocol.bookmark import Bookmark
 from raylite.protocol.errors import BookmarkError, Corrupt, Unreachable
+from raylite.protocol.errors.unavailable import cold_storage_name
 from raylite.protocol.limits import COLD_CATCH_UP_FINAL_ROUND_SECONDS, MIN_LOG_BYTES_BEFORE_SNAPSHOT
 from raylite.protocol.system import Settings
 from raylite.runtime.platform import operations
@@ -42,7 +43,7 @@ def catch_up_file_to_entry(
     try:
         return _apply_log_or_restore_file(archive, generation, goal)
     except BookmarkError as error:
-        raise Unreachable(f"cold storage {archive.store.path_or_url}", error.summary) from error
+        raise Unreachable(cold_storage_name(archive.store.path_or_url), error.summary) from error
 
 
 def catch_up(
@@ -68,7 +69,7 @@ def catch_up(
         goal = archive_state.newest_restore_point.bookmark
         if until is not None and (goal.epoch, goal.sequence) > (until.epoch, until.sequence):
             raise Unreachable(
-                f"cold storage {archive.store.path_or_url}",
+                cold_storage_name(archive.store.path_or_url),
                 f"the stored log has entries after bookmark {until}, so another primary has taken over",
             )
         if _is_snapshot_shorter(archive, archive_state, generation.applied_position):

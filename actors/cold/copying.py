@@ -22,6 +22,7 @@ from raylite.actors.cold.read_ahead import map_with_read_ahead
 from raylite.actors.cold.store import ObjectInfo, Store, copy_object
 from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
 from raylite.protocol.errors import BookmarkError, Corrupt, NotAllowed, Unreachable
+from raylite.protocol.errors.unavailable import cold_storage_name
 from raylite.protocol.limits import BACKUP_CONCURRENT_DATABASES
 
 CopyProgressCallback = Callable[[int, int, int], None]
@@ -292,6 +293,6 @@ def copy_archive(
             copy_all(manifests)
             return
     raise Unreachable(
-        f"cold storage {source.path_or_url}",
+        cold_storage_name(source.path_or_url),
         f"objects of database id {database_id} kept disappearing during the copy",
     )

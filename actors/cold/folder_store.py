@@ -30,6 +30,7 @@ from raylite.actors.cold.object_store import (
 )
 from raylite.actors.cold.store import PAGE_OBJECTS, ObjectInfo, Store
 from raylite.protocol.errors import ParameterError, Unreachable
+from raylite.protocol.errors.unavailable import cold_storage_name
 from raylite.protocol.limits import COLD_TEMP_FILE_EXPIRY_SECONDS, OBJECT_STORE_TIMEOUT_SECONDS
 from raylite.runtime.platform import machine
 from raylite.runtime.platform.cold_requests import count_request
@@ -211,7 +212,7 @@ class FolderStore(StoreWithTimeouts):
                 "so the directory was replaced or its disk is not mounted"
             )
             raise Unreachable(
-                f"cold storage {self.path_or_url}",
+                cold_storage_name(self.path_or_url),
                 reason,
                 "Mount the disk or put the original directory back, then try again.",
             )
@@ -228,7 +229,7 @@ class FolderStore(StoreWithTimeouts):
                 file.write(data)
             self._fsyncer.fsync_file(temporary)
             if temporary.read_bytes() != data:
-                raise Unreachable(f"cold storage {self.path_or_url}", f"the upload of {name!r} was damaged")
+                raise Unreachable(cold_storage_name(self.path_or_url), f"the upload of {name!r} was damaged")
             with contextlib.suppress(FileExistsError):
                 self._link(temporary, target)
                 is_new = True

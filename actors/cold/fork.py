@@ -26,6 +26,7 @@ from raylite.actors.cold.manifest import (
 from raylite.actors.cold.store import fetch_object
 from raylite.protocol.bookmark import Bookmark, empty_log_bookmark, extend_log_digest
 from raylite.protocol.errors import BookmarkError, Corrupt, Unreachable
+from raylite.protocol.errors.unavailable import cold_storage_name
 from raylite.protocol.limits import COLD_SNAPSHOT_TIMEOUT_SECONDS
 
 _RETENTION_PIN_MAGIC: Final = b"RLCP"
@@ -69,7 +70,7 @@ def fork(archive: Archive, fork_id: str, goal: Bookmark, clock: Callable[[], flo
     _check_source_snapshot_exists(archive, plan)
     if clock() > deadline:
         raise Unreachable(
-            f"cold storage {archive.store.path_or_url}",
+            cold_storage_name(archive.store.path_or_url),
             f"copying the database for a fork timed out after {COLD_SNAPSHOT_TIMEOUT_SECONDS:g} s",
         )
     return write_manifest(archive.store, manifest)

@@ -22,6 +22,7 @@ from raylite.actors.cold import names
 from raylite.actors.cold.read_ahead import map_with_read_ahead
 from raylite.actors.cold.store import Store, copy_object
 from raylite.protocol.errors import Corrupt, NotAllowed, Unreachable
+from raylite.protocol.errors.unavailable import cold_storage_name
 from raylite.runtime.platform import machine
 
 if TYPE_CHECKING:
@@ -122,7 +123,7 @@ def key_for_writing(store: Store, database_id: str) -> tuple[bytes, AESGCM]:
         if wrapped_by:
             store.delete(f"{stem}.{wrapped_by}")
         wrapped_by = operator_key_id
-    raise Unreachable(f"cold storage {store.path_or_url}", "its key was rotated repeatedly during an upload")
+    raise Unreachable(cold_storage_name(store.path_or_url), "its key was rotated repeatedly during an upload")
 
 
 def key_for_reading(store: Store, database_id: str, key_id: bytes) -> AESGCM | None:
@@ -191,7 +192,7 @@ def copy_keys(source: Store, target: Store) -> None:
         for key_id in withdrawn:
             target.delete(f"{names.OPERATOR_KEYS_FOLDER}/{key_id}")
         _rewrap(target, accepted_operator_key(target)[0])
-    raise Unreachable(f"cold storage {target.path_or_url}", "its key was rotated repeatedly during a copy")
+    raise Unreachable(cold_storage_name(target.path_or_url), "its key was rotated repeatedly during a copy")
 
 
 def _copy_missing_keys(source: Store, target: Store, withdrawn: Collection[str]) -> None:
@@ -246,7 +247,7 @@ def _put_wrapped_key(store: Store, name: str, key: bytes, operator_key: AESGCM) 
     if (stored := store.read(name)) is not None:
         decrypt(operator_key, stored, name.encode(), name)
     elif name.endswith(accepted_operator_key(store)[0]):  # otherwise a rotation has already replaced it
-        raise Unreachable(f"cold storage {store.path_or_url}", "a new data key could not be read back")
+        raise Unreachable(cold_storage_name(store.path_or_url), "a new data key could not be read back")
 
 
 def _missing_key_error(store: Store, needed: list[str]) -> NotAllowed:

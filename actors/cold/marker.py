@@ -20,6 +20,7 @@ import msgspec
 from raylite.actors.cold.codec import decode_single_envelope, encode_envelope, envelope_version
 from raylite.actors.cold.store import Store
 from raylite.protocol.errors import ForeignDirectory, NotAllowed, StorageFull, Unreachable
+from raylite.protocol.errors.unavailable import cold_storage_name
 from raylite.protocol.versions import DATA_FORMAT_VERSION
 
 FIRST_OWNER_MARKER_NAME: Final = "system"
@@ -177,7 +178,7 @@ def _read_current_marker_or_raise(store: Store) -> CurrentOwnerMarker:
     current = _read_current_marker(store)
     if current is None:
         raise Unreachable(
-            f"cold storage {store.path_or_url}",
+            cold_storage_name(store.path_or_url),
             "the marker file that identifies raylite's cold storage was not found, so the location is wrong "
             "or is not shared with this node",
             "Check the path or URL. Every node must see the same storage at the location given to "

@@ -29,6 +29,7 @@ from raylite.actors.cold.probe import no_conditional_writes_error
 from raylite.actors.cold.store import PAGE_OBJECTS, ObjectInfo, Store
 from raylite.policies.backoff import Backoff
 from raylite.protocol.errors import Corrupt, Error, NotAllowed, ParameterError, StorageFull, Unreachable
+from raylite.protocol.errors.unavailable import cold_storage_name
 from raylite.protocol.limits import (
     COLD_TEMP_FILE_EXPIRY_SECONDS,
     OBJECT_PUT_CONFLICT_MAX_ATTEMPTS,
@@ -101,7 +102,7 @@ class StoreWithTimeouts(Store):
     def __init__(self, address: str, seconds: float) -> None:
         self._path_or_url = address
         self._timeout_seconds = seconds
-        self._call_runner = TimeoutCallRunner(f"cold storage {address}")
+        self._call_runner = TimeoutCallRunner(cold_storage_name(address))
 
     @property
     def path_or_url(self) -> str:
@@ -118,7 +119,7 @@ class StoreWithTimeouts(Store):
         now = next((one.modified_at for one in probes if one.name == name), None)
         if now is None:
             raise Unreachable(
-                f"cold storage {self._path_or_url}",
+                cold_storage_name(self._path_or_url),
                 f"object {name} was written but is missing from the listing",
             )
         with suppress(Error):  # a backup's bucket may deny deletion, or lock its newer objects
@@ -198,7 +199,7 @@ class ObjectStore(StoreWithTimeouts):
                 if _CONNECTION_RESET_TEXT not in str(error):
                     raise
         reason = f"each attempt to store {name!r} conflicted with another request or lost its connection"
-        raise Unreachable(f"cold storage {self._path_or_url}", reason)
+        raise Unreachable(cold_storage_name(self._path_or_url), reason)
 
     def _verify_upload(self, name: str, data: bytes) -> None:
         """Read a new object back. Delete a damaged one, which a repeated `put` would keep, and raise `Unreachable`.
@@ -216,7 +217,7 @@ class ObjectStore(StoreWithTimeouts):
                 f"the upload was damaged and could not be deleted: {error.summary}",
                 "Delete the object. If a backup's bucket has locked it, back up to a new location.",
             ) from error
-        raise Unreachable(f"cold storage {self._path_or_url}", f"the upload of {name!r} was damaged or lost")
+        raise Unreachable(cold_storage_name(self._path_or_url), f"the upload of {name!r} was damaged or lost")
 
     def ensure_object_durable(self, name: str) -> None:
         """Do nothing, because every object that a cloud provider lists is already durable.
@@ -318,11 +319,11 @@ def translate_error(address: str, error: Exception) -> Error:
         return StorageFull(f"cold storage {address}", text)
     if _WRONG_REGION_PATTERN.search(text):
         return Unreachable(
-            f"cold storage {address}",
+            cold_storage_name(address),
             f"the bucket seems to be in another region ({text})",
             "Name the bucket's region in its URL, as in s3://bucket/path?region=eu-west-1.",
         )
-    return Unreachable(f"cold storage {address}", f"a request failed: {text}")
+    return Unreachable(cold_storage_name(address), f"a request failed: {text}")
 
 
 @functools.lru_cache(maxsize=16)

@@ -24,6 +24,7 @@ from raylite.actors.cold.store import Store, fetch_range
 from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT, PAGE_SIZE
 from raylite.protocol.bookmark import empty_log_bookmark
 from raylite.protocol.errors import Corrupt, Unreachable
+from raylite.protocol.errors.unavailable import cold_storage_name
 from raylite.protocol.limits import (
     COLD_SNAPSHOT_CHUNK_BYTES,
     COLD_SNAPSHOT_TIMEOUT_SECONDS,
@@ -87,7 +88,7 @@ def write_snapshot(
     for first in range(1, state.page_count + 1, PAGES_PER_SNAPSHOT_CHUNK):
         if boottime() > deadline:
             raise Unreachable(
-                f"cold storage {store.path_or_url}",
+                cold_storage_name(store.path_or_url),
                 f"uploading a snapshot timed out after {COLD_SNAPSHOT_TIMEOUT_SECONDS:g} s",
             )
         pages = _read_pages(source, first, min(PAGES_PER_SNAPSHOT_CHUNK, state.page_count + 1 - first))
@@ -99,7 +100,7 @@ def write_snapshot(
         chunks.append(by_digest[digest])
     if boottime() > deadline:
         raise Unreachable(
-            f"cold storage {store.path_or_url}",
+            cold_storage_name(store.path_or_url),
             f"uploading a snapshot timed out after {COLD_SNAPSHOT_TIMEOUT_SECONDS:g} s",
         )
     return write_manifest(store, Manifest(state, tuple(chunks)))

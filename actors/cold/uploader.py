@@ -24,6 +24,7 @@ from raylite.actors.cold.upload_schedule import (
 from raylite.protocol import limits
 from raylite.protocol.bookmark import Bookmark
 from raylite.protocol.errors import Corrupt, Error, Unreachable
+from raylite.protocol.errors.unavailable import cold_storage_name
 from raylite.protocol.limits import MAX_UPLOAD_ATTEMPTS_WITH_LOG_GAP
 from raylite.protocol.replication.chunk import decode_header, parse_chunks_metadata
 
@@ -203,7 +204,7 @@ class Uploader:
                 uploads = self._upload_count
             left = end - self._environment.now()
             if left <= 0 or self.conflicting_archived_position is not None:
-                what = f"cold storage {self._archive.store.path_or_url}"
+                what = cold_storage_name(self._archive.store.path_or_url)
                 cause = (
                     self.state().failure_reason.removeprefix(_UPLOAD_ERROR_PREFIX).removeprefix(f"{what}: ")
                 )

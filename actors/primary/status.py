@@ -86,7 +86,14 @@ def primary_status(
         idle_seconds=idle_seconds,
         members=tuple(one.follower for one in leader.members.current) if leader and knows_members else (),
         work=work,
+        conflicting_followers=_conflicting_followers(core) if core else (),
     )
+
+
+def _conflicting_followers(core: PrimaryStateMachine) -> tuple[str, ...]:
+    leader = core.leader
+    members = leader.conflicting_follower_commits if leader else core.takeover.followers_with_diverged_log
+    return tuple(one.follower for one in members)
 
 
 def _describe_primary_state(core: PrimaryStateMachine | None) -> str:

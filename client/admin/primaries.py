@@ -11,6 +11,7 @@ from raylite.client.runtime import Runtime
 from raylite.protocol import limits
 from raylite.protocol.catalogue import Fork
 from raylite.protocol.errors import Error, NoQuorum, NotPrimary, OutcomeUnknown, Unreachable
+from raylite.protocol.errors.unavailable import is_cold_storage_error
 from raylite.protocol.query import IDEMPOTENCY_KEY_BYTES
 from raylite.protocol.status import ActorStatus, Restored, TimeSpan, Verified, with_zero_lag_if_caught_up
 from raylite.runtime.platform import machine
@@ -67,7 +68,7 @@ class PrimaryCaller:
                 raise NotPrimary(self._name, 0) from error
             except Unreachable as error:
                 # The download precedes the write.
-                if not (is_actor_not_running_error(error) or error.what.startswith("cold storage")):
+                if not (is_actor_not_running_error(error) or is_cold_storage_error(error)):
                     doubt = error.summary
                 raise
 

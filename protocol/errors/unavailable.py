@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from raylite.protocol.errors.base import NOTHING_APPLIED, Error
 
 _QUERY_NOT_RUN_MESSAGE = "The query was not run."
@@ -79,6 +81,19 @@ class Unreachable(Unavailable):
 
     def _format_summary(self) -> str:
         return f"{self.what}: {self.reason}"
+
+
+_COLD_STORAGE_PREFIX: Final = "cold storage "
+
+
+def cold_storage_name(address: str) -> str:
+    """Return the `what` of an `Unreachable` error of the cold storage at a path or URL."""
+    return _COLD_STORAGE_PREFIX + address
+
+
+def is_cold_storage_error(error: Unreachable) -> bool:
+    """Return whether an error's `what` comes from `cold_storage_name`."""
+    return error.what.startswith(_COLD_STORAGE_PREFIX)
 
 
 class DrainIncomplete(Unavailable):

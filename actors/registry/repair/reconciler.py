@@ -410,6 +410,6 @@ class FollowerReconciler:
 async def _check_has_no_conflict(primary: Primary) -> None:
     """Raise `Unreachable` if the primary reports data loss. A member may then have the only copy of some writes."""
     await primary.wait_until_started()
-    for problem in (await primary.status()).problems:
-        if problem.startswith("data loss"):
-            raise Unreachable("cannot spread the followers", problem)
+    if followers := (await primary.status()).conflicting_followers:
+        reason = f"the log conflicts with committed entries on {', '.join(followers)}"
+        raise Unreachable("cannot spread the followers", reason)

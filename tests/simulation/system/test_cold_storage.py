@@ -18,10 +18,12 @@ from tests.simulation.system.helpers import (
 from tests.simulation.system.system import Driver, System
 from tests.simulation.system.workload import prepared
 
+from raylite.actors.cold.object_store import translate_error
 from raylite.protocol import limits
 from raylite.protocol.errors import (
     NotAllowed,
     Overloaded,
+    Unreachable,
 )
 from raylite.protocol.system import primary_actor_name
 
@@ -165,5 +167,22 @@ def test_segment_that_the_store_has_damaged_is_found_by_the_merge_and_repaired()
         await asyncio.sleep(15)
         assert not (await database.verify()).problems
         assert not system.service("primary:shop").archive_manager.upload_state().failure_reason
+
+    used(use)
+
+
+@pytest.mark.slow
+def test_restore_whose_download_fails_has_a_known_outcome():
+    async def use(system, driver):
+        database = await prepared(driver, "shop")
+        bookmark = (await database.span()).newest
+        await uploaded(database, [1])
+
+        async def download(*_):
+            raise translate_error("s3://bucket", OSError("connection reset"))
+
+        system.service("primary:shop").archive_manager.rewind = download
+        with pytest.raises(Unreachable, match="connection reset"):
+            await database.restore(bookmark)
 
     used(use)

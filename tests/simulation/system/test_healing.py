@@ -209,7 +209,7 @@ def test_followers_spread_over_a_new_node_and_status_reports_a_problem_until_the
         async def in_conflict(self):
             found = await status(self)
             is_busy = found.actor == "primary:busy"
-            return msgspec.structs.replace(found, problems=("data loss: a conflict",)) if is_busy else found
+            return msgspec.structs.replace(found, conflicting_followers=(FOLLOWER,)) if is_busy else found
 
         Primary.status = in_conflict
         add_node(system)

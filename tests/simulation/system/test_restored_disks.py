@@ -14,6 +14,7 @@ from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.retention import RetentionPass
 from raylite.actors.core.entry_writer import LogEntryWriter
 from raylite.actors.registry.lifecycle import removal
+from raylite.actors.registry.repair import reconciler
 from raylite.client.system.resolution import resolve_log_conflicts
 from raylite.protocol import limits
 from raylite.protocol.errors import Error, NotPrimary, Unreachable
@@ -205,6 +206,29 @@ def test_operator_can_open_a_database_without_a_committed_entry():
         assert await rows(shop.db) == [1]
         await shop.resolve(take=True)
         assert not (await shop.db.verify()).problems
+
+    simulate(case)
+
+
+def test_spreading_keeps_a_follower_that_has_the_only_copy_of_lost_writes():
+    async def case(shop):
+        late = await shop.restore_one_disk()
+        await insert_many(shop.db, range(100, 115))
+        shop.start(late)
+        await asyncio.sleep(3)
+        status = await shop.driver.peers.call(PRIMARY, "status")
+        assert sorted(status.conflicting_followers) == sorted(late)
+
+        shop.system.start_follower("node-0", "follower:9")
+        spreader = shop.system.service(REGISTRY_ACTOR_NAME)._follower_reconciler
+        work = reconciler._Pass(await spreader._current_goal())
+        await spreader._reconcile_database(await shop.driver.entry("shop"), [(late[0], "follower:9")], work)
+        assert late[0] in [one.follower for one in core_of(shop.system).members.all_members]
+        assert "the log conflicts" in work.problem
+
+        await shop.resolve()
+        await asyncio.sleep(12)
+        assert not (await shop.driver.peers.call(PRIMARY, "status")).conflicting_followers
 
     simulate(case)
 
