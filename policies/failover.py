@@ -6,7 +6,7 @@ The registry applies this rule to every database. The registry and its standby a
 from __future__ import annotations
 
 import enum
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import Final, NamedTuple
 
 from raylite.protocol.health import Fault, Readiness, Trouble
@@ -21,6 +21,12 @@ UNCERTAIN_SILENCE_SECONDS: Final = 10.0
 """Further silence that a node is allowed if a process that is starting would look the same."""
 CUT_OFF_PATIENCE_SECONDS: Final = 30.0
 """Time after which primaries leave a node that a quorum reaches but the registry does not. They still serve."""
+SILENT_PROCESS_SECONDS: Final = 10.0
+"""Silence after which databases leave a process on a working node. A restart there, with its files, takes less."""
+STARTING_PROCESS_SECONDS: Final = 60.0
+"""The same for a process that has never responded."""
+CRASH_LOOP_RESTARTS: Final = 3
+CRASH_LOOP_SECONDS: Final = 60.0
 
 
 class Urgency(enum.IntEnum):
@@ -31,7 +37,7 @@ class Urgency(enum.IntEnum):
     PLANNED = 1
     """Transactions get time to end."""
     FAULT = 2
-    """Transactions end at once."""
+    """All work ends after a short grace, because the fault may have blocked it."""
     LOST = 3
     """The primary serves no client, so nothing waits for it or for a download."""
 
@@ -82,6 +88,16 @@ def count_silence(silent_seconds: float, seconds: float, *, has_quorum: bool) ->
     if has_quorum:
         return silent_seconds + seconds
     return max(min(silent_seconds, 0.0) - seconds, -UNCERTAIN_SILENCE_SECONDS)
+
+
+def judge_process(
+    silent_seconds: float, restart_ages: Collection[float], *, has_responded: bool
+) -> Trouble | None:
+    """Return the fault of a host or dedicated actor, given its silence and the seconds since each of its restarts."""
+    if silent_seconds >= (SILENT_PROCESS_SECONDS if has_responded else STARTING_PROCESS_SECONDS):
+        return Trouble(Fault.SILENT)
+    is_looping = sum(age < CRASH_LOOP_SECONDS for age in restart_ages) >= CRASH_LOOP_RESTARTS
+    return Trouble(Fault.CRASHING) if is_looping else None
 
 
 class PrimaryReport(NamedTuple):
@@ -135,6 +151,8 @@ def decide_failover(
     fault = trouble.fault if trouble else None
     if fault is Fault.BLOCKED:
         return None
+    if fault is Fault.SILENT and state is not NodeState.CUT_OFF:
+        return Decision(f"it {trouble}", Urgency.LOST, choose_successor(candidates))
     patience = PATIENCE_SECONDS
     to_beat = Readiness.UNFIT
     if state is NodeState.CUT_OFF:

@@ -15,6 +15,8 @@ class Fault(enum.StrEnum):
     CANNOT_WRITE = "cannot write"
     CANNOT_READ = "cannot read"
     CANNOT_OPEN = "cannot open"
+    SILENT = "runs in a process that does not respond"
+    CRASHING = "runs in a process that keeps restarting"
     BLOCKED = "may hold the only evidence of a lost write"
 
 

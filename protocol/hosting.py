@@ -64,7 +64,7 @@ class HostActorAssignments(msgspec.Struct, frozen=True):
         actors_to_close: The names of the primaries and replicas to stop.
         is_complete_list: Whether `actors_to_open` lists all that the host actor should run. The listed
             ones then start gradually, and all others stop.
-        full_list_request_id: The `HostActorLoadReport.full_list_request_id` that a complete list responds to, or 0.
+        full_list_request_id: The `ProcessReport.full_list_request_id` that a complete list responds to, or 0.
     """
 
     version: int
@@ -74,12 +74,14 @@ class HostActorAssignments(msgspec.Struct, frozen=True):
     full_list_request_id: int = 0
 
 
-class HostActorLoadReport(msgspec.Struct, frozen=True):
-    """A host actor's report to the registry on its capacity, load and problems.
+class ProcessReport(msgspec.Struct, frozen=True):
+    """The report of a host, or of a dedicated primary or replica, to the registry's `Supervisor`.
 
-    A guest is a primary or replica that runs in the host actor. Guests are identified by actor name.
+    A dedicated actor reports on itself as a host reports on its guests. Actors are identified by name.
 
     Attributes:
+        node: The id of the node on which the process runs.
+        started_at: When the process started, by its node's clock. A change shows a restart.
         max_hosted_actors: The number of guests for which the host actor has resources.
         full_list_request_id: Not 0 if the host actor needs a complete list of its guests, because it is new
             or a guest has failed.
@@ -89,14 +91,18 @@ class HostActorLoadReport(msgspec.Struct, frozen=True):
             longest first.
         busiest_actor_query_rates: The busiest guests, with their queries per second, busiest first.
         troubles: The primaries that cannot serve, with the reasons.
+        has_stopped: Whether a dedicated actor has stopped serving, although its process runs.
     """
 
-    max_hosted_actors: int
+    node: str
+    started_at: float
+    max_hosted_actors: int = 0
     full_list_request_id: int = 0
     actors_stuck_stopping: tuple[str, ...] = ()
     longest_idle_actors_and_seconds: tuple[tuple[str, float], ...] = ()
     busiest_actor_query_rates: tuple[tuple[str, float], ...] = ()
     troubles: dict[str, Trouble] = {}
+    has_stopped: bool = False
 
 
 class HostedActorBookmarkChanges(msgspec.Struct, frozen=True):

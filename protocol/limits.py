@@ -738,8 +738,6 @@ DROP_LOG_REQUEST_RESEND_SECONDS = 30.0
 
 By then, none of the database's actors can still be starting.
 """
-CONCURRENT_PRIMARY_REPLACEMENTS = 16
-"""Maximum number of unresponsive primaries from one report that the registry checks or replaces at a time."""
 NODE_DISK_SCAN_TIMEOUT_SECONDS = 20.0
 """Time that a node has to report what is on its disk. Otherwise it counts as absent."""
 REGISTRY_RESPONSE_WAIT_SECONDS = 1.0
@@ -760,8 +758,6 @@ CONCURRENT_HEALTH_POLLS = 16
 """Number of databases that the routing actor polls at a time, so that unresponsive ones do not delay the others."""
 MAX_COMMIT_HISTORY_SAMPLES = 32
 """Maximum number of a primary's bookmarks that the routing actor keeps to estimate the lag of replicas."""
-MAX_MISSED_HEALTH_POLLS = 3
-"""Number of consecutive polls without a response after which a replica is reported to the registry."""
 
 # Draining
 NODE_DRAIN_POLL_INTERVAL_SECONDS = 1.0

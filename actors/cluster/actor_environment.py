@@ -15,7 +15,7 @@ import ray as _ray
 from raylite.actors.cluster import handle_cache, head, nodes, ray_actors
 from raylite.actors.cluster.head import run_head_request
 from raylite.protocol import limits
-from raylite.protocol.system import ROUTING_ACTOR_NAME
+from raylite.protocol.system import REGION_OF_UNLABELLED_NODES, ROUTING_ACTOR_NAME, Node
 from raylite.runtime.platform import log
 from raylite.runtime.ports.peers import PeerActorClient
 from raylite.runtime.ports.rpc import ActorMethodCaller
@@ -54,6 +54,10 @@ class RayActorEnvironment:
     def actor_client(self) -> PeerActorClient:
         """The client through which this actor calls other actors. It is created in the actor's process."""
         return make_ray_peer_client(self._call_actor_process)
+
+    def node(self) -> Node:
+        region = nodes.own_region_label() or REGION_OF_UNLABELLED_NODES
+        return Node(ray.get_runtime_context().get_node_id(), region)
 
     def node_address(self) -> str:
         return str(ray.util.get_node_ip_address())

@@ -32,12 +32,13 @@ from raylite.actors.startup.configs import (
     relative_follower_directory,
     replica_config,
 )
+from raylite.policies.placement.actors import Wish, control_wish
 from raylite.policies.placement.storage_nodes import DEFAULT_JOURNAL_SCAN_SCOPE, JournalScanScope
 from raylite.protocol import limits
 from raylite.protocol.catalogue import DatabaseEntry, RoutingTable
 from raylite.protocol.errors import Error, Unreachable
 from raylite.protocol.gateways import GatewayOptions
-from raylite.protocol.hosting import HOST_ACTOR_NAME_PREFIX, HostGroup
+from raylite.protocol.hosting import HOST_ACTOR_NAME_PREFIX
 from raylite.protocol.quorum import Members
 from raylite.protocol.rebuilt import RecoveryPoint
 from raylite.protocol.system import (
@@ -86,23 +87,11 @@ class RayCluster:
         """
         return make_actor_proxy(kind, route_calls_through_host(self._call_actor, host), name, seconds)
 
-    async def start_host(
-        self, name: str, region: str, node: str = "", avoid: str = "", *, strictly: bool = False
-    ) -> None:
-        """Start a host actor, which runs many primaries and replicas, on one of raylite's nodes."""
+    async def start_host(self, name: str, wish: Wish) -> None:
         from raylite.actors.host.host import Host
 
-        options = await run_head_request(
-            partial(
-                actor_placement_options,
-                region,
-                avoid,
-                strictly=strictly,
-                node=node,
-                within=HostGroup.of_host(name).allowed_regions,
-            )
-        )
-        await self._start_actor(Host, name, options, name, region)
+        options = await run_head_request(actor_placement_options, wish)
+        await self._start_actor(Host, name, options, name, wish.region)
 
     async def start_standby(self, config: PrimaryConfig, rebuilt: RecoveryPoint | None, node: str) -> None:
         from raylite.actors.registry.standby import Standby
@@ -111,45 +100,19 @@ class RayCluster:
             Standby, STANDBY_ACTOR_NAME, options_pinned_to_node(node), config, rebuilt, self
         )
 
-    async def start_primary(
-        self, config: PrimaryConfig, avoid: str = "", *, strictly: bool = False, node: str = ""
-    ) -> None:
-        """Start a primary as its own Ray actor, on one of raylite's nodes."""
+    async def start_primary(self, config: PrimaryConfig, wish: Wish) -> None:
         from raylite.actors.primary.primary import Primary
 
-        options = await run_head_request(
-            partial(
-                actor_placement_options,
-                config.region,
-                avoid,
-                strictly=strictly,
-                node=node,
-                actor=primary_actor_name(config.database),
-                within=config.allowed_regions,
-            )
-        )
-        await self._start_actor(Primary, primary_actor_name(config.database), options, config)
+        name = primary_actor_name(config.database)
+        options = await run_head_request(actor_placement_options, wish, name)
+        await self._start_actor(Primary, name, options, config)
 
-    async def start_replica(
-        self, entry: DatabaseEntry, region: str, avoid: str = "", *, strictly: bool = False
-    ) -> None:
-        """Start a replica as its own Ray actor. It may run on the head node, where drivers can read its file."""
+    async def start_replica(self, entry: DatabaseEntry, wish: Wish) -> None:
         from raylite.actors.replica.replica import Replica
 
-        options = await run_head_request(
-            partial(
-                actor_placement_options,
-                region,
-                avoid,
-                strictly=strictly,
-                actor=replica_actor_name(entry.name, region),
-                off_head=False,
-                within=entry.allowed_regions,
-            )
-        )
-        await self._start_actor(
-            Replica, replica_actor_name(entry.name, region), options, replica_config(entry, region)
-        )
+        name = replica_actor_name(entry.name, wish.region)
+        options = await run_head_request(actor_placement_options, wish, name)
+        await self._start_actor(Replica, name, options, replica_config(entry, wish.region))
 
     async def _start_actor(
         self, service: type, name: str, options: dict[str, Any], *arguments: object
@@ -204,10 +167,10 @@ class RayCluster:
             )
         )
 
-    async def replace_routing_actor(self) -> None:
+    async def replace_routing_actor(self, apart_from: Node | None = None) -> None:
         node = (await self.actor_process_state(ROUTING_ACTOR_NAME)).node
         await self.kill_actor(ROUTING_ACTOR_NAME)
-        await run_head_request(start_routing_actor, self._call_actor, node)
+        await run_head_request(start_routing_actor, self._call_actor, node, (), apart_from)
 
     async def move_registry(self, helper: str, source: str, node: str = "") -> None:
         def ask() -> None:
@@ -323,14 +286,18 @@ def start_registry(
     environment = RayActorEnvironment(call_top_level_actor)
     cluster = RayCluster(plan.settings, call_top_level_actor)
     arguments = config, plan.settings, environment, cluster, plan.sites, plan.record.rebuilt
-    options = actor_placement_options(avoid=avoid, node=node, actor=REGISTRY_ACTOR_NAME)
+    wish = control_wish(nodes.live_nodes(), avoid=avoid)._replace(node=node)
+    options = actor_placement_options(wish, REGISTRY_ACTOR_NAME)
     if replaces is not None:  # this late, because any caller would start a missing registry on any node
         ray_actors.kill(replaces)
     return _start_version_checking_actor(Registry, REGISTRY_ACTOR_NAME, options, *arguments)
 
 
 def start_routing_actor(
-    call_top_level_actor: ActorMethodCaller, avoid: str = "", sites: Sequence[FollowerLocation] = ()
+    call_top_level_actor: ActorMethodCaller,
+    avoid: str = "",
+    sites: Sequence[FollowerLocation] = (),
+    apart_from: Node | None = None,
 ) -> Any:
     """Return the routing actor's handle. Start the actor if it is not running. Blocks.
 
@@ -339,7 +306,9 @@ def start_routing_actor(
     """
     from raylite.actors.routing.routing import Routing
 
-    options = actor_placement_options(avoid=avoid, actor=ROUTING_ACTOR_NAME, sites=sites)
+    options = actor_placement_options(
+        control_wish(nodes.live_nodes(), apart_from, avoid), ROUTING_ACTOR_NAME, sites
+    )
     return _start_version_checking_actor(
         Routing, ROUTING_ACTOR_NAME, options, RayRoutingEnvironment(call_top_level_actor)
     )

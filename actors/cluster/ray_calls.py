@@ -148,10 +148,10 @@ async def _replace_registry_if_hung(registry: Any) -> bool:
         return False
     # Most processes never need the supervisor. Importing it takes too long for an event loop.
     await run_in_daemon_thread(
-        lambda: importlib.import_module("raylite.actors.registry.supervision.supervisor")
+        lambda: importlib.import_module("raylite.actors.registry.supervision.registry_failure")
     )
     from raylite.actors.registry.supervision.liveness import ActorFailure, FailureDetector  # noqa: PLC0415
-    from raylite.actors.registry.supervision.supervisor import detect_registry_failure  # noqa: PLC0415
+    from raylite.actors.registry.supervision.registry_failure import detect_registry_failure  # noqa: PLC0415
 
     has_responded = False
 

@@ -7,21 +7,15 @@ from collections.abc import Sequence
 from typing import Any
 
 from raylite.actors.cluster import node_probe, nodes, upgrade_record
-from raylite.policies.placement.storage_nodes import node_preference_tiers, nodes_for_non_follower_actors
+from raylite.policies.placement.actors import Wish, rank_nodes
+from raylite.policies.placement.storage_nodes import nodes_for_non_follower_actors
 from raylite.protocol.errors import Unreachable
+from raylite.protocol.regions import Regions
 from raylite.protocol.system import STORAGE_NODE_LABEL, FollowerLocation, Node, NodeSuitability
 
 
 def actor_placement_options(
-    region: str = "",
-    avoid: str = "",
-    *,
-    strictly: bool = False,
-    node: str = "",
-    actor: str = "",
-    off_head: bool = True,
-    sites: Sequence[FollowerLocation] = (),
-    within: Sequence[str] = (),
+    wish: Wish, actor: str = "", sites: Sequence[FollowerLocation] = ()
 ) -> dict[str, Any]:
     """Return Ray scheduling options that confine an actor to the nodes that have a follower. Blocks.
 
@@ -31,19 +25,17 @@ def actor_placement_options(
     again with new options.
 
     Args:
-        region: The preferred region, or "".
-        avoid: The id of a node to avoid.
-        strictly: Whether avoiding that node takes precedence over staying in `region`.
-        node: A node that overrides all other preferences, if it has a follower and is not draining.
-        actor: The actor's name. During an upgrade, its previous node is the default of `node`.
-        off_head: Whether to prefer worker nodes to the head node.
+        wish: What the actor asks of its node. `wish.node` counts if it has a follower and is not draining.
+        actor: The actor's name. During an upgrade, its previous node is the default of `wish.node`.
         sites: Where the followers run, if the GCS does not have the registry's start arguments yet.
-        within: The only regions in which the actor may ever run, or () for any.
 
     Raises:
         Unreachable: The cluster has no node that raylite may use.
     """
     plan = nodes.load_registry_start_args()
+    if plan and plan.settings.simulated_region_names:
+        wish = wish._replace(within=())
+    node = wish.node
     alive = nodes.live_nodes()
     incompatible = nodes.version_mismatched_nodes()
     held = {site.node for site in sites or (plan.sites if plan else ())}
@@ -52,7 +44,7 @@ def actor_placement_options(
     if len(held) > 1 and not (node and node_probe.reachable_nodes([node])):
         silent = held - node_probe.reachable_nodes(held)
         alive = [one for one in alive if one.id not in silent or silent == held]
-    if within and not (plan and plan.settings.simulated_region_names):
+    if within := wish.within:
         alive = [one for one in alive if one.region in within]
         if not alive:
             raise Unreachable(
@@ -65,8 +57,12 @@ def actor_placement_options(
     )
     if not serving:
         raise no_usable_node_error()
-    choices = node_preference_tiers(serving, region, avoid, strictly=strictly, off_head=off_head)
-    if actor and not node and (previous := upgrade_record.previous_node(actor)) != avoid:
+    choices = rank_nodes(wish, serving, plan.settings.regions if plan else Regions())
+    if (
+        actor
+        and not node
+        and (previous := upgrade_record.previous_node(actor)) not in (wish.avoid, *wish.failed)
+    ):
         node = previous
     named = [one for one in alive if one.id == node and node in held and not one.draining]
     first = named or [random.choice(choices[0])]

@@ -315,7 +315,7 @@ class Follower(ActorService):
         """Periodically report to the registry each primary that has sent no heartbeat for two lease periods.
 
         Only primaries that were active since this follower started are reported. If the registry's own primary is
-        silent, `ActorEnvironment.report_unresponsive_primaries` replaces it.
+        silent, the call itself replaces it.
         """
         gone: set[str] = set()
         lease_seconds = self.settings.config.lease_seconds

@@ -12,7 +12,7 @@ from raylite.actors.primary.primary import Primary
 from raylite.actors.replica.replica import Replica
 from raylite.actors.service.service import ActorService
 from raylite.protocol.hosting import PrimaryOrReplicaConfig, primary_or_replica_name
-from raylite.protocol.system import PrimaryConfig
+from raylite.protocol.system import Node, PrimaryConfig
 from raylite.runtime.ports.cluster import ActorEnvironment
 from raylite.runtime.ports.peers import PeerActorClient
 
@@ -103,6 +103,9 @@ class HostedActorEnvironment:
     def actor_client(self) -> PeerActorClient:
         """The client for calls to other actors, which all primaries and replicas in the host actor share."""
         return self._host_environment.actor_client
+
+    def node(self) -> Node:
+        return self._host_environment.node()
 
     def node_address(self) -> str:
         return self._host_environment.node_address()

@@ -26,8 +26,8 @@ from raylite.protocol.health import Readiness, Trouble
 from raylite.protocol.hosting import (
     ActorNotHostedReply,
     HostActorAssignments,
-    HostActorLoadReport,
     HostedActorBookmarkChanges,
+    ProcessReport,
 )
 from raylite.protocol.status import ActorStatus, QueryInFlight
 from raylite.protocol.system import PrimaryConfig, Settings
@@ -94,21 +94,17 @@ class Host(ActorService):
         """
         await self.guest_supervisor.apply_assignments(change)
 
-    async def report(self, seconds: float, kept: Collection[str] = ()) -> HostActorLoadReport:
-        """Return this host actor's load and health to the registry, as a long poll of at most `seconds`.
-
-        It returns early if the host actor needs its assignments again, or cannot stop a primary or replica.
-
-        `kept` names the primaries and replicas that the registry cannot close for now. The report's list of
-        idle ones has a size limit, so it leaves them out.
-        """
+    async def report(self, seconds: float, kept: Collection[str] = ()) -> ProcessReport:
+        """Return early if the host needs its assignments again, or cannot stop a guest. See `ActorService.report`."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 await self._report_due.wait()
         self._report_due.clear()
         guest_supervisor = self.guest_supervisor
         idle, busy = self._activity.rank_idle_and_busy_guests(frozenset(kept))
-        return HostActorLoadReport(
+        return ProcessReport(
+            self.environment.node().id,
+            self.started_at,
             self._max_guests_within_memory_budget(),
             guest_supervisor.pending_assignments_request_id,
             tuple(guest_supervisor.guest_names_stuck_stopping),

@@ -15,9 +15,9 @@ from raylite.protocol.hosting import HostedActorBookmarkChanges
 from raylite.runtime.platform.machine import boottime, token_hex
 
 MAX_REPORTED_IDLE_GUESTS: Final = 64
-"""The most idle guests that a host lists in `HostActorLoadReport.longest_idle_actors_and_seconds`."""
+"""The most idle guests that a host lists in `ProcessReport.longest_idle_actors_and_seconds`."""
 MAX_REPORTED_BUSY_GUESTS: Final = 8
-"""The most busy guests that a host lists in `HostActorLoadReport.busiest_actor_query_rates`."""
+"""The most busy guests that a host lists in `ProcessReport.busiest_actor_query_rates`."""
 QUIET_AFTER_SECONDS: Final = 10.0
 """Time without a request or a log entry after which a host stops sampling a guest."""
 _MIN_QUERY_RATE_WINDOW_SECONDS: Final = 0.5

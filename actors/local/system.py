@@ -31,6 +31,7 @@ from raylite.actors.startup.configs import (
 )
 from raylite.actors.startup.data_directory import DataDirectory
 from raylite.actors.startup.machine_check import check_local_ports_and_disk
+from raylite.policies.placement.actors import Wish
 from raylite.policies.placement.storage_nodes import DEFAULT_JOURNAL_SCAN_SCOPE, JournalScanScope
 from raylite.protocol import limits
 from raylite.protocol.catalogue import DatabaseEntry, RoutingTable
@@ -319,6 +320,9 @@ class _LocalActorEnvironment:
         self._actor_name = name
         self.actor_client = PeerActorClient(system.call_top_level_actor)
 
+    def node(self) -> Node:
+        return Node(LOCAL_NODE_ID, "")
+
     def node_address(self) -> str:
         return _LOOPBACK_ADDRESS
 
@@ -366,15 +370,13 @@ class _LocalCluster:
             kind, route_calls_through_host(self._system.call_top_level_actor, host), name, seconds
         )
 
-    async def start_host(
-        self, name: str, region: str, node: str = "", avoid: str = "", *, strictly: bool = False
-    ) -> None:
+    async def start_host(self, name: str, wish: Wish) -> None:
         # The hosts share half of the process's file descriptors. The rest is for the program and the other actors.
         descriptors = (
             machine.current_machine.file_descriptor_limit() // 2 // self._settings.config.hosts_per_node
         )
         self._system.start_actor(
-            name, lambda environment: Host(name, region, self._settings, environment, descriptors)
+            name, lambda environment: Host(name, wish.region, self._settings, environment, descriptors)
         )
 
     async def start_standby(self, config: PrimaryConfig, rebuilt: RecoveryPoint | None, node: str) -> None:
@@ -383,20 +385,16 @@ class _LocalCluster:
     async def host_names(self) -> Sequence[str]:
         return self._system.host_actor_names
 
-    async def start_primary(
-        self, config: PrimaryConfig, avoid: str = "", *, strictly: bool = False, node: str = ""
-    ) -> None:
+    async def start_primary(self, config: PrimaryConfig, wish: Wish) -> None:
         self._system.start_actor(
             primary_actor_name(config.database),
             lambda environment: Primary(config, self._settings, environment),
         )
 
-    async def start_replica(
-        self, entry: DatabaseEntry, region: str, avoid: str = "", *, strictly: bool = False
-    ) -> None:
-        config = replica_config(entry, region)
+    async def start_replica(self, entry: DatabaseEntry, wish: Wish) -> None:
+        config = replica_config(entry, wish.region)
         self._system.start_actor(
-            replica_actor_name(entry.name, region),
+            replica_actor_name(entry.name, wish.region),
             lambda environment: Replica(config, self._settings, environment),
         )
 
@@ -421,7 +419,7 @@ class _LocalCluster:
             Routing, ROUTING_ACTOR_NAME, seconds=limits.LIVENESS_CHECK_TIMEOUT_SECONDS
         ).routing_table_version()
 
-    async def replace_routing_actor(self) -> None:
+    async def replace_routing_actor(self, apart_from: Node | None = None) -> None:
         await self.kill_actor(ROUTING_ACTOR_NAME)
         self._system.start_routing_actor()
 

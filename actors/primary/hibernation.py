@@ -1,4 +1,4 @@
-"""Decides when an idle primary can hibernate, and prepares it for that."""
+"""Prepares an idle primary for hibernation."""
 
 from __future__ import annotations
 
@@ -8,31 +8,12 @@ from functools import partial
 
 from raylite.actors.core.leader import Leader
 from raylite.actors.primary.archiving import ArchiveManager
-from raylite.actors.service.idle_timer import IdleTimer
 from raylite.actors.service.service import ActorService
 from raylite.actors.writer.file import PrimaryDatabaseFile
 from raylite.actors.writer.writer import Writer
 from raylite.protocol import limits
 from raylite.protocol.bookmark import Bookmark
 from raylite.protocol.errors import Error, Unreachable
-from raylite.runtime.ports.actors import RegistryMethodsForActors
-
-
-async def request_hibernation_when_idle(
-    idleness: IdleTimer, registrar: RegistryMethodsForActors, database_id: str, seconds: float
-) -> None:
-    """Ask the registry to hibernate the database each time it has been idle for `seconds`. Never returns.
-
-    The first check is delayed, so that the client that woke the database has time to connect.
-    """
-    await asyncio.sleep(limits.MIN_AWAKE_BEFORE_HIBERNATE_SECONDS)
-    while True:
-        await asyncio.sleep(
-            max(seconds - idleness.idle_seconds, min(seconds, limits.RESTART_AFTER_QUIESCE_SECONDS) / 4)
-        )
-        if idleness.idle_seconds >= seconds:
-            with contextlib.suppress(Error):  # the request is repeated
-                await registrar.hibernate_if_idle(database_id)
 
 
 async def upload_log_and_check_quiescent(leader: Leader, archiving: ArchiveManager | None) -> bool:

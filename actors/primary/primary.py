@@ -18,6 +18,7 @@ from raylite.actors.cold.access import describe_error_for_status
 from raylite.actors.core.entry_writer import LogEntryWriter, NewlyWrittenChunk
 from raylite.actors.core.history import LogHistory
 from raylite.actors.core.leader import Leader
+from raylite.actors.core.primary import PrimaryPhase
 from raylite.actors.core.takeover import LogChosenAtTakeover
 from raylite.actors.features.calls.jobs import FunctionCallJobFactory
 from raylite.actors.features.calls.run import FunctionCallContext
@@ -34,7 +35,6 @@ from raylite.actors.primary.dispatcher import QueryDispatcher
 from raylite.actors.primary.hibernation import (
     QuiescedPrimaryRestartTimer,
     checkpoint_before_hibernation,
-    request_hibernation_when_idle,
     upload_log_and_check_quiescent,
 )
 from raylite.actors.primary.members import FollowerRejoiner, FollowerReplacer, RaftMembershipDiscovery
@@ -78,6 +78,7 @@ from raylite.protocol.features.calls import Call
 from raylite.protocol.features.transfer import TransferRequest
 from raylite.protocol.features.usage import ReportId, UsageReport
 from raylite.protocol.health import Trouble
+from raylite.protocol.hosting import ProcessReport
 from raylite.protocol.jurisdictions import id_suffix_of, with_id_suffix
 from raylite.protocol.query import Answer, Failure, LongPollOptions, Query, SpeculativeQuery
 from raylite.protocol.quorum import Members
@@ -327,6 +328,17 @@ class Primary(ActorService):
         if boottime() - self._read_failed_at >= READ_FAILURE_SECONDS:
             return ""
         return f"the disk of {self.data_subdirectory('')} keeps failing reads"
+
+    async def report(self, seconds: float, kept: Collection[str] = ()) -> ProcessReport:
+        report = await super().report(seconds)
+        trouble = await self.trouble()
+        phase = self.replicator.state_machine.phase if self.replicator else None
+        return msgspec.structs.replace(
+            report,
+            longest_idle_actors_and_seconds=((self.name, self.idle_timer.idle_seconds),),
+            troubles={self.name: trouble} if trouble else {},
+            has_stopped=report.has_stopped or phase is PrimaryPhase.OVER,
+        )
 
     async def is_checking_adopted_file(self) -> bool:
         """Return whether a move to another node would abandon an `AdoptionCheck` or its finding."""
@@ -781,16 +793,7 @@ class Primary(ActorService):
         self.environment.crash_and_restart_actor(error)
 
     async def on_database_opened(self) -> None:
-        """Start the hibernation timer, once queries can run. Subclasses can add their own work."""
-        seconds = self.settings.hibernate_seconds
-        # The registry learns of an idle hosted primary from its host.
-        if seconds and not self.runs_in_host_actor:
-            registrar = self.environment.actor_client.registry_proxy_for_actors(
-                2 * limits.PRIMARY_QUIESCE_TIMEOUT_SECONDS
-            )
-            self.spawn(
-                request_hibernation_when_idle(self.idle_timer, registrar, self.config.database_id, seconds)
-            )
+        """Called once queries can run. Subclasses can add their own work."""
 
     async def quiesce(self, database_id: str, idle_seconds: float, compacts: bool) -> Members | None:
         """Stop serving before a hibernation or deletion. If cold storage is on, upload every committed entry to it.

@@ -14,7 +14,6 @@ from typing import Any, Final
 
 import msgspec
 
-from raylite.actors.registry.catalogue.awake import primary_config
 from raylite.actors.registry.catalogue.backups import BackupLog
 from raylite.actors.registry.catalogue.catalogue import Catalogue
 from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
@@ -25,7 +24,6 @@ from raylite.actors.registry.draining.draining import DrainCoordinator
 from raylite.actors.registry.draining.evacuation import NodeEvacuator
 from raylite.actors.registry.failover.failover import Failover
 from raylite.actors.registry.failover.own_health import OwnHealth
-from raylite.actors.registry.failover.spreading import GuestSpreader
 from raylite.actors.registry.failover.standby_keeper import StandbyKeeper
 from raylite.actors.registry.followers.bootstrap import LogBootstrapper
 from raylite.actors.registry.followers.calls import FollowerClient
@@ -41,20 +39,19 @@ from raylite.actors.registry.lifecycle.waking import DatabaseWaker
 from raylite.actors.registry.overview import ClusterOverviewBuilder
 from raylite.actors.registry.periodic_checks import NewRegions
 from raylite.actors.registry.placement.balancer import PlacementBalancer
-from raylite.actors.registry.placement.host_supervisor import HostSupervisor
 from raylite.actors.registry.placement.hosts import HostPool
 from raylite.actors.registry.placement.locations import ActorLocations
 from raylite.actors.registry.placement.moves import PRIMARY_DRAIN_TIMEOUT_SECONDS, DatabaseMover
+from raylite.actors.registry.placement.placer import PLACEMENT_INTERVAL_SECONDS, Placer
 from raylite.actors.registry.placement.reconciler import DatabaseActorReconciler
 from raylite.actors.registry.placement.route_publisher import RoutePublisher
+from raylite.actors.registry.placement.supervisor import Supervision
 from raylite.actors.registry.placement.versions import MessageVersionCounter
 from raylite.actors.registry.repair.audit import FollowerLogAudit, member_follower_names
 from raylite.actors.registry.repair.membership import MembershipRepair
 from raylite.actors.registry.repair.reconciler import FollowerReconciler
-from raylite.actors.registry.repair.reports import FailureReportHandler
 from raylite.actors.registry.supervision.liveness import FailureDetector
 from raylite.actors.registry.supervision.node_watch import NodeWatch
-from raylite.actors.registry.supervision.supervisor import ActorSupervisor
 from raylite.actors.registry.usage.collector import UsageCollector
 from raylite.actors.registry.work_queue import Job, WorkQueue
 from raylite.actors.service.metrics import MetricSample
@@ -89,7 +86,7 @@ from raylite.protocol.errors import (
 )
 from raylite.protocol.features.usage import UsageQuery, UsageRows
 from raylite.protocol.gateways import GatewayOptions
-from raylite.protocol.hosting import HostActorLoadReport, PlacementMode
+from raylite.protocol.hosting import PlacementMode, ProcessReport, is_primary_or_replica
 from raylite.protocol.jurisdictions import id_suffix_of, with_id_suffix
 from raylite.protocol.names import checked_database_name
 from raylite.protocol.quorum import Member, Members
@@ -104,7 +101,14 @@ from raylite.protocol.status import (
     QueryInFlight,
     SystemOverview,
 )
-from raylite.protocol.system import FollowerLocation, PrimaryConfig, Settings
+from raylite.protocol.system import (
+    REGISTRY_ACTOR_NAME,
+    FollowerLocation,
+    PrimaryConfig,
+    Settings,
+    primary_actor_name,
+    replica_actor_name,
+)
 from raylite.protocol.tokens import Token, TokenChanges, TokenCursor
 from raylite.runtime.platform.machine import boottime, token_hex, wall_us
 from raylite.runtime.ports.cluster import ActorEnvironment, Cluster
@@ -181,7 +185,7 @@ class Registry:
                 settings.config.lease_seconds,
             ),
         )
-        self._locations = locations = ActorLocations(cluster, surveyor, self._awake, watch)
+        self._locations = locations = ActorLocations(cluster, surveyor, watch, settings)
         self._follower_client = followers = FollowerClient(
             catalogue_primary.request_over_new_connection,
             catalogue_primary.dial,
@@ -202,24 +206,28 @@ class Registry:
         self._usage_collector: UsageCollector = UsageCollector(
             databases, cluster, lambda: hosts.host_names, catalogue_primary.quorum_unix_time_us
         )
-        self._host_pool = hosts = HostPool(
+        self._supervision = supervision = Supervision(
             cluster,
-            databases,
-            self._versions,
-            surveyor,
             detector,
             locations,
-            settings,
-            spawn,
-            self._on_host_report,
+            catalogue.check_lease,
+            queue,
+            self._on_report,
             self._hosted_actors_failing_to_close,
+        )
+        self._host_pool = hosts = HostPool(
+            self._awake,
+            self._versions,
+            surveyor,
+            supervision,
+            settings,
             self._usage_collector.collect_last_reports,
         )
         self._reconciler = reconciler = DatabaseActorReconciler(
             databases,
             cluster,
             hosts,
-            locations,
+            supervision,
             surveyor,
             bootstrapper,
             self._rebuilder,
@@ -258,27 +266,19 @@ class Registry:
         )
         moves = DatabaseMover(databases, reconciler, hosts, locations, cluster, surveyor)
         self._relocator = Relocator(
-            databases, moves, hosts, self._waker, bootstrapper, cluster, settings.regions, queue
+            databases, moves, hosts, self._waker, bootstrapper, cluster, locations, queue
         )
-        self._balancer = PlacementBalancer(databases, moves, hosts, cluster, surveyor, settings.config, queue)
+        self._balancer = PlacementBalancer(
+            databases, moves, hosts, supervision, surveyor, settings.config, queue
+        )
         self._failover = Failover(
-            databases, locations, hosts, reconciler, moves, self._balancer, self._publisher, cluster, queue
+            databases, supervision, hosts, reconciler, moves, self._balancer, self._publisher, queue
         )
-        self._spreader = GuestSpreader(databases, locations, hosts, moves, queue)
+        self._placer = Placer(
+            databases, locations, hosts, moves, reconciler, self._balancer, self._publisher, cluster
+        )
         self._own_health = OwnHealth(catalogue_primary, cluster, locations, queue)
-        self._standby_keeper = StandbyKeeper(catalogue_primary, cluster, locations, rebuilt)
-        supervision = ActorSupervisor(
-            cluster,
-            primary_config,
-            followers.fetch_log_status,
-            detector,
-            databases.lock_and_get_current_entry,
-            bootstrapper.bootstrap,
-            config=settings.config,
-        )
-        self._failure_handler = FailureReportHandler(
-            databases, reconciler, supervision, self._membership_repair, self.lookup
-        )
+        self._standby_keeper = StandbyKeeper(catalogue_primary, cluster, locations, surveyor, rebuilt)
         self._gateway_keeper = GatewayKeeper(
             GatewayStore(catalogue.run_statement), cluster, lambda: surveyor.follower_locations, settings
         )
@@ -320,7 +320,8 @@ class Registry:
                 cluster,
                 settings,
                 queue,
-                self._balancer,
+                self._placer,
+                locations,
                 reconciler,
             ),
             self._follower_reconciler,
@@ -384,6 +385,7 @@ class Registry:
             self._locations.nodes |= view.nodes_by_actor
             displaced = view.displaced
         elif not self._settings.simulated_region_names:
+            self._locations.nodes[REGISTRY_ACTOR_NAME] = self.catalogue_primary.environment.node().id
             self.catalogue_primary.spawn(self._own_health.run(lambda: self._standby_keeper.trouble))
             displaced = await self._standby_keeper.take_over()
         self._balancer.displaced |= dict.fromkeys(displaced, 0.0)
@@ -450,19 +452,30 @@ class Registry:
             )
 
     def _start_failover_tasks(self) -> None:
-        tasks = [
-            self._failover.run(),
-            self._failover.poll_dedicated_primaries(),
-            self._locations.run(),
-            self._spreader.run(),
-        ]
+        spawn, every = self._queue.spawn, self._queue.every
+        spawn(self._failover.run())
+        every(
+            limits.NODE_DRAIN_POLL_INTERVAL_SECONDS,
+            self._host_pool.start_missing_hosts,
+            "a host could not start",
+        )
+        every(
+            PLACEMENT_INTERVAL_SECONDS, self._placer.place_databases, "a database could not move to its place"
+        )
         if self._inherited_view:
-            tasks.append(self._standby_keeper.replace_failed_registry(self._detector))
+            replace = partial(self._standby_keeper.replace_failed_registry, self._detector)
+            every(
+                limits.REGISTRY_MAINTENANCE_INTERVAL_SECONDS, replace, "the registry could not be restarted"
+            )
         else:
-            standby = self.catalogue_primary.environment.actor_client.standby
-            tasks += [self._locations.watch.run(), self._standby_keeper.run(), standby.follow()]
-        for task in tasks:
-            self.catalogue_primary.spawn(task)
+            spawn(self._locations.watch.run())
+            spawn(self.catalogue_primary.environment.actor_client.standby.follow())
+            self._standby_keeper.start(self._queue)
+            every(
+                PLACEMENT_INTERVAL_SECONDS,
+                self._placer.place_routing_actor,
+                "the routing actor could not move",
+            )
 
     def _collect_status_problems(self) -> tuple[str, ...]:
         error = self._catalogue_open_error
@@ -520,9 +533,10 @@ class Registry:
         self._reconciler.schedule_reconcile(name)
         self._balancer.schedule_placement_check(name)
 
-    def _on_host_report(self, host: HostSupervisor, report: HostActorLoadReport) -> None:
-        self._balancer.on_host_report(host, report)
-        self._hibernator.on_host_report(host.name, report)
+    def _on_report(self, process: str, report: ProcessReport) -> None:
+        if not is_primary_or_replica(process):
+            self._balancer.on_host_report(self._host_pool[process], report)
+        self._hibernator.on_report(process, report)
 
     def _hosted_actors_failing_to_close(self, host: str) -> tuple[str, ...]:
         return self._hibernator.actors_that_failed_to_close(host)
@@ -790,6 +804,8 @@ class Registry:
     ) -> DatabaseEntry:
         """Record a fork that its parent's primary has written, and start it on the node that has its cloned file."""
         parent = await self.lookup(parent_id)
+        if placement == PlacementMode.AUTO and parent.placement_mode == PlacementMode.ISOLATED:
+            placement = parent.placement_mode
         nodes = self._reconciler.node_with_cloned_file
         where = LocationRequest(parent.durability, parent.allowed_regions)
         primary = parent.route.primary
@@ -842,7 +858,7 @@ class Registry:
         return await self._waker.wake(name)
 
     async def hibernate_if_idle(self, database_id: str) -> bool:
-        """Hibernate a database at its idle primary's request, and return whether it hibernated."""
+        """Hibernate an idle database without waiting for its next report, and return whether it hibernated."""
         await self.ready()
         entry = self._awake.find_by_id(database_id)
         if entry is None or not await self._hibernator.hibernate_if_idle(entry):
@@ -1147,26 +1163,27 @@ class Registry:
 
     # Failure reports
 
-    async def report_primary_missing(self, name: str) -> bool:
-        """Handle a report that a database's primary is unreachable. Return whether the primary was replaced."""
+    async def report_primary_missing(self, name: str) -> None:
+        """Handle a report that a database's primary is unreachable. Its process has a `Supervisor` already."""
         await self._wait_until_catalogue_open()
-        return await self._failure_handler.on_primary_missing(name)
+        if entry := self._databases.find_active_database(name):
+            self._membership_repair.recreate_missing_follower_logs(entry)
+        elif (entry := await self.lookup(name)).is_hibernating:
+            # The reporter may be a replica that should have stopped.
+            replicas = (replica_actor_name(entry.name, region) for region in entry.replica_regions)
+            async with self._databases.lock_and_get_current_entry(entry) as current:
+                if current.is_hibernating:
+                    self._reconciler.stop_unless_wanted((primary_actor_name(entry.name), *replicas))
 
     async def report_unresponsive_primaries(self, database_ids: Sequence[str]) -> tuple[str, ...]:
-        """Handle a follower's report of databases whose primaries are silent.
-
-        Return the reported database ids that are not in the catalogue.
-        """
+        """Return those of a follower's databases with silent primaries that are not in the catalogue."""
         if not self._is_catalogue_open:
             raise Unreachable("the registry", "the catalogue of databases is not open yet")
-        return await self._failure_handler.on_primaries_unresponsive(
-            [one for one in database_ids if one != self._catalogue_id]
-        )
-
-    async def report_unresponsive_replica(self, replica: str) -> bool:
-        """Handle a report that a replica has long been silent. Return whether the replica was replaced."""
-        await self._wait_until_catalogue_open()
-        return await self._failure_handler.on_replica_unresponsive(replica)
+        others = [
+            one for one in database_ids if one != self._catalogue_id and not self._awake.find_by_id(one)
+        ]
+        existing = await self._catalogue.filter_existing_database_ids(others) if others else ()
+        return tuple(one for one in others if one not in existing)
 
     # Followers
 

@@ -17,7 +17,7 @@ from raylite.actors.host.guest import HostedActorEnvironment
 from raylite.actors.primary.warm_file import check_readiness, update_primary_file
 from raylite.actors.registry.registry import Registry
 from raylite.actors.registry.supervision.node_watch import NodeWatch
-from raylite.actors.registry.supervision.supervisor import (
+from raylite.actors.registry.supervision.registry_failure import (
     FOLLOWER_PROBE_TIMEOUT_SECONDS,
     has_primary_lease_expired,
 )

@@ -84,7 +84,6 @@ class HealthMonitor:
         self._dedicated_databases: dict[str, _WatchedDatabase] = {}
         self._watched_hosts: dict[str, _WatchedHostActor] = {}
         self._new_hosts: asyncio.Queue[str] = asyncio.Queue()  # at most one item for each host
-        self._missed_polls: dict[str, int] = {}
         self.health_by_actor: dict[str, ActorHealth] = {}
         self.unresponsive_host_actors: frozenset[str] = frozenset()
 
@@ -124,7 +123,6 @@ class HealthMonitor:
                 self._watched_hosts[copy.host_actor].actors_due_for_health_check.pop(copy.actor, None)
             if copy not in keep:
                 self.health_by_actor.pop(copy.actor, None)
-                self._missed_polls.pop(copy.actor, None)
 
     async def run(self) -> None:
         """Poll the health of all watched actors until cancelled.
@@ -267,16 +265,11 @@ class HealthMonitor:
         bookmark = await self._fetch_actor_bookmark(replica.actor)
         if (database := self._find_database_if_route_current(route, replica)) is None:
             return
-        silences = self._missed_polls.pop(actor, 0) + 1
-        if bookmark is not None:
+        if bookmark is None:
+            self._record_actor_health(database, actor, ActorHealth(alive=False))
+        else:
             lag_ms = database.primary_commit_history.lag_ms(bookmark, asyncio.get_running_loop().time())
             self._record_actor_health(database, actor, ActorHealth(True, lag_ms))
-            return
-        self._record_actor_health(database, actor, ActorHealth(alive=False))
-        if silences < limits.MAX_MISSED_HEALTH_POLLS:
-            self._missed_polls[actor] = silences
-        else:  # followers and clients report a silent primary, but only this watch notices a silent replica
-            await self._peer_actor_client.report_unresponsive_replica(actor)
 
     def _find_database_if_route_current(
         self, route: RouteEntry, copy: ActorPlacement

@@ -2,16 +2,37 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterator
+from typing import Final
 
 from raylite.actors.service.responses import QueryResponder
 from raylite.protocol.metrics import HOST_ACTOR_DATABASE_LABEL_VALUE
 from raylite.protocol.status import ActorStatus
 from raylite.protocol.system import database_of_actor
 from raylite.runtime.platform.cold_requests import REQUEST_COUNTS
+from raylite.runtime.platform.machine import boottime
 
 MetricSample = tuple[str, float, dict[str, str]]
 """One sample of a metric: its name, value and tags. A metric always has the same tag names."""
+_RATE_SAMPLES: Final = 10
+
+
+class QueryRate:
+    """Measures an actor's queries per second over its last reports."""
+
+    def __init__(self) -> None:
+        self._samples: deque[tuple[float, int]] = deque(maxlen=_RATE_SAMPLES)
+
+    def sample(self, queries: int) -> float | None:
+        """Record the total number of queries. Return the rate, or None until there are enough samples."""
+        self._samples.append((now := boottime(), queries))
+        since, before = self._samples[0]
+        return (
+            (queries - before) / (now - since)
+            if len(self._samples) == _RATE_SAMPLES and now > since
+            else None
+        )
 
 
 def collect_actor_metrics(status: ActorStatus, responder: QueryResponder) -> Iterator[MetricSample]:

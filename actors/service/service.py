@@ -11,11 +11,11 @@ from typing import Any, Final
 
 import msgspec
 
-from raylite.actors.service.metrics import MetricSample, collect_actor_metrics
+from raylite.actors.service.metrics import MetricSample, QueryRate, collect_actor_metrics
 from raylite.actors.service.responses import QueryResponder
 from raylite.protocol import limits
 from raylite.protocol.errors import Error, Unreachable
-from raylite.protocol.hosting import HOST_ACTOR_NAME_PREFIX, is_primary_or_replica
+from raylite.protocol.hosting import HOST_ACTOR_NAME_PREFIX, ProcessReport, is_primary_or_replica
 from raylite.protocol.port_range import parse_port_range
 from raylite.protocol.query import Failure, Query, error_to_failure
 from raylite.protocol.sql.abbreviation import abbreviate
@@ -59,6 +59,7 @@ class ActorService:
     server accepts its connections, and it dials over the host actor's multiplexed sockets.
 
     Attributes:
+        region: The region in which the actor really runs.
         query_responder: Builds query responses and keeps their statistics.
         runs_in_host_actor: Whether this is a primary or replica that runs inside a host actor.
         is_fenced: Whether `fence` was called, so that the service rejects requests.
@@ -74,12 +75,15 @@ class ActorService:
         primary: bool = False,
         host: ActorService | None = None,
     ) -> None:
+        if not settings.simulated_region_names:  # `region` is only where the actor should run
+            region = environment.node().region or region
         self.name = name
         self.region = region
         self.settings = settings
         self.environment = environment
         self.runs_in_host_actor = host is not None
         self.is_fenced = False
+        self.started_at = boottime()
         self.query_responder = QueryResponder(name, region, primary=primary)
         compresses = settings.config.wan_compression == "on" and not settings.simulated_region_names
         self.identity = Identity(name, region, settings.connection_auth_key, compresses=compresses)
@@ -88,6 +92,7 @@ class ActorService:
         self._local_identity_and_handlers = LocalActorConnectionContext(
             self.identity, self.handle_request, environment.crash_and_restart_actor
         )
+        self._query_rate = QueryRate()
         self._background_tasks: dict[asyncio.Task[Any], None] = {}
         self._is_stopping = self._has_stopped = self._has_last_dial_failed = False
         if host is None:
@@ -244,6 +249,21 @@ class ActorService:
 
     async def status(self) -> ActorStatus:
         return ActorStatus(self.name, "", self.region, os.getpid(), "")
+
+    async def report(self, seconds: float, kept: Collection[str] = ()) -> ProcessReport:
+        """Return this process's load and health to the registry, as a long poll of at most `seconds`.
+
+        `kept` names the primaries and replicas that the registry cannot close for now. The report's list of
+        idle ones has a size limit, so it leaves them out.
+        """
+        await asyncio.sleep(seconds)
+        rate = self._query_rate.sample(self.query_responder.overall_query_statistics.queries)
+        return ProcessReport(
+            self.environment.node().id,
+            self.started_at,
+            busiest_actor_query_rates=() if rate is None else ((self.name, rate),),
+            has_stopped=self.is_fenced,
+        )
 
     async def metrics(self) -> list[MetricSample]:
         return [*collect_actor_metrics(await self.status(), self.query_responder)]

@@ -12,7 +12,7 @@ from raylite.policies.placement.followers import MAX_FOLLOWERS_LOST, MIN_DOMAINS
 from raylite.policies.placement.replication import ReplicationMode
 from raylite.protocol.catalogue import DatabaseEntry, DatabaseInfo, describe_database
 from raylite.protocol.config import check_setting
-from raylite.protocol.errors import NotAllowed, ParameterError, Unreachable
+from raylite.protocol.errors import NotAllowed, ParameterError
 from raylite.protocol.jurisdictions import find_jurisdiction
 from raylite.protocol.limits import FOLLOWER_NODES, FOLLOWERS
 from raylite.protocol.names import checked_region_name
@@ -180,19 +180,3 @@ def may_have_warning(created: DatabaseInfo) -> bool:
 def describe_entry(entry: DatabaseEntry, settings: Settings) -> DatabaseInfo:
     """Return what the catalogue alone says about a database."""
     return describe_database(entry, LocationStatus(jurisdiction=jurisdiction_name(entry, settings)))
-
-
-def choose_follower_near(
-    available: Sequence[FollowerLocation], region: str, within: Sequence[str], regions: Regions, chance: float
-) -> FollowerLocation:
-    """Return a follower in `within` on the most suitable node near `region`. `chance`, below 1, breaks ties."""
-    sites = sites_in(available, within)
-    if not sites:
-        where = f"the nodes in {', '.join(within)}" if within else "the other nodes"
-        raise Unreachable(where, "none of them runs a follower yet")
-    names = [site.region for site in sites]
-    near = region if region in names else regions.nearest(region, names)
-    sites = [site for site in sites if site.region == near] or sites
-    best = min(site.suitability for site in sites)
-    sites = [site for site in sites if site.suitability is best]
-    return sites[int(chance * len(sites))]

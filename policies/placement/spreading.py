@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Container, Sequence
+from functools import cache
 from typing import Final, NamedTuple
 
+from raylite.policies.placement.actors import distance_km
 from raylite.policies.placement.hosts import HostActorOccupancy, guest_count_to_evict
 from raylite.protocol.catalogue import DatabaseEntry
 from raylite.protocol.hosting import HostGroup
+from raylite.protocol.regions import Regions
 from raylite.protocol.system import primary_actor_name
 
 _MIN_DIFFERENCE: Final = 3
@@ -30,11 +33,12 @@ def plan_guest_moves(
     surplus: Container[str],
     staying: Container[str],
     limit: int,
+    regions: Regions,
 ) -> list[GuestMove]:
     """Return up to `limit` moves between `hosts`, at most one for each database.
 
-    A guest leaves a host that is in `surplus` or in another region. A replica leaves its primary's node, and a
-    primary leaves a node that has many more primaries than another. The guests in `staying` do not move.
+    A guest leaves a host that is in `surplus`, and a primary goes as near to its region as it can. A replica leaves its
+    primary's node, and a primary leaves a node that has many more primaries than another. `staying` do not move.
     """
     nodes = {host.name: host.node for host in hosts}
     groups = {host.name: HostGroup.of_host(host.name) for host in hosts}
@@ -45,12 +49,23 @@ def plan_guest_moves(
             targets.setdefault(groups[host.name], []).append(host)
     primaries = Counter(nodes.get(entry.primary_host_actor, "") for entry in entries)
 
+    @cache
+    def nearest_group(home: str, own: HostGroup, *, must_leave: bool) -> HostGroup:
+        choices = [one for one in sorted(targets) if one.allowed_regions == own.allowed_regions]
+        return min(
+            choices if must_leave else (own, *choices),
+            key=lambda one: distance_km(home, one.region, regions),
+            default=own,
+        )
+
     def next_move(entry: DatabaseEntry) -> GuestMove | None:
         for actor, source in entry.hosts_by_actor.items():
             if source not in nodes or actor in staying:
                 continue
             is_primary = actor == primary_actor_name(entry.name)
-            group = HostGroup(entry.region, entry.allowed_regions) if is_primary else groups[source]
+            group = groups[source]
+            if is_primary:
+                group = nearest_group(entry.region, group, must_leave=source in surplus)
             taken = {nodes.get(host) for other, host in entry.hosts_by_actor.items() if other != actor}
             target = min(
                 targets.get(group, ()),

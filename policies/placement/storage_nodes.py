@@ -192,34 +192,6 @@ def nodes_for_non_follower_actors(
     return serving or _most_suitable_nodes([node for node in nodes if node.id in held])
 
 
-def node_preference_tiers(
-    serving: Sequence[Node],
-    region: str = "",
-    avoid: str = "",
-    *,
-    strictly: bool = False,
-    off_head: bool = False,
-) -> list[list[Node]]:
-    """Return ever larger groups of candidate nodes on which to start an actor, the most preferred group first.
-
-    Each group includes the nodes of the earlier groups.
-
-    Args:
-        serving: The result of `nodes_for_non_follower_actors`.
-        region: The preferred region, or "".
-        avoid: A node to avoid if the region has another.
-        strictly: Whether to prefer another region to the node `avoid`.
-        off_head: Whether to prefer workers. Ray cannot restart an actor that was lost together with the head.
-    """
-
-    def cost(node: Node) -> tuple[bool, bool, bool, int, bool]:
-        is_avoided = node.id == avoid
-        is_far = bool(region) and node.region != region
-        return is_avoided and strictly, is_far, is_avoided, node.suitability, off_head and node.head
-
-    return [[node for node in serving if cost(node) <= level] for level in sorted(set(map(cost, serving)))]
-
-
 def _usable_follower_nodes(nodes: Iterable[Node], held: Collection[str]) -> list[Node]:
     return [node for node in nodes if node.id in held and node.suitability < NodeSuitability.EXCLUDED]
 

@@ -289,6 +289,3 @@ class RegistryMethodsForActors(Protocol):
 
     async def current_limits(self, database_id: str) -> VersionedLimits:
         """Return the limits of an awake database."""
-
-    async def hibernate_if_idle(self, database_id: str) -> bool:
-        """Ask to hibernate an idle database. Return whether its actors were stopped."""

@@ -8,6 +8,7 @@ from typing import Protocol, TypeVar
 
 import msgspec
 
+from raylite.policies.placement.actors import Wish
 from raylite.policies.placement.storage_nodes import DEFAULT_JOURNAL_SCAN_SCOPE, JournalScanScope
 from raylite.protocol.catalogue import DatabaseEntry, RoutingTable
 from raylite.protocol.gateways import GatewayOptions
@@ -52,7 +53,7 @@ class DiskScanResult(msgspec.Struct, frozen=True):
 class Cluster(Protocol):
     """Starts and stops actors by name. Every method has a deadline, and raises an `Error` if it fails.
 
-    A primary, replica or host never starts or restarts outside the `allowed_regions` of its database or `HostGroup`.
+    An actor starts on one of the best nodes for its `Wish`, and never starts or restarts outside `Wish.within`.
     """
 
     def actor_proxy(
@@ -63,13 +64,8 @@ class Cluster(Protocol):
         For a primary or replica that runs inside a host actor, `host` is that host actor's name.
         """
 
-    async def start_host(
-        self, name: str, region: str, node: str = "", avoid: str = "", *, strictly: bool = False
-    ) -> None:
-        """Start a host actor, which runs many primaries and replicas in one process.
-
-        It starts on `node` if that is alive, or else in `region`. See `start_primary` for the other arguments.
-        """
+    async def start_host(self, name: str, wish: Wish) -> None:
+        """Start a host actor, which runs many primaries and replicas in one process, unless it is running."""
 
     async def start_standby(self, config: PrimaryConfig, rebuilt: RecoveryPoint | None, node: str) -> None:
         """Start the registry's standby on `node`, unless it is running. See `Registry` for the other arguments."""
@@ -77,25 +73,11 @@ class Cluster(Protocol):
     async def host_names(self) -> Sequence[str]:
         """Return the names of all host actors, including those that await a restart."""
 
-    async def start_primary(
-        self, config: PrimaryConfig, avoid: str = "", *, strictly: bool = False, node: str = ""
-    ) -> None:
-        """Start a primary in its region, or elsewhere if the region has no node. Do nothing if it is running.
+    async def start_primary(self, config: PrimaryConfig, wish: Wish) -> None:
+        """Start a primary as a Ray actor of its own, unless it is running."""
 
-        Args:
-            config: The primary's configuration.
-            avoid: A node to avoid if the region has another.
-            strictly: Whether to prefer another region to the node `avoid`.
-            node: The node to use if it is alive.
-        """
-
-    async def start_replica(
-        self, entry: DatabaseEntry, region: str, avoid: str = "", *, strictly: bool = False
-    ) -> None:
-        """Start a database's replica in `region` as a Ray actor of its own, unless it is running.
-
-        See `start_primary` for `avoid` and `strictly`.
-        """
+    async def start_replica(self, entry: DatabaseEntry, wish: Wish) -> None:
+        """Start a database's replica for `wish.region` as a Ray actor of its own, unless it is running."""
 
     async def kill_actor(self, actor: str) -> None:
         """Kill the named actor permanently, if it exists, and free its name."""
@@ -115,7 +97,7 @@ class Cluster(Protocol):
     async def routing_table_version(self) -> int:
         """Return the version of the routing actor's table."""
 
-    async def replace_routing_actor(self) -> None:
+    async def replace_routing_actor(self, apart_from: Node | None = None) -> None:
         """Kill the routing actor and start another, on another node if there is one."""
 
     async def move_registry(self, helper: str, source: str, node: str = "") -> None:
@@ -184,6 +166,9 @@ class ActorEnvironment(Protocol):
     @property
     def actor_client(self) -> PeerActorClient:
         """The object through which this actor finds and calls the others."""
+
+    def node(self) -> Node:
+        """Return the id and the region of this process's node."""
 
     def node_address(self) -> str:
         """Return the address at which other nodes reach this node."""

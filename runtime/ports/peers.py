@@ -236,11 +236,6 @@ class PeerActorClient:
             return ()
         return unknown
 
-    async def report_unresponsive_replica(self, replica: str) -> None:
-        """Report an unresponsive replica to the registry. Never raises."""
-        with contextlib.suppress(Error):
-            await self.call(REGISTRY_ACTOR_NAME, "report_unresponsive_replica", replica)
-
 
 async def run_hedged_actor_lookup(
     attempt: Callable[[], Coroutine[object, object, ResultT]], actor: str, pause_seconds: float

@@ -36,7 +36,7 @@ from raylite.protocol.regions import Regions
 from raylite.protocol.replication import messages as m
 from raylite.protocol.replication.log_base import LogBase
 from raylite.protocol.sql.hints import looks_like_read
-from raylite.protocol.system import PrimaryConfig, ReplicaConfig, Settings, primary_or_replica_directory
+from raylite.protocol.system import Node, PrimaryConfig, ReplicaConfig, Settings, primary_or_replica_directory
 from raylite.runtime.ports.actors import RegistryMethodsForActors
 from raylite.runtime.ports.standby import StandbyLink
 from raylite.runtime.stream.connection import Connection
@@ -74,6 +74,9 @@ class LocalSurroundings:
         with contextlib.suppress(Unreachable):
             return (await self.endpoint(actor)).host_actor or actor
         return actor
+
+    def node(self) -> Node:
+        return Node("", "")
 
     def node_address(self) -> str:
         return "127.0.0.1"

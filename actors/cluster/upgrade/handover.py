@@ -33,11 +33,12 @@ from raylite.actors.cluster.upgrade import environments, predecessor
 from raylite.actors.cluster.upgrade.old_actors import OLDEST_PROTOCOL
 from raylite.actors.startup import cold_location
 from raylite.actors.startup.data_directory import DataDirectory
+from raylite.policies.placement.actors import host_wish
 from raylite.policies.placement.storage_nodes import nodes_eligible_for_followers
 from raylite.protocol import limits
 from raylite.protocol.config import config_with_overrides
 from raylite.protocol.errors import Error, NotAllowed
-from raylite.protocol.hosting import HOST_ACTOR_NAME_PREFIX, HostGroup, is_primary_or_replica
+from raylite.protocol.hosting import HOST_ACTOR_NAME_PREFIX, is_primary_or_replica
 from raylite.protocol.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME, Node, Settings
 from raylite.runtime.platform.retry import retry
 
@@ -163,7 +164,7 @@ class Handover:
             if name in self.before.gateways:
                 await cluster.start_gateway(node, self.before.gateways[name])
             elif name.startswith(HOST_ACTOR_NAME_PREFIX):
-                await cluster.start_host(name, HostGroup.of_host(name).region, node)
+                await cluster.start_host(name, host_wish(name, node))
 
     async def _finish(self, settings: Settings) -> None:
         seconds = limits.ACTOR_START_TIMEOUT_SECONDS

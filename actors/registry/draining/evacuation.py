@@ -11,15 +11,17 @@ from raylite.actors.host.host import Host
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
 from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
-from raylite.actors.registry.placement.balancer import PlacementBalancer
 from raylite.actors.registry.placement.host_supervisor import HostSupervisor
 from raylite.actors.registry.placement.hosts import HostPool
-from raylite.actors.registry.placement.moves import PRIMARY_DRAIN_TIMEOUT_SECONDS, DatabaseMover, Destination
+from raylite.actors.registry.placement.locations import ActorLocations
+from raylite.actors.registry.placement.moves import PRIMARY_DRAIN_TIMEOUT_SECONDS, DatabaseMover
+from raylite.actors.registry.placement.placer import Placer
 from raylite.actors.registry.placement.reconciler import DatabaseActorReconciler
 from raylite.actors.registry.placement.route_publisher import RoutePublisher
 from raylite.actors.registry.work_queue import WorkQueue
 from raylite.policies.backoff import Backoff
-from raylite.policies.failover import Urgency, choose_successor
+from raylite.policies.failover import Urgency
+from raylite.policies.placement.actors import Wish
 from raylite.protocol import limits
 from raylite.protocol.errors import Unreachable
 from raylite.protocol.hosting import HOST_ACTOR_NAME_PREFIX, is_primary_or_replica
@@ -64,10 +66,12 @@ class NodeEvacuator:
         cluster: Cluster,
         settings: Settings,
         queue: WorkQueue,
-        balancer: PlacementBalancer,
+        placer: Placer,
+        locations: ActorLocations,
         reconciler: DatabaseActorReconciler,
     ) -> None:
-        self._balancer = balancer
+        self._placer = placer
+        self._locations = locations
         self._reconciler = reconciler
         self._databases = databases
         self._mover = moves
@@ -162,7 +166,9 @@ class NodeEvacuator:
                 await self._move_dedicated_actor(actor, node)
         else:
             region = next((one.region for one in await self._node_monitor.live_nodes() if one.id == node), "")
-            await self._cluster.move_gateway(actor, (await self._host_pool.choose_follower_near(region)).node)
+            await self._cluster.move_gateway(
+                actor, await self._locations.choose_node(Wish(region, off_head=False))
+            )
 
     async def _move_registry(self, node: str) -> None:
         """Have this registry replaced, after a short wait for database changes in progress.
@@ -188,15 +194,8 @@ class NodeEvacuator:
             self._reconciler.stop_unless_wanted((actor,))
             return
         self._check_has_other_node(entry.allowed_regions)
-        if actor != primary_actor_name(entry.name):
-            to = Destination()
-        elif successor := choose_successor(self._host_pool.candidates(entry, None)):  # that starts no process
-            to = Destination(successor.host)
-        else:
-            site = await self._host_pool.choose_follower_near(entry.region, entry.allowed_regions)
-            to = Destination(node=site.node)
-        with self._balancer.displacing(entry):
-            await self._mover.move(entry, actor, to, Urgency.PLANNED, is_wanted)
+        nodes = await self._locations.healthy_nodes()
+        await self._placer.move_dedicated_actor(entry, actor, nodes, Urgency.PLANNED, is_wanted)
 
     async def _evacuate_and_stop_host(self, host: HostSupervisor) -> None:
         self._check_has_other_node(host.group.allowed_regions)
@@ -204,7 +203,7 @@ class NodeEvacuator:
             await self._mover.move_guests(host)
             await self._host_pool.stop_if_empty(host.name)
         else:
-            await host.refresh_host_node()
+            await self._locations.look_up(host.name)
 
 
 def _evacuation_order_of_actor(actor: str) -> int:

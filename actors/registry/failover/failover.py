@@ -7,64 +7,58 @@ import contextlib
 from collections.abc import Mapping
 from typing import Final
 
-from raylite.actors.primary.primary import Primary
-from raylite.actors.registry.catalogue.awake import primary_config
+from raylite.actors.registry.catalogue.awake import primary_config, region_of_replica
 from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
 from raylite.actors.registry.placement.balancer import PlacementBalancer
-from raylite.actors.registry.placement.hosts import HostPool
-from raylite.actors.registry.placement.locations import ActorLocations
-from raylite.actors.registry.placement.moves import DatabaseMover, Destination
+from raylite.actors.registry.placement.hosts import Destination, HostPool
+from raylite.actors.registry.placement.moves import DatabaseMover
 from raylite.actors.registry.placement.reconciler import DatabaseActorReconciler
 from raylite.actors.registry.placement.route_publisher import RoutePublisher
+from raylite.actors.registry.placement.supervisor import Supervision
 from raylite.actors.registry.work_queue import WorkQueue
 from raylite.policies.backoff import Backoff
 from raylite.policies.failover import (
-    PATIENCE_SECONDS,
     Decision,
     NodeState,
     PrimaryReport,
     Urgency,
     decide_failover,
 )
-from raylite.protocol import limits
 from raylite.protocol.catalogue import DatabaseEntry
-from raylite.protocol.errors import Error, Unreachable
+from raylite.protocol.errors import Unreachable
 from raylite.protocol.health import Fault, Readiness, Trouble
 from raylite.protocol.hosting import is_primary_or_replica
 from raylite.protocol.system import database_of_actor, primary_actor_name
 from raylite.runtime.platform import log
 from raylite.runtime.platform.machine import boottime
-from raylite.runtime.ports.cluster import Cluster
 
 _CHECK_SECONDS: Final = 0.5
 _MAX_CONCURRENT_FAILOVERS: Final = 256
 
 
 class Failover:
-    """Moves the primaries that cannot serve into hosts that already run. No move waits for Ray's head."""
+    """Moves the primaries that cannot serve into hosts that already run. Only isolated ones wait for Ray's head."""
 
     def __init__(
         self,
         databases: DatabaseEntryStore,
-        locations: ActorLocations,
+        supervision: Supervision,
         hosts: HostPool,
         reconciler: DatabaseActorReconciler,
         mover: DatabaseMover,
         balancer: PlacementBalancer,
         publisher: RoutePublisher,
-        cluster: Cluster,
         queue: WorkQueue,
     ) -> None:
         self._databases = databases
-        self._locations = locations
-        self._watch = locations.watch
+        self._supervisors = supervision.supervisors
+        self._locations = supervision.locations
+        self._watch = supervision.locations.watch
         self._hosts = hosts
         self._reconciler = reconciler
         self._mover = mover
         self._balancer = balancer
         self._publisher = publisher
-        self._cluster = cluster
-        self._dedicated_troubles: dict[str, Trouble] = {}
         self._failing_since: dict[tuple[str, str], float] = {}
         failure, limit = "database {!r} could not fail over", _MAX_CONCURRENT_FAILOVERS
         self._lanes = {
@@ -77,41 +71,34 @@ class Failover:
         self._dead_hosts = queue.lane("{} could not be stopped", hosts.stop_if_empty, 4, Backoff(1.0, 10.0))
 
     async def run(self) -> None:
-        """Keep a host on each node, and react to the reports, until cancelled."""
+        """React to the reports until cancelled."""
         await self._hosts.wait_for_first_reports(_CHECK_SECONDS)
         while True:
             self._watch.changed.clear()
+            self._locations.review_nodes()
             self._check()
-            try:
+            with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_CHECK_SECONDS):
                     await self._watch.changed.wait()
-            except TimeoutError:  # the states have settled
-                with contextlib.suppress(Error):
-                    await self._hosts.start_missing_hosts()
 
-    async def poll_dedicated_primaries(self) -> None:
-        """Ask them what a host reports for its guests, until cancelled."""
-        seconds = limits.LIVENESS_CHECK_TIMEOUT_SECONDS
-        while True:
-            await asyncio.sleep(PATIENCE_SECONDS)
-            names = self._databases.awake_databases.databases_with_own_processes if self._watch.states else ()
-            actors = [*map(primary_actor_name, names)]
-            calls = (self._cluster.actor_proxy(Primary, one, seconds=seconds).trouble() for one in actors)
-            found = zip(actors, await asyncio.gather(*calls, return_exceptions=True), strict=True)
-            self._dedicated_troubles = {actor: one for actor, one in found if isinstance(one, Trouble)}
+    def _has_failed(self, process: str) -> bool:
+        supervisor = self._supervisors.get(process)
+        return self._locations.has_failed(process) or bool(supervisor and supervisor.fault)
 
     def _check(self) -> None:
         since, self._failing_since = self._failing_since, {}
         if not self._watch.has_quorum:
             return
-        failed = [*filter(self._locations.has_failed, self._locations.nodes)]
+        failed = [*filter(self._has_failed, self._locations.nodes | self._supervisors)]
         self._publisher.set_failed_replicas(frozenset(one for one in failed if one.startswith("replica:")))
-        suspects = {(one, one) for one in (*failed, *self._dedicated_troubles) if is_primary_or_replica(one)}
-        for host in self._hosts.host_names:
-            guests = self._databases.awake_databases.actors_assigned_to_host(host) if host in failed else ()
-            suspects.update((one, host) for one in (*guests, *self._hosts[host].troubles))
+        suspects = {(one, one) for one in failed if is_primary_or_replica(one)}
+        for host in {*failed}.intersection(self._hosts.host_names):
+            guests = self._databases.awake_databases.actors_assigned_to_host(host)
+            suspects.update((one, host) for one in guests)
             if not guests and self._locations.is_dead(host):  # on a silent node, it may return with its files
                 self._dead_hosts.add(host)
+        for name, supervisor in self._supervisors.items():
+            suspects.update((one, name) for one in (supervisor.report.troubles if supervisor.report else ()))
         for actor, process in sorted(suspects):  # primaries first
             self._failing_since[actor, process] = since.get((actor, process), boottime())
             entry = self._databases.find_active_database(database_of_actor(actor))
@@ -121,10 +108,8 @@ class Failover:
                 self._lanes[decision.urgency].add(entry.name)
 
     def _trouble(self, entry: DatabaseEntry) -> Trouble | None:
-        host = entry.primary_host_actor
-        return (self._hosts[host].troubles if host else self._dedicated_troubles).get(
-            primary_actor_name(entry.name)
-        )
+        supervisor = self._supervisors.get(entry.primary_process)
+        return supervisor.trouble_of(primary_actor_name(entry.name)) if supervisor else None
 
     def _decide(self, entry: DatabaseEntry, readiness: Mapping[str, Readiness] | None) -> Decision | None:
         """Decide among the nodes in `readiness`. With None, assume that the nodes of the replicas have the file."""
@@ -167,12 +152,16 @@ class Failover:
         host = decision.successor.host
         if self._trouble(entry):
             self._locations.record_failure(self._locations.node_of(entry, actor), entry.name)
+        to = self._hosts.destination(entry, host)
+        if not to.host:  # without the head, this fails while the old primary still runs
+            await self._locations.look_up(actor)
         with self._balancer.displacing(entry):
             has_moved = await self._mover.move(
-                entry, actor, Destination(host), decision.urgency, lambda now: bool(self._decide(now, {}))
+                entry, actor, to, decision.urgency, lambda now: bool(self._decide(now, {}))
             )
         if has_moved:
-            log.write_log_event(log.event_of(actor, "failover", f"to {host}, because {decision.reason}"))
+            text = f"to {to.host or f'node {to.node[:8]}'}, because {decision.reason}"
+            log.write_log_event(log.event_of(actor, "failover", text))
         return has_moved
 
     async def _move_replica(self, actor: str) -> None:
@@ -182,12 +171,13 @@ class Failover:
             return
         if not entry.primary_host_actor:
             # Supervision replaces a silent one.
-            if self._locations.state_of(actor) is NodeState.CANNOT_WRITE:
+            is_down = await self._locations.is_region_down(region_of_replica(actor))
+            if self._locations.state_of(actor) is NodeState.CANNOT_WRITE and not is_down:
                 await self._mover.move(
                     entry, actor, Destination(), Urgency.PLANNED, lambda _: self._locations.has_failed(actor)
                 )
             return
         async with self._databases.lock_database_name(name):
             entry = self._databases.find_active_database(name)
-            if entry and self._locations.has_failed(entry.hosts_by_actor.get(actor, "")):
+            if entry and self._has_failed(entry.hosts_by_actor.get(actor, "")):
                 await self._reconciler.close_hosted_replica(entry, actor)

@@ -8,10 +8,13 @@ from typing import Protocol
 
 from raylite.actors.primary.warm_file import update_primary_file
 from raylite.actors.registry.catalogue.primary import CataloguePrimary
+from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
 from raylite.actors.registry.placement.locations import ActorLocations
 from raylite.actors.registry.supervision import restarts
 from raylite.actors.registry.supervision.liveness import FailureDetector
+from raylite.actors.registry.work_queue import WorkQueue
 from raylite.actors.service.service import ActorService
+from raylite.policies.placement.actors import control_wish, is_misplaced, rank_nodes
 from raylite.protocol import limits
 from raylite.protocol.errors import Error, Unreachable
 from raylite.protocol.health import Fault, Trouble
@@ -35,18 +38,20 @@ class StandbyMethods(Protocol):
 
 
 class StandbyKeeper:
-    """Keeps the standby on a healthy node, away from the actors that it stands in for."""
+    """Keeps the standby on a healthy node, in another region than the registry, or else in another zone."""
 
     def __init__(
         self,
         catalogue: CataloguePrimary,
         cluster: Cluster,
         locations: ActorLocations,
+        node_monitor: FollowerNodeMonitor,
         rebuilt: RecoveryPoint | None,
     ) -> None:
         self._catalogue = catalogue
         self._cluster = cluster
         self._locations = locations
+        self._node_monitor = node_monitor
         self._rebuilt = rebuilt
         self._standby = cluster.actor_proxy(
             StandbyMethods, STANDBY_ACTOR_NAME, seconds=limits.ACTOR_STATUS_TIMEOUT_SECONDS
@@ -101,47 +106,45 @@ class StandbyKeeper:
         # On the same node, the standby has locked this very file.
         return None if own.node == other.node else view.catalogue_members
 
-    async def run(self) -> None:
-        """Start and move the standby until cancelled."""
+    def start(self, queue: WorkQueue) -> None:
+        """Keep a standby running from now on."""
         self._ready_at = self._responded_at = boottime()
-        while True:
-            await asyncio.sleep(limits.NODE_DRAIN_POLL_INTERVAL_SECONDS)
-            with contextlib.suppress(Error):
-                await self._check()
+        queue.every(limits.NODE_DRAIN_POLL_INTERVAL_SECONDS, self._check, "the standby could not be started")
 
     async def replace_failed_registry(self, detector: FailureDetector) -> None:
         """Run in the standby's registry, whose lease keeps callers from replacing the silent registry actor."""
         actor = self._cluster.actor_proxy(ActorService, REGISTRY_ACTOR_NAME)
-        while True:
-            await asyncio.sleep(limits.REGISTRY_MAINTENANCE_INTERVAL_SECONDS)
-            with contextlib.suppress(Error):
-                failure = await detector.wait_for_failure_or_recovery(REGISTRY_ACTOR_NAME, actor.status)
-                if failure and failure.process_state.node and await self._catalogue.has_lease():
-                    await self._cluster.move_registry(STANDBY_ACTOR_NAME, failure.process_state.node)
-                    restarts.report_actor_restart(REGISTRY_ACTOR_NAME, failure.cause)
+        failure = await detector.wait_for_failure_or_recovery(REGISTRY_ACTOR_NAME, actor.status)
+        if failure and failure.process_state.node and await self._catalogue.has_lease():
+            await self._cluster.move_registry(STANDBY_ACTOR_NAME, failure.process_state.node)
+            restarts.report_actor_restart(REGISTRY_ACTOR_NAME, failure.cause)
 
     async def _check(self) -> None:
-        nodes = await self._locations.healthy_nodes()
-        own = self._locations.nodes.get(REGISTRY_ACTOR_NAME, "")
-        routing = self._locations.nodes.get(ROUTING_ACTOR_NAME, "")
-        costs = {node.id: (node.id == routing, node.head) for node in nodes if own and node.id != own}
-        if not costs:
+        locations = self._locations
+        own = locations.live_node_of(REGISTRY_ACTOR_NAME)
+        nodes = [one for one in await locations.healthy_nodes() if own and one.id != own.id]
+        if not nodes:
             self._ready_at = self._responded_at = boottime()
             return
         with contextlib.suppress(Error):
             if await self._standby.is_ready():
                 self._ready_at = boottime()
             self._responded_at = boottime()
-        best = min(costs, key=costs.__getitem__)
         process = await self._cluster.actor_process_state(STANDBY_ACTOR_NAME)
+        locations.nodes[STANDBY_ACTOR_NAME] = process.node
         limit = (
             limits.PROCESS_START_TIMEOUT_SECONDS
             if process.is_starting
             else limits.ACTOR_START_TIMEOUT_SECONDS
         )
-        is_misplaced = process.node in self._locations.watch.states and costs.get(process.node) != costs[best]
-        if process == ActorProcessState() or is_misplaced or boottime() - self._responded_at > limit:
-            await self._replace(best)
+        live = await self._node_monitor.live_nodes(cached=True)
+        wish = control_wish(live, own, avoid=locations.nodes.get(ROUTING_ACTOR_NAME, ""))
+        if node := next((one for one in nodes if one.id == process.node), None):
+            must_move = is_misplaced(wish, node, await locations.settled_nodes(), locations.regions)
+        else:
+            must_move = process.node in locations.watch.states or process == ActorProcessState()
+        if must_move or boottime() - self._responded_at > limit:
+            await self._replace(rank_nodes(wish, nodes, locations.regions)[0][0].id)
 
     async def _replace(self, node: str) -> None:
         # A registry that has been replaced must not kill the standby that replaced it.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 
-from raylite.actors.registry.supervision.supervisor import FOLLOWER_PROBE_TIMEOUT_SECONDS
+from raylite.actors.registry.supervision.registry_failure import FOLLOWER_PROBE_TIMEOUT_SECONDS
 from raylite.protocol import limits
 from raylite.protocol.errors import Error, Unreachable
 from raylite.protocol.quorum import Member

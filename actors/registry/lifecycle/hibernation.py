@@ -16,7 +16,7 @@ from raylite.policies.placement.hosts import guest_count_to_evict
 from raylite.protocol import limits
 from raylite.protocol.catalogue import DatabaseEntry, DatabaseState
 from raylite.protocol.errors import Error
-from raylite.protocol.hosting import HostActorLoadReport
+from raylite.protocol.hosting import ProcessReport
 from raylite.protocol.quorum import Members
 from raylite.protocol.system import Settings, database_of_actor, primary_actor_name
 from raylite.runtime.platform.machine import boottime
@@ -91,13 +91,7 @@ class Hibernator:
             return False
         instance = self._reconciler.find_tracked_primary_actor(entry.name)
         replicas = (self._fetch_idle_seconds(one.actor, one.host_actor) for one in entry.route.replicas)
-        # `quiesce_primary` checks too.
-        primary = (
-            ()
-            if entry.primary_host_actor
-            else (self._fetch_idle_seconds(primary_actor_name(entry.name), ""),)
-        )
-        if min(await asyncio.gather(*primary, *replicas), default=math.inf) < idle_seconds:
+        if min(await asyncio.gather(*replicas), default=math.inf) < idle_seconds:
             return False
         if not is_evicted:
             await self._cluster.live_nodes()  # only the head can answer this
@@ -122,18 +116,18 @@ class Hibernator:
     def actors_that_failed_to_close(self, host: str) -> tuple[str, ...]:
         """Return the names of the primaries and replicas in a host actor that recently could not be closed."""
         now = boottime()
-        self._retry_times_by_host[host] = {
-            actor: at for actor, at in self._retry_times_by_host.get(host, {}).items() if at > now
-        }
-        return tuple(self._retry_times_by_host[host])
+        times = {actor: at for actor, at in self._retry_times_by_host.pop(host, {}).items() if at > now}
+        if times:
+            self._retry_times_by_host[host] = times
+        return tuple(times)
 
-    def on_host_report(self, host: str, report: HostActorLoadReport) -> None:
-        """Close the primaries and replicas that a host actor reports as idle for long enough to hibernate.
+    def on_report(self, host: str, report: ProcessReport) -> None:
+        """Close the primaries and replicas that a process reports as idle for long enough to hibernate.
 
-        If the host actor is nearly full, also close those that have been idle longest.
+        If it is a host that is nearly full, also close those that have been idle longest.
         """
         awake = self._databases.awake_databases
-        closing = self._closing_by_host.setdefault(host, set())
+        closing = self._closing_by_host.get(host, set())
         kept = {*self.actors_that_failed_to_close(host)}
         leaving = sum(awake.host_actor_running(actor) == host for actor in closing)
         excess = guest_count_to_evict(
@@ -141,7 +135,12 @@ class Hibernator:
         )
         for actor, idle_seconds in report.longest_idle_actors_and_seconds:
             entry = self._databases.find_active_database(database_of_actor(actor))
-            if entry is None or entry.hosts_by_actor.get(actor) != host or actor in closing or actor in kept:
+            if (
+                entry is None
+                or entry.hosts_by_actor.get(actor, actor) != host
+                or actor in closing
+                or actor in kept
+            ):
                 continue
             is_primary = actor == primary_actor_name(entry.name)
             # A replica waits longer, because it usually closes with its database.
@@ -150,10 +149,11 @@ class Hibernator:
             )
             is_due = bool(self.hibernate_after_seconds) and idle_seconds >= due_seconds
             is_due = is_due and (is_primary or not has_always_on_replicas(entry))
-            is_evicted = excess > 0 and idle_seconds >= MIN_IDLE_SECONDS_BEFORE_EVICTION
+            is_evicted = actor != host and excess > 0 and idle_seconds >= MIN_IDLE_SECONDS_BEFORE_EVICTION
             if (is_due or is_evicted) and len(closing) < _MAX_PENDING_ACTOR_CLOSES_PER_HOST:
                 excess -= 1
                 closing.add(actor)
+                self._closing_by_host[host] = closing
                 self._spawn_task(
                     self._close_idle_hosted_actor(host, entry, actor, idle_seconds, is_evicted=is_evicted)
                 )
@@ -175,9 +175,12 @@ class Hibernator:
                 else:
                     is_closed = await self.hibernate_if_idle(entry)
         self._closing_by_host[host].discard(actor)
+        if not self._closing_by_host[host]:
+            del self._closing_by_host[host], self._slots_by_host[host]
         if not is_closed:
             seconds = min(idle_seconds / 2, _MAX_HIBERNATION_RETRY_SECONDS) if entry.route.replicas else 0.0
-            self._retry_times_by_host[host][actor] = boottime() + max(seconds, _ACTOR_CLOSE_RETRY_SECONDS)
+            retry_at = boottime() + max(seconds, _ACTOR_CLOSE_RETRY_SECONDS)
+            self._retry_times_by_host.setdefault(host, {})[actor] = retry_at
 
     async def _close_replica(self, entry: DatabaseEntry, actor: str) -> bool:
         async with self._databases.lock_and_get_current_entry(entry) as now:

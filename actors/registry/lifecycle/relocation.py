@@ -15,17 +15,17 @@ from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
 from raylite.actors.registry.followers.bootstrap import LogBootstrapper
 from raylite.actors.registry.lifecycle.waking import DatabaseWaker
-from raylite.actors.registry.placement.hosts import HostPool
-from raylite.actors.registry.placement.moves import DatabaseMover, Destination
+from raylite.actors.registry.placement.hosts import Destination, HostPool
+from raylite.actors.registry.placement.locations import ActorLocations
+from raylite.actors.registry.placement.moves import DatabaseMover
 from raylite.actors.registry.work_queue import WorkQueue
 from raylite.policies.backoff import Backoff
 from raylite.policies.failover import Urgency
+from raylite.policies.placement.actors import Wish
 from raylite.policies.placement.followers import plan_follower_swaps
 from raylite.protocol import limits
 from raylite.protocol.catalogue import DatabaseEntry
 from raylite.protocol.errors import DatabaseNotFound, Unreachable
-from raylite.protocol.hosting import HostGroup
-from raylite.protocol.regions import Regions
 from raylite.protocol.system import primary_actor_name
 from raylite.runtime.ports.cluster import Cluster
 
@@ -44,7 +44,7 @@ class Relocator:
         waker: DatabaseWaker,
         bootstrapper: LogBootstrapper,
         cluster: Cluster,
-        regions: Regions,
+        locations: ActorLocations,
         queue: WorkQueue,
     ) -> None:
         self._databases = databases
@@ -52,7 +52,7 @@ class Relocator:
         self._waker = waker
         self._bootstrapper = bootstrapper
         self._cluster = cluster
-        self._regions = regions
+        self._locations = locations
         self._hosts = hosts
         self._step_by_name: dict[str, str] = {}
         self._lane = queue.lane(
@@ -83,7 +83,7 @@ class Relocator:
             return
         await self._move_followers(entry)
         self._step_by_name[entry.name] = f"copying the database to {entry.moving_to}"
-        has_arrived = await self._has_arrived(entry) or await self._move_primary(entry)
+        has_arrived = await self._move_primary(entry)
         async with self._databases.lock_and_get_current_entry(entry) as current:
             is_same_request = (current.moving_to, current.durability) == (entry.moving_to, entry.durability)
             if is_same_request and (has_arrived or current.is_hibernating):
@@ -91,22 +91,16 @@ class Relocator:
                     msgspec.structs.replace(current, region=entry.moving_to, moving_to="")
                 )
 
-    async def _has_arrived(self, entry: DatabaseEntry) -> bool:
-        """A dedicated primary runs outside its recorded region after a failover or an interrupted move."""
-        if entry.region != entry.moving_to or entry.primary_host_actor:
-            return entry.region == entry.moving_to
-        status = await self._cluster.actor_proxy(Primary, entry.primary_process).status()
-        node = (await self._cluster.actor_process_state(entry.primary_process)).node
-        sites = await self._bootstrapper.candidate_followers(entry)
-        return any(site.node == node and site.region == status.region == entry.region for site in sites)
-
     async def _move_primary(self, entry: DatabaseEntry) -> bool:
+        """Return whether the primary has arrived. If it has left its region in a failover, `Placer` returns it."""
         actor, region = primary_actor_name(entry.name), entry.moving_to
-        node = (await self._hosts.choose_follower_near(region, (region,))).node
-        group = HostGroup(region, entry.allowed_regions)
-        to = Destination(
-            entry.primary_host_actor and await self._hosts.choose_host(actor, group), node, region
+        if entry.region == region:
+            return True
+        node = await self._locations.choose_node(Wish(region, (region,)))
+        host = entry.primary_host_actor and await self._hosts.choose_host(
+            actor, Wish(region, entry.allowed_regions)
         )
+        to = Destination(host, node, region)
         return await self._mover.move(entry, actor, to, Urgency.PLANNED, lambda now: now.moving_to == region)
 
     async def _move_followers(self, entry: DatabaseEntry) -> None:
@@ -120,7 +114,7 @@ class Relocator:
             raise Unreachable(actor, "too few followers are available, or the membership is still changing")
         primary = self._cluster.actor_proxy(Primary, actor, host=entry.primary_host_actor, seconds=seconds)
         swaps = plan_follower_swaps(
-            entry.database_id, candidates, members, entry.moving_to, self._regions, is_moving=True
+            entry.database_id, candidates, members, entry.moving_to, self._locations.regions, is_moving=True
         )
         for leaving, joining in swaps:
             self._step_by_name[entry.name] = f"replacing {leaving} with {joining}"

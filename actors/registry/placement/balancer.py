@@ -12,31 +12,25 @@ import msgspec
 from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
 from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
 from raylite.actors.registry.placement.host_supervisor import HostSupervisor
-from raylite.actors.registry.placement.hosts import HostPool
-from raylite.actors.registry.placement.moves import DatabaseMover, Destination
+from raylite.actors.registry.placement.hosts import Destination, HostPool
+from raylite.actors.registry.placement.moves import DatabaseMover
+from raylite.actors.registry.placement.supervisor import Supervision
 from raylite.actors.registry.work_queue import WorkQueue
-from raylite.actors.service.service import ActorService
 from raylite.policies.backoff import Backoff
 from raylite.policies.failover import Urgency
 from raylite.policies.placement import promotion
+from raylite.policies.placement.actors import Wish, database_wish, is_misplaced
 from raylite.policies.placement.hosts import effective_placement_mode, max_databases_with_own_actors
-from raylite.protocol import limits
 from raylite.protocol.catalogue import DatabaseEntry
 from raylite.protocol.config import Config
 from raylite.protocol.errors import Error
-from raylite.protocol.hosting import HostActorLoadReport, HostGroup, PlacementMode
+from raylite.protocol.hosting import PlacementMode, ProcessReport
 from raylite.protocol.system import database_of_actor, primary_actor_name
 from raylite.runtime.platform import log
 from raylite.runtime.platform.machine import boottime
-from raylite.runtime.ports.cluster import Cluster
 
 _MOVE_RETRY_SECONDS: Final = 15.0
 """Longest time before a failed move of a database is tried again. Each attempt pauses the database's queries."""
-_QUERY_RATE_SAMPLE_SECONDS: Final = 10.0
-"""Period over which the load of the dedicated databases is measured, while a busy hosted database waits for a dedicated
-slot.
-"""
-_MAX_CONCURRENT_LOAD_SAMPLES: Final = 16
 _HOST_EVACUATION_TIMEOUT_SECONDS: Final = 30.0
 """Time allowed for moving hosted actors out of a host that is being replaced. Those left restart with the host."""
 
@@ -52,14 +46,15 @@ class PlacementBalancer:
         databases: DatabaseEntryStore,
         moves: DatabaseMover,
         hosts: HostPool,
-        cluster: Cluster,
+        supervision: Supervision,
         surveyor: FollowerNodeMonitor,
         config: Config,
         queue: WorkQueue,
     ) -> None:
         self._databases = databases
         self._mover = moves
-        self._cluster = cluster
+        self._supervision = supervision
+        self._locations = supervision.locations
         self._node_monitor = surveyor
         self._config = config
         self._hosts = hosts
@@ -91,7 +86,12 @@ class PlacementBalancer:
         """Schedule a check that moves a database if it does not run as its `PlacementMode` requires."""
         self._lane.add(name)
 
-    def on_host_report(self, host: HostSupervisor, report: HostActorLoadReport) -> None:
+    def check_placement_mode(self, entry: DatabaseEntry) -> None:
+        """Schedule the promotion of a database that has woken in a host, although it must have dedicated actors."""
+        if entry.primary_host_actor and self._effective_placement_mode(entry).is_dedicated:
+            self._lane.add(entry.name)
+
+    def on_host_report(self, host: HostSupervisor, report: ProcessReport) -> None:
         """Promote the busiest guest if that is due, and replace a host that cannot stop a guest."""
         now = boottime()
         self._busy_tracker.record_query_rates(report.busiest_actor_query_rates, now)
@@ -114,8 +114,8 @@ class PlacementBalancer:
                 if not (name in self.displaced or await self._make_room_if_busy(name)):
                     return True
                 mode = PlacementMode.DEDICATED
-            other = PlacementMode.DEDICATED if entry.primary_host_actor else PlacementMode.SHARED
-            if mode is other and not await self._switch(entry):
+            must_switch = mode.is_dedicated if entry.primary_host_actor else mode is PlacementMode.SHARED
+            if must_switch and not await self._switch(entry):
                 return False
         self.displaced.pop(name, None)
         return True
@@ -132,7 +132,7 @@ class PlacementBalancer:
         nodes = await self._node_monitor.nodes_eligible_for_actors(cached=True)
         slots = max_databases_with_own_actors(self._config, len(nodes))
         if awake.used_and_reserved_slot_count("") >= slots:
-            rates = await self._measure_query_rates_of_own_process_databases()
+            rates = self._query_rates_of_dedicated_databases()
             quiet = self._databases.find_active_database(
                 promotion.database_to_move_to_shared_host(rates, rate())
             )
@@ -146,11 +146,11 @@ class PlacementBalancer:
         """Move a hosted database to dedicated actors, or the reverse, on the same node if possible."""
         actor = primary_actor_name(entry.name)
         # Without the head, this fails before the move holds the lock that a failover needs.
-        to = Destination(node=(await self._cluster.actor_process_state(entry.primary_process)).node)
+        to = Destination(node=await self._locations.look_up(entry.primary_process))
+        wish = database_wish(entry, actor)._replace(node=to.node)
         if not entry.primary_host_actor:
-            group = HostGroup(entry.region, entry.allowed_regions)
-            to = Destination(await self._hosts.choose_host(actor, group, to.node))
-        elif (host := self._hosts[entry.primary_host_actor]).is_about_to_stop or host.region != entry.region:
+            to = Destination(await self._hosts.choose_host(actor, wish))
+        elif await self._must_move_first(entry, wish):
             return False
         has_moved = await self._mover.move(
             entry, actor, to, Urgency.OPTIONAL, lambda now: now.placement_mode == entry.placement_mode
@@ -159,6 +159,18 @@ class PlacementBalancer:
             self._cooldown_ends[entry.name] = boottime() + promotion.DATABASE_MOVE_COOLDOWN_SECONDS
         return has_moved
 
+    async def _must_move_first(self, entry: DatabaseEntry, wish: Wish) -> bool:
+        """Return whether a hosted primary is about to leave its node, so that a process there would be wasted."""
+        if self._hosts[entry.primary_host_actor].is_about_to_stop:
+            return True
+        if self._effective_placement_mode(entry) is PlacementMode.ISOLATED:
+            return False
+        node, others = (
+            self._locations.live_node_of(entry.primary_process),
+            await self._locations.healthy_nodes(),
+        )
+        return node is not None and is_misplaced(wish, node, others, self._locations.regions)
+
     async def _replace_stuck_host(self, name: str) -> None:
         """Give the stuck guests' databases dedicated actors, move the other guests out, and replace the host."""
         if name not in self._hosts.host_names:
@@ -166,7 +178,9 @@ class PlacementBalancer:
         host = self._hosts[name]
         text = f"replacing {name}, because {', '.join(host.stuck_actors)} cannot be stopped"
         log.write_log_event(log.LogEvent("state", text))
-        for database in dict.fromkeys(map(database_of_actor, host.stuck_actors)):
+        # A failing disk blocks a guest just as its own SQL can.
+        is_node_to_blame = self._locations.has_failed(name) or self._locations.has_recently_failed(host.node)
+        for database in () if is_node_to_blame else dict.fromkeys(map(database_of_actor, host.stuck_actors)):
             with contextlib.suppress(Error):  # the host must go in any case
                 await self._pin_to_dedicated_actors(database, host.stuck_actors)
         with contextlib.suppress(TimeoutError, Error):
@@ -178,11 +192,10 @@ class PlacementBalancer:
 
     async def _pin_to_dedicated_actors(self, name: str, stuck: tuple[str, ...]) -> None:
         async with self._databases.lock_database_name(name):
-            entry = await self._databases.commit_entry(
-                msgspec.structs.replace(
-                    await self._databases.get(name), placement_mode=PlacementMode.DEDICATED.value
-                )
-            )
+            entry = await self._databases.get(name)
+            if not self._effective_placement_mode(entry).is_dedicated:
+                pinned = msgspec.structs.replace(entry, placement_mode=PlacementMode.DEDICATED.value)
+                entry = await self._databases.commit_entry(pinned)
         self.promote_later(name)
         if host := entry.primary_host_actor:
             actor = primary_actor_name(name)
@@ -196,43 +209,14 @@ class PlacementBalancer:
         is_cooling_down = entry.name in self._cooldown_ends or entry.name in self._lane.pending
         return self._effective_placement_mode(entry) is PlacementMode.AUTO and not is_cooling_down
 
-    async def _measure_query_rates_of_own_process_databases(self) -> dict[str, float]:
-        """Return the queries per second of each database that has its own actors and may move into a host actor."""
+    def _query_rates_of_dedicated_databases(self) -> dict[str, float]:
+        """Return the queries per second of each dedicated database that may move into a host, as far as reported."""
+        reports = (one.report for one in self._supervision.supervisors.values() if one.report)
+        rates = {actor: rate for report in reports for actor, rate in report.busiest_actor_query_rates}
         awake = self._databases.awake_databases
-        entries = [
-            awake.entries_by_name[name]
-            for name in awake.databases_with_own_processes
-            if self._may_move_database(awake.entries_by_name[name])
-        ]
-        if not entries:
-            return {}
-        began = boottime()
-        before = await self._fetch_query_counts(entries)
-        await asyncio.sleep(_QUERY_RATE_SAMPLE_SECONDS)
-        after = await self._fetch_query_counts(entries)
-        seconds = boottime() - began
+        entries = (awake.entries_by_name[name] for name in awake.databases_with_own_processes)
         return {
-            entry.name: max(
-                abs(after.get(one, 0) - before.get(one, 0)) for one in entry.host_actor_by_primary_or_replica
-            )
-            / seconds
+            entry.name: max(rates.get(one, 0.0) for one in entry.host_actor_by_primary_or_replica)
             for entry in entries
-            if all(entry.route.primary.actor in counts for counts in (before, after))
+            if self._may_move_database(entry) and entry.primary_process in rates
         }
-
-    async def _fetch_query_counts(self, entries: list[DatabaseEntry]) -> dict[str, int]:
-        counts: dict[str, int] = {}
-        slots = asyncio.Semaphore(_MAX_CONCURRENT_LOAD_SAMPLES)
-
-        async def sample(actor: str) -> None:
-            async with slots:
-                with contextlib.suppress(Error):
-                    status = await self._cluster.actor_proxy(
-                        ActorService, actor, seconds=limits.LIVENESS_CHECK_TIMEOUT_SECONDS
-                    ).status()
-                    counts[actor] = status.work.queries
-
-        await asyncio.gather(
-            *(sample(actor) for entry in entries for actor in entry.host_actor_by_primary_or_replica)
-        )
-        return counts

@@ -4,37 +4,34 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import math
 from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping
 from itertools import count
-from typing import Final
+from typing import Final, NamedTuple
 
 from raylite.actors.host.host import Host
-from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
+from raylite.actors.registry.catalogue.awake import AwakeDatabases
 from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
 from raylite.actors.registry.placement.host_supervisor import HostSupervisor, HostSupervisorDependencies
-from raylite.actors.registry.placement.locations import ActorLocations
+from raylite.actors.registry.placement.supervisor import Supervision
 from raylite.actors.registry.placement.versions import MessageVersionCounter
-from raylite.actors.registry.supervision.liveness import FailureDetector
-from raylite.actors.service.service import SpawnTaskCallback
 from raylite.policies.failover import Candidate, NodeState
+from raylite.policies.placement.actors import Wish, choose_region, distance_km
 from raylite.policies.placement.hosts import (
     HostActorOccupancy,
     choose_host_actor,
     choose_host_for_waking_database,
     choose_node_for_host_actor,
+    effective_placement_mode,
     needs_another_host_actor,
 )
-from raylite.policies.placement.location import choose_follower_near, sites_in
 from raylite.protocol import limits
 from raylite.protocol.catalogue import DatabaseEntry
 from raylite.protocol.errors import Error, Overloaded, Unreachable
 from raylite.protocol.health import Readiness
-from raylite.protocol.hosting import HOST_ACTOR_NAME_PREFIX, HostActorLoadReport, HostGroup
+from raylite.protocol.hosting import HOST_ACTOR_NAME_PREFIX, HostGroup, PlacementMode
 from raylite.protocol.lru import BoundedStringKeyCache
 from raylite.protocol.system import (
-    FollowerLocation,
     Node,
     PrimaryConfig,
     Settings,
@@ -42,9 +39,7 @@ from raylite.protocol.system import (
     parse_follower_number,
     primary_actor_name,
 )
-from raylite.runtime.platform import machine
 from raylite.runtime.platform.machine import boottime
-from raylite.runtime.ports.cluster import Cluster
 
 _FREE_SLOT_WAIT_SECONDS: Final = 3.0
 """Time that a primary or replica waits for a slot while all hosts are full."""
@@ -54,42 +49,35 @@ _CLOSED_ACTOR_NODE_CACHE_SIZE: Final = 65_536
 """Number of closed hosted actors whose last node is remembered. Others may have to restore from cold storage."""
 
 
-class HostPool:
-    """Starts and supervises all host actors, and reserves slots in them for primaries and replicas.
+class Destination(NamedTuple):
+    """A host, or else a dedicated actor on a node. A `region` becomes the database's region with the move."""
 
-    `HostSupervisorDependencies` describes the callbacks.
-    """
+    host: str = ""
+    node: str = ""
+    region: str = ""
+
+
+class HostPool:
+    """Starts and supervises all host actors, and reserves slots in them for primaries and replicas."""
 
     def __init__(
         self,
-        cluster: Cluster,
-        databases: DatabaseEntryStore,
+        awake: AwakeDatabases,
         versions: MessageVersionCounter,
-        surveyor: FollowerNodeMonitor,
-        detector: FailureDetector,
-        locations: ActorLocations,
+        node_monitor: FollowerNodeMonitor,
+        supervision: Supervision,
         settings: Settings,
-        spawn: SpawnTaskCallback,
-        on_report: Callable[[HostSupervisor, HostActorLoadReport], None],
-        actors_that_failed_to_close: Callable[[str], tuple[str, ...]],
         before_kill: Callable[[str], Awaitable[None]],
     ) -> None:
         self._before_kill = before_kill
         self._dependencies = HostSupervisorDependencies(
-            cluster,
-            databases,
-            versions,
-            surveyor,
-            detector,
-            locations,
-            spawn,
-            on_report,
-            actors_that_failed_to_close,
-            self.notify_slot_waiters,
+            supervision, awake, versions, node_monitor, self.notify_slot_waiters
         )
-        self._awake = databases.awake_databases
+        self._cluster = supervision.cluster
+        self._node_monitor = node_monitor
+        self._awake = awake
         self._settings = settings
-        self._locations = locations
+        self._locations = supervision.locations
         self._supervisors: dict[str, HostSupervisor] = {}
         self._capacity_changed = asyncio.Event()
         self._eviction_polled_at: dict[str, float] = {}
@@ -118,7 +106,7 @@ class HostPool:
 
     async def locate_running_hosts(self) -> None:
         """Ask Ray's head which host actors exist, and where."""
-        for name in await self._dependencies.cluster.host_names():
+        for name in await self._cluster.host_names():
             self._locations.nodes[name] = await self._locations.look_up(name)
 
     async def adopt_existing_hosts(self) -> None:
@@ -167,14 +155,14 @@ class HostPool:
         covered = {one.node for one in self._supervisors.values() if one.group == group}
         free = {node.id for node in nodes if node.region == group.region} - covered
         sites = sorted(
-            self._dependencies.follower_node_monitor.follower_locations,
+            self._node_monitor.follower_locations,
             key=lambda site: parse_follower_number(site.follower),
         )
         return [*dict.fromkeys(site.node for site in sites if site.node in free)]
 
     async def surplus_hosts(self) -> list[str]:
         """Return the hosts that a restart has put outside their region, or on a node with too many, emptiest first."""
-        regions = {node.id: node.region for node in await self._locations.healthy_nodes()}
+        healthy = {node.id for node in await self._locations.healthy_nodes()}
         counts: Counter[tuple[HostGroup, str]] = Counter()
         guests = self._awake.used_and_reserved_slot_count
         found = []
@@ -186,11 +174,7 @@ class HostPool:
             is_needed = guests(host.name) or needs_another_host_actor(others, for_primary=True)
             allowed = self._settings.config.hosts_per_node if is_needed else 1
             is_extra = counts[host.group, host.node] > allowed
-            if (
-                host.node in regions
-                and host.region in regions.values()
-                and (is_extra or regions[host.node] != host.region)
-            ):
+            if host.node in healthy and (is_extra or host.is_stray):
                 found.append(host.name)
         return sorted(found, key=guests)
 
@@ -208,7 +192,6 @@ class HostPool:
             host.is_retiring = False
             raise
         del self._supervisors[name]
-        self._locations.nodes.pop(name, None)
 
     def notify_slot_waiters(self) -> None:
         """Wake the tasks that wait for a host actor to have room for a primary or replica."""
@@ -222,21 +205,23 @@ class HostPool:
             self._last_node_by_closed_actor.put(actor, supervisor.node)
         self.notify_slot_waiters()
 
-    async def choose_host(self, actor: str, group: HostGroup, node: str = "") -> str:
+    async def choose_host(self, actor: str, wish: Wish) -> str:
         """Return a host with room for a primary or replica. The caller reserves the slot before it awaits anything.
 
-        A host on `node` is preferred or, without a `node`, one on the node where the actor last ran. A node that
-        cannot write, is suspect, or has another copy of the database is the last choice.
+        The host is in the nearest region that works. One on `wish.node` is preferred or, without that, one on the node
+        where the actor last ran. A node that cannot write, is suspect, or has another copy is the last choice.
 
         Raises:
             Overloaded: The region's host actors are full of databases that are in use.
             Unreachable: No host actor of the region responds.
         """
-        in_region = await self._nodes_in_region(group.region)
+        node = wish.node
         is_primary = actor == primary_actor_name(database_of_actor(actor))
         began = boottime()
         while True:
-            loads = self._host_occupancies(group)
+            group = HostGroup(await self.choose_region(wish), wish.within)
+            in_region = await self._nodes_in_region(group.region)
+            loads = [one for one in self._host_occupancies(group) if not self[one.name].is_stray]
             if needs_another_host_actor(
                 [one for one in loads if not self[one.name].is_about_to_stop], for_primary=is_primary
             ):
@@ -251,15 +236,17 @@ class HostPool:
                 return host
             await self._wait_for_free_host_slot(actor, group, boottime() - began)
 
-    async def choose_follower_near(self, region: str, within: Sequence[str] = ()) -> FollowerLocation:
-        """Return a follower on the node where an actor that is no guest should run."""
-        sites = sites_in(
-            await self._dependencies.follower_node_monitor.available_follower_locations(), within
-        )
-        sites = [one for one in sites if not self._locations.watch.has_failed(one.node)] or sites
-        return choose_follower_near(
-            sites, region, within, self._settings.regions, machine.current_machine.random()
-        )
+    async def choose_region(self, wish: Wish) -> str:
+        """Return the region in which a guest should run now."""
+        hosts = [one for one in self._supervisors.values() if one.group.allowed_regions == wish.within]
+        broken = {one.node for one in hosts if one.fault} - {one.node for one in hosts if not one.fault}
+        wish = self._locations.informed(wish._replace(failed=frozenset(broken)))
+        return choose_region(wish, await self._locations.usable_nodes(), self._settings.regions)
+
+    def destination(self, entry: DatabaseEntry, host: str) -> Destination:
+        """Return where a primary goes for which `host` was chosen: into it, or onto its node if it must be alone."""
+        mode = effective_placement_mode(entry.placement_mode, self._settings.config)
+        return Destination(node=self[host].node) if mode is PlacementMode.ISOLATED else Destination(host)
 
     def _nodes_of_other_copies(self, actor: str) -> set[str]:
         entry = self._awake.entries_by_name.get(database_of_actor(actor))
@@ -272,12 +259,9 @@ class HostPool:
         }
 
     def _best_candidates(self, loads: list[HostActorOccupancy], avoid: set[str]) -> list[HostActorOccupancy]:
+        suspect = self._locations.suspect_nodes
         costs = {
-            one: (
-                self._locations.has_failed(one.name),
-                one.node in self._locations.failures,
-                one.node in avoid,
-            )
+            one: (self._locations.has_failed(one.name), one.node in suspect, one.node in avoid)
             for one in loads
             if one.has_room
         }
@@ -288,6 +272,7 @@ class HostPool:
         return (
             host in self._supervisors
             and self[host].actor_count_and_capacity.has_room
+            and not self[host].is_stray
             and self._locations.watch.states.get(self[host].node) is NodeState.UP
         )
 
@@ -300,14 +285,14 @@ class HostPool:
         if readiness is None:
             readiness = dict.fromkeys(self._locations.watch.states, Readiness.NEEDS_DOWNLOAD)
             readiness |= dict.fromkeys(self._nodes_of_other_copies(actor), Readiness.HAS_FILE)
-        distance_km = self._settings.regions.distance_km
+        suspect = self._locations.suspect_nodes
         return [
             Candidate(
                 name,
                 readiness[host.node],
-                self._locations.failures.get(host.node, {}).get(entry.name, 0.0),
-                -1 if host.region == entry.region else distance_km(entry.region, host.region) or math.inf,
-                host.node in self._locations.failures,
+                self._locations.failures.get((host.node, entry.name), 0.0),
+                distance_km(entry.region, host.group.region, self._settings.regions),
+                host.node in suspect,
                 self._awake.used_and_reserved_slot_count(name),
             )
             for name, host in self._supervisors.items()
@@ -327,13 +312,13 @@ class HostPool:
                 config.allowed_regions,
             ) and host.is_available:
                 with contextlib.suppress(Error):
-                    return await self._dependencies.cluster.actor_proxy(Host, host.name).readiness(config)
+                    return await self._cluster.actor_proxy(Host, host.name).readiness(config)
                 break
         return default
 
     async def has_room_on_another_host(self, host: HostSupervisor) -> bool:
         """Return whether another host actor in the same region has a free slot, or a new one can be started."""
-        nodes = await self._nodes_in_region(host.region)
+        nodes = await self._nodes_in_region(host.group.region)
         loads = self._host_occupancies(host.group)
         can_start = self._choose_node_for_new_host(host.group, nodes) is not None
         return can_start or any(
@@ -342,11 +327,7 @@ class HostPool:
         )
 
     async def _nodes_in_region(self, region: str) -> list[Node]:
-        nodes = (
-            ()
-            if self._settings.simulated_region_names
-            else await self._dependencies.follower_node_monitor.nodes_eligible_for_actors(cached=True)
-        )
+        nodes = await self._locations.usable_nodes()
         states = self._locations.watch.states
         return [
             one for one in nodes if one.region == region and not states.get(one.id, NodeState.UP).is_silent
@@ -392,7 +373,7 @@ class HostPool:
             ):
                 self._eviction_polled_at[one.name] = boottime()
                 # Its report starts evictions.
-                self._dependencies.spawn_task(self[one.name].refresh_load_report())
+                self._dependencies.supervision.spawn(self[one.name].refresh_load_report())
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_EVICTION_POLL_SECONDS):
                 await changed.wait()

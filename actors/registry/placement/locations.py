@@ -1,69 +1,74 @@
-"""Remembers the node of each process, so that a failover need not ask Ray's head."""
+"""Remembers the node of each process and how the nodes have fared, so that no decision needs Ray's head."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import math
+from collections import Counter
 from collections.abc import Awaitable, Generator
 from typing import Final, TypeVar
 
-from raylite.actors.registry.catalogue.awake import AwakeDatabases
 from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
 from raylite.actors.registry.supervision.node_watch import NodeWatch
 from raylite.policies.failover import NodeReport, NodeState
+from raylite.policies.placement import actors
+from raylite.policies.placement.actors import Wish
 from raylite.protocol.catalogue import DatabaseEntry
 from raylite.protocol.errors import Error, Unreachable
-from raylite.protocol.hosting import is_primary_or_replica
-from raylite.protocol.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME, Node
+from raylite.protocol.system import Node, Settings
+from raylite.runtime.platform import machine
 from raylite.runtime.platform.machine import boottime
 from raylite.runtime.ports.cluster import Cluster
 
 ResultT = TypeVar("ResultT")
 
 _LOSS_CHECK_SECONDS: Final = 0.1
-_REFRESH_SECONDS: Final = 1.0
 _SUSPECT_SECONDS: Final = 60.0
 """Time for which a node on which a primary has failed is the last choice for others."""
-_RECHECKS_PER_REFRESH: Final = 2
-"""How many known locations are checked at a time, in turn. An actor can restart on another node."""
+_FORGET_LOSSES_SECONDS: Final = 2 * actors.MAX_PROBATION_SECONDS
 
 
 class ActorLocations:
-    """The last known nodes of the hosts, the dedicated actors, the registry and the routing actor.
+    """The last known nodes of the hosts, the dedicated actors, the registry, the standby and the routing actor.
 
     A stale location causes a needless failover, or leaves a failure to the slower supervision of single actors.
 
     Attributes:
-        nodes: The node of each actor. The supervisors of the hosts maintain their own entries.
-        failures: For each suspect node, the databases that have recently failed there, with the times.
+        nodes: The node of each actor. Each `Supervisor` maintains the entry of its actor.
+        failures: When a database recently failed on a node, by node and database.
     """
 
     def __init__(
-        self, cluster: Cluster, monitor: FollowerNodeMonitor, awake: AwakeDatabases, watch: NodeWatch
+        self, cluster: Cluster, monitor: FollowerNodeMonitor, watch: NodeWatch, settings: Settings
     ) -> None:
         self._cluster = cluster
         self._monitor = monitor
-        self._awake = awake
+        self._is_one_machine = bool(settings.simulated_region_names)
+        self.regions = settings.regions
         self.watch = watch
         self.nodes: dict[str, str] = {}
-        self.failures: dict[str, dict[str, float]] = {}
+        self.failures: dict[tuple[str, str], float] = {}
+        self._losses: Counter[str] = Counter()
+        self._working_since: dict[str, float] = {}
 
     def node_of(self, entry: DatabaseEntry, actor: str) -> str:
         """Return the node of a database's primary or replica, or "" if it is not known."""
         return self.nodes.get(entry.hosts_by_actor.get(actor, actor), "")
 
-    def record_failure(self, node: str, database: str) -> None:
-        self.failures.setdefault(node, {})[database] = boottime()
+    def live_node_of(self, process: str) -> Node | None:
+        """Return an actor's node. Return None if it is unknown or dead, or if one machine simulates the regions."""
+        return (
+            None if self._is_one_machine else self._monitor.last_live_nodes.get(self.nodes.get(process, ""))
+        )
 
-    @contextlib.contextmanager
-    def blame(self, node: str, database: str) -> Generator[None]:
-        """Record a failure if the block raises an `Error`, so that the next attempt prefers another node."""
-        try:
-            yield
-        except Error:
-            self.record_failure(node, database)
-            raise
+    async def look_up(self, actor: str) -> str:
+        """Ask Ray's head for an actor's node, and return the last known one. Raises an `Error` without the head."""
+        if node := (await self._cluster.actor_process_state(actor)).node:
+            self.nodes[actor] = node
+        return self.nodes.get(actor, "")
+
+    # The state of an actor's node
 
     def is_dead(self, process: str) -> bool:
         """Return whether Ray no longer lists the node of an actor, so that it cannot return."""
@@ -97,39 +102,80 @@ class ActorLocations:
         finally:
             task.cancel()
 
+    # How the nodes have fared
+
+    def record_failure(self, node: str, database: str) -> None:
+        self.failures[node, database] = boottime()
+
+    @contextlib.contextmanager
+    def blame(self, node: str, database: str) -> Generator[None]:
+        """Record a failure if the block raises an `Error`, so that the next attempt prefers another node."""
+        try:
+            yield
+        except Error:
+            self.record_failure(node, database)
+            raise
+
+    def review_nodes(self) -> None:
+        """Count the nodes' losses, and forget old failures. Call this more often than a verdict can change."""
+        now = boottime()
+        self.failures = {key: at for key, at in self.failures.items() if at > now - _SUSPECT_SECONDS}
+        working = [node for node, state in self.watch.states.items() if state is NodeState.UP]
+        self._losses.update(self._working_since.keys() - working)
+        self._working_since = {node: self._working_since.get(node, now) for node in working}
+        for node in [*self._losses]:
+            if now - self._working_since.get(node, now) > _FORGET_LOSSES_SECONDS:
+                del self._losses[node]
+
+    def _is_on_probation(self, node: str) -> bool:
+        seconds = boottime() - self._working_since.get(node, math.inf)
+        return seconds < actors.probation_seconds(self._losses[node])
+
+    def has_recently_failed(self, node: str) -> bool:
+        """Return whether a node that works now was silent, or could not write, within the last minute."""
+        return (
+            node in self._losses and boottime() - self._working_since.get(node, math.inf) < _SUSPECT_SECONDS
+        )
+
+    @property
+    def suspect_nodes(self) -> set[str]:
+        """The nodes that have recently failed, or on which a database has failed that has not failed elsewhere too."""
+        nodes_by_database = Counter(database for _, database in self.failures)
+        blamed = {node for node, database in self.failures if nodes_by_database[database] == 1}
+        return blamed.union(filter(self._is_on_probation, self._losses))
+
+    # Asking the policy
+
+    async def usable_nodes(self) -> list[Node]:
+        """Return the nodes for the policy to choose from, or none if one machine simulates the regions."""
+        return [] if self._is_one_machine else [*await self._monitor.nodes_eligible_for_actors(cached=True)]
+
     async def healthy_nodes(self) -> list[Node]:
-        """Return the storage nodes that can take actors. The list is empty in a system of one node."""
-        return [
-            node
-            for node in await self._monitor.nodes_eligible_for_actors(cached=True)
-            if self.watch.states.get(node.id) is NodeState.UP and not node.draining
-        ]
+        """Return the storage nodes that are known to work. The list is empty in a system of one node."""
+        nodes = await self.usable_nodes()
+        return [one for one in nodes if self.watch.states.get(one.id) is NodeState.UP and not one.draining]
 
-    async def look_up(self, actor: str) -> str:
-        """Ask Ray's head for an actor's node, and return the last known one. Raises an `Error` without the head."""
-        node = (await self._cluster.actor_process_state(actor)).node or self.nodes.get(actor, "")
-        self.nodes.pop(actor, None)  # the actor that was checked longest ago comes first
-        if node:
-            self.nodes[actor] = node
-        return node
+    async def settled_nodes(self) -> list[Node]:
+        """Return the healthy nodes that have worked for long enough to take actors that serve well elsewhere."""
+        nodes, suspect = await self.healthy_nodes(), self.suspect_nodes
+        return [one for one in nodes if one.id not in suspect and not self._is_on_probation(one.id)]
 
-    async def run(self) -> None:
-        """Keep the locations current while the system has several nodes, until cancelled."""
-        while True:
-            oldest = boottime() - _SUSPECT_SECONDS
-            self.failures = {node: at for node, at in self.failures.items() if max(at.values()) > oldest}
-            if self.watch.states:
-                with contextlib.suppress(Error):
-                    await self._refresh()
-            await asyncio.sleep(_REFRESH_SECONDS)
+    def informed(self, wish: Wish) -> Wish:
+        """Return the wish with the nodes that are known not to work."""
+        return wish._replace(failed=wish.failed.union(filter(self.watch.has_failed, self.watch.states)))
 
-    async def _refresh(self) -> None:
-        wanted = dict.fromkeys((REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME), "")
-        for name in self._awake.databases_with_own_processes:
-            wanted |= self._awake.entries_by_name[name].host_actor_by_primary_or_replica
-        for actor in [one for one in self.nodes if is_primary_or_replica(one) and one not in wanted]:
-            del self.nodes[actor]
-        unknown = [one for one in wanted if one not in self.nodes or self.is_lost(one)]
-        oldest = [one for one in self.nodes if one in wanted][:_RECHECKS_PER_REFRESH]
-        for actor in (*unknown, *oldest):
-            await self.look_up(actor)
+    async def is_region_down(self, region: str) -> bool:
+        """Return whether a region has nodes, and none of them works."""
+        nodes = [one for one in await self.usable_nodes() if one.region == region]
+        return bool(nodes) and all(self.watch.has_failed(one.id) for one in nodes)
+
+    async def choose_node(self, wish: Wish) -> str:
+        """Return one of the best nodes for an actor, or "" if one machine simulates the regions.
+
+        Raises `Unreachable` if no permitted node exists.
+        """
+        if self._is_one_machine:
+            return ""
+        for best in actors.rank_nodes(self.informed(wish), await self.usable_nodes(), self.regions):
+            return best[int(machine.current_machine.random() * len(best))].id
+        raise Unreachable(f"the nodes in {', '.join(wish.within)}", "none of them runs a follower yet")

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable
-from typing import Final, NamedTuple
+from typing import Final
 
 import msgspec
 
@@ -19,10 +19,11 @@ from raylite.actors.registry.catalogue.awake import primary_config
 from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
 from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
 from raylite.actors.registry.placement.host_supervisor import HostSupervisor
-from raylite.actors.registry.placement.hosts import HostPool
+from raylite.actors.registry.placement.hosts import Destination, HostPool
 from raylite.actors.registry.placement.locations import ActorLocations
 from raylite.actors.registry.placement.reconciler import DatabaseActorReconciler
 from raylite.policies.failover import Urgency
+from raylite.policies.placement.actors import database_wish
 from raylite.protocol import limits
 from raylite.protocol.catalogue import DatabaseEntry
 from raylite.protocol.errors import Error, Unreachable
@@ -36,14 +37,6 @@ PRIMARY_DRAIN_TIMEOUT_SECONDS: Final = 2.0
 _PRIMARY_DRAIN_RETRY_SECONDS: Final = 1.0
 """Pause between two attempts to drain a primary. It is longer than a client's longest pause between retries."""
 _MAX_CONCURRENT_GUEST_MOVES: Final = 16
-
-
-class Destination(NamedTuple):
-    """A host, or else a dedicated actor on a node. A `region` becomes the database's region with the move."""
-
-    host: str = ""
-    node: str = ""
-    region: str = ""
 
 
 class DatabaseMover:
@@ -102,7 +95,7 @@ class DatabaseMover:
                     and is_wanted(entry)
                 ):
                     return False
-                is_promotion = not to.host and urgency is Urgency.OPTIONAL
+                is_promotion = bool(old_host) and not to.host and urgency is Urgency.OPTIONAL
                 if is_promotion:  # the reconciler stops the process if the move fails
                     cleanup.callback(self._reconciler.schedule_reconcile, entry.name)
                     await self._reconciler.start_standby_primary(entry, node)
@@ -136,16 +129,25 @@ class DatabaseMover:
                 async with self._guest_slots:
                     entry = self._databases.find_active_database(database_of_actor(actor))
                     if entry and entry.hosts_by_actor.get(actor) == host.name and host.is_about_to_stop:
-                        to = Destination(await self._hosts.choose_host(actor, host.group, node))
-                        await self.move(entry, actor, to, Urgency.PLANNED, lambda _: host.is_about_to_stop)
+                        await self._move_guest(entry, actor, host, node)
             except Error as error:
                 errors.append(error)
 
-        rates = dict(host.busiest_actor_query_rates)
+        rates = dict(host.report.busiest_actor_query_rates if host.report else ())
         guests = self._databases.awake_databases.actors_assigned_to_host(host.name)
         await asyncio.gather(*map(move, sorted(guests, key=lambda one: -rates.get(one, 0.0))))
         if errors:
             raise errors[0]
+
+    async def _move_guest(self, entry: DatabaseEntry, actor: str, host: HostSupervisor, node: str) -> None:
+        wish = database_wish(entry, actor)._replace(node=node)
+        if actor == primary_actor_name(entry.name) or await self._hosts.choose_region(wish) == wish.region:
+            to = Destination(await self._hosts.choose_host(actor, wish))
+            await self.move(entry, actor, to, Urgency.PLANNED, lambda _: host.is_about_to_stop)
+        else:
+            async with self._databases.lock_and_get_current_entry(entry) as current:
+                if current.hosts_by_actor.get(actor) == host.name:
+                    await self._reconciler.close_hosted_replica(current, actor)
 
     def _after_move(
         self, entry: DatabaseEntry, actor: str, to: Destination, urgency: Urgency
@@ -201,7 +203,8 @@ class DatabaseMover:
                 if await self._drain_primary_queries(entry):
                     return True
                 await asyncio.sleep(_PRIMARY_DRAIN_RETRY_SECONDS)
-            if await self._drain_primary_queries(entry, force=True):
+            # The fault may have blocked a script or a download, so a failover does not wait for it.
+            if await self._drain_primary_queries(entry, force=True) or urgency is Urgency.FAULT:
                 return True
         except Error:  # a primary that does not respond counts as drained
             return True

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
-from dataclasses import dataclass
 from typing import Final
 
 import msgspec
@@ -21,13 +21,15 @@ from raylite.actors.registry.followers.bootstrap import LogBootstrapper
 from raylite.actors.registry.followers.rebuilding import DatabaseRebuilder
 from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
 from raylite.actors.registry.placement.hosts import HostPool
-from raylite.actors.registry.placement.locations import ActorLocations
 from raylite.actors.registry.placement.route_publisher import RoutePublisher
 from raylite.actors.registry.placement.start_queue import CONCURRENT_STARTS_PER_NODE, ActorStartQueue
+from raylite.actors.registry.placement.supervisor import Supervision, Supervisor
+from raylite.actors.registry.supervision.liveness import ActorFailure
 from raylite.actors.registry.work_queue import WorkQueue
 from raylite.actors.service.service import ActorService
 from raylite.policies.backoff import Backoff
 from raylite.policies.placement import hosts as host_placement
+from raylite.policies.placement.actors import Wish, database_wish
 from raylite.policies.placement.hosts import effective_placement_mode
 from raylite.policies.placement.location import only_allowed
 from raylite.policies.placement.replication import ReplicationMode, ReplicationSetting
@@ -35,7 +37,7 @@ from raylite.protocol import limits
 from raylite.protocol.catalogue import DatabaseEntry, DatabaseState
 from raylite.protocol.config import Config
 from raylite.protocol.errors import Error, Unreachable
-from raylite.protocol.hosting import HostGroup, PlacementMode
+from raylite.protocol.hosting import PlacementMode
 from raylite.protocol.rebuilt import UNREAD_RECOVERY_POINT
 from raylite.protocol.system import database_of_actor, primary_actor_name, replica_actor_name
 from raylite.runtime.platform import log
@@ -44,7 +46,7 @@ from raylite.runtime.ports.cluster import Cluster
 _RECONCILE_RETRY_BACKOFF: Final = Backoff(0.2, 2 * limits.REGISTRY_MAINTENANCE_INTERVAL_SECONDS)
 
 
-@dataclass(eq=False, slots=True)
+@dataclasses.dataclass(eq=False, slots=True)
 class TrackedDatabaseActor:
     """A record of a primary or replica that may be running. An empty `database_id` means that it must stop."""
 
@@ -68,7 +70,7 @@ class DatabaseActorReconciler:
         databases: DatabaseEntryStore,
         cluster: Cluster,
         hosts: HostPool,
-        locations: ActorLocations,
+        supervision: Supervision,
         surveyor: FollowerNodeMonitor,
         bootstrapper: LogBootstrapper,
         rebuilding: DatabaseRebuilder,
@@ -82,7 +84,8 @@ class DatabaseActorReconciler:
         self._awake = databases.awake_databases
         self._cluster = cluster
         self._host_pool = hosts
-        self._locations = locations
+        self._supervision = supervision
+        self._locations = supervision.locations
         self._node_monitor = surveyor
         self._bootstrapper = bootstrapper
         self._rebuilder = rebuilding
@@ -159,16 +162,13 @@ class DatabaseActorReconciler:
             None,
         )
 
-    def has_started_dedicated_actor(self, actor: str) -> bool:
-        """Return whether a dedicated actor of this name was started, and should still run."""
-        instances = self._tracked_actors.get(database_of_actor(actor), ())
-        return any(
-            instance.actor_name == actor
-            and instance.is_started
-            and instance.database_id
-            and not instance.host_actor_name
-            for instance in instances
-        )
+    async def start_postponed_replicas(self, entry: DatabaseEntry) -> None:
+        """Reconcile a database in the background if one of its replicas has waited for a region that works again."""
+        tracked = self._tracked_actors.get(entry.name, ())
+        missing = [replica_actor_name(entry.name, one) for one in _regions_missing_always_on_replica(entry)]
+        for actor in (*missing, *(one.actor_name for one in tracked if not one.is_started)):
+            if not await self._is_postponed(actor):
+                self.schedule_reconcile(entry.name)
 
     def has_host_applied_full_assignments(self, entry: DatabaseEntry) -> bool:
         """Return whether the host actor of a database's primary is in step with this registry.
@@ -210,6 +210,7 @@ class DatabaseActorReconciler:
         instances = self._tracked_actors.get(name, [])
         for instance in [one for one in instances if not one.host_actor_name]:
             instances.remove(instance)
+            self._supervision.forget(instance.actor_name)
             self._abandoned.add(instance.actor_name)
 
     async def _kill_abandoned_actor(self, actor: str) -> None:
@@ -229,9 +230,8 @@ class DatabaseActorReconciler:
         if entry.name in map(database_of_actor, self._abandoned.pending):
             raise Unreachable(instance.actor_name, "the previous processes have not been stopped yet")
         self._tracked_actors.setdefault(entry.name, []).append(instance)
-        await self._cluster.start_primary(
-            primary_config(entry, 2 * limits.ACTOR_START_TIMEOUT_SECONDS), node=node
-        )
+        config = primary_config(entry, 2 * limits.ACTOR_START_TIMEOUT_SECONDS)
+        await self._cluster.start_primary(config, self._wish(entry, instance.actor_name, node=node))
         instance.is_started = True
         standby = self._cluster.actor_proxy(
             Primary, instance.actor_name, seconds=limits.ACTOR_START_TIMEOUT_SECONDS
@@ -247,15 +247,12 @@ class DatabaseActorReconciler:
 
         For a primary, `node` is the preferred destination.
         """
+        is_primary = actor == primary_actor_name(entry.name)
         try:
-            if actor == primary_actor_name(entry.name):
-                await self._stop_actor(TrackedDatabaseActor(actor, "", ""), gracefully=True)
-                await self._cluster.start_primary(primary_config(entry), avoid, strictly=True, node=node)
-            else:
-                await self._before_kill(actor)
-                await self._cluster.kill_actor(actor)
+            await self._stop_actor(TrackedDatabaseActor(actor, "", ""), gracefully=is_primary)
+            if not is_primary:
                 self.avoid_until_started(actor)
-                await self._cluster.start_replica(entry, region_of_replica(actor), avoid, strictly=True)
+            await self._start_process(entry, actor, self._wish(entry, actor, node=node, avoid=avoid))
         except BaseException:
             self.restart_database_actors(entry.name)
             raise
@@ -304,9 +301,7 @@ class DatabaseActorReconciler:
         host = ""
         if not await self._should_wake_in_dedicated_actors(entry, len(nodes), briefly=briefly):
             node = self.node_with_cloned_file.get(entry.database_id, "")
-            host = await self._host_pool.choose_host(
-                actor, HostGroup(entry.region, entry.allowed_regions), node
-            )
+            host = await self._host_pool.choose_host(actor, self._wish(entry, actor, node=node))
         with self._awake.reserve_host_actor_slot(host):
             yield entry.with_host_actor_assignments({actor: host} if host else {})
 
@@ -317,18 +312,30 @@ class DatabaseActorReconciler:
 
         With automatic placement it gets them only if all databases, awake or not, fit within the limit on
         dedicated databases. With more databases wakes are frequent, and dedicated actors take seconds to start,
-        so they are kept for the busy ones.
+        so they are kept for the busy ones. During an outage, a database wakes in a host if it may, as in a failover.
         """
         mode = effective_placement_mode(entry.placement_mode, self._config)
-        if mode is not PlacementMode.AUTO:
-            return mode is PlacementMode.DEDICATED
+        if mode in (PlacementMode.SHARED, PlacementMode.ISOLATED):
+            return mode is PlacementMode.ISOLATED
+        if mode is PlacementMode.DEDICATED:
+            return await self._can_start_process_in(entry.region)
         slots = host_placement.max_databases_with_own_actors(self._config, nodes)
         if briefly or len(self._awake.entries_by_name) > slots:
             return False
         return (
             await self._databases.catalogue.count_databases() <= slots
+            and await self._can_start_process_in(entry.region)
             and self._awake.used_and_reserved_slot_count("") < slots
         )
+
+    async def _can_start_process_in(self, region: str) -> bool:
+        if not self._locations.watch.states:  # one node
+            return True
+        with contextlib.suppress(Error, TimeoutError):
+            async with asyncio.timeout(limits.LIVENESS_CHECK_TIMEOUT_SECONDS):
+                await self._cluster.draining_nodes()  # only Ray's head can answer this
+            return not await self._locations.is_region_down(region)
+        return False
 
     async def reconcile(self, name: str, *, replicas: bool = True) -> None:
         """Make a database's actors and route match the catalogue.
@@ -363,9 +370,12 @@ class DatabaseActorReconciler:
         await self.reconcile(name, replicas=False)
 
     async def start_hosted_replica(self, entry: DatabaseEntry, region: str) -> DatabaseEntry:
-        """Start a database's replica in a host actor of `region`, and return the updated catalogue entry."""
+        """Start a database's replica in a host of `region`, if that region works. Return the catalogue entry."""
         actor = replica_actor_name(entry.name, region)
-        host = await self._host_pool.choose_host(actor, HostGroup(region, entry.allowed_regions))
+        wish = self._wish(entry, actor)
+        if await self._host_pool.choose_region(wish) != region:
+            return entry
+        host = await self._host_pool.choose_host(actor, wish)
         with self._awake.reserve_host_actor_slot(host):
             entry = await self._databases.commit_entry(
                 entry.with_host_actor_assignments(entry.hosts_by_actor | {actor: host})
@@ -415,21 +425,24 @@ class DatabaseActorReconciler:
                     actor, host_actor_name, entry.database_id, limits_version=entry.limits.version
                 )
             )
-        if instance.is_started:
-            return
-        if host_actor_name:
+        if not host_actor_name:
+            instance.is_started = instance.is_started or await self._start_dedicated_actor(entry, actor)
+            if instance.is_started and actor not in self._supervision.supervisors:
+                Supervisor(actor, self._supervision, self._restart_dedicated_actor)
+        elif not instance.is_started:
             await self._host_pool[host_actor_name].send_actor_assignments(
                 start=(primary_or_replica_config(entry, actor),)
             )
-        elif not await self._start_dedicated_actor(entry, actor):
-            return
-        instance.is_started = True
+            instance.is_started = True
 
     async def _start_dedicated_actor(self, entry: DatabaseEntry, actor: str) -> bool:
         """Start a primary or replica as a Ray actor of its own, and return True.
 
         If too many actors are starting, queue it and return False. Its database is reconciled again later.
         """
+        if await self._is_postponed(actor):
+            self._start_queue.remove(actor)
+            return False
         max_starts = sum(
             max(CONCURRENT_STARTS_PER_NODE, node.cpus)
             for node in await self._node_monitor.nodes_eligible_for_actors(cached=True)
@@ -440,17 +453,50 @@ class DatabaseActorReconciler:
             return False
         try:
             if actor == primary_actor_name(entry.name):
-                await self._cluster.start_primary(
-                    primary_config(entry), node=self.node_with_cloned_file.get(entry.database_id, "")
-                )
+                wish = self._wish(entry, actor, node=self.node_with_cloned_file.get(entry.database_id, ""))
             else:
-                has_choice = bool(self._locations.watch.states)
-                avoid = await self._locations.look_up(primary_actor_name(entry.name)) if has_choice else ""
-                await self._cluster.start_replica(entry, region_of_replica(actor), avoid)
+                wish = self._wish(entry, actor, avoid=self._locations.nodes.get(entry.primary_process, ""))
+            await self._start_process(entry, actor, wish)
         except BaseException:
             self._start_queue.remove(actor)
             raise
         self._start_queue.release_slot_when_up(actor)
+        return True
+
+    def _wish(self, entry: DatabaseEntry, actor: str, node: str = "", avoid: str = "") -> Wish:
+        return self._locations.informed(database_wish(entry, actor)._replace(node=node, avoid=avoid))
+
+    async def _is_postponed(self, actor: str) -> bool:
+        """A replica waits for its region. Elsewhere it would serve nobody, and a cut-off one may still serve."""
+        return actor.startswith("replica:") and await self._locations.is_region_down(region_of_replica(actor))
+
+    async def _start_process(self, entry: DatabaseEntry, actor: str, wish: Wish) -> None:
+        if actor == primary_actor_name(entry.name):
+            await self._cluster.start_primary(primary_config(entry), wish)
+        else:
+            await self._cluster.start_replica(entry, wish)
+
+    async def _restart_dedicated_actor(self, actor: str, failure: ActorFailure) -> bool:
+        name = database_of_actor(actor)
+        async with self._databases.lock_database_name(name):
+            entry = self._databases.find_active_database(name)
+            instances = self._tracked_actors.get(name, [])
+            old = next(
+                (one for one in instances if (one.actor_name, one.host_actor_name) == (actor, "")), None
+            )
+            # Meanwhile the database may have hibernated or moved, or a move may have restarted the actor.
+            if (
+                not (entry and old and old.is_started and old.database_id == entry.database_id)
+                or entry.host_actor_by_primary_or_replica.get(actor) != ""
+                or await self._is_postponed(actor)
+                or (await self._cluster.actor_process_state(actor)).pid != failure.process_state.pid
+            ):
+                return False
+            instances[instances.index(old)] = dataclasses.replace(old)
+            await self._cluster.kill_actor(actor)
+            await self._start_process(
+                entry, actor, self._wish(entry, actor, avoid=failure.process_state.node)
+            )
         return True
 
     async def _stop_unwanted_actors(self, name: str, only: str = "") -> None:
@@ -495,7 +541,7 @@ class DatabaseActorReconciler:
         if not is_lost:
             await self._before_kill(instance.actor_name)
         await self._cluster.kill_actor(instance.actor_name)
-        self._locations.nodes.pop(instance.actor_name, None)
+        self._supervision.forget(instance.actor_name)
 
 
 def entry_with_added_replica_regions(entry: DatabaseEntry, regions: Iterable[str]) -> DatabaseEntry:

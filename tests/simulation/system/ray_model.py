@@ -157,6 +157,7 @@ class ProcessLock:
 class Surroundings(SimulatedSurroundings, launch.RayRoutingEnvironment):
     """An actor's environment. Whatever `SimulatedSurroundings` lacks is the real code."""
 
+    node = launch.RayRoutingEnvironment.node
     store_routing_policy = launch.RayRoutingEnvironment.store_routing_policy
     load_routing_policy = launch.RayRoutingEnvironment.load_routing_policy
 

@@ -32,7 +32,7 @@ from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.registry import Registry
 from raylite.actors.registry.standby import Standby
 from raylite.actors.registry.supervision.liveness import FailureDetector
-from raylite.actors.registry.supervision.supervisor import detect_registry_failure
+from raylite.actors.registry.supervision.registry_failure import detect_registry_failure
 from raylite.actors.replica.replica import Replica
 from raylite.actors.routing.routing import Routing
 from raylite.actors.startup.configs import (
@@ -43,12 +43,13 @@ from raylite.actors.startup.configs import (
 from raylite.client.database import AsyncDatabase
 from raylite.client.handles import open_database_handle
 from raylite.client.runtime import Runtime
+from raylite.policies.placement.actors import Wish, rank_nodes
 from raylite.policies.placement.storage_nodes import DEFAULT_JOURNAL_SCAN_SCOPE, JournalScanScope
 from raylite.protocol import limits
 from raylite.protocol.catalogue import DatabaseEntry, RoutingTable
 from raylite.protocol.config import DEFAULT_CONFIG, Config
 from raylite.protocol.errors import DatabaseExists, Error, Unreachable
-from raylite.protocol.hosting import HOST_ACTOR_NAME_PREFIX, HostGroup
+from raylite.protocol.hosting import HOST_ACTOR_NAME_PREFIX
 from raylite.protocol.jurisdictions import parse_jurisdictions
 from raylite.protocol.quorum import Member, Members
 from raylite.protocol.regions import Regions
@@ -285,11 +286,13 @@ class System:
             cluster = SimulatedCluster(self)
             return Registry(config, self.settings_on(node), surroundings, cluster, sites, self.rebuilt)
 
-        self.begin(REGISTRY_ACTOR_NAME, make, self.somewhere("", avoid, preferred))
+        self.begin(REGISTRY_ACTOR_NAME, make, self.somewhere(Wish(avoid=avoid, node=preferred)))
 
-    def start_routing(self, avoid: str = "") -> None:
+    def start_routing(self, avoid: str = "", apart_from: Named | None = None) -> None:
         self.begin(
-            ROUTING_ACTOR_NAME, lambda node, surroundings: Routing(surroundings), self.somewhere("", avoid)
+            ROUTING_ACTOR_NAME,
+            lambda node, surroundings: Routing(surroundings),
+            self.somewhere(Wish(avoid=avoid, apart_from=apart_from)),
         )
 
     @property
@@ -342,21 +345,19 @@ class System:
         """Each node has a disk of its own."""
         return msgspec.structs.replace(self.settings, data_dir=str(self.directory / node.name))
 
-    def somewhere(
-        self, region: str, avoid: str = "", preferred: str = "", within: Sequence[str] = ()
-    ) -> Node:
-        """A node that is up: in that region if there is one, and not `avoid` if there is another."""
-        alive = [node for node in self.nodes.values() if node.up and (not within or node.region in within)]
+    def somewhere(self, wish: Wish) -> Node:
+        """Return one of the best nodes that are up, as `actors/cluster/scheduling.py` does."""
+        alive = [one for one in self.nodes.values() if one.up and one.region in (wish.within or [one.region])]
         if caller := running.get():  # on Ray, the caller probes the nodes
             cuts = self.network.cuts
             alive = [one for one in alive if cuts.isdisjoint(permutations((caller.node, one.name)))] or alive
-        if preferred and self.nodes[preferred] in alive and preferred not in self.drains:
-            return self.nodes[preferred]
+        if wish.node and self.nodes[wish.node] in alive and wish.node not in self.drains:
+            return self.nodes[wish.node]
         alive = [node for node in alive if node.name not in self.drains] or alive
         if not alive:
             raise Unreachable("Ray", "no node is up")
-        chosen = [node for node in alive if node.region == region and node.name != avoid]
-        return self.loop.random.choice(chosen or [node for node in alive if node.name != avoid] or alive)
+        best = rank_nodes(wish, [Named(one.name, one.region) for one in alive], self.settings.regions)[0]
+        return self.nodes[self.loop.random.choice(best).id]
 
     def begin(
         self,
@@ -386,7 +387,7 @@ class System:
             return
         if not actor.node.up and not actor.name.startswith("follower:"):
             with contextlib.suppress(Unreachable):
-                actor.node = self.somewhere(actor.node.region, within=actor.within)
+                actor.node = self.somewhere(Wish(actor.node.region, tuple(actor.within)))
         if not actor.node.up:
             self._soon(1.0, actor.name)
             return
@@ -582,6 +583,9 @@ class SimulatedSurroundings:
         self._system, self._process = system, process
         self.actor_client = system.peer_client(process)
 
+    def node(self) -> Named:
+        return Named(self._process.node, self._system.nodes[self._process.node].region)
+
     def node_address(self) -> str:
         return self._process.node
 
@@ -626,14 +630,16 @@ class SimulatedCluster:
         assert process is not None, "the registry calls"
         return await self._system.call(process, actor, method, *arguments, seconds=seconds)
 
-    async def start_host(self, name, region, node="", avoid="", *, strictly=False):
+    async def start_host(self, name, wish):
         system = self._system
         await system.reach_head()
         system.begin(
             name,
-            lambda there, surroundings: Host(name, region, system.settings_on(there), surroundings, 1 << 20),
-            system.somewhere(region, avoid, node, within := HostGroup.of_host(name).allowed_regions),
-            within,
+            lambda there, surroundings: Host(
+                name, wish.region, system.settings_on(there), surroundings, 1 << 20
+            ),
+            system.somewhere(wish),
+            wish.within,
         )
 
     async def start_standby(self, config, rebuilt, node):
@@ -651,28 +657,24 @@ class SimulatedCluster:
         await self._system.reach_head()
         return [name for name in self._system.actors if name.startswith(HOST_ACTOR_NAME_PREFIX)]
 
-    async def start_primary(
-        self, config: PrimaryConfig, avoid: str = "", *, strictly: bool = False, node: str = ""
-    ) -> None:
+    async def start_primary(self, config: PrimaryConfig, wish: Wish) -> None:
         system = self._system
         await system.reach_head()
         system.begin(
             primary_actor_name(config.database),
             lambda node, surroundings: Primary(config, system.settings_on(node), surroundings),
-            system.somewhere(config.region, avoid, node, config.allowed_regions),
+            system.somewhere(wish),
             config.allowed_regions,
         )
 
-    async def start_replica(
-        self, entry: DatabaseEntry, region: str, avoid: str = "", *, strictly: bool = False
-    ) -> None:
+    async def start_replica(self, entry: DatabaseEntry, wish: Wish) -> None:
         system = self._system
         await system.reach_head()
-        config = replica_config(entry, region)
+        config = replica_config(entry, wish.region)
         system.begin(
-            replica_actor_name(entry.name, region),
+            replica_actor_name(entry.name, wish.region),
             lambda node, surroundings: Replica(config, system.settings_on(node), surroundings),
-            system.somewhere(region, avoid, "", entry.allowed_regions),
+            system.somewhere(wish),
             entry.allowed_regions,
         )
 
@@ -703,9 +705,9 @@ class SimulatedCluster:
             Routing, ROUTING_ACTOR_NAME, seconds=limits.LIVENESS_CHECK_TIMEOUT_SECONDS
         ).routing_table_version()
 
-    async def replace_routing_actor(self) -> None:
+    async def replace_routing_actor(self, apart_from=None) -> None:
         await self.kill_actor(ROUTING_ACTOR_NAME)
-        self._system.start_routing()
+        self._system.start_routing(apart_from=apart_from)
 
     async def move_registry(self, helper, source, node=""):
         system = self._system

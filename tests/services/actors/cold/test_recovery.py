@@ -49,8 +49,8 @@ class LocalCluster(FakeCluster):
         super().__init__(NODES)
         self._system = system
 
-    async def start_primary(self, config: PrimaryConfig, avoid: str = "", **where) -> None:
-        await super().start_primary(config, avoid, **where)
+    async def start_primary(self, config: PrimaryConfig, wish) -> None:
+        await super().start_primary(config, wish)
         services = self._system.surroundings.services
         if primary_actor_name(config.database) not in services:
             made = Primary(config, self._system.settings, self._system.surroundings)

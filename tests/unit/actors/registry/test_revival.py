@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 import pytest
 
-from raylite.actors.registry.supervision.supervisor import has_primary_lease_expired
+from raylite.actors.registry.supervision.registry_failure import has_primary_lease_expired
 from raylite.protocol.bookmark import empty_log_bookmark
 from raylite.protocol.errors import Unreachable
 from raylite.protocol.quorum import Member, Members
