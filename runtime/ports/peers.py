@@ -247,8 +247,10 @@ async def run_hedged_actor_lookup(
     running: set[asyncio.Task[ResultT]] = set()
     try:
         async with asyncio.timeout(limits.CONNECT_TIMEOUT_SECONDS):
+            done: set[asyncio.Task[ResultT]] = set()
             while True:
-                running.add(asyncio.create_task(attempt()))
+                if not done:  # without Ray's head, a further attempt can fail at once
+                    running.add(asyncio.create_task(attempt()))
                 done, running = await asyncio.wait(
                     running, timeout=pause_seconds, return_when=asyncio.FIRST_COMPLETED
                 )
