@@ -33,11 +33,11 @@ from raylite.actors.registry.followers.vacancies import Vacancies
 from raylite.actors.registry.lifecycle.deletion import DatabaseDeleter
 from raylite.actors.registry.lifecycle.gateways import GatewayKeeper
 from raylite.actors.registry.lifecycle.hibernation import Hibernator
+from raylite.actors.registry.lifecycle.new_regions import NewRegions
 from raylite.actors.registry.lifecycle.relocation import Relocator
 from raylite.actors.registry.lifecycle.removal import ColdStorageRemover, FollowerDataRemover
 from raylite.actors.registry.lifecycle.waking import DatabaseWaker
 from raylite.actors.registry.overview import ClusterOverviewBuilder
-from raylite.actors.registry.periodic_checks import NewRegions
 from raylite.actors.registry.placement.balancer import PlacementBalancer
 from raylite.actors.registry.placement.hosts import HostPool
 from raylite.actors.registry.placement.locations import ActorLocations
