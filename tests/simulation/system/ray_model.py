@@ -19,7 +19,7 @@ import sys
 import threading
 from _thread import LockType
 from collections import Counter, deque
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -45,6 +45,7 @@ from raylite.actors.cluster import (
     dead_nodes,
     handle_cache,
     head,
+    head_status,
     launch,
     node_probe,
     nodes,
@@ -53,6 +54,7 @@ from raylite.actors.cluster import (
     restart_history,
     restarter,
 )
+from raylite.actors.cluster.ray_private import Raylet, RayletMiss
 from raylite.actors.follower.follower import Follower
 from raylite.actors.startup.data_directory import DirectoryContents, JournalDirectory
 from raylite.policies.placement.followers import assign_follower_actors_to_nodes, choose_followers
@@ -200,7 +202,6 @@ class RaySystem(System):
         self._owners: dict[Process, RayActor] = {}
         self._named_handles: dict[tuple[Process, str], Handle] = {}
         self._store: dict[bytes, Any] = {}
-        self._missed_since: dict[tuple[Process, str], float] = {}
         self._held: list[tuple[Callable[[], object], Callable[[], object]]] = []
         self._parked: deque[Callable[[], object]] = deque()
         self._outside = contextvars.Context()
@@ -370,7 +371,8 @@ class RaySystem(System):
 
     def _unregister(self, node_id: str) -> None:
         """Declare a node dead. If it still runs, it exits once it hears of that, and a service manager restarts it."""
-        node = self._listed.pop(node_id)
+        if (node := self._listed.pop(node_id, None)) is None:
+            return
         self.note(f"Ray removes {node_id[:8]} of {node.name}")
         for actor in [*self._created.values()]:
             if actor.node_id == node_id and actor.state is State.ALIVE:
@@ -400,55 +402,47 @@ class RaySystem(System):
         is_storage = "true" if node in self.storage_nodes else "false"
         return {nodes.REGION_LABEL: node.region, nodes.ZONE_LABEL: node.zone, STORAGE_NODE_LABEL: is_storage}
 
-    def _probe(self, node_ids: Collection[str], seconds: float | None = None) -> set[str]:
-        """Return the nodes that respond to this process. Block for `seconds` if one of the others is silent."""
-        here = running.get().node
-        machines = [self._listed[one].name for one in node_ids if one in self._listed]
-        if all(self._are_connected(here, one) for one in machines):
-            seconds = 4 * max((self._one_way(here, one) for one in machines), default=0.0)
-        self.loop.park(limits.LIVENESS_CHECK_TIMEOUT_SECONDS if seconds is None else seconds)
-        return {one for one in node_ids if self._responds(one, here)}
+    def _raylets(self) -> dict[str, Raylet]:
+        """The table is in the order of the nodes' starts."""
+        return {
+            node_id: Raylet(node.name, 0, started, node is self.head)
+            for started, (node_id, node) in enumerate(self._listed.items())
+        }
 
-    def _remove_dead_nodes(self, alive: Collection[str] = (), *, has_quorum: bool = False) -> bool:
-        """Follow `DeadNodeRemover.check`, whose probes use real sockets."""
-        process, now = running.get(), self.loop.now
-        others = self._at_head(lambda: [one for one in self._listed if one not in alive])()
-        found = self._probe(others)
-        dead = []
-        for node_id, node in self._listed.items():
-            is_missed = node_id in others and node_id not in found
-            since = self._missed_since.pop((process, node_id), now)
-            if is_missed and has_quorum:
-                self._missed_since[process, node_id] = since
-            has_successor = self._are_connected(process.node, node.name) and (
-                self._node_ids.get(node.name, node_id) != node_id
-            )
-            is_overdue = has_quorum and now - since >= limits.SILENT_NODE_SECONDS
-            if is_missed and node is not self.head and (has_successor or is_overdue):
-                dead.append(node_id)
+    def _find_missing(
+        self, raylets: Mapping[str, Raylet], origin: str, seconds: float
+    ) -> dict[str, RayletMiss]:
+        """Check raylets from the machine `origin`. This blocks for `seconds` if one of them is silent."""
+        hosts = {node_id: one.host for node_id, one in raylets.items()}
+        if all(self._are_connected(origin, host) for host in hosts.values()):
+            seconds = 4 * max((self._one_way(origin, host) for host in hosts.values()), default=0.0)
+        self.loop.park(seconds)
+        return {
+            node_id: "refuses" if self._are_connected(origin, host) else "silent"
+            for node_id, host in hosts.items()
+            if not self._responds(node_id, origin)
+        }
 
-        def remove(node_id: str) -> None:
-            if node_id in self._listed and not self._responds(node_id, self.head.name):
-                self._unregister(node_id)
+    def _check_from_head(
+        self, raylets: Mapping[str, Raylet], suspects: Collection[str], seconds: float
+    ) -> dict[str, RayletMiss]:
+        self._run_on_nodes([self._at_head(self._node_ids.get)(self.head.name)])
+        return self._find_missing({one: raylets[one] for one in sorted(suspects)}, self.head.name, seconds)
 
-        for node_id in dead:
-            self._at_head(remove)(node_id)
-        return any(one not in self._listed for one in dead)
-
-    def _run_on_nodes(self, asked: Sequence[Any]) -> list[Node | None]:
-        """Return the machine of each node that runs a task, which starts a process, and None for the others."""
-        ids = self._at_head(lambda: [one.id for one in asked])()
-        found = self._probe(ids, limits.NODE_DISK_SCAN_TIMEOUT_SECONDS)
+    def _run_on_nodes(self, node_ids: Sequence[str]) -> dict[str, Node]:
+        """Wait for a task on each node, which starts a process. Return the machines that have run theirs."""
+        asked = {one: raylet for one, raylet in self._at_head(self._raylets)().items() if one in node_ids}
+        missed = self._find_missing(asked, running.get().node, limits.NODE_DISK_SCAN_TIMEOUT_SECONDS)
         self.loop.park(self.loop.random.uniform(*self.start_seconds))
-        return [self._listed.get(one) if one in found else None for one in ids]
+        return {one: self.nodes[raylet.host] for one, raylet in asked.items() if one not in missed}
 
     def _scan_disks(self, asked: Sequence[Any], *_: object, **__: object) -> dict[str, DirectoryContents]:
         def journals(node: Node) -> tuple[JournalDirectory, ...]:
             names = [name for name, there in self.journals.items() if there is node]
             return tuple(JournalDirectory(parse_follower_number(one), SYSTEM, one, one) for one in names)
 
-        found = zip(asked, self._run_on_nodes(asked), strict=True)
-        return {one.id: DirectoryContents(journals=journals(node)) for one, node in found if node}
+        found = self._run_on_nodes([one.id for one in asked])
+        return {node_id: DirectoryContents(journals=journals(node)) for node_id, node in found.items()}
 
     # Actors
 
@@ -730,6 +724,8 @@ class RaySystem(System):
             ray_private,
             **private,
             actor_record=at_head(self._actor_record),
+            live_raylets=at_head(self._raylets),
+            unregister_node=at_head(lambda node_id, _reason: self._unregister(node_id)),
             draining_nodes=at_head(dict),
             autoscaler_node_types=dict,
         )
@@ -749,13 +745,21 @@ class RaySystem(System):
                 Lock=threading.Lock, Thread=lambda target, name, daemon: Thread(loop, target, name)
             ),
         )
-        _replace(node_probe, reachable_nodes=lambda ids: self._probe(at_head(sorted)(ids)))
-        _replace(dead_nodes.DeadNodeRemover, check=staticmethod(self._remove_dead_nodes))
+        _replace(
+            node_probe,
+            find_missing=lambda raylets: self._find_missing(
+                raylets, running.get().node, limits.LIVENESS_CHECK_TIMEOUT_SECONDS
+            ),
+        )
+        _replace(dead_nodes, _ask_head=self._check_from_head)
+        _replace(head_status, leaves_nodes_to_raylite=at_head(lambda: True))
+        for module in (launch, ray_calls):
+            _replace(module, _dead_node_remover=PerProcess(dead_nodes.DeadNodeRemover))
         _replace(admission, find_refusals=lambda *_: {})
         _replace(
             nodes,
             scan_data_directories=self._scan_disks,
-            store_system_metadata=lambda asked, *_: sum(map(bool, self._run_on_nodes(asked))),
+            store_system_metadata=lambda asked, *_: len(self._run_on_nodes([one.id for one in asked])),
         )
 
 

@@ -20,7 +20,6 @@ from tests.simulation.system.world import Tenant, World
 
 from raylite.protocol import limits
 from raylite.protocol.errors import Error
-from raylite.protocol.hosting import PlacementMode
 from raylite.protocol.system import REGISTRY_ACTOR_NAME, STANDBY_ACTOR_NAME
 
 PROBATION = "a flapping node gets no primaries"
@@ -46,7 +45,7 @@ async def lose_region(
     machines = [name for name in names if name in system.nodes]
     has_head = not stops_head and system.head.region != region
     system.note(
-        f"{region} {'loses power' if power else 'is cut off'}, {'without' if has_head else 'with'} the head"
+        f"{region} {'loses power' if power else 'is cut off'}, and the head is {'up' if has_head else 'lost'}"
     )
     excused = [tenant for tenant in one.tenants if not tenant.created.survives.regions]
     one.promise(REGION_LOSS_SECONDS, names, has_head=has_head, excused=excused)
@@ -168,7 +167,7 @@ async def quorum_is_lost_during_a_read_of_the_past(one: World, chance: Random) -
 
 
 async def download_stalls(one: World, chance: Random) -> None:
-    """A node loses power, and the bucket stalls for the nearest one, unless that is the only other of its region."""
+    """A node loses power, and the bucket stalls for the nearest other node."""
     system, (tenant, node) = one.system, _choose_victim(one, chance)
     others = [other for other in system.storage_nodes if other.name != node]
     chance.shuffle(others)
@@ -277,8 +276,7 @@ def _draw_tenants(chance: Random) -> list[Tenant]:
     first, second = chance.sample(REGIONS, 2)
     tenants.append(Tenant("dedicated", first, "dedicated"))
     if chance.random() < 0.5:
-        placement = "isolated" if "isolated" in [*PlacementMode] else "dedicated"
-        tenants.append(Tenant("isolated", second, placement, chance.choice(("auto", "disabled"))))
+        tenants.append(Tenant("isolated", second, "isolated", chance.choice(("auto", "disabled"))))
     return tenants
 
 
