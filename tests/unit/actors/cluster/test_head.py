@@ -12,7 +12,7 @@ from tests.unit.virtual_loop import now, run
 
 from raylite.actors.cluster import handle_cache, head, ray_calls
 from raylite.actors.cluster.actor_environment import make_ray_peer_client
-from raylite.actors.registry.supervision import supervisor
+from raylite.actors.registry.supervision import registry_failure
 from raylite.protocol import limits
 from raylite.protocol.errors import Unreachable
 
@@ -85,7 +85,7 @@ def test_registry_that_responds_late_is_checked_less_often(monkeypatch):
     monkeypatch.setattr(ray_calls, "run_in_daemon_thread", at_once)
     monkeypatch.setattr(ray_calls, "boottime", now)
     monkeypatch.setattr(ray_calls, "launch", mock.Mock())
-    monkeypatch.setattr(supervisor, "detect_registry_failure", detect)
+    monkeypatch.setattr(registry_failure, "detect_registry_failure", detect)
     registry = Registry()
     run(ray_calls._await_registry_reply(registry, asyncio.sleep(30)))
     assert 5 <= registry.checks <= 9
