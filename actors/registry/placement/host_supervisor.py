@@ -209,7 +209,7 @@ class HostSupervisor(Supervisor):
     def _wish(self) -> Wish:
         return self._locations.informed(host_wish(self.name, "" if self.is_lost else self.node))
 
-    async def _restart_host(self, _: str, failure: ActorFailure) -> bool:
+    async def _restart_host(self, _: Supervisor, failure: ActorFailure) -> bool:
         # A host leaves a lost node only with the guests for which the failover has found no room.
         if self.is_retiring or (self.is_lost and not self._awake.actors_assigned_to_host(self.name)):
             return False

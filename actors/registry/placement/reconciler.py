@@ -476,7 +476,8 @@ class DatabaseActorReconciler:
         else:
             await self._cluster.start_replica(entry, wish)
 
-    async def _restart_dedicated_actor(self, actor: str, failure: ActorFailure) -> bool:
+    async def _restart_dedicated_actor(self, supervisor: Supervisor, failure: ActorFailure) -> bool:
+        actor = supervisor.name
         name = database_of_actor(actor)
         async with self._databases.lock_database_name(name):
             entry = self._databases.find_active_database(name)
@@ -485,8 +486,10 @@ class DatabaseActorReconciler:
                 (one for one in instances if (one.actor_name, one.host_actor_name) == (actor, "")), None
             )
             # Meanwhile the database may have hibernated or moved, or a move may have restarted the actor.
+            # A later actor of this name has its own supervisor. The pid would not show it before it has a process.
             if (
-                not (entry and old and old.is_started and old.database_id == entry.database_id)
+                supervisor.has_ended.is_set()
+                or not (entry and old and old.is_started and old.database_id == entry.database_id)
                 or entry.host_actor_by_primary_or_replica.get(actor) != ""
                 or await self._is_postponed(actor)
                 or (await self._cluster.actor_process_state(actor)).pid != failure.process_state.pid

@@ -35,8 +35,8 @@ _SUSPECTED_AFTER_SECONDS: Final = 3.0
 """Time for which a report may be overdue before its process is examined. Polls add load, so they then slow down."""
 _MAX_CONCURRENT_EXAMINATIONS: Final = 256
 
-Restart = Callable[[str, ActorFailure], Awaitable[bool]]
-"""Gives the named actor a new process, and returns whether it has done so."""
+Restart = Callable[["Supervisor", ActorFailure], Awaitable[bool]]
+"""Gives the supervisor's actor a new process, and returns whether it has done so."""
 
 
 class Supervision:
@@ -209,7 +209,7 @@ class Supervisor:
         if failure.is_node_lost and self._locations.state_of(self.name) is not NodeState.LOST:
             return  # others may reach the node, or it is only slow
         await supervision.check_lease()  # it may be the registry that is cut off
-        if await self._restart(self.name, failure):
+        if await self._restart(self, failure):
             self.is_responding, self._stopped_since = False, 0.0
             if self._locations.is_lost(self.name):
                 self._locations.nodes[self.name] = ""
