@@ -30,7 +30,6 @@ from benchmarks.regions import clients
 from benchmarks.regions.clients import COLUMNS, DISTANT, HOME
 
 HIBERNATE_SECONDS = 45
-MAX_STARTS = 8
 ROUND_SECONDS = 120
 """Only ends a hang."""
 TRIP_MS = ROUND_TRIP_MS[HOME, DISTANT]
@@ -61,28 +60,14 @@ def events(process: Process) -> list[Event]:
     return [json.loads(one) for one in lines if one.startswith("{") and one.endswith("}\n")]
 
 
-def keep_lookups_distant(cluster: Deployment) -> dict[str, str]:
-    """Restart raylite until the registry is far from the client. Return its region and the routing actor's.
-
-    raylite starts both on random nodes. Beside the client, the registry would spare each first read a trip.
-    """
-    for _ in range(MAX_STARTS):
-        cluster.wait_until_healed()
-        regions = {actor: cluster.machines_running(actor)[0].region for actor in ("registry", "routing")}
-        say(f"the lookups go to {regions}")
-        if regions["registry"] != DISTANT:
-            return regions
-        cluster.raylite("down")
-        cluster.raylite("up", *cluster.environment("head")["UP_OPTIONS"].split())
-    raise RuntimeError(f"the registry started in {DISTANT} {MAX_STARTS} times")
-
-
 def measure(logs: Path, rounds: int) -> tuple[list[Event], dict[str, str]]:
     """Return every sample, with its `name`, `column`, `ms` and `region`, and the regions of the lookups."""
     with new_machines(logs, in_regions=True) as machines:
         cluster = Deployment(machines, f"--hibernate {HIBERNATE_SECONDS}")
         token = cluster.start_nodes()
-        lookups = keep_lookups_distant(cluster)
+        cluster.wait_until_healed()
+        lookups = {actor: cluster.machines_running(actor)[0].region for actor in ("registry", "routing")}
+        say(f"the lookups go to {lookups}")
 
         def start(machine: str, program: str) -> Process:
             gateway = ADDRESS[NODES[machines[machine].region][0]]
