@@ -8,6 +8,7 @@ from raylite.policies.failover import (
     choose_successor,
     count_silence,
     decide_failover,
+    judge_process,
 )
 from raylite.protocol.health import Fault, Readiness, Trouble
 
@@ -42,6 +43,7 @@ def test_primary_is_left_alone(report):
         (PrimaryReport(FULL, None, 1), NEAR),
         (PrimaryReport(FULL, None, 1, can_commit_elsewhere=False), None),
         (PrimaryReport(UP, Trouble(Fault.CANNOT_WRITE), 1), NEAR),
+        (PrimaryReport(UP, Trouble(Fault.CRASHING), 1), NEAR),
         (PrimaryReport(UP, Trouble(Fault.NO_QUORUM), 1), NEAR),
         (PrimaryReport(UP, Trouble(Fault.NO_QUORUM), 1, Readiness.HAS_FILE), None),
         (PrimaryReport(UP, Trouble(Fault.CANNOT_OPEN), 1), FAR_WITH_FILE),
@@ -59,6 +61,38 @@ def test_primary_leaves_a_lost_node_at_once():
         Urgency.LOST,
         NEAR,
     )
+
+
+@pytest.mark.parametrize(
+    ("silent_seconds", "restart_ages", "has_responded", "fault"),
+    [
+        (9.9, (), True, None),
+        (10, (), True, Fault.SILENT),
+        (59, (), False, None),
+        (60, (), False, Fault.SILENT),
+        (0, (1, 2), True, None),
+        (0, (1, 2, 59), True, Fault.CRASHING),
+        (0, (1, 2, 60), True, None),
+        (10, (11, 12, 13), True, Fault.SILENT),
+    ],
+)
+def test_process_has_a_fault_if_it_stays_silent_or_keeps_restarting(
+    silent_seconds, restart_ages, has_responded, fault
+):
+    trouble = judge_process(silent_seconds, restart_ages, has_responded=has_responded)
+    assert trouble == (fault and Trouble(fault))
+
+
+@pytest.mark.parametrize("node", [UP, FULL])
+def test_primary_leaves_a_silent_process_at_once(node):
+    decision = decide_failover(PrimaryReport(node, Trouble(Fault.SILENT), 0), [FAR_WITH_FILE, NEAR], LEASE)
+    assert decision[1:] == (Urgency.LOST, NEAR)
+
+
+def test_silent_process_on_a_cut_off_node_may_still_serve():
+    silent = Trouble(Fault.SILENT)
+    assert decide_failover(PrimaryReport(CUT_OFF, silent, 29), [NEAR], LEASE) is None
+    assert decide_failover(PrimaryReport(CUT_OFF, silent, 30), [NEAR], LEASE)[1:] == (Urgency.FAULT, NEAR)
 
 
 def test_every_node_is_tried_before_one_is_tried_again():

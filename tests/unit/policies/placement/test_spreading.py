@@ -5,6 +5,7 @@ import pytest
 from raylite.policies.placement.hosts import HostActorOccupancy
 from raylite.policies.placement.spreading import plan_guest_moves
 from raylite.protocol.catalogue import DatabaseEntry
+from raylite.protocol.regions import Regions
 
 A, B, C = (f"host:enam:{number}" for number in range(3))
 
@@ -17,7 +18,7 @@ def entry(name, primary, replica="", **fields):
 def plan(entries, names=(A, B, C), surplus=(), staying=(), capacity=1000):
     guests = Counter(host for one in entries for host in one.hosts_by_actor.values())
     hosts = [HostActorOccupancy(name, f"node of {name}", guests[name], capacity) for name in names]
-    return plan_guest_moves(entries, hosts, surplus, staying, 4)
+    return plan_guest_moves(entries, hosts, surplus, staying, 4, Regions())
 
 
 @pytest.mark.parametrize(
@@ -40,6 +41,12 @@ def test_replica_leaves_its_primarys_node_if_there_is_another():
 def test_guests_leave_a_surplus_host_and_a_foreign_region():
     assert plan([entry("a", A)], surplus=[A]) == [("primary:a", A, B)]
     assert plan([entry("a", "host:weur:0")], [A, "host:weur:0"]) == [("primary:a", "host:weur:0", A)]
+
+
+def test_primary_goes_to_the_nearest_region_while_its_own_has_no_host():
+    near, far = "host:wnam:0", "host:apac:0"
+    assert plan([entry("a", far)], [far, near]) == [("primary:a", far, near)]
+    assert not plan([entry("a", near)], [far, near])
 
 
 def test_no_move_breaks_residency_or_causes_an_eviction():

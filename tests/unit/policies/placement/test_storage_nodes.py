@@ -17,7 +17,6 @@ from raylite.policies.placement.node_report import build_node_report, cold_stora
 from raylite.policies.placement.storage_nodes import (
     MAX_FOLLOWER_SPREAD_REQUEST,
     ExtraFollowerNodeRequest,
-    node_preference_tiers,
     nodes_eligible_for_followers,
     nodes_for_new_followers,
     nodes_for_non_follower_actors,
@@ -148,20 +147,6 @@ def test_actors_start_on_the_best_held_nodes_of_each_region():
     assert ids(nodes_for_non_follower_actors(nodes, {"draining"})) == ["unheld"]
     assert ids(nodes_for_non_follower_actors([DRAINING, EXCLUDED], {"draining"})) == ["draining"]
     assert nodes_for_non_follower_actors([HEAD], {"dead"}, requires_storage_label=True) == []
-
-
-def test_choices_prefer_the_region_then_another_node_then_a_worker():
-    serving = [HEAD, node("a"), node("far", "weur")]
-
-    def choices(*arguments, **options):
-        return [ids(group) for group in node_preference_tiers(serving, *arguments, **options)]
-
-    everything = ids(serving)
-    assert choices("enam") == [["head", "a"], everything]
-    assert choices("enam", off_head=True) == [["a"], ["head", "a"], everything]
-    assert choices("weur", "far") == [["far"], everything]
-    assert choices("weur", "far", strictly=True) == [["head", "a"], everything]
-    assert choices("apac") == [everything]
 
 
 def test_head_gets_a_host_when_the_workers_have_their_share():

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import pytest
+from tests.unit import virtual_loop
 
 from raylite.protocol import limits
 from raylite.protocol.errors import Unreachable
@@ -62,6 +63,15 @@ def test_an_early_call_that_errs_while_another_is_under_way_is_no_answer() -> No
         assert await run_hedged_actor_lookup(calls.one, "primary:shop", 0.02) == "here"
 
     asyncio.run(case())
+
+
+def test_attempt_that_fails_at_once_is_followed_by_a_pause() -> None:
+    async def case() -> None:
+        calls = Calls((0.35, "here"), *[(0.0, "")] * 10, (0.0, "too many attempts"))
+        assert await run_hedged_actor_lookup(calls.one, "primary:shop", 0.1) == "here"
+        assert calls.made == 4
+
+    virtual_loop.run(case())
 
 
 @pytest.mark.slow

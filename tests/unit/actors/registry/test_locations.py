@@ -1,0 +1,105 @@
+"""Actors move only to nodes that have worked for a while, and on which no database has just failed."""
+
+import asyncio
+
+import pytest
+from tests.unit.cluster_world import FakeCluster
+
+from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
+from raylite.actors.registry.placement import locations
+from raylite.actors.registry.supervision.node_watch import NodeWatch
+from raylite.policies.failover import NodeState
+from raylite.policies.placement.actors import MAX_PROBATION_SECONDS
+from raylite.protocol.errors import Unreachable
+from raylite.protocol.quorum import Members
+from raylite.protocol.regions import Regions
+from raylite.protocol.system import FollowerLocation, Node, Settings
+
+
+class World:
+    """Two nodes, `a` and `b`, that the registry has just seen for the first time."""
+
+    def __init__(self):
+        self.now = 1000.0
+        cluster = FakeCluster([Node(name, "enam") for name in "ab"])
+        monitor = FollowerNodeMonitor(
+            cluster, [FollowerLocation(f"follower:{one}", one, "enam") for one in "ab"], ()
+        )
+        self.watch = NodeWatch(cluster, dict, lambda: Members(()), 2.0)
+        self.watch.states = dict.fromkeys("ab", NodeState.UP)
+        self.locations = locations.ActorLocations(
+            cluster, monitor, self.watch, Settings("id", "", b"", Regions())
+        )
+
+    def fail_and_return(self, node, state=NodeState.LOST):
+        self.watch.states[node] = state
+        assert node not in self.settled_after(0)
+        self.watch.states[node] = NodeState.UP
+        self.locations.review_nodes()
+
+    def settled_after(self, seconds):
+        self.now += seconds
+        self.locations.review_nodes()
+        return "".join(one.id for one in asyncio.run(self.locations.settled_nodes()))
+
+
+@pytest.fixture
+def world(monkeypatch):
+    made = World()
+    monkeypatch.setattr(locations, "boottime", lambda: made.now)
+    made.locations.review_nodes()
+    return made
+
+
+def test_new_node_is_on_probation_but_not_suspect(world):
+    assert (world.settled_after(9), world.locations.suspect_nodes) == ("", set())
+    assert not world.locations.has_recently_failed("a")
+    assert world.settled_after(1) == "ab"
+
+
+@pytest.mark.parametrize("state", [NodeState.LOST, NodeState.CUT_OFF, NodeState.CANNOT_WRITE])
+def test_each_failure_lengthens_a_nodes_probation(world, state):
+    world.settled_after(10)
+    for seconds in (10, 40, 160, 640, 640):
+        world.fail_and_return("a", state)
+        assert (world.settled_after(seconds - 1), world.locations.suspect_nodes) == ("b", {"a"})
+        assert (world.settled_after(1), world.locations.suspect_nodes) == ("ab", set())
+
+
+def test_long_outage_counts_once(world):
+    world.watch.states["a"] = NodeState.LOST
+    for _ in range(5):
+        world.settled_after(10)
+    world.fail_and_return("a")
+    assert world.settled_after(10) == "ab"
+
+
+def test_failures_are_forgotten_once_the_node_has_long_worked(world):
+    for _ in range(3):
+        world.fail_and_return("a")
+    world.settled_after(59)
+    assert world.locations.has_recently_failed("a")
+    world.settled_after(1)
+    assert not world.locations.has_recently_failed("a")
+    world.settled_after(2 * MAX_PROBATION_SECONDS)
+    world.fail_and_return("a")
+    assert world.settled_after(10) == "ab"
+
+
+def test_node_is_blamed_for_an_error_for_a_minute(world):
+    with world.locations.blame("b", "shop"):
+        pass
+    with pytest.raises(asyncio.CancelledError), world.locations.blame("b", "shop"):
+        raise asyncio.CancelledError
+    with pytest.raises(Unreachable), world.locations.blame("a", "shop"):
+        raise Unreachable("primary:shop", "it does not respond")
+    assert (world.settled_after(59), world.locations.suspect_nodes) == ("b", {"a"})
+    assert world.settled_after(1) == "ab"
+
+
+def test_database_that_fails_on_several_nodes_makes_none_suspect(world):
+    for node in "ab":
+        world.locations.record_failure(node, "shop")
+    assert world.settled_after(10) == "ab"
+    world.locations.record_failure("b", "blog")
+    assert world.settled_after(0) == "a"
