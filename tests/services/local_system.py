@@ -61,7 +61,6 @@ class LocalSurroundings:
         self.missing: list[str] = []
         self.gone: set[str] = set()
         self.members: dict[str, Members] = {}
-        self.resting: list[str] = []
         self.gauges: dict[tuple[str, str], float] = {}
         self.standby = StandbyLink(lambda actor, *_, seconds: self.endpoint(actor))  # there is none
 
@@ -137,10 +136,6 @@ class LocalRegistrar:
 
     async def current_limits(self, database_id):
         return NO_LIMITS
-
-    async def hibernate_if_idle(self, database_id: str) -> bool:
-        self._surroundings.resting.append(database_id)
-        return False
 
 
 class LocalSystem:

@@ -5,12 +5,20 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 
+from raylite.policies.placement.actors import Wish
 from raylite.policies.placement.storage_nodes import DEFAULT_JOURNAL_SCAN_SCOPE, JournalScanScope
 from raylite.protocol.catalogue import DatabaseEntry, RoutingTable
 from raylite.protocol.errors import Unreachable
+from raylite.protocol.hosting import ProcessReport
 from raylite.protocol.quorum import Member, Members
 from raylite.protocol.status import ActorStatus
-from raylite.protocol.system import FollowerLocation, Node, PrimaryConfig, replica_actor_name
+from raylite.protocol.system import (
+    FollowerLocation,
+    Node,
+    PrimaryConfig,
+    primary_actor_name,
+    replica_actor_name,
+)
 from raylite.runtime.platform.progress import EventLoopHealth
 from raylite.runtime.ports.cluster import ActorProcessState, DiskScanResult
 from raylite.runtime.ports.rpc import ACTOR_NOT_RUNNING_REASON
@@ -40,7 +48,14 @@ class FakeActor:
     async def node_health(self):
         raise Unreachable(self._name, ACTOR_NOT_RUNNING_REASON)
 
-    endpoint = view_while_serving = hand_back = trouble = node_health
+    endpoint = view_while_serving = hand_back = node_health
+
+    async def report(self, seconds: float, kept: Sequence[str] = ()) -> ProcessReport:
+        cluster = self._cluster
+        await asyncio.sleep(seconds)
+        if self._name in cluster.unresponsive:
+            raise Unreachable(self._name, "it does not respond")
+        return cluster.reports.get(self._name, ProcessReport(cluster.there.node, cluster.there.pid))
 
     async def pid(self) -> int:
         return 1
@@ -62,6 +77,11 @@ class FakeActor:
 class FakeCluster:
     """Notes every call in `done`. there, state: of every actor; "" if they say nothing of themselves; up: all are;
     ended: followers that are no actors.
+
+    Attributes:
+        wishes: The wish with which each actor last started.
+        unresponsive: The actors that give no report until they are killed.
+        reports: What an actor reports until it is killed, if that is not good health.
     """
 
     def __init__(self, nodes: Sequence[Node] = ()) -> None:
@@ -77,21 +97,23 @@ class FakeCluster:
         self.failing: set[str] = set()
         self.named: list[str] = []
         self.ended: set[str] = set()
+        self.wishes: dict[str, Wish] = {}
+        self.unresponsive: set[str] = set()
+        self.reports: dict[str, ProcessReport] = {}
         self.up = asyncio.Event()
         self.up.set()
         self.table = RoutingTable(0, {})
 
-    async def start_primary(
-        self, config: PrimaryConfig, avoid: str = "", *, strictly: bool = False, node: str = ""
-    ) -> None:
+    async def start_primary(self, config: PrimaryConfig, wish: Wish) -> None:
         if config.database in self.failing:
             raise Unreachable(config.database, "it cannot be started")
-        self.done.append(("primary", config.database, avoid, strictly))
+        self.done.append(("primary", config.database))
+        self.wishes[primary_actor_name(config.database)] = wish
 
-    async def start_replica(
-        self, entry: DatabaseEntry, region: str, avoid: str = "", *, strictly: bool = False
-    ) -> None:
-        self.done.append(("replica", replica_actor_name(entry.name, region), avoid, strictly))
+    async def start_replica(self, entry: DatabaseEntry, wish: Wish) -> None:
+        actor = replica_actor_name(entry.name, wish.region)
+        self.done.append(("replica", actor))
+        self.wishes[actor] = wish
 
     def actor_proxy(self, kind, name, *, host="", seconds=0.0):
         return FakeActor(self, name)
@@ -101,6 +123,8 @@ class FakeCluster:
 
     async def kill_actor(self, actor: str) -> None:
         self.done.append(("kill", actor))
+        self.unresponsive.discard(actor)
+        self.reports.pop(actor, None)
 
     async def own_process_database_actor_names(self) -> Sequence[str]:
         return self.named
@@ -121,7 +145,7 @@ class FakeCluster:
     async def routing_table_version(self) -> int:
         return self.table.version
 
-    async def replace_routing_actor(self) -> None:
+    async def replace_routing_actor(self, apart_from: Node | None = None) -> None:
         self.done.append(("replace routing",))
 
     async def remove_dead_nodes(self, alive, *, has_quorum):

@@ -23,6 +23,7 @@ from raylite.actors.service.idle_timer import IdleTimer
 from raylite.protocol import limits
 from raylite.protocol.errors import NotPrimary, Unreachable
 from raylite.protocol.features.transfer import CloseTransferRequest, StartExportRequest
+from raylite.protocol.hosting import ProcessReport
 from raylite.protocol.query import Mode, Query, Statement
 from raylite.protocol.quorum import Member, Members
 from raylite.protocol.replication import messages as m
@@ -59,7 +60,7 @@ def test_a_new_database_has_followers_and_no_actors_until_it_is_woken(tmp_path: 
         world.cluster.up.clear()
         woken = await world.now.wake("a")
         assert not woken.is_hibernating
-        assert not await world.now.report_unresponsive_replica("replica:a:weur"), "it waits for its primary"
+        assert "replica:a:weur" not in world.now._supervision.supervisors, "it waits for its primary"
         assert [one[:2] for one in world.cluster.done] == [("primary", "a")]
         world.cluster.up.set()
 
@@ -180,13 +181,18 @@ def test_a_registry_that_dies_before_it_ends_the_actors_leaves_nobody_awake(tmp_
         world.cluster.done.clear()
         world.registry()
         await world.now.ready()
-        assert not await world.now.report_primary_missing("a")
+        await world.now.report_primary_missing("a")
+
+        async def all_killed() -> bool:
+            return len(killed(world)) >= len(ACTORS)
+
+        await until(all_killed)
         assert sorted(killed(world)) == ACTORS
         assert not any(one[0] in ("primary", "replica") for one in world.cluster.done)
         assert await world.now.report_unresponsive_primaries([await id_of(world, "a"), "gone"]) == ("gone",)
-        assert not await world.now.report_unresponsive_replica("replica:a:weur")
+        assert not {*ACTORS} & world.now._supervision.supervisors.keys()
         await world.now.wake("a")
-        assert ("primary", "a", "", False) in world.cluster.done
+        assert ("primary", "a") in world.cluster.done
 
     run(tmp_path, case)
 
@@ -201,7 +207,7 @@ def test_what_could_not_be_started_when_it_was_woken_is_tried_again(tmp_path: Pa
         world.cluster.failing.clear()
 
         async def started() -> bool:
-            return ("primary", "a", "", False) in world.cluster.done
+            return ("primary", "a") in world.cluster.done
 
         await until(started)
 
@@ -257,16 +263,13 @@ def with_primary(
 
 
 @pytest.mark.slow
-def test_an_idle_primary_asks_for_rest_and_gives_everything_up_when_it_is_told_to(tmp_path, monkeypatch):
-    monkeypatch.setattr(limits, "MIN_AWAKE_BEFORE_HIBERNATE_SECONDS", 1.0)
-
+def test_primary_reports_its_idleness_and_gives_everything_up_when_it_is_told_to(tmp_path):
     async def case(system: LocalSystem, primary: Primary) -> None:
         await system.query("primary:shop", "CREATE TABLE t (a)")
 
-        async def asked() -> bool:
-            return system.surroundings.resting == [system.database_id]
-
-        await until(asked)
+        report = await primary.report(1.1)
+        assert dict(report.longest_idle_actors_and_seconds)[PRIMARY] > 1
+        assert not report.has_stopped
         await system.query("primary:shop", "INSERT INTO t VALUES (1)")
         assert not await primary.quiesce(system.database_id, 1.0, False)  # somebody has used it
         await asyncio.sleep(1.1)
@@ -274,6 +277,7 @@ def test_an_idle_primary_asks_for_rest_and_gives_everything_up_when_it_is_told_t
         assert status.idle_seconds > 1
         assert await primary.quiesce(system.database_id, 1.0, False)
         assert (await primary.status()).cold == status.bookmark  # all of it is in cold storage
+        assert (await primary.report(0.0)).has_stopped
         with pytest.raises((Unreachable, NotPrimary)):
             await system.ask_once("primary:shop", "SELECT 1")
         found = await system.ask_follower(0, m.LogStatusRequest(system.database_id))
@@ -312,17 +316,27 @@ def test_one_that_settled_and_is_not_ended_starts_anew(
 
 
 @pytest.mark.slow
-def test_without_a_time_a_primary_never_asks_for_rest(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(limits, "RESTART_AFTER_QUIESCE_SECONDS", 0.01)
+@pytest.mark.parametrize(
+    ("after_seconds", "idle_seconds", "hibernates"),
+    [(60, 60, True), (60, 59, False), (0, 9999, False), (1, 4, False)],
+)
+def test_dedicated_primarys_report_starts_its_hibernation(tmp_path, after_seconds, idle_seconds, hibernates):
+    async def case(world: World) -> None:
+        await world.create("a")
+        hibernating(world)
+        world.now._hibernator.hibernate_after_seconds = after_seconds
+        report = ProcessReport("1", 1, longest_idle_actors_and_seconds=(("primary:a", idle_seconds),))
+        world.cluster.reports["primary:a"] = report
+        supervisor = world.now._supervision.supervisors["primary:a"]
 
-    async def case(system: LocalSystem, primary: Primary) -> None:
-        await system.query("primary:shop", "CREATE TABLE t (a)")
-        await asyncio.sleep(0.3)
-        assert system.surroundings.resting == []
+        async def is_handled() -> bool:
+            return supervisor.report is report and not world.now._hibernator._closing_by_host
 
-    with_primary(tmp_path, case, 0.0)
+        await until(is_handled)
+        assert (await world.now.lookup("a")).is_hibernating is hibernates
+        assert sorted(killed(world)) == (ACTORS if hibernates else [])
+
+    run(tmp_path, case)
 
 
 def test_primary_with_an_open_export_is_not_idle(tmp_path):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from pathlib import Path
+from unittest import mock
 
 import msgspec
 import pytest
@@ -22,7 +23,6 @@ from raylite.protocol.config import Config
 from raylite.protocol.errors import DatabaseExists, DatabaseNotFound, InvalidName, Unreachable
 from raylite.protocol.quorum import Member, Members
 from raylite.protocol.system import REGISTRY_ACTOR_NAME, FollowerLocation, Node, PrimaryConfig
-from raylite.runtime.ports.cluster import ActorProcessState
 
 NODES = [Node(str(number), ("enam", "weur", "apac")[number % 3]) for number in range(6)]
 
@@ -35,14 +35,9 @@ async def nothing(actor: str) -> None:
 
 
 class EventfulCluster(FakeCluster):
-    """Something happens when it is asked where an actor is, or is to end one."""
+    """Calls `on_kill` whenever it kills an actor."""
 
-    on_look: Event = staticmethod(nothing)
     on_kill: Event = staticmethod(nothing)
-
-    async def actor_process_state(self, actor: str) -> ActorProcessState:
-        await self.on_look(actor)
-        return await super().actor_process_state(actor)
 
     async def kill_actor(self, actor: str) -> None:
         await super().kill_actor(actor)
@@ -83,6 +78,18 @@ class World:
     async def survey(self) -> None:
         """Have the registry notice a change of nodes."""
         await self.now._node_monitor.nodes_eligible_for_actors()
+
+    async def examine_hung(self, actor: str) -> None:
+        """Make an actor hang, and have it examined without the wait for its overdue report."""
+        supervisor = self.now._supervision.supervisors[actor]
+
+        async def has_reported() -> bool:
+            return supervisor.is_responding
+
+        await until(has_reported)
+        self.cluster.unresponsive.add(actor)
+        supervisor.is_responding = False
+        await supervisor.restart_if_failed()
 
     def starts(self, replica: str) -> int:
         return [one[:2] for one in self.cluster.done].count(("replica", replica))
@@ -248,7 +255,7 @@ def test_a_database_whose_actors_do_not_start_holds_no_other_up_and_is_tried_aga
 
         async def only_b() -> bool:
             problems = (await world.now.status()).problems
-            return ("primary", "b", "", False) in world.cluster.done and any(
+            return ("primary", "b") in world.cluster.done and any(
                 "database 'a' could not start: " in one for one in problems
             )
 
@@ -256,9 +263,7 @@ def test_a_database_whose_actors_do_not_start_holds_no_other_up_and_is_tried_aga
         world.cluster.failing.clear()
 
         async def both() -> bool:
-            return ("primary", "a", "", False) in world.cluster.done and not (
-                await world.now.status()
-            ).problems
+            return ("primary", "a") in world.cluster.done and not (await world.now.status()).problems
 
         await until(both)
 
@@ -321,18 +326,34 @@ def test_followers_are_told_which_databases_there_are_not(tmp_path: Path) -> Non
         assert await world.now.report_unresponsive_primaries([entry.database_id, own, "deleted"]) == (
             "deleted",
         )
-        assert ("kill", "primary:a") in world.cluster.done
+        assert ("kill", "primary:a") not in world.cluster.done
 
     run(tmp_path, case)
 
 
 @pytest.mark.slow
-def test_a_lost_replica_is_replaced_if_there_should_be_one(tmp_path: Path) -> None:
+def test_report_of_a_missing_primary_recreates_logs_and_kills_nothing(tmp_path: Path) -> None:
     async def case(world: World) -> None:
         await world.create("a")
-        assert await world.now.report_unresponsive_replica("replica:a:weur")
-        assert not await world.now.report_unresponsive_replica("replica:a:oc")
-        assert world.cluster.done[-1] == ("replica", "replica:a:weur", "1", False)
+        with mock.patch.object(world.now._membership_repair, "recreate_missing_follower_logs") as recreate:
+            await world.now.report_primary_missing("a")
+        assert recreate.call_args.args[0].name == "a"
+        assert ("kill", "primary:a") not in world.cluster.done
+
+    run(tmp_path, case)
+
+
+@pytest.mark.slow
+def test_hung_replica_is_restarted_without_a_report_from_others(tmp_path: Path) -> None:
+    async def case(world: World) -> None:
+        await world.create("a")
+        world.cluster.done.clear()
+        world.cluster.unresponsive.add("replica:a:weur")
+        async with asyncio.timeout(30):
+            while not world.starts("replica:a:weur"):
+                await asyncio.sleep(0.1)
+        assert [one for one in world.cluster.done if one[0] == "kill"] == [("kill", "replica:a:weur")]
+        assert world.cluster.wishes["replica:a:weur"].avoid == "1"
 
     run(tmp_path, case)
 
@@ -397,7 +418,7 @@ def test_where_replicas_are_can_be_changed_awake_and_asleep(tmp_path: Path) -> N
         assert [one.region for one in world.cluster.table.routes["a"].replicas] == ["weur"]
         before = len(world.cluster.done)
         assert (await world.now.replicate("a", "auto")).replica_regions == ("apac", "enam", "weur")
-        assert ("replica", "replica:a:apac", "", False) in world.cluster.done[before:]
+        assert ("replica", "replica:a:apac") in world.cluster.done[before:]
         sleeping = await world.now.create("b", "", "enam", "auto")
         assert (await world.now.replicate("b", "disabled")).replica_regions == ()
         assert not [one for one in world.cluster.done if one[1:2] == ("replica:b:weur",) and one[0] != "kill"]
@@ -415,22 +436,19 @@ def test_where_replicas_are_can_be_changed_awake_and_asleep(tmp_path: Path) -> N
 @pytest.mark.parametrize("again", [False, True])
 def test_a_name_that_is_given_away_meanwhile_is_not_touched(tmp_path: Path, missed: str, again: bool) -> None:
     async def case(world: World) -> None:
-        async def delete(actor: str) -> None:
-            world.cluster.on_look = nothing
+        async def delete() -> None:
+            """Runs between the verdict and the restart."""
+            supervision.check_lease = check_lease
             await world.now.delete("a")
             if again:
                 await world.create("a")
             world.cluster.done.clear()
 
         await world.create("a")
-        world.cluster.on_look = delete
-        report = (
-            world.now.report_primary_missing("a")
-            if missed == "primary:a"
-            else world.now.report_unresponsive_replica(missed)
-        )
-        with pytest.raises(DatabaseNotFound):
-            await report
+        supervision = world.now._supervision
+        check_lease, supervision.check_lease = supervision.check_lease, delete
+        await world.examine_hung(missed)
+        assert supervision.check_lease is check_lease
         assert world.cluster.done == []
 
     run(tmp_path, case)
@@ -490,9 +508,10 @@ def test_a_deletion_waits_for_a_replacement_and_ends_whom_that_started(tmp_path:
 
         await world.create("a")
         world.cluster.on_kill = delete
-        assert await world.now.report_primary_missing("a")
+        world.cluster.done.clear()
+        await world.examine_hung("primary:a")
         await asyncio.gather(*deletions)
-        started = world.cluster.done.index(("primary", "a", "1", False))
+        started = world.cluster.done.index(("primary", "a"))
         assert ("kill", "primary:a") in world.cluster.done[started:]
 
     run(tmp_path, case)

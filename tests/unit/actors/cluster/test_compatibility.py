@@ -25,6 +25,7 @@ from raylite.actors.cluster import (
 from raylite.actors.registry.registry import Registry
 from raylite.actors.startup.data_directory import DataDirectory, DirectoryContents
 from raylite.cli.lifecycle import cluster
+from raylite.policies.placement.actors import Wish
 from raylite.protocol.errors import NotAllowed, Unreachable, UnsupportedVersion
 from raylite.protocol.quorum import Members
 from raylite.protocol.system import FollowerLocation, Node
@@ -208,7 +209,7 @@ def test_later_node_of_another_version_is_reported_and_gets_no_actors(monkeypatc
     failed = {}
     assert list(nodes.scan_data_directories(nodes.live_nodes(), "", failed)) == [GOOD]
     assert "raylite 0.1.0" in failed[OTHER]
-    assert OTHER not in str(scheduling.actor_placement_options(sites=SITES))
+    assert OTHER not in str(scheduling.actor_placement_options(Wish(), sites=SITES))
     second_node_answers(monkeypatch, (compatibility.RAYLITE_VERSION_STRING, DirectoryContents()))
     nodes.scan_data_directories(nodes.live_nodes(), "", {})
-    assert OTHER in str(scheduling.actor_placement_options(sites=SITES))
+    assert OTHER in str(scheduling.actor_placement_options(Wish(), sites=SITES))

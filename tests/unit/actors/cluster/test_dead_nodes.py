@@ -25,7 +25,7 @@ from raylite.actors.cluster import (
 )
 from raylite.actors.cluster.final_upload import UploadOutcome, UploadReport
 from raylite.actors.cluster.ray_private import Raylet
-from raylite.actors.registry.supervision import liveness, supervisor
+from raylite.actors.registry.supervision import liveness, registry_failure
 from raylite.cli.main import main
 from raylite.client.monitoring.wording import describe_head_node_loss
 from raylite.protocol.errors import Unreachable
@@ -249,7 +249,7 @@ def test_caller_recovers_a_registry_whose_dead_node_ray_still_lists(
         (launch, "RayCluster", lambda *_: actors),
         (launch, "start_registry", Mock()),
         (liveness, "_LIVENESS_CHECK_PAUSE_SECONDS", 0.001),
-        (supervisor, "has_primary_lease_expired", AsyncMock(return_value=has_quorum)),
+        (registry_failure, "has_primary_lease_expired", AsyncMock(return_value=has_quorum)),
         (ray_calls, "_dead_node_remover", cluster.remover),
     ]:
         monkeypatch.setattr(module, name, value)

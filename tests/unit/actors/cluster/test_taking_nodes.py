@@ -16,6 +16,7 @@ from raylite.actors.registry.catalogue.awake import primary_or_replica_config
 from raylite.actors.registry.followers.bootstrap import LogBootstrapper
 from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
 from raylite.actors.startup.data_directory import DirectoryContents, JournalDirectory, StoredOptions
+from raylite.policies.placement.actors import Wish, database_wish, host_wish
 from raylite.protocol.catalogue import DatabaseEntry
 from raylite.protocol.errors import Unreachable
 from raylite.protocol.limits import EXTRA_FOLLOWER_START_DELAY_SECONDS
@@ -162,7 +163,7 @@ class Cluster:
 
 
 def choices(**options):
-    found = scheduling.actor_placement_options(**options)
+    found = scheduling.actor_placement_options(Wish(**options))
     selectors = [one["label_selector"][nodes.NODE_ID_LABEL] for one in (found, *found["fallback_strategy"])]
     return [set(re.fullmatch(r"in\((.+)\)", one)[1].split(",")) for one in selectors]
 
@@ -174,7 +175,7 @@ def test_worker_that_came_for_a_task_is_scanned_once_and_gets_nothing(monkeypatc
     cluster.lose("later")
     cluster.wait(10 * EXTRA_FOLLOWER_START_DELAY_SECONDS)
     assert (cluster.followers, cluster.tasks["task"]) == ({"head": 5}, 1)
-    assert set.union(*choices(node="task", avoid="head", strictly=True)) == {"head"}
+    assert set.union(*choices(node="task", failed=frozenset({"head"}))) == {"head"}
     assert [one.id for one in asyncio.run(cluster.surveyor.nodes_eligible_for_actors())] == ["head"]
     assert [one.id for one in scheduling.storage_nodes()] == ["head"]
 
@@ -415,9 +416,11 @@ def test_ray_gets_only_nodes_in_the_allowed_regions(monkeypatch, kind):
     monkeypatch.setattr(ray_cluster, "_start_actor", start_actor := mock.AsyncMock())
     entry = DatabaseEntry("id", "shop", FIRST_MEMBERS, "weur", (), "auto", 0, allowed_regions=("weur",))
     start = {
-        "primary": lambda: ray_cluster.start_primary(primary_or_replica_config(entry, "primary:shop")),
-        "replica": lambda: ray_cluster.start_replica(entry, "weur"),
-        "host": lambda: ray_cluster.start_host("host:weur:0:weur", "weur"),
+        "primary": lambda: ray_cluster.start_primary(
+            primary_or_replica_config(entry, "primary:shop"), database_wish(entry, "primary:shop")
+        ),
+        "replica": lambda: ray_cluster.start_replica(entry, database_wish(entry, "replica:shop:weur")),
+        "host": lambda: ray_cluster.start_host("host:weur:0:weur", host_wish("host:weur:0:weur")),
     }[kind]
     asyncio.run(start())
     assert set(re.findall(r"\b[ew]\d\b", str(start_actor.await_args.args[2]))) == {"e0", "e1"}
@@ -454,6 +457,6 @@ def test_node_is_read_from_rays_record(labels, resources, traits):
 
 def test_actor_avoids_a_dead_node_that_ray_still_lists(monkeypatch):
     cluster = Cluster(monkeypatch, workers(5))
-    assert "w1" in str(scheduling.actor_placement_options(node="w1"))
+    assert "w1" in str(scheduling.actor_placement_options(Wish(node="w1")))
     cluster.silent.add("w1")
-    assert "w1" not in str(scheduling.actor_placement_options(node="w1"))
+    assert "w1" not in str(scheduling.actor_placement_options(Wish(node="w1")))

@@ -1,11 +1,10 @@
-"""Whoever is missed is started anew once, elsewhere if that helps; nodes that come are looked at, once."""
+"""A failed actor is restarted once, and a working one is left alone. New nodes are scanned once."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator
-from functools import partial
+import math
 from unittest import mock
 
 import msgspec
@@ -14,181 +13,302 @@ from tests.unit.cluster_world import FakeCluster
 from tests.unit.virtual_loop import now, run
 
 from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
+from raylite.actors.registry.placement import supervisor
+from raylite.actors.registry.placement.locations import ActorLocations
+from raylite.actors.registry.placement.reconciler import DatabaseActorReconciler
 from raylite.actors.registry.supervision import liveness
-from raylite.actors.registry.supervision.supervisor import ActorSupervisor, detect_registry_failure
+from raylite.actors.registry.supervision.node_watch import NodeWatch
+from raylite.actors.registry.supervision.registry_failure import detect_registry_failure
+from raylite.actors.registry.work_queue import WorkQueue
+from raylite.policies.failover import NodeReport
 from raylite.protocol import limits
 from raylite.protocol.bookmark import empty_log_bookmark
 from raylite.protocol.catalogue import DatabaseEntry
-from raylite.protocol.errors import DatabaseNotFound, Error
+from raylite.protocol.config import DEFAULT_CONFIG
+from raylite.protocol.errors import Error, Unreachable
+from raylite.protocol.health import Fault, Trouble
+from raylite.protocol.hosting import ProcessReport
 from raylite.protocol.quorum import Member, Members
+from raylite.protocol.regions import Regions
 from raylite.protocol.replication import messages as m
-from raylite.protocol.system import FollowerLocation, Node, PrimaryConfig
+from raylite.protocol.system import FollowerLocation, Node, Settings
 from raylite.runtime.ports.cluster import ActorProcessState
 
 MEMBERS = Members(tuple(Member(f"follower:{number}", "x") for number in range(5)))
 ENTRY = DatabaseEntry("id", "shop", MEMBERS, "weur", ("enam", "weur"), "auto", 0)
-KILLED = ("kill", "primary:shop")
+PRIMARY, REPLICA = "primary:shop", "replica:shop:weur"
+RESTARTS = {
+    PRIMARY: [("kill", PRIMARY), ("primary", "shop")],
+    REPLICA: [("kill", REPLICA), ("replica", REPLICA)],
+}
+LOST, CUT_OFF = NodeReport(math.inf), NodeReport(math.inf, is_reached_by_quorum=True)
 FIVE = [Node(str(number), "enam" if number < 3 else "weur") for number in range(5)]
 SITES = tuple(FollowerLocation(f"follower:{node.id}", node.id, node.region) for node in FIVE)
 
 
 class World:
-    """A supervised cluster in virtual time, whose actors run on node 1 and stand still.
+    """The supervised, dedicated actors of one database, in virtual time. They run on node 1.
 
     Attributes:
-        lease_granted: Returns whether the followers grant a lease, given the seconds since the report.
-        seconds: The time that the last report took.
+        entries: The awake databases.
+        lock: The database's lock.
     """
 
-    def __init__(self, *, lease_granted: bool = False) -> None:
-        self.cluster, self.lease_granted, self.seconds = FakeCluster(FIVE), lambda _: lease_granted, 0.0
-        self.is_deleted, self.is_asleep = False, False
-        self.founded: list[str] = []
-        self.detector = liveness.FailureDetector(self.cluster, lambda: SITES)
-        self.supervision = ActorSupervisor(
-            self.cluster, self._config, self._inspect, self.detector, self._unchanged, self._found
+    def __init__(self) -> None:
+        self.cluster, self.entries, self.lock = FakeCluster(FIVE), {"shop": ENTRY}, asyncio.Lock()
+        self.check_lease = mock.AsyncMock()
+        self.tasks: list[asyncio.Task] = []
+        queue = WorkQueue(self._spawn)
+        monitor = FollowerNodeMonitor(self.cluster, SITES, ())
+        self.watch = NodeWatch(self.cluster, dict, lambda: MEMBERS, DEFAULT_CONFIG.lease_seconds)
+        self.watch.has_quorum = True
+        for node in FIVE:
+            self.judge_node(node.id, NodeReport())
+        self.supervision = supervisor.Supervision(
+            self.cluster,
+            liveness.FailureDetector(self.cluster, lambda: SITES),
+            ActorLocations(self.cluster, monitor, self.watch, Settings("id", "", b"", Regions())),
+            self.check_lease,
+            queue,
+            lambda *_: None,
+            lambda _: (),
         )
+        databases = mock.Mock(find_active_database=self.entries.get, lock_database_name=lambda _: self.lock)
+        databases.awake_databases.entries_by_name = self.entries
+        unused = mock.Mock()
+        self.reconciler = DatabaseActorReconciler(
+            databases, self.cluster, unused, self.supervision, monitor, unused, unused, unused, DEFAULT_CONFIG, queue,
+            mock.AsyncMock(),
+        )  # fmt: skip
 
-    def _config(self, entry: DatabaseEntry) -> PrimaryConfig:
-        return PrimaryConfig(entry.database_id, entry.name, MEMBERS, entry.region, "somewhere")
+    def _spawn(self, work):
+        self.tasks.append(asyncio.create_task(work))
+        return self.tasks[-1]
 
-    async def _inspect(self, database: str, member: Member) -> object:
-        position = empty_log_bookmark(database)
-        return m.LogStatusReply(
-            database, "x", 1, position, position, MEMBERS, 1.5 * self.lease_granted(now() - self._began)
-        )
+    def judge_node(self, node: str, report: NodeReport) -> None:
+        self.watch.reports[node], self.watch.states[node] = report, report.state(self.watch.lease_seconds)
 
-    async def _found(self, entry: DatabaseEntry) -> None:
-        self.founded.append(entry.name)
-
-    @contextlib.asynccontextmanager
-    async def _unchanged(self, entry: DatabaseEntry) -> AsyncGenerator[DatabaseEntry]:
-        if self.is_deleted:
-            raise DatabaseNotFound(entry.name)
-        yield msgspec.structs.replace(entry, is_hibernating=self.is_asleep)
-
-    def report(self, send, times=1):
-        async def all_at_once():
-            self._began = now()
-            found = await asyncio.gather(*(send() for _ in range(times)))
-            self.seconds = now() - self._began
-            return found
-
-        with mock.patch.object(liveness, "boottime", now):
-            return run(all_at_once())
-
-    def miss(self, times=1):
-        return self.report(lambda: self.supervision.replace_primary_if_failed(ENTRY), times)
-
-    def lose(self):
-        return self.report(lambda: self.supervision.replace_replica_if_failed(ENTRY, "weur"))
-
-    def fail_registry(self):
-        responds = self.cluster.actor_proxy(None, "registry").status
-        inspect = partial(self._inspect, "id")
-        return self.report(lambda: detect_registry_failure(self.detector, responds, MEMBERS, inspect))[0]
+    async def done_within(self, seconds: float) -> list[tuple[object, ...]]:
+        """Return the kills and starts of the next `seconds`."""
+        self.cluster.done.clear()
+        await asyncio.sleep(seconds)
+        return [*self.cluster.done]
 
 
-def test_a_database_that_has_fallen_asleep_meanwhile_is_missed_by_nobody() -> None:
-    world = World()
-    world.is_asleep = True
-    assert world.miss() == [False]
-    assert world.cluster.done == []
+def in_world(case) -> None:
+    async def main():
+        world = World()
+        try:
+            await world.reconciler.reconcile("shop")
+            await asyncio.sleep(2)
+            await case(world)
+        finally:
+            while running := [one for one in world.tasks if not one.done()]:
+                for task in running:
+                    task.cancel()
+                await asyncio.wait(running)
+            await asyncio.sleep(0)
+        for task in world.tasks:
+            with contextlib.suppress(asyncio.CancelledError):
+                task.result()
+
+    with mock.patch.object(liveness, "boottime", now), mock.patch.object(supervisor, "boottime", now):
+        run(main())
 
 
-def test_a_missed_primary_is_ended_and_started_away_from_its_node_if_its_region_has_another() -> None:
-    world = World()
-    assert world.miss() == [True]
-    assert world.cluster.done == [KILLED, ("primary", "shop", "1", False)]
-    assert world.founded == ["shop"], "a follower that missed it could promise nothing"
+each_actor = pytest.mark.parametrize("actor", [PRIMARY, REPLICA])
 
 
-@pytest.mark.parametrize("since", [0, 0.1])
-def test_a_primary_that_a_quorum_gives_a_lease_is_left_alone(since) -> None:
-    world = World()
-    world.lease_granted = lambda seconds: seconds >= since
-    assert world.miss() == [False]
-    assert world.cluster.done == []
+@each_actor
+def test_hung_actor_is_restarted_once_and_avoids_its_node(actor):
+    async def case(world):
+        world.cluster.unresponsive.add(actor)
+        for _ in range(7):
+            world.supervision.examinations.add(actor)
+        assert await world.done_within(8) == RESTARTS[actor]
+        assert (world.cluster.wishes[actor].avoid, world.cluster.wishes[actor].failed) == ("1", set())
+        assert await world.done_within(30) == []
+
+    in_world(case)
 
 
-def test_many_that_miss_it_at_once_have_it_replaced_once() -> None:
-    world = World()
-    assert sum(world.miss(7)) == 1
-    assert world.cluster.done.count(KILLED) == 1
+def test_actor_without_a_process_is_started_even_if_the_first_attempt_fails():
+    async def case(world):
+        world.cluster.there = ActorProcessState()
+        world.cluster.failing.add("shop")
+        with mock.patch.object(world.cluster, "kill_actor", mock.AsyncMock()):
+            world.cluster.unresponsive.add(PRIMARY)
+            assert await world.done_within(10) == []
+        world.cluster.failing.clear()
+        assert await world.done_within(10) == RESTARTS[PRIMARY]
+
+    in_world(case)
 
 
 @pytest.mark.parametrize("there", [ActorProcessState("1", pid=1), ActorProcessState("1", is_starting=True)])
-def test_where_nothing_on_the_node_answers_any_other_node_will_do(there) -> None:
-    world = World()
-    world.cluster.there, world.cluster.silent_followers = there, {"follower:1"}
-    assert world.miss() == [True]
-    assert (world.cluster.done[-1], world.seconds < 5) == (("primary", "shop", "1", True), True)
+def test_actor_on_a_lost_node_restarts_on_any_other(there):
+    async def case(world):
+        world.cluster.there, world.cluster.silent_followers = there, {"follower:1"}
+        world.cluster.unresponsive.add(PRIMARY)
+        world.judge_node("1", LOST)
+        assert await world.done_within(8) == RESTARTS[PRIMARY]
+        assert world.cluster.wishes[PRIMARY].failed == {"1"}
+
+    in_world(case)
+
+
+@each_actor
+@pytest.mark.parametrize("node", [CUT_OFF, NodeReport()])
+def test_silent_actor_is_left_alone_while_a_quorum_may_reach_its_node(actor, node):
+    async def case(world):
+        world.cluster.silent_followers = {"follower:1"}
+        world.cluster.unresponsive.add(actor)
+        world.judge_node("1", node)
+        assert await world.done_within(90) == []
+
+    in_world(case)
 
 
 @pytest.mark.parametrize(
     "there", [ActorProcessState("1", is_starting=True), ActorProcessState("", is_starting=True)]
 )
-def test_what_is_being_started_is_left_alone_but_not_for_ever(there: ActorProcessState) -> None:
-    world = World()
-    world.cluster.there = there
-    assert world.miss() == [True]
-    assert world.seconds == pytest.approx(limits.PROCESS_START_TIMEOUT_SECONDS, abs=6)
+def test_starting_actor_is_left_alone_until_the_limit(there):
+    async def case(world):
+        world.cluster.there = there
+        world.cluster.unresponsive.add(PRIMARY)
+        assert await world.done_within(limits.PROCESS_START_TIMEOUT_SECONDS) == []
+        assert await world.done_within(12) == RESTARTS[PRIMARY]
+
+    in_world(case)
 
 
-def test_primary_that_does_not_open_is_replaced_after_the_limit():
-    world = World()
-    world.cluster.state, world.cluster.cpu_share = "taking over", 1.0
-    assert world.miss() == [True]
-    assert world.seconds == pytest.approx(limits.ACTOR_START_TIMEOUT_SECONDS, abs=6)
+@each_actor
+def test_slow_actor_that_responds_after_all_is_left_alone(actor):
+    async def case(world):
+        world.cluster.is_progressing = True
+        world.cluster.unresponsive.add(actor)
+        assert await world.done_within(20) == []
+        assert world.supervision.supervisors[actor].fault == Trouble(Fault.SILENT)
+        world.cluster.unresponsive.clear()
+        assert await world.done_within(2 * limits.ACTOR_START_TIMEOUT_SECONDS) == []
+        assert world.supervision.supervisors[actor].fault is None
+
+    in_world(case)
 
 
-@pytest.mark.parametrize(
-    ("state", "nodes", "is_replaced"),
-    [("open", 5, False), ("open", 1, False), ("over", 1, True), ("blocked", 5, False)],
-)
-def test_primary_that_responds_without_a_lease_is_replaced_only_if_that_can_help(state, nodes, is_replaced):
-    world = World()
-    world.cluster.state, world.cluster.alive = state, FIVE[:nodes]
-    assert world.miss() == [is_replaced]
+@pytest.mark.parametrize("fault", [Fault.OPENING, Fault.NO_QUORUM, Fault.BLOCKED])
+def test_primary_that_reports_a_fault_is_left_to_the_failover(fault):
+    async def case(world):
+        world.cluster.reports[PRIMARY] = ProcessReport("1", 1, troubles={PRIMARY: Trouble(fault)})
+        assert await world.done_within(2 * limits.ACTOR_START_TIMEOUT_SECONDS) == []
+        assert world.supervision.supervisors[PRIMARY].trouble_of(PRIMARY) == Trouble(fault)
+
+    in_world(case)
 
 
-def test_primary_that_responds_has_time_to_renew_its_lease():
-    world = World()
-    world.cluster.state, world.lease_granted = "open", lambda seconds: seconds > 1
-    assert world.miss() == [False]
+def test_blocked_primary_stays_blocked_while_its_process_is_silent():
+    async def case(world):
+        world.cluster.reports[PRIMARY] = ProcessReport("1", 1, troubles={PRIMARY: Trouble(Fault.BLOCKED)})
+        await asyncio.sleep(2)
+        world.cluster.is_progressing = True
+        world.cluster.unresponsive.add(PRIMARY)
+        assert await world.done_within(20) == []
+        assert world.supervision.supervisors[PRIMARY].trouble_of(PRIMARY) == Trouble(Fault.BLOCKED)
+
+    in_world(case)
 
 
-def test_process_that_has_replaced_the_failed_one_is_left_alone():
-    world = World()
-    unchanged = world.supervision._lock_database_entry
+def test_stopped_primary_is_restarted_after_two_leases():
+    async def case(world):
+        world.cluster.reports[PRIMARY] = ProcessReport("1", 1, has_stopped=True)
+        assert await world.done_within(2 * world.watch.lease_seconds) == []
+        assert await world.done_within(30) == RESTARTS[PRIMARY]
 
-    def restarted(entry):
-        world.cluster.there = ActorProcessState("1", pid=2)
-        return unchanged(entry)
-
-    world.supervision._lock_database_entry = restarted
-    assert world.miss() == [False]
+    in_world(case)
 
 
-def test_a_lost_replica_is_replaced_alike() -> None:
-    world, name = World(), "replica:shop:weur"
-    assert world.lose() == [True]
-    assert world.cluster.done == [("kill", name), ("replica", name, "1", False)]
+@each_actor
+def test_registry_without_a_lease_kills_nothing(actor):
+    async def case(world):
+        world.check_lease.side_effect = Unreachable("the registry", "it has no lease")
+        world.cluster.unresponsive.add(actor)
+        assert await world.done_within(30) == []
+        world.check_lease.side_effect = None
+        assert await world.done_within(8) == RESTARTS[actor]
+
+    in_world(case)
 
 
-def test_a_replica_that_answers_after_all_is_left_alone() -> None:
-    world = World()
-    world.cluster.state = "serving"
-    assert world.lose() == [False]
+@each_actor
+def test_process_that_has_replaced_the_failed_one_is_left_alone(actor):
+    async def case(world):
+        world.cluster.unresponsive.add(actor)
+        async with world.lock:
+            await asyncio.sleep(8)
+            world.cluster.there = ActorProcessState("1", pid=2)
+            world.cluster.unresponsive.clear()
+        assert await world.done_within(8) == []
+
+    in_world(case)
 
 
-def test_what_belongs_to_a_database_that_is_gone_is_neither_ended_nor_started() -> None:
-    world = World()
-    world.is_deleted = True
-    for report in (world.miss, world.lose):
-        with pytest.raises(DatabaseNotFound):
-            report()
-    assert world.cluster.done == []
+@each_actor
+@pytest.mark.parametrize("is_reconciled", [False, True])
+def test_actor_of_a_database_that_was_deleted_or_hibernated_meanwhile_is_not_restarted(actor, is_reconciled):
+    async def case(world):
+        world.cluster.unresponsive.add(actor)
+        async with world.lock:
+            await asyncio.sleep(8)
+            world.entries.clear()
+            if is_reconciled:
+                await world.reconciler.reconcile("shop")
+        assert await world.done_within(8) == []
+
+    in_world(case)
+
+
+@each_actor
+@pytest.mark.parametrize("database_id", ["id", "namesake"])
+def test_stale_failure_does_not_kill_a_later_actor_that_has_no_process_yet(actor, database_id):
+    async def case(world):
+        world.cluster.there = ActorProcessState()
+        world.cluster.unresponsive.add(actor)
+        async with world.lock:
+            await asyncio.sleep(8)
+            world.entries.clear()
+            await world.reconciler.reconcile("shop")
+            world.entries["shop"] = msgspec.structs.replace(ENTRY, database_id=database_id)
+            await world.reconciler.reconcile("shop")
+            world.cluster.there = ActorProcessState("1", is_starting=True)
+        assert ("kill", actor) not in await world.done_within(8)
+
+    in_world(case)
+
+
+def test_stale_failure_does_not_kill_an_actor_that_a_move_is_starting():
+    async def case(world):
+        world.cluster.there = ActorProcessState()
+        world.cluster.unresponsive.add(PRIMARY)
+        async with world.lock:
+            await asyncio.sleep(8)
+            await world.reconciler.relocate_dedicated_actor(ENTRY, PRIMARY, "1", "3")
+            await world.reconciler.reconcile("shop")
+            world.cluster.there = ActorProcessState("3", is_starting=True)
+        assert await world.done_within(8) == []
+
+    in_world(case)
+
+
+@each_actor
+def test_actor_is_supervised_after_a_move(actor):
+    async def case(world):
+        world.reconciler.avoid_until_started = lambda _: None
+        await world.reconciler.relocate_dedicated_actor(ENTRY, actor, "1", "3")
+        await world.reconciler.reconcile("shop")
+        world.cluster.unresponsive.add(actor)
+        assert await world.done_within(8) == RESTARTS[actor]
+
+    in_world(case)
 
 
 @pytest.mark.parametrize(
@@ -204,12 +324,21 @@ def test_what_belongs_to_a_database_that_is_gone_is_neither_ended_nor_started() 
     ],
 )
 def test_registry_has_failed_only_if_it_stands_still_without_a_lease(changes, lease_granted, seconds):
-    world = World(lease_granted=lease_granted)
-    vars(world.cluster).update(changes)
-    failure = world.fail_registry()
-    assert (failure and world.seconds) == (
-        None if seconds is None else pytest.approx(seconds, rel=0.25, abs=3)
-    )
+    cluster = FakeCluster(FIVE)
+    vars(cluster).update(changes)
+
+    async def inspect(member: Member) -> object:
+        position = empty_log_bookmark("id")
+        return m.LogStatusReply("id", "x", 1, position, position, MEMBERS, 1.5 * lease_granted)
+
+    async def seconds_until_failure():
+        began, detector = now(), liveness.FailureDetector(cluster, lambda: SITES)
+        responds = cluster.actor_proxy(None, "registry").status
+        return await detect_registry_failure(detector, responds, MEMBERS, inspect) and now() - began
+
+    with mock.patch.object(liveness, "boottime", now):
+        found = run(seconds_until_failure())
+    assert found == (None if seconds is None else pytest.approx(seconds, rel=0.25, abs=3))
 
 
 # Nodes that come and go

@@ -40,14 +40,12 @@ def test_replica_that_stops_following_loses_its_clients_until_it_catches_up(
     in_world(case)
 
 
-def test_silent_dedicated_replica_is_avoided_and_reported() -> None:
+def test_silent_dedicated_replica_is_avoided_until_it_responds() -> None:
     async def case(world: World) -> None:
         await serving(world, "", "")
         world.down |= {REPLICA}
         await asyncio.sleep(limits.HEALTH_POLL_SECONDS)
-        assert (await world.nearest("shop"), world.calls["report_unresponsive_replica"]) == (PRIMARY, 0)
-        await asyncio.sleep(limits.HEALTH_POLL_SECONDS * (limits.MAX_MISSED_HEALTH_POLLS - 1))
-        assert world.calls["report_unresponsive_replica"] == 1
+        assert await world.nearest("shop") == PRIMARY
         world.down.clear()
         await asyncio.sleep(limits.HEALTH_POLL_SECONDS)
         assert await world.nearest("shop") == REPLICA
@@ -55,17 +53,17 @@ def test_silent_dedicated_replica_is_avoided_and_reported() -> None:
     in_world(case)
 
 
-def test_silent_primary_is_not_reported_and_its_replica_keeps_serving() -> None:
+def test_replica_of_a_silent_primary_keeps_serving() -> None:
     async def case(world: World) -> None:
         await serving(world, "", "")
         world.down.add(PRIMARY)
         await asyncio.sleep(60)
-        assert (await world.nearest("shop"), world.calls["report_unresponsive_replica"]) == (REPLICA, 0)
+        assert await world.nearest("shop") == REPLICA
 
     in_world(case)
 
 
-def test_silent_host_costs_no_update_per_guest_and_no_report() -> None:
+def test_silent_host_costs_no_update_per_guest() -> None:
     async def case(world: World) -> None:
         await serving(world, HOST, OTHER_HOST)
         sent = world.routes_sent
@@ -75,7 +73,7 @@ def test_silent_host_costs_no_update_per_guest_and_no_report() -> None:
         world.down.clear()
         await asyncio.sleep(2.5)
         assert await world.nearest("shop") == REPLICA
-        assert (world.routes_sent, world.calls["report_unresponsive_replica"]) == (sent, 0)
+        assert world.routes_sent == sent
 
     in_world(case)
 
