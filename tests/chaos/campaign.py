@@ -147,7 +147,7 @@ async def _copies(name: str, databases: Sequence[raylite.AsyncDatabase]) -> list
 
 
 async def _keep_awake(databases: Sequence[raylite.AsyncDatabase]) -> None:
-    """Read in every region. The database would hibernate after a second, and hosted replicas start on demand."""
+    """Read in every region. The database would soon hibernate, and hosted replicas start on demand."""
     while True:
         with contextlib.suppress(raylite.Error):
             await databases[0].prepare("SELECT 1").run()
