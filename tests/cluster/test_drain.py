@@ -141,7 +141,7 @@ def test_nodes_are_drained_under_load_and_the_system_restarts_without_them(tmp_p
         status = cluster.command("status")
         assert (status["missing"], [one["node"] for one in status["drains"]]) == ([], [node])
         raylite.undrain_node(node)
-        until(lambda: {*actors_on(node)} == followers)
+        until(lambda: followers <= {*actors_on(node)})  # the actors of its region return too
         assert cluster.command("drain", node)["state"] == "drained"
         kill_and_check(cluster, load, name, followers)
 
