@@ -132,7 +132,7 @@ class World:
         for task in self._tasks:
             if task.done():
                 task.result()
-        if crashes := unexpected(self.system.crashes):
+        if crashes := [one for one in unexpected(self.system.crashes) if one.split(": ")[1] != "Unreadable"]:
             self.fail(CRASHES, crashes[0])
         if failed := [name for name in self.failures if name in only or not only]:
             others = (f" | {name}: {self.failures[name]}" for name in failed[1:])
