@@ -140,7 +140,10 @@ class StandbyKeeper:
         live = await self._node_monitor.live_nodes(cached=True)
         wish = control_wish(live, own, avoid=locations.nodes.get(ROUTING_ACTOR_NAME, ""))
         if node := next((one for one in nodes if one.id == process.node), None):
-            must_move = is_misplaced(wish, node, await locations.settled_nodes(), locations.regions)
+            suspect = locations.suspect_nodes
+            must_move = is_misplaced(
+                wish, node, [one for one in nodes if one.id not in suspect], locations.regions
+            )
         else:
             must_move = process.node in locations.watch.states or process == ActorProcessState()
         if must_move or boottime() - self._responded_at > limit:

@@ -165,6 +165,10 @@ class PlacementBalancer:
             return True
         if self._effective_placement_mode(entry) is PlacementMode.ISOLATED:
             return False
+        if await self._locations.is_region_down(
+            entry.region
+        ):  # Ray still lists its nodes, so they may return
+            return True
         node, others = (
             self._locations.live_node_of(entry.primary_process),
             await self._locations.healthy_nodes(),

@@ -208,7 +208,7 @@ class HostPool:
     async def choose_host(self, actor: str, wish: Wish) -> str:
         """Return a host with room for a primary or replica. The caller reserves the slot before it awaits anything.
 
-        The host is in the nearest region that works. One on `wish.node` is preferred or, without that, one on the node
+        A primary's host is in the nearest region that works. One on `wish.node` is preferred, or else one on the node
         where the actor last ran. A node that cannot write, is suspect, or has another copy is the last choice.
 
         Raises:
@@ -220,6 +220,8 @@ class HostPool:
         began = boottime()
         while True:
             group = HostGroup(await self.choose_region(wish), wish.within)
+            if group.region != wish.region and not is_primary:
+                raise Unreachable(actor, f"no node in region {wish.region!r} works")
             in_region = await self._nodes_in_region(group.region)
             loads = [one for one in self._host_occupancies(group) if not self[one.name].is_stray]
             if needs_another_host_actor(

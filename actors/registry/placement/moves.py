@@ -69,8 +69,8 @@ class DatabaseMover:
     ) -> bool:
         """Move an actor from where `seen` has it, and return whether it moved.
 
-        It stays if it has left that place, if `is_wanted` rejects the entry after the download, or if an optional move
-        finds it busy. Raises an `Error` if the move must wait, or if the new primary does not serve.
+        It stays if it has left that place, if it has been isolated or `is_wanted` rejects it after the download, or if
+        an optional move finds it busy. Raises an `Error` if the move must wait, or if the new primary does not serve.
         """
         is_serving = actor == primary_actor_name(seen.name) and urgency is not Urgency.LOST
         old_host = seen.hosts_by_actor.get(actor, "")
@@ -92,6 +92,7 @@ class DatabaseMover:
                     and entry.database_id == seen.database_id
                     and entry.host_actor_by_primary_or_replica.get(actor) == old_host
                     and not (to.host and self._hosts[to.host].is_about_to_stop)
+                    and not (to.host and not old_host and not self._hosts.destination(entry, to.host).host)
                     and is_wanted(entry)
                 ):
                     return False

@@ -1,0 +1,132 @@
+"""Where actors run after a fault: isolated databases, crashing processes, replicas and the routing actor."""
+
+import asyncio
+
+import pytest
+from tests.simulation.system import world
+from tests.simulation.system.helpers import until
+from tests.simulation.system.regions import lose_region
+from tests.simulation.system.test_regions import hosted, run
+from tests.simulation.system.world import Tenant
+
+from raylite.actors.cluster import launch, ray_calls
+from raylite.policies.placement.actors import Wish
+from raylite.protocol.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME, STANDBY_ACTOR_NAME
+
+pytestmark = pytest.mark.slow
+
+
+def ask(one, method, *arguments):
+    program = one.programs["enam"]
+    return program.start(program.peers.call(REGISTRY_ACTOR_NAME, method, *arguments))
+
+
+def isolated(**options):
+    return Tenant("alone", "weur", "isolated", **options)
+
+
+@pytest.mark.parametrize("users", [["enam"], []], ids=["awake", "hibernating"])
+def test_isolated_database_leaves_its_region_and_returns_without_entering_a_host(users):
+    async def case(one):
+        await lose_region(one, "weur", power=True, seconds=20)
+        assert one.tenants[0].ledger.acknowledged
+        await one.expect_convergence(120)
+
+    run(case, [isolated(users=users)], world.ISOLATED, world.SERVES, world.WAKES, world.PLACES)
+
+
+def test_isolated_database_waits_for_the_head_instead_of_entering_a_host():
+    async def case(one):
+        await lose_region(one, "weur", power=True, seconds=20, stops_head=True)
+        await one.expect_convergence(120)
+
+    run(case, [isolated(users=["enam"])], world.ISOLATED, world.SERVES, world.PLACES)
+
+
+def test_isolated_database_leaves_a_draining_node_without_entering_a_host():
+    async def case(one):
+        node = one.node_of("primary:alone")
+        await ask(one, "start_node_drain", one.system._node_ids[node])
+        await until(lambda: one.node_of("primary:alone") not in ("", node), 60)
+        assert one.region_of("primary:alone") == "weur"
+        await one.use(one.tenants[0], "enam")
+
+    run(case, [isolated()], world.ISOLATED)
+
+
+@pytest.mark.parametrize(("asked", "given"), [("auto", "isolated"), ("shared", "shared")])
+def test_fork_of_an_isolated_database_is_isolated_by_default(asked, given):
+    async def case(one):
+        await one.programs["enam"].start(one.tenants[0].handles["enam"].fork("copy", placement=asked))
+        entry = await ask(one, "lookup", "copy")
+        assert (entry.placement_mode, bool(entry.primary_host_actor)) == (given, given == "shared")
+
+    run(case, [isolated()], world.ISOLATED)
+
+
+@pytest.mark.parametrize("placement", ["auto", "dedicated"])
+def test_database_leaves_a_process_that_responds_between_its_crashes(placement):
+    async def case(one):
+        primary = one.tenants[0].primary
+        node, crashes = one.node_of(primary), 0
+        process = one.system.find(primary)[0].name
+        while one.node_of(primary) in ("", node):
+            assert (crashes := crashes + 1) <= 4, "the database is still there"
+            one.system.kill(process)
+            await asyncio.sleep(9)
+        assert crashes == 3
+
+    run(case, [Tenant("shop", "weur", placement, "disabled")], world.SETTINGS)
+
+
+def test_dedicated_database_leaves_a_dead_process_without_the_head():
+    async def case(one):
+        node = one.node_of("primary:shop")
+        one.promise(15.0, [node], has_head=False)
+        one.system.set_head_down(True)
+        one.system.kill("primary:shop")
+        await one.expect_service()
+
+    run(case, [Tenant("shop", "weur", "dedicated")], world.SERVES)
+
+
+def test_replica_of_a_cut_off_region_is_left_to_serve_there():
+    async def case(one):
+        process = one.system.actors["replica:shop:apac"].process
+        await lose_region(one, "apac", power=False, seconds=40)
+        assert process.alive
+        assert one.system.actors["replica:shop:apac"].process is process
+
+    run(case, [Tenant("shop", "enam", "dedicated")], world.SERVES)
+
+
+def test_routing_actor_leaves_the_region_of_the_standby():
+    async def case(one):
+        region = one.region_of(STANDBY_ACTOR_NAME)
+        cluster = launch.RayCluster(one.system.settings, ray_calls.call_top_level_actor)
+
+        async def misplace():
+            await cluster.kill_actor(ROUTING_ACTOR_NAME)
+            await asyncio.to_thread(launch.start_routing_actor, ray_calls.call_top_level_actor)
+
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(launch, "control_wish", lambda *_: Wish(region))
+            await one.programs["enam"].start(misplace())
+        await until(lambda: one.region_of(ROUTING_ACTOR_NAME) == region, 10)
+        await until(lambda: one.region_of(ROUTING_ACTOR_NAME) not in ("", region), 40)
+        assert one.region_of(STANDBY_ACTOR_NAME) == region
+
+    run(case, hosted("enam"), world.SERVES)
+
+
+def test_stopped_primary_is_restarted():
+    """A registry that dies between stopping a primary and killing it leaves such a process."""
+
+    async def case(one):
+        program, node = one.programs["enam"], one.node_of("primary:shop")
+        await program.start(program.peers.call("primary:shop", "stop"))
+        one.promise(15.0, [node])
+        await one.expect_service()
+        assert "primary:shop" in one.system.actors
+
+    run(case, [Tenant("shop", "weur", "dedicated")], world.SERVES)
