@@ -109,6 +109,7 @@ def test_every_python_compat_recipe_and_cluster_file_is_a_suite(project):
             "seeds/backups",
             "seeds/history",
             "seeds/liveness",
+            "seeds/regions",
             "distribution",
         ),
         *("python/3.12", "python/3.13"),

@@ -38,6 +38,7 @@ DEADLINE_MINUTES = {
     "seeds/backups": 90,
     "seeds/history": 90,
     "seeds/liveness": 90,
+    "seeds/regions": 90,
     "seeds/system": 90,
     "wan": 40,
 }
@@ -97,6 +98,7 @@ def discover(commit: str) -> list[Suite]:
         Suite("seeds/history", ("simulate-system", "--history", *seeds, f"--seeds={SYSTEM_SEEDS}")),
         Suite("seeds/backups", ("simulate-system", "--backups", *seeds, f"--seeds={BACKUP_SEEDS}")),
         Suite("seeds/liveness", ("simulate-system", "--liveness", *seeds, f"--seeds={SYSTEM_SEEDS}")),
+        Suite("seeds/regions", ("simulate-regions", *seeds, f"--seeds={SYSTEM_SEEDS}")),
         *(Suite(name, (name,)) for name in whole),
         *(
             Suite(f"operations/{path.stem.removeprefix('test_')}", ("operations", "-k", path.name))

@@ -29,7 +29,7 @@ NODE, FOLLOWER = "node-0", "follower:0"
 @contextlib.contextmanager
 def everything_on_the_node(system):
     """Only the hosts that are meant for other nodes start there."""
-    system.somewhere = lambda region, avoid="", preferred="", within=(): system.nodes[preferred or NODE]
+    system.somewhere = lambda wish: system.nodes[wish.node or NODE]
     yield
     del system.somewhere
 

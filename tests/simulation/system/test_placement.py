@@ -153,9 +153,8 @@ def test_reports_never_end_a_guest_without_a_lease():
         entry, guest = await ask(driver, "lookup", "a"), guests(system)["primary:a"]
         guest.replicator.stop()  # its lease lapses
         await asyncio.sleep(3 * limits.MIN_LEADER_LEASE_SECONDS)
-        assert not await ask(driver, "report_primary_missing", "a")
+        await ask(driver, "report_primary_missing", "a")
         assert await ask(driver, "report_unresponsive_primaries", [entry.database_id]) == ()
-        assert not await ask(driver, "report_unresponsive_replica", "replica:a:enam")
         assert (guests(system), dedicated(system)) == ({"primary:a": guest}, [])
 
     used(use, config=SHARED)

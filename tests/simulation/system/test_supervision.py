@@ -10,6 +10,7 @@ from tests.simulation.system.test_placement import SHARED, ask, created, dedicat
 
 from raylite.actors.registry.placement import reconciler
 from raylite.actors.registry.supervision import restarts
+from raylite.policies.failover import SILENT_PROCESS_SECONDS
 from raylite.protocol import limits
 from raylite.protocol.config import DEFAULT_CONFIG, Config
 from raylite.protocol.restarts import RestartCause
@@ -50,7 +51,7 @@ async def seconds_until_replaced(system, name, limit=300):
 
 @pytest.mark.slow
 @pytest.mark.release(except_first=True)
-@pytest.mark.parametrize("name", ACTORS)
+@pytest.mark.parametrize("name", ACTORS[1:])
 def test_actor_that_waits_for_a_cpu_is_not_replaced(name, reported):
     async def case(system, actor):
         actor.process.starve()
@@ -58,6 +59,19 @@ def test_actor_that_waits_for_a_cpu_is_not_replaced(name, reported):
         actor.process.resume()
         await asyncio.sleep(5)
         assert (system.actors[name], reported) == (actor, [])
+
+    with_actor(name, case)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["primary:a", "host:enam:0"])
+def test_primary_leaves_a_process_that_long_waits_for_a_cpu(name, reported):
+    async def case(system, actor):
+        actor.process.starve()
+        await asyncio.sleep(SILENT_PROCESS_SECONDS - 1)
+        assert system.find("primary:a")[0] is actor
+        await until(lambda: system.guests.get("primary:a", (actor,))[0] is not actor, 5)
+        assert reported == []
 
     with_actor(name, case)
 
