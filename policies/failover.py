@@ -9,6 +9,7 @@ import enum
 from collections.abc import Collection, Iterable
 from typing import Final, NamedTuple
 
+from raylite.protocol import limits
 from raylite.protocol.health import Fault, Readiness, Trouble
 
 PATIENCE_SECONDS: Final = 1.0
@@ -23,10 +24,13 @@ CUT_OFF_PATIENCE_SECONDS: Final = 30.0
 """Time after which primaries leave a node that a quorum reaches but the registry does not. They still serve."""
 SILENT_PROCESS_SECONDS: Final = 10.0
 """Silence after which databases leave a process on a working node. A restart there, with its files, takes less."""
-STARTING_PROCESS_SECONDS: Final = 60.0
+STARTING_PROCESS_SECONDS: Final = limits.PROCESS_START_TIMEOUT_SECONDS
 """The same for a process that has never responded."""
 CRASH_LOOP_RESTARTS: Final = 3
 CRASH_LOOP_SECONDS: Final = 60.0
+PROCESS_FAULTS: Final = (Fault.SILENT, Fault.CRASHING)
+SUSPECT_DATABASE_SECONDS: Final = 300.0
+"""Time for which a database that has left a failing process does not leave one on another node. It may be the cause."""
 
 
 class Urgency(enum.IntEnum):
@@ -122,6 +126,7 @@ class Candidate(NamedTuple):
         failed_at: When this database last failed on that node, or 0.
         distance_km: The distance from the database's region, or -1 within it.
         is_suspect: Whether any database has recently failed on that node.
+        guests: The host's load, which decides between equal hosts.
     """
 
     host: str
@@ -129,7 +134,7 @@ class Candidate(NamedTuple):
     failed_at: float = 0.0
     distance_km: float = -1.0
     is_suspect: bool = False
-    guests: int = 0
+    guests: float = 0
 
 
 class Decision(NamedTuple):

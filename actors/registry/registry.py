@@ -398,6 +398,7 @@ class Registry:
                 await self._databases.load_awake_databases()
                 await self._vacancies.load()
                 self.catalogue_primary.backup_time_us = await self._backups.covered_until_us()
+                self._host_pool.stored_residency_rules = await self._catalogue.residency_rules()
                 moving = await self._catalogue.moving_database_names()
                 break
             except NoQuorum:  # followers have gone since the takeover

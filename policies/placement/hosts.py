@@ -39,6 +39,11 @@ class HostActorOccupancy(msgspec.Struct, frozen=True):
     def has_room(self) -> bool:
         return self.primary_and_replica_count < self.max_primaries_and_replicas
 
+    @property
+    def has_headroom(self) -> bool:
+        """Whether another guest would cause no eviction."""
+        return not guest_count_to_evict(self.primary_and_replica_count + 1, self.max_primaries_and_replicas)
+
 
 def effective_placement_mode(placement: str, config: Config) -> PlacementMode:
     """Return the mode that decides whether a database gets its own Ray actors or shares host actors.

@@ -8,7 +8,7 @@ from functools import cache
 from typing import Final, NamedTuple
 
 from raylite.policies.placement.actors import distance_km
-from raylite.policies.placement.hosts import HostActorOccupancy, guest_count_to_evict
+from raylite.policies.placement.hosts import HostActorOccupancy
 from raylite.protocol.catalogue import DatabaseEntry
 from raylite.protocol.hosting import HostGroup
 from raylite.protocol.regions import Regions
@@ -44,8 +44,7 @@ def plan_guest_moves(
     groups = {host.name: HostGroup.of_host(host.name) for host in hosts}
     targets: dict[HostGroup, list[HostActorOccupancy]] = {}
     for host in hosts:
-        is_full = guest_count_to_evict(host.primary_and_replica_count + 1, host.max_primaries_and_replicas)
-        if host.name not in surplus and not is_full:
+        if host.name not in surplus and host.has_headroom:
             targets.setdefault(groups[host.name], []).append(host)
     primaries = Counter(nodes.get(entry.primary_host_actor, "") for entry in entries)
 

@@ -275,6 +275,13 @@ class Catalogue:
         )
         return [_decode_regions(regions) for (regions,) in rows]
 
+    async def residency_rules(self) -> list[tuple[str, ...]]:
+        """Return each set of allowed regions that some database has."""
+        rows = await self.run_statement(
+            "SELECT DISTINCT allowed_regions FROM databases WHERE allowed_regions != ''"
+        )
+        return [_decode_regions(regions) for (regions,) in rows]
+
     async def add_replica_regions(self, regions: Sequence[str]) -> None:
         """Add `regions` to the replica regions of the databases that are not awake.
 

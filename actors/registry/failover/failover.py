@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 from collections.abc import Mapping
 from typing import Final
 
@@ -18,6 +19,8 @@ from raylite.actors.registry.placement.supervisor import Supervision
 from raylite.actors.registry.work_queue import WorkQueue
 from raylite.policies.backoff import Backoff
 from raylite.policies.failover import (
+    PROCESS_FAULTS,
+    SUSPECT_DATABASE_SECONDS,
     Decision,
     NodeState,
     PrimaryReport,
@@ -28,12 +31,15 @@ from raylite.protocol.catalogue import DatabaseEntry
 from raylite.protocol.errors import Unreachable
 from raylite.protocol.health import Fault, Readiness, Trouble
 from raylite.protocol.hosting import is_primary_or_replica
+from raylite.protocol.lru import BoundedStringKeyCache
 from raylite.protocol.system import database_of_actor, primary_actor_name
 from raylite.runtime.platform import log
 from raylite.runtime.platform.machine import boottime
 
 _CHECK_SECONDS: Final = 0.5
 _MAX_CONCURRENT_FAILOVERS: Final = 256
+_MAX_CONCURRENT_PROCESS_STARTS: Final = 8
+_MAX_SUSPECT_DATABASES: Final = 16_384
 
 
 class Failover:
@@ -60,6 +66,8 @@ class Failover:
         self._balancer = balancer
         self._publisher = publisher
         self._failing_since: dict[tuple[str, str], float] = {}
+        self._left_failing_process = BoundedStringKeyCache[tuple[str, float]](_MAX_SUSPECT_DATABASES)
+        self._process_starts = asyncio.Semaphore(_MAX_CONCURRENT_PROCESS_STARTS)
         failure, limit = "database {!r} could not fail over", _MAX_CONCURRENT_FAILOVERS
         self._lanes = {
             Urgency.LOST: queue.lane(failure, self._leave_lost_node, limit, Backoff(0.25, 2.0)),
@@ -109,7 +117,14 @@ class Failover:
 
     def _trouble(self, entry: DatabaseEntry) -> Trouble | None:
         supervisor = self._supervisors.get(entry.primary_process)
-        return supervisor.trouble_of(primary_actor_name(entry.name)) if supervisor else None
+        if supervisor is None:
+            return None
+        trouble = supervisor.trouble_of(primary_actor_name(entry.name))
+        if trouble and trouble.fault in PROCESS_FAULTS:
+            node, left_at = self._left_failing_process.get(entry.database_id, ("", -math.inf))
+            if node != supervisor.node and boottime() - left_at < SUSPECT_DATABASE_SECONDS:
+                return None
+        return trouble
 
     def _decide(self, entry: DatabaseEntry, readiness: Mapping[str, Readiness] | None) -> Decision | None:
         """Decide among the nodes in `readiness`. With None, assume that the nodes of the replicas have the file."""
@@ -149,17 +164,23 @@ class Failover:
             if self._trouble(entry) == Trouble(Fault.OPENING):
                 return False
             raise Unreachable(actor, f"{decision.reason}, and no host on another node could serve it")
-        host = decision.successor.host
-        if self._trouble(entry):
-            self._locations.record_failure(self._locations.node_of(entry, actor), entry.name)
-        to = self._hosts.destination(entry, host)
+        node, trouble = self._locations.node_of(entry, actor), self._trouble(entry)
+        if trouble:
+            self._locations.record_failure(node, entry.name)
+        has_process_failed = bool(trouble and trouble.fault in PROCESS_FAULTS)
+        to = self._hosts.destination(entry, decision.successor.host)
         if not to.host:  # without the head, this fails while the old primary still runs
             await self._locations.look_up(actor)
-        with self._balancer.displacing(entry):
-            has_moved = await self._mover.move(
-                entry, actor, to, decision.urgency, lambda now: bool(self._decide(now, {}))
-            )
+        elif has_process_failed and not entry.primary_host_actor and await self._locations.is_head_up():
+            to = Destination(node=self._hosts[to.host].node)  # it could end a host too
+        async with contextlib.nullcontext() if to.host else self._process_starts:
+            with self._balancer.displacing(entry):
+                has_moved = await self._mover.move(
+                    entry, actor, to, decision.urgency, lambda now: bool(self._decide(now, {}))
+                )
         if has_moved:
+            if has_process_failed:
+                self._left_failing_process.put(entry.database_id, (node, boottime()))
             text = f"to {to.host or f'node {to.node[:8]}'}, because {decision.reason}"
             log.write_log_event(log.event_of(actor, "failover", text))
         return has_moved

@@ -100,6 +100,8 @@ class Relocator:
         host = entry.primary_host_actor and await self._hosts.choose_host(
             actor, Wish(region, entry.allowed_regions)
         )
+        if host and host == entry.primary_host_actor:  # it has failed over into that region
+            return True
         to = Destination(host, node, region)
         return await self._mover.move(entry, actor, to, Urgency.PLANNED, lambda now: now.moving_to == region)
 

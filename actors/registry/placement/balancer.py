@@ -152,8 +152,11 @@ class PlacementBalancer:
             to = Destination(await self._hosts.choose_host(actor, wish))
         elif await self._must_move_first(entry, wish):
             return False
+        # A tenant must not be able to delay its own isolation.
+        is_isolated = self._effective_placement_mode(entry) is PlacementMode.ISOLATED
+        urgency = Urgency.PLANNED if is_isolated else Urgency.OPTIONAL
         has_moved = await self._mover.move(
-            entry, actor, to, Urgency.OPTIONAL, lambda now: now.placement_mode == entry.placement_mode
+            entry, actor, to, urgency, lambda now: now.placement_mode == entry.placement_mode
         )
         if has_moved:
             self._cooldown_ends[entry.name] = boottime() + promotion.DATABASE_MOVE_COOLDOWN_SECONDS
@@ -165,14 +168,11 @@ class PlacementBalancer:
             return True
         if self._effective_placement_mode(entry) is PlacementMode.ISOLATED:
             return False
-        if await self._locations.is_region_down(
-            entry.region
-        ):  # Ray still lists its nodes, so they may return
-            return True
-        node, others = (
-            self._locations.live_node_of(entry.primary_process),
-            await self._locations.healthy_nodes(),
-        )
+        if await self._locations.is_region_down(entry.region):
+            return True  # Ray still lists its nodes, so they may return
+        node = self._locations.live_node_of(entry.primary_process)
+        with_room = {one.node for one in self._hosts.steady_hosts(entry.allowed_regions) if one.has_headroom}
+        others = [one for one in await self._locations.healthy_nodes() if one.id in with_room]
         return node is not None and is_misplaced(wish, node, others, self._locations.regions)
 
     async def _replace_stuck_host(self, name: str) -> None:

@@ -18,6 +18,7 @@ from raylite.policies.placement.actors import Wish, host_wish
 from raylite.policies.placement.hosts import HostActorOccupancy
 from raylite.protocol import limits
 from raylite.protocol.errors import Error
+from raylite.protocol.health import Fault, Trouble
 from raylite.protocol.hosting import HostActorAssignments, HostGroup, PrimaryOrReplicaConfig, ProcessReport
 from raylite.protocol.restarts import RestartCause
 
@@ -75,6 +76,10 @@ class HostSupervisor(Supervisor):
         return self._locations.is_lost(self.name)
 
     @property
+    def _is_silent(self) -> bool:
+        return self.is_lost or self.fault == Trouble(Fault.SILENT)
+
+    @property
     def is_stray(self) -> bool:
         """Whether a restart has put the host outside its region."""
         node = self._locations.live_node_of(self.name)
@@ -89,7 +94,7 @@ class HostSupervisor(Supervisor):
     @property
     def is_about_to_stop(self) -> bool:
         """Whether the host process is about to end, and so takes no new primaries or replicas."""
-        return bool(self.stuck_actors or self.is_draining or self.is_lost or self.is_retiring or self.fault)
+        return bool(self.stuck_actors) or self.is_draining or self._is_silent or self.is_retiring
 
     @property
     def is_available(self) -> bool:
@@ -117,7 +122,7 @@ class HostSupervisor(Supervisor):
 
         If the request fails, the host actor is later sent the complete list of its assignments.
         """
-        if self.is_lost or self.fault:
+        if self._is_silent:
             self._request_assignment_sync()
             return
         change = HostActorAssignments(self._dependencies.versions.next_version(), start, stop)

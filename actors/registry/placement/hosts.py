@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from itertools import count
 from typing import Final, NamedTuple
 
@@ -39,6 +39,7 @@ from raylite.protocol.system import (
     parse_follower_number,
     primary_actor_name,
 )
+from raylite.runtime.platform import machine
 from raylite.runtime.platform.machine import boottime
 
 _FREE_SLOT_WAIT_SECONDS: Final = 3.0
@@ -79,6 +80,8 @@ class HostPool:
         self._settings = settings
         self._locations = supervision.locations
         self._supervisors: dict[str, HostSupervisor] = {}
+        self.stored_residency_rules: Sequence[tuple[str, ...]] = ()
+        """The rules that were in use when the catalogue opened, also by hibernating databases."""
         self._capacity_changed = asyncio.Event()
         self._eviction_polled_at: dict[str, float] = {}
         self._last_node_by_closed_actor: BoundedStringKeyCache[str] = BoundedStringKeyCache(
@@ -137,6 +140,7 @@ class HostPool:
         dedicated = (self._awake.entries_by_name[name] for name in self._awake.databases_with_own_processes)
         rules = {
             (),
+            *self.stored_residency_rules,
             *(entry.allowed_regions for entry in dedicated),
             *(HostGroup.of_host(name).allowed_regions for name in self._awake.non_empty_host_names),
         }
@@ -247,8 +251,10 @@ class HostPool:
 
     def destination(self, entry: DatabaseEntry, host: str) -> Destination:
         """Return where a primary goes for which `host` was chosen: into it, or onto its node if it must be alone."""
-        mode = effective_placement_mode(entry.placement_mode, self._settings.config)
-        return Destination(node=self[host].node) if mode is PlacementMode.ISOLATED else Destination(host)
+        return Destination(node=self[host].node) if self._is_isolated(entry) else Destination(host)
+
+    def _is_isolated(self, entry: DatabaseEntry) -> bool:
+        return effective_placement_mode(entry.placement_mode, self._settings.config) is PlacementMode.ISOLATED
 
     def _nodes_of_other_copies(self, actor: str) -> set[str]:
         entry = self._awake.entries_by_name.get(database_of_actor(actor))
@@ -263,18 +269,31 @@ class HostPool:
     def _best_candidates(self, loads: list[HostActorOccupancy], avoid: set[str]) -> list[HostActorOccupancy]:
         suspect = self._locations.suspect_nodes
         costs = {
-            one: (self._locations.has_failed(one.name), one.node in suspect, one.node in avoid)
+            one: (
+                self._locations.has_failed(one.name),
+                bool(self[one.name].fault),
+                one.node in suspect,
+                one.node in avoid,
+            )
             for one in loads
             if one.has_room
         }
         return [one for one, cost in costs.items() if cost == min(costs.values())]
+
+    def steady_hosts(self, allowed_regions: tuple[str, ...] | None = None) -> list[HostActorOccupancy]:
+        """Return the available hosts that do not keep restarting, optionally only those of one residency rule."""
+        return [
+            host.actor_count_and_capacity
+            for _, host in sorted(self._supervisors.items())
+            if host.is_available and not host.fault and allowed_regions in (None, host.group.allowed_regions)
+        ]
 
     def has_room_in(self, host: str) -> bool:
         """Return whether a host runs on a healthy node, and can take a guest now."""
         return (
             host in self._supervisors
             and self[host].actor_count_and_capacity.has_room
-            and not self[host].is_stray
+            and not (self[host].is_stray or self[host].fault)
             and self._locations.watch.states.get(self[host].node) is NodeState.UP
         )
 
@@ -288,6 +307,8 @@ class HostPool:
             readiness = dict.fromkeys(self._locations.watch.states, Readiness.NEEDS_DOWNLOAD)
             readiness |= dict.fromkeys(self._nodes_of_other_copies(actor), Readiness.HAS_FILE)
         suspect = self._locations.suspect_nodes
+        # An isolated database adds no guest, so all would choose the same node.
+        is_isolated, guests = self._is_isolated(entry), self._awake.used_and_reserved_slot_count
         return [
             Candidate(
                 name,
@@ -295,7 +316,7 @@ class HostPool:
                 self._locations.failures.get((host.node, entry.name), 0.0),
                 distance_km(entry.region, host.group.region, self._settings.regions),
                 host.node in suspect,
-                self._awake.used_and_reserved_slot_count(name),
+                machine.current_machine.random() if is_isolated else guests(name),
             )
             for name, host in self._supervisors.items()
             if host.node in readiness

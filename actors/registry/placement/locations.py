@@ -14,6 +14,7 @@ from raylite.actors.registry.supervision.node_watch import NodeWatch
 from raylite.policies.failover import NodeReport, NodeState
 from raylite.policies.placement import actors
 from raylite.policies.placement.actors import Wish
+from raylite.protocol import limits
 from raylite.protocol.catalogue import DatabaseEntry
 from raylite.protocol.errors import Error, Unreachable
 from raylite.protocol.system import Node, Settings
@@ -67,6 +68,15 @@ class ActorLocations:
         if node := (await self._cluster.actor_process_state(actor)).node:
             self.nodes[actor] = node
         return self.nodes.get(actor, "")
+
+    async def is_head_up(self) -> bool:
+        """Return whether Ray's head responds promptly. A system of one node has nothing to do without it."""
+        with contextlib.suppress(Error, TimeoutError):
+            async with asyncio.timeout(limits.LIVENESS_CHECK_TIMEOUT_SECONDS):
+                if self.watch.states:
+                    await self._cluster.draining_nodes()
+                return True
+        return False
 
     # The state of an actor's node
 

@@ -96,7 +96,7 @@ class DatabaseMover:
                     and is_wanted(entry)
                 ):
                     return False
-                is_promotion = bool(old_host) and not to.host and urgency is Urgency.OPTIONAL
+                is_promotion = bool(old_host) and not to.host and urgency < Urgency.FAULT
                 if is_promotion:  # the reconciler stops the process if the move fails
                     cleanup.callback(self._reconciler.schedule_reconcile, entry.name)
                     await self._reconciler.start_standby_primary(entry, node)
@@ -116,7 +116,7 @@ class DatabaseMover:
                 else:
                     await self._reconciler.reconcile(entry.name)
         # A lost node may have had thousands, so `Failover` reads their new hosts' reports instead.
-        if urgency is not Urgency.LOST:
+        if urgency is not Urgency.LOST or not to.host:
             with self._locations.blame(node, seen.name):
                 await self._locations.unless_lost(to.host, self._wait_until_serving(entry, actor))
         return True

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 from itertools import islice
 from typing import Final
 
@@ -128,11 +128,10 @@ class Placer:
         )
         moves = dict.fromkeys(islice(misplaced, _MAX_CONCURRENT_MOVES // 2), "")
         surplus = await self._hosts.surplus_hosts()
-        settled: Collection[str] = {node.id for node in nodes}
-        hosts = (self._hosts[name].actor_count_and_capacity for name in self._hosts.host_names)
+        settled = {node.id for node in nodes}
         guests = plan_guest_moves(
             self._awake.entries_by_name.values(),
-            [one for one in hosts if one.node in settled and one.max_primaries_and_replicas],
+            [one for one in self._hosts.steady_hosts() if one.node in settled],
             surplus,
             self._retry_times,
             _MAX_CONCURRENT_MOVES - len(moves),

@@ -329,13 +329,7 @@ class DatabaseActorReconciler:
         )
 
     async def _can_start_process_in(self, region: str) -> bool:
-        if not self._locations.watch.states:  # one node
-            return True
-        with contextlib.suppress(Error, TimeoutError):
-            async with asyncio.timeout(limits.LIVENESS_CHECK_TIMEOUT_SECONDS):
-                await self._cluster.draining_nodes()  # only Ray's head can answer this
-            return not await self._locations.is_region_down(region)
-        return False
+        return await self._locations.is_head_up() and not await self._locations.is_region_down(region)
 
     async def reconcile(self, name: str, *, replicas: bool = True) -> None:
         """Make a database's actors and route match the catalogue.

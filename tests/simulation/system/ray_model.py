@@ -680,6 +680,14 @@ class RaySystem(System):
             self.loop.park(0.05)
         return [one.result() for one in replies]
 
+    def _wait(
+        self, replies: list[asyncio.Future[Any]], num_returns: int, timeout: float
+    ) -> tuple[list, list]:
+        until = self.loop.now + timeout
+        while sum(one.done() for one in replies) < num_returns and self.loop.now < until:
+            self.loop.park(0.05)
+        return [one for one in replies if one.done()], [one for one in replies if not one.done()]
+
     # The seams
 
     def _replace_ray(self) -> None:
@@ -696,6 +704,7 @@ class RaySystem(System):
             get_actor=self._get_actor,
             kill=at_head(self._kill),
             get=self._wait_for_results,
+            wait=self._wait,
             get_runtime_context=lambda: context,
             util=SimpleNamespace(
                 list_named_actors=at_head(

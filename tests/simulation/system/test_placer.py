@@ -1,16 +1,21 @@
 """Where actors run after a fault: isolated databases, crashing processes, replicas and the routing actor."""
 
 import asyncio
+import contextlib
 
 import pytest
 from tests.simulation.system import world
 from tests.simulation.system.helpers import until
+from tests.simulation.system.ray_model import Topology
 from tests.simulation.system.regions import lose_region
 from tests.simulation.system.test_regions import hosted, run
 from tests.simulation.system.world import Tenant
 
 from raylite.actors.cluster import launch, ray_calls
 from raylite.policies.placement.actors import Wish
+from raylite.policies.placement.hosts import HostActorOccupancy
+from raylite.protocol.errors import Error
+from raylite.protocol.regions import Regions
 from raylite.protocol.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME, STANDBY_ACTOR_NAME
 
 pytestmark = pytest.mark.slow
@@ -130,3 +135,89 @@ def test_stopped_primary_is_restarted():
         assert "primary:shop" in one.system.actors
 
     run(case, [Tenant("shop", "weur", "dedicated")], world.SERVES)
+
+
+async def crash_wherever_it_runs(one, primary, times):
+    """Return the processes that have crashed."""
+    crashed = set()
+    for _ in range(times):
+        await asyncio.sleep(6)
+        if one.node_of(primary):
+            crashed.add(one.system.find(primary)[0].name)
+            one.system.kill(primary)
+    return crashed
+
+
+@pytest.mark.parametrize(("placement", "most_hosts"), [("dedicated", 0), ("auto", 2)])
+def test_database_that_crashes_its_process_does_not_visit_every_host(placement, most_hosts):
+    async def case(one):
+        crashed = await crash_wherever_it_runs(one, "primary:bad", 14)
+        assert len(crashed - {"primary:bad"}) == most_hosts, crashed
+
+    run(case, [Tenant("bad", "weur", placement, "disabled", ["weur"])], world.SETTINGS)
+
+
+def test_isolated_primary_that_starts_slowly_is_left_to_start():
+    async def case(one):
+        one.system.start_seconds = 70.0, 70.0
+        one.system.kill("primary:alone")
+        await asyncio.wait_for(one.use(one.tenants[0], "enam"), 100)
+
+    run(case, [isolated(replication="disabled", users=["enam"])], world.ISOLATED)
+
+
+def test_isolated_databases_of_a_lost_region_share_the_nodes_of_the_next():
+    async def case(one):
+        await lose_region(one, "apac", power=True, seconds=0)
+        assert len({one.node_of(tenant.primary) for tenant in one.tenants}) == 2
+
+    tenants = [Tenant(f"alone-{n}", "apac", "isolated", "disabled", ["enam"]) for n in range(10)]
+    run(case, tenants, world.ISOLATED, world.SERVES)
+
+
+def test_dedicated_database_leaves_a_foreign_host_although_its_regions_hosts_are_full():
+    async def case(one):
+        await lose_region(one, "apac", power=False, seconds=0)
+        await until(
+            lambda: "primary:shop" in one.system.actors and one.region_of("primary:shop") == "apac", 90
+        )
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(HostActorOccupancy, "has_headroom", False)
+        run(case, [Tenant("shop", "apac", "dedicated", "disabled", ["enam"])], world.SERVES)
+
+
+def test_move_to_the_region_that_a_database_has_failed_over_to_pauses_nothing():
+    async def case(one):
+        one.system.power_off(one.node_of("primary:shop"))
+        await asyncio.sleep(10)
+        assert one.region_of("primary:shop") == "apac"
+        await ask(one, "relocate", "shop", "", "apac", "")
+        one.promise(3.0, [])
+        for _ in range(10):
+            await one.expect_service(1)
+        assert (await ask(one, "lookup", "shop")).region == "apac"
+
+    topology = Topology([(one, "") for one in ("weur", "apac", "enam", "enam", "enam")], "enam")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Regions, "distance_km", lambda _, *pair: 1.0 if "apac" in pair else 2.0)
+        run(case, [Tenant("shop", "weur", "auto", "disabled", ["enam"])], world.SERVES, topology=topology)
+
+
+def test_long_transactions_do_not_delay_the_isolation_of_their_database():
+    async def case(one):
+        async def hold():
+            with contextlib.suppress(Error):
+                async with one.tenants[0].handles["weur"].transaction() as transaction:
+                    while True:
+                        await transaction.prepare("SELECT n FROM t").raw()
+                        await asyncio.sleep(1)
+
+        holding = one.programs["weur"].start(hold())
+        await asyncio.sleep(1)
+        await ask(one, "set_placement", "hosted-0", "isolated")
+        await until(lambda: "primary:hosted-0" not in one.system.guests, 25)
+        await asyncio.wait_for(one.use(one.tenants[0], "weur"), 10)
+        await holding
+
+    run(case, hosted("weur"), world.SERVES)

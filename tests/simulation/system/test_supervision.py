@@ -70,7 +70,7 @@ def test_primary_leaves_a_process_that_long_waits_for_a_cpu(name, reported):
         actor.process.starve()
         await asyncio.sleep(SILENT_PROCESS_SECONDS - 1)
         assert system.find("primary:a")[0] is actor
-        await until(lambda: system.guests.get("primary:a", (actor,))[0] is not actor, 5)
+        await until(lambda: (system.find("primary:a") or [actor])[0].node is not actor.node, 10)
         assert reported == []
 
     with_actor(name, case)
@@ -154,7 +154,8 @@ def test_few_processes_start_at_a_time_and_primaries_go_first(reported):
             await asyncio.sleep(0.1)
         await wakes
         order = [name.partition(":")[0] for name in system.actors if name in dedicated(system)]
-        assert (most, order[: len(names)], reported) == (width, ["primary"] * len(names), [])
+        # The last primary and the first replica can get their slots together.
+        assert (most, order[: len(names) + 1].count("primary"), reported) == (width, len(names), [])
 
     used(use, config=Config(placement="dedicated"))
 

@@ -68,8 +68,8 @@ def test_primary_leaves_a_lost_node_at_once():
     [
         (9.9, (), True, None),
         (10, (), True, Fault.SILENT),
-        (59, (), False, None),
-        (60, (), False, Fault.SILENT),
+        (299, (), False, None),
+        (300, (), False, Fault.SILENT),
         (0, (1, 2), True, None),
         (0, (1, 2, 59), True, Fault.CRASHING),
         (0, (1, 2, 60), True, None),
