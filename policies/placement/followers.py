@@ -55,7 +55,7 @@ class LayoutStrength(NamedTuple):
     """How much a layout survives. The greater of two values is the better layout.
 
     Nodes come first because they fail most often, so followers never share a node for the sake of a region. Regions
-    come before zones, because a layout that survives the loss of a region also survives that of a zone.
+    come before zones, because a layout that survives the loss of a region also survives the loss of a zone.
 
     Attributes:
         followers: The number of followers.
