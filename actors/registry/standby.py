@@ -256,11 +256,13 @@ class Standby(ActorService):
         seconds = self.settings.config.lease_seconds + FOLLOWER_PROBE_TIMEOUT_SECONDS
 
         async def status_after_lease(member: Member) -> object:
-            status = await self.request_over_new_connection(member.follower, request)
-            if isinstance(status, m.LogStatusReply) and status.lease_seconds_left > 0:
-                await asyncio.sleep(status.lease_seconds_left)
-                return await self.request_over_new_connection(member.follower, request)
-            return status
+            # A second connection to another region would take several round trips more.
+            with contextlib.closing(await self.dial(member.follower)) as connection:
+                status = await connection.call(request, seconds)
+                if isinstance(status, m.LogStatusReply) and status.lease_seconds_left > 0:
+                    await asyncio.sleep(status.lease_seconds_left)
+                    return await connection.call(request, seconds)
+                return status
 
         self._polls_against_registry = 0
         while True:
