@@ -27,7 +27,7 @@ class Wish(NamedTuple):
     Attributes:
         region: The actor runs in this region, or else as near to it as possible.
         within: The only regions in which it may run, or () for any.
-        apart_from: It shares neither a region, nor else a zone, with this node.
+        apart_from: It shares neither a region, nor else a zone, with this node. Of such nodes, it leaves the head.
         failed: Nodes that do not work. They are chosen only if there is no other.
         node: A node that overrides the other preferences if it works, because it has the actor's files.
         avoid: A node to avoid.
@@ -74,11 +74,13 @@ def distance_km(home: str, region: str, regions: Regions) -> float:
     return math.inf if distance is None else distance
 
 
-def _misfit(wish: Wish, node: Node, regions: Regions) -> tuple[bool, int, float]:
+def _misfit(wish: Wish, node: Node, regions: Regions) -> tuple[bool, int, bool, float]:
     shared = 0
     if (other := wish.apart_from) and other.region == node.region:
         shared = 1 + (other.zone == node.zone) + (other.id == node.id)
-    return node.id in wish.failed, shared, distance_km(wish.region, node.region, regions)
+    # A standby that is lost with the head cannot be replaced, and the next failure would find none.
+    is_on_head = other is not None and node.head
+    return node.id in wish.failed, shared, is_on_head, distance_km(wish.region, node.region, regions)
 
 
 def _permitted(wish: Wish, nodes: Iterable[Node]) -> list[Node]:
@@ -106,7 +108,7 @@ def choose_region(wish: Wish, nodes: Iterable[Node], regions: Regions) -> str:
 def rank_nodes(wish: Wish, nodes: Sequence[Node], regions: Regions) -> list[list[Node]]:
     """Return ever larger groups of the permitted nodes, the best first. Each group includes the earlier ones."""
 
-    def cost(node: Node) -> tuple[tuple[bool, int, float], bool, int, bool, float]:
+    def cost(node: Node) -> tuple[tuple[bool, int, bool, float], bool, int, bool, float]:
         return (
             _misfit(wish, node, regions),
             node.id == wish.avoid,

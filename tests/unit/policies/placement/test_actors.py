@@ -73,6 +73,13 @@ def test_standby_runs_in_another_region_or_else_zone_or_else_node():
         assert not is_misplaced(wish, node, nodes[index:], REGIONS)
 
 
+def test_standby_leaves_the_head_for_a_worker_that_is_as_far_from_the_registry():
+    wish, worker = control_wish([HEAD], apart_from=HOME), Node("worker", "enam")
+    assert is_misplaced(wish, HEAD, [worker], REGIONS)
+    assert not is_misplaced(wish, HEAD, [HOME], REGIONS)
+    assert not is_misplaced(control_wish([HEAD], apart_from=NEAR), HEAD, [Node("other", "weur")], REGIONS)
+
+
 def test_control_actors_start_near_the_head():
     nodes = [FAR, NEAR, HOME, HEAD]
     assert ranked(control_wish(nodes))[0] == {"home"}
