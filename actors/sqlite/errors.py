@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import ctypes
+import array
 import errno
 import os
 from typing import Final
@@ -103,11 +103,11 @@ def hidden_read_error(connection: Connection, path: str) -> Unreadable | None:
 
     Within a statement, SQLite reports EIO as SQLITE_CORRUPT. Only the file's own record has the errno.
     """
-    number = ctypes.c_int()
-    connection.file_control("main", apsw.SQLITE_FCNTL_LAST_ERRNO, ctypes.addressof(number))
-    if number.value not in _ERRNOS_REPORTED_AS_CORRUPTION:
+    number = array.array("i", [0])  # a C int, whose address SQLite writes to
+    connection.file_control("main", apsw.SQLITE_FCNTL_LAST_ERRNO, number.buffer_info()[0])
+    if number[0] not in _ERRNOS_REPORTED_AS_CORRUPTION:
         return None
-    return Unreadable("the database file", path, os.strerror(number.value))
+    return Unreadable("the database file", path, os.strerror(number[0]))
 
 
 def sqlite_extended_result_code(error: apsw.Error) -> int:
