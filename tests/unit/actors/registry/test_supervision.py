@@ -46,6 +46,24 @@ FIVE = [Node(str(number), "enam" if number < 3 else "weur") for number in range(
 SITES = tuple(FollowerLocation(f"follower:{node.id}", node.id, node.region) for node in FIVE)
 
 
+class Cluster(FakeCluster):
+    """As on Ray, an actor is starting for a moment after a request to start it."""
+
+    started_at = -math.inf
+
+    async def start_primary(self, config, wish):
+        await super().start_primary(config, wish)
+        self.started_at = now()
+
+    async def start_replica(self, entry, wish):
+        await super().start_replica(entry, wish)
+        self.started_at = now()
+
+    async def actor_process_state(self, actor):
+        is_starting = now() < self.started_at + 1.5
+        return ActorProcessState("1", True) if is_starting else await super().actor_process_state(actor)
+
+
 class World:
     """The supervised, dedicated actors of one database, in virtual time. They run on node 1.
 
@@ -55,7 +73,7 @@ class World:
     """
 
     def __init__(self) -> None:
-        self.cluster, self.entries, self.lock = FakeCluster(FIVE), {"shop": ENTRY}, asyncio.Lock()
+        self.cluster, self.entries, self.lock = Cluster(FIVE), {"shop": ENTRY}, asyncio.Lock()
         self.check_lease = mock.AsyncMock()
         self.tasks: list[asyncio.Task] = []
         queue = WorkQueue(self._spawn)
