@@ -388,7 +388,7 @@ class Registry:
             self._locations.nodes[REGISTRY_ACTOR_NAME] = self.catalogue_primary.environment.node().id
             self.catalogue_primary.spawn(self._own_health.run(lambda: self._standby_keeper.trouble))
             displaced = await self._standby_keeper.take_over()
-        self._balancer.displaced |= dict.fromkeys(displaced, 0.0)
+        self._locations.displaced |= dict.fromkeys(displaced, 0.0)
 
     async def _open_catalogue(self) -> None:
         while True:
@@ -419,7 +419,7 @@ class Registry:
         self._node_check.run_soon()
         for name in moving:
             self._relocator.schedule(name)
-        for name in [*self._balancer.displaced]:
+        for name in [*self._locations.displaced]:
             self._balancer.promote_later(name)
         for name in self._awake.entries_by_name:  # the system's placement may have changed
             self._balancer.schedule_placement_check(name)
@@ -577,7 +577,7 @@ class Registry:
             self.catalogue_primary.position,
             dict(self._locations.nodes),
             self._probes_by_node(),
-            tuple(self._balancer.displaced),
+            tuple(self._locations.displaced),
         )
 
     async def view_and_health(self) -> tuple[ClusterView | None, PrimaryReport]:

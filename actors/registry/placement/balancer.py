@@ -65,12 +65,10 @@ class PlacementBalancer:
         self._stuck_hosts = queue.lane(
             "{} could not be replaced", self._replace_stuck_host, 4, Backoff(1.0, 10.0)
         )
-        self.displaced: dict[str, float] = {}
-        """The databases that lost their dedicated actors with a node, each with the time at which it gets new ones."""
 
     def promote_later(self, name: str) -> None:
         """Give a database its dedicated actors back, once the failover or drain no longer needs the CPUs."""
-        self.displaced[name] = boottime() + _MOVE_RETRY_SECONDS / 2
+        self._locations.displaced[name] = boottime() + _MOVE_RETRY_SECONDS / 2
         self._lane.add(name)
 
     @contextlib.contextmanager
@@ -87,8 +85,10 @@ class PlacementBalancer:
         self._lane.add(name)
 
     def check_placement_mode(self, entry: DatabaseEntry) -> None:
-        """Schedule the promotion of a database that has woken in a host, although it must have dedicated actors."""
-        if entry.primary_host_actor and self._effective_placement_mode(entry).is_dedicated:
+        """Schedule the promotion of a database that has woken in a host, although it should have dedicated actors."""
+        if entry.name in self._locations.displaced or (
+            entry.primary_host_actor and self._effective_placement_mode(entry).is_dedicated
+        ):
             self._lane.add(entry.name)
 
     def on_host_report(self, host: HostSupervisor, report: ProcessReport) -> None:
@@ -106,18 +106,18 @@ class PlacementBalancer:
             self._stuck_hosts.add(host.name)
 
     async def _place(self, name: str) -> bool:
-        if self.displaced.get(name, 0.0) > boottime():
+        if self._locations.displaced.get(name, 0.0) > boottime():
             return False
         if entry := self._databases.awake_databases.entries_by_name.get(name):
             mode = self._effective_placement_mode(entry)
             if mode is PlacementMode.AUTO and entry.primary_host_actor:
-                if not (name in self.displaced or await self._make_room_if_busy(name)):
+                if not (name in self._locations.displaced or await self._make_room_if_busy(name)):
                     return True
                 mode = PlacementMode.DEDICATED
             must_switch = mode.is_dedicated if entry.primary_host_actor else mode is PlacementMode.SHARED
             if must_switch and not await self._switch(entry):
                 return False
-        self.displaced.pop(name, None)
+        self._locations.displaced.pop(name, None)
         return True
 
     async def _make_room_if_busy(self, name: str) -> bool:

@@ -38,6 +38,7 @@ class ActorLocations:
     Attributes:
         nodes: The node of each actor. Each `Supervisor` maintains the entry of its actor.
         failures: When a database recently failed on a node, by node and database.
+        displaced: The databases that an outage or a drain has put in hosts, and when each gets dedicated actors.
     """
 
     def __init__(
@@ -50,6 +51,7 @@ class ActorLocations:
         self.watch = watch
         self.nodes: dict[str, str] = {}
         self.failures: dict[tuple[str, str], float] = {}
+        self.displaced: dict[str, float] = {}
         self._losses: Counter[str] = Counter()
         self._working_since: dict[str, float] = {}
 
@@ -77,6 +79,10 @@ class ActorLocations:
                     await self._cluster.draining_nodes()
                 return True
         return False
+
+    async def is_in_outage(self) -> bool:
+        """Return whether a storage node that Ray still lists has failed, or Ray's head is silent."""
+        return any(map(self.watch.has_failed, self.watch.states)) or not await self.is_head_up()
 
     # The state of an actor's node
 

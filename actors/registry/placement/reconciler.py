@@ -312,24 +312,25 @@ class DatabaseActorReconciler:
 
         With automatic placement it gets them only if all databases, awake or not, fit within the limit on
         dedicated databases. With more databases wakes are frequent, and dedicated actors take seconds to start,
-        so they are kept for the busy ones. During an outage, a database wakes in a host if it may, as in a failover.
+        so they are kept for the busy ones.
+
+        During an outage, the caller may already have waited for the standby's takeover. The database then passes
+        through a host if it may, as in a failover.
         """
         mode = effective_placement_mode(entry.placement_mode, self._config)
         if mode in (PlacementMode.SHARED, PlacementMode.ISOLATED):
             return mode is PlacementMode.ISOLATED
-        if mode is PlacementMode.DEDICATED:
-            return await self._can_start_process_in(entry.region)
         slots = host_placement.max_databases_with_own_actors(self._config, nodes)
-        if briefly or len(self._awake.entries_by_name) > slots:
+        if mode is PlacementMode.AUTO and (
+            briefly
+            or len(self._awake.entries_by_name) > slots
+            or await self._databases.catalogue.count_databases() > slots
+        ):
             return False
-        return (
-            await self._databases.catalogue.count_databases() <= slots
-            and await self._can_start_process_in(entry.region)
-            and self._awake.used_and_reserved_slot_count("") < slots
-        )
-
-    async def _can_start_process_in(self, region: str) -> bool:
-        return await self._locations.is_head_up() and not await self._locations.is_region_down(region)
+        if await self._locations.is_in_outage():
+            self._locations.displaced.setdefault(entry.name, 0.0)
+            return False
+        return mode is PlacementMode.DEDICATED or self._awake.used_and_reserved_slot_count("") < slots
 
     async def reconcile(self, name: str, *, replicas: bool = True) -> None:
         """Make a database's actors and route match the catalogue.

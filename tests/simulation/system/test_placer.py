@@ -14,6 +14,7 @@ from tests.simulation.system.world import Tenant
 from raylite.actors.cluster import launch, ray_calls
 from raylite.policies.placement.actors import Wish
 from raylite.policies.placement.hosts import HostActorOccupancy
+from raylite.protocol.config import Config
 from raylite.protocol.errors import Error
 from raylite.protocol.regions import Regions
 from raylite.protocol.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME, STANDBY_ACTOR_NAME
@@ -93,6 +94,23 @@ def test_dedicated_database_leaves_a_dead_process_without_the_head():
         await one.expect_service()
 
     run(case, [Tenant("shop", "weur", "dedicated")], world.SERVES)
+
+
+@pytest.mark.parametrize("placement", ["auto", "dedicated"])
+def test_wake_after_the_loss_of_another_node_waits_for_no_process_and_gets_one_later(placement):
+    async def case(one):
+        tenant = one.tenants[0]
+        one.system.start_seconds = 8.0, 8.0
+        one.promise(10.0, [])
+        one.system.power_off(one.node_of(REGISTRY_ACTOR_NAME))
+        await one.use(tenant, "weur")
+        assert tenant.primary in one.system.guests
+        async with asyncio.timeout(60):
+            while tenant.primary in one.system.guests:
+                await asyncio.gather(one.use(tenant, "weur"), asyncio.sleep(2))
+        assert one.region_of(tenant.primary) == "weur"
+
+    run(case, [Tenant("asleep", "weur", placement, "disabled", users=())], world.WAKES, config=Config())
 
 
 def test_replica_of_a_cut_off_region_is_left_to_serve_there():

@@ -24,7 +24,7 @@ THREE_ZONES = Topology(
 )
 
 
-def run(case, tenants, *checks, topology=TWO_TWO_ONE, seed=1):
+def run(case, tenants, *checks, topology=TWO_TWO_ONE, seed=1, **options):
     """Run `case` in a world with these databases. Fail if one of `checks` has failed."""
 
     async def scenario(system):
@@ -33,7 +33,7 @@ def run(case, tenants, *checks, topology=TWO_TWO_ONE, seed=1):
         await case(one)
         one.finish(*checks)
 
-    played(scenario, seed, **world.options(topology))
+    played(scenario, seed, **world.options(topology) | options)
 
 
 def hosted(*homes):
