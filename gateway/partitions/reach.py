@@ -95,8 +95,13 @@ class ReachWatch:
         if not silent or is_quorum(
             self._members, (one for one in self._members.all_members if one.follower in reached)
         ):
-            is_partial = silent & self._reached_by_others or boottime() < self._stale_until
-            return Reach.PARTIAL if is_partial else Reach.WHOLE
+            now = boottime()
+            if silent & self._reached_by_others:
+                # Ray's calls back off for about as long again as the cut has lasted. The full time would be wrong
+                # for a node that returns, which every gateway may reach a moment after a witness does.
+                left = max(self._stale_until - now, 0.0) + 2 * _ROUND_SECONDS
+                self._stale_until = now + min(left, _STALE_ROUTES_SECONDS)
+            return Reach.PARTIAL if now < self._stale_until else Reach.WHOLE
         self._stale_until = boottime() + _STALE_ROUTES_SECONDS
         followers = sum(one.startswith("follower:") for one in reached)
         return Reach.ISOLATED if followers < majority(limits.FOLLOWERS) else Reach.NO_QUORUM

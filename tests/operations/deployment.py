@@ -150,6 +150,16 @@ class Deployment:
 
         return programs.for_each_database(write)
 
+    def status_of_query(self, gateway, database, seconds):
+        """Query one gateway as the proxy does. Return the HTTP status, or 0 if there is none in time."""
+        _, status = self.lan.run(
+            "curl", "-so", "/dev/null", "-w", "%{http_code}", "--max-time", str(seconds),
+            "-H", f"Authorization: Bearer {self._url_environment['RAYLITE_TOKEN']}", "-H", "X-Raylite-Repeat: 1",
+            "--json", '{"sql": "SELECT 1"}', f"http://{gateway}:8787/client/v4/accounts/a/d1/database/{database}/query",
+            check=False,
+        )  # fmt: skip
+        return int(status)
+
     def is_ready(self, name):
         return proxy.curl(self.lan, f"http://{name}:8787/ready") is not None
 

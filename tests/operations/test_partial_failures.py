@@ -71,6 +71,17 @@ def test_one_link(cluster):
         assert {*cluster.write_with_curl().values()} == {1}
 
 
+def test_lookup_does_not_wait_for_ray_after_the_link_to_the_registry_returns(cluster):
+    (registry,) = cluster.machines_running("registry")
+    other = next(one for one in WORKERS if one != registry.name)
+    with cluster.step("the link to the registry returns"):
+        with partition(cluster, [registry.name], [other]):
+            time.sleep(40)
+        time.sleep(4)  # the gateway's own connections resume sooner than Ray's
+        assert cluster.status_of_query(other, "missing", seconds=5) in (404, 421)
+        cluster.wait_until_healed()
+
+
 def test_lossy_worker(cluster):
     loss = cluster.busiest_worker().dropping("numgen random mod 5 == 0")
     with enduring(cluster, "a worker loses a fifth of its packets", loss, 30):

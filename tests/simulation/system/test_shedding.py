@@ -138,3 +138,17 @@ def test_request_is_shed_only_if_others_reach_its_node(fault, reach, status):
         assert not cancelled_query_numbers, "the client's next attempt would fail"
 
     beside_a_replica(case)
+
+
+@pytest.mark.parametrize(("cut_seconds", "status"), [(3, 200), (25, 503)])
+def test_stalled_request_is_shed_while_ray_recovers_from_a_long_cut_of_one_link(cut_seconds, status):
+    async def case(system, gateway, _):
+        system.network.cut([gateway.node], [node_of(system, "primary:db0")])
+        await asyncio.sleep(cut_seconds)
+        assert gateway.watch.reach is Reach.PARTIAL
+        system.network.heal()
+        await asyncio.sleep(12)
+        assert await gateway.request(lambda: asyncio.sleep(2)) == status
+        await until(lambda: gateway.watch.reach is Reach.WHOLE, 15)
+
+    beside_a_replica(case)
