@@ -143,6 +143,25 @@ def test_interrupted_backup_changes_nothing(site, kind, monkeypatch):
 
 
 @slow
+def test_database_stays_isolated_after_an_undelete_and_a_restore(site):
+    def placement():
+        assert read("untrusted") == [1]
+        info = raylite.connect("untrusted").info()
+        return info.placement, bool(info.host)
+
+    with site.running():
+        raylite.create_database("untrusted", placement="isolated")
+        site.write("untrusted", 1)
+        raylite.delete_database("untrusted")
+        raylite.undelete_database("untrusted")
+        assert placement() == ("isolated", False)
+        site.back_up()
+    site.restore()
+    with raylite.local(site.folder / "restored", placement="shared"):
+        assert placement() == ("isolated", False)
+
+
+@slow
 def test_interrupted_backup_of_a_jurisdiction_changes_nothing(site):
     main, eu = site.backup, site.folder / "eu-backup"
     command = ("backup", eu, "--data", site.data, "--jurisdiction", "eu")
