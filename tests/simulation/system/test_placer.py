@@ -175,6 +175,17 @@ def test_database_that_crashes_its_process_does_not_visit_every_host(placement, 
     run(case, [Tenant("bad", "weur", placement, "disabled", ["weur"])], world.SETTINGS)
 
 
+def test_database_does_not_wake_in_a_host_that_keeps_crashing():
+    async def case(one):
+        for _ in range(3):
+            one.system.kill("host:apac:0")
+            await asyncio.sleep(9)
+        await one.use(one.tenants[0], "apac")
+        assert one.region_of("primary:asleep") in ("enam", "weur")
+
+    run(case, [Tenant("asleep", "apac", users=())], world.SETTINGS)
+
+
 def test_isolated_primary_that_starts_slowly_is_left_to_start():
     async def case(one):
         one.system.start_seconds = 70.0, 70.0
