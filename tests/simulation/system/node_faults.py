@@ -42,7 +42,6 @@ def hung_disk(system, node):
         one.resume()
 
 
-@contextmanager
 def failing_reads(node):
     """Fail each statement on a node with SQLITE_IOERR_READ. Appends to its journal still succeed."""
     run = Engine._run_query
@@ -54,8 +53,7 @@ def failing_reads(node):
         error.extendedresult = apsw.SQLITE_IOERR_READ
         raise error
 
-    with mock.patch.object(Engine, "_run_query", fail):
-        yield
+    return mock.patch.object(Engine, "_run_query", fail)
 
 
 @contextmanager

@@ -5,10 +5,10 @@ import errno
 import os
 from types import SimpleNamespace
 
-import apsw
 import pytest
 from tests.simulation.system.helpers import insert, rows, until, used
 from tests.simulation.system.loop import running
+from tests.simulation.system.node_faults import failing_reads
 from tests.simulation.system.system import SimulatedCluster
 from tests.simulation.system.test_failover import FIVE, fleet, hosts, node_of
 from tests.simulation.system.test_liveness import returning
@@ -317,16 +317,7 @@ def test_database_that_avoided_a_full_disk_spreads_once_it_has_space(has_mechani
 
 
 def fail_sqlite_reads(node):
-    run = Engine._run_query
-
-    def fail(engine, query):
-        if running.get().node != node:
-            return run(engine, query)
-        error = apsw.IOError("disk I/O error")
-        error.extendedresult = apsw.SQLITE_IOERR_READ
-        raise error
-
-    Engine._run_query = fail
+    Engine._run_query = failing_reads(node).new
 
 
 def fail_wal_reads(node):
