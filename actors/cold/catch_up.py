@@ -75,7 +75,7 @@ def catch_up(
         if _is_snapshot_shorter(archive, archive_state, generation.applied_position):
             generation = _restore_whole_file(archive, generation, goal, "", archive_state)
         else:
-            generation = _apply_log_or_restore_file(archive, generation, goal)
+            generation = _apply_log_or_restore_file(archive, generation, goal, archive_state)
         if boottime() - began < COLD_CATCH_UP_FINAL_ROUND_SECONDS:
             return generation
 
@@ -93,9 +93,12 @@ def _is_snapshot_shorter(archive: Archive, state: ArchiveState, applied: Bookmar
 
 
 def _apply_log_or_restore_file(
-    archive: Archive, generation: DatabaseFileGeneration, goal: Bookmark
+    archive: Archive, generation: DatabaseFileGeneration, goal: Bookmark, known: ArchiveState | None = None
 ) -> DatabaseFileGeneration:
-    chain = archive.find_segment_chain(generation.applied_position, goal)
+    start = generation.applied_position
+    chain = known.segment_chain if known and known.manifest.snapshot_state.bookmark == start else None
+    if chain is None or chain.end_position != goal:
+        chain = archive.find_segment_chain(start, goal)
     if chain is not None:
         try:
             return _apply_log(archive, generation, goal, chain)

@@ -68,6 +68,19 @@ def test_uploads_and_opening_need_few_requests(uploads, key, tmp_path, monkeypat
         assert len(tenant.store.list("databases")) <= 50 + uploads * 3000 / (30 * UPLOADS_PER_DAY)
 
 
+def test_download_of_a_young_database_lists_its_snapshots_and_its_log_once(tmp_path):
+    with Tenant(tmp_path) as tenant:
+        tenant.write(2)
+        archive = Archive(tenant.store, DATABASE)
+        directory = DatabaseDirectory.create_and_lock(tmp_path / "opened", 0)
+        tenant.callback(directory.unlock)
+        tenant.store.requests.clear()
+        opened = catch_up(archive, DatabaseFileGeneration.take_over_previous_file(directory, DATABASE))
+        assert tenant.store.requests["list"] == 2
+        with closing(sqlite3.connect(opened.database_path)) as connection:
+            assert connection.execute("SELECT max(n) FROM t").fetchone() == (tenant.writes,)
+
+
 @pytest.mark.release
 @pytest.mark.timeout(3600)
 def test_month_of_writes(tmp_path):
