@@ -28,6 +28,7 @@ STARTING_PROCESS_SECONDS: Final = limits.PROCESS_START_TIMEOUT_SECONDS
 """The same for a process that has never responded."""
 CRASH_LOOP_RESTARTS: Final = 3
 CRASH_LOOP_SECONDS: Final = 60.0
+SLOW_STARTS: Final = (Fault.OPENING, Fault.REPLAYING)
 PROCESS_FAULTS: Final = (Fault.SILENT, Fault.CRASHING)
 SUSPECT_DATABASE_SECONDS: Final = 300.0
 """Time for which a database that has left a failing process does not leave one on another node. It may be the cause."""
@@ -168,8 +169,10 @@ def decide_failover(
         return None
     else:
         reason = f"it {trouble}"
-        if fault is Fault.OPENING:  # a long download is no reason to begin another
-            patience, to_beat = lease_seconds + OPENING_PATIENCE_SECONDS, primary.readiness
+        if fault in SLOW_STARTS:
+            # A long download is no reason to begin another, even if its host is too busy to confirm its quorum.
+            proven = Readiness.NEEDS_DOWNLOAD if fault is Fault.REPLAYING else Readiness.UNFIT
+            patience, to_beat = lease_seconds + OPENING_PATIENCE_SECONDS, max(proven, primary.readiness)
         elif fault is Fault.NO_QUORUM and primary.readiness is not Readiness.UNFIT:
             to_beat = Readiness.HAS_FILE
     if primary.seconds < patience:
@@ -177,7 +180,7 @@ def decide_failover(
     better = [one for one in candidates if primary.can_commit_elsewhere and one.readiness > to_beat]
     # Cold storage may be the cause, so a node with the file comes before a nearer one.
     with_file = [one for one in better if one.readiness is Readiness.HAS_FILE and not one.failed_at]
-    is_opening = fault in (Fault.OPENING, Fault.CANNOT_OPEN)
+    is_opening = fault in (*SLOW_STARTS, Fault.CANNOT_OPEN)
     return Decision(reason, Urgency.FAULT, choose_successor((is_opening and with_file) or better))
 
 

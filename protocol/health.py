@@ -11,6 +11,7 @@ class Fault(enum.StrEnum):
     """Why a primary does not serve."""
 
     OPENING = "is still opening"
+    REPLAYING = "is still bringing its file up to date"
     NO_QUORUM = "has no quorum"
     CANNOT_WRITE = "cannot write"
     CANNOT_READ = "cannot read"

@@ -40,7 +40,7 @@ def primary_trouble(
     if open_error is not None:
         return Trouble(Fault.CANNOT_OPEN, open_error.summary)
     if core is None or core.phase is not PrimaryPhase.OPEN:
-        return Trouble(Fault.OPENING)
+        return Trouble(Fault.REPLAYING if core and core.phase is PrimaryPhase.REPLAYING else Fault.OPENING)
     failed_at, text = disk_failure
     return Trouble(Fault.CANNOT_WRITE, text) if text and now - failed_at < _DISK_FAILURE_SECONDS else None
 

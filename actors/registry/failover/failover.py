@@ -20,6 +20,7 @@ from raylite.actors.registry.work_queue import WorkQueue
 from raylite.policies.backoff import Backoff
 from raylite.policies.failover import (
     PROCESS_FAULTS,
+    SLOW_STARTS,
     SUSPECT_DATABASE_SECONDS,
     Decision,
     NodeState,
@@ -38,6 +39,11 @@ from raylite.runtime.platform.machine import boottime
 
 _CHECK_SECONDS: Final = 0.5
 _MAX_CONCURRENT_FAILOVERS: Final = 256
+_MAX_CONCURRENT_FILE_SEARCHES: Final = 2
+"""Limit on the downloading primaries for which every node is asked whether it has the file.
+
+After the loss of a region there are hundreds, and the questions would take the CPUs that their downloads need.
+"""
 _MAX_CONCURRENT_PROCESS_STARTS: Final = 8
 _MAX_SUSPECT_DATABASES: Final = 16_384
 
@@ -73,6 +79,9 @@ class Failover:
             Urgency.LOST: queue.lane(failure, self._leave_lost_node, limit, Backoff(0.25, 2.0)),
             Urgency.FAULT: queue.lane(failure, self._leave_faulty_node, limit, Backoff(0.5, 10.0)),
         }
+        self._file_searches = queue.lane(
+            failure, self._leave_for_better_node, _MAX_CONCURRENT_FILE_SEARCHES, Backoff(10.0, 10.0)
+        )
         self._replicas = queue.lane(
             "{} could not leave its node", self._move_replica, limit, Backoff(0.5, 10.0)
         )
@@ -113,7 +122,13 @@ class Failover:
             if actor.startswith("replica:"):
                 self._replicas.add(actor)
             elif entry and (decision := self._decide(entry, {})):
-                self._lanes[decision.urgency].add(entry.name)
+                lane = self._file_searches if self._only_lacks_file(entry) else self._lanes[decision.urgency]
+                lane.add(entry.name)
+
+    def _only_lacks_file(self, entry: DatabaseEntry) -> bool:
+        return self._trouble(entry) == Trouble(Fault.REPLAYING) and not self._has_failed(
+            entry.primary_process
+        )
 
     def _trouble(self, entry: DatabaseEntry) -> Trouble | None:
         supervisor = self._supervisors.get(entry.primary_process)
@@ -149,6 +164,10 @@ class Failover:
 
     async def _leave_faulty_node(self, name: str) -> bool:
         entry = self._databases.find_active_database(name)
+        return entry is None or self._only_lacks_file(entry) or await self._leave_for_better_node(name)
+
+    async def _leave_for_better_node(self, name: str) -> bool:
+        entry = self._databases.find_active_database(name)
         if not (entry and self._decide(entry, {})):
             return True
         nodes = [node.id for node in await self._locations.healthy_nodes()]
@@ -160,11 +179,11 @@ class Failover:
 
     async def _fail_over(self, entry: DatabaseEntry, decision: Decision) -> bool:
         actor = primary_actor_name(entry.name)
+        node, trouble = self._locations.node_of(entry, actor), self._trouble(entry)
         if decision.successor is None:
-            if self._trouble(entry) == Trouble(Fault.OPENING):
+            if trouble and trouble.fault in SLOW_STARTS:
                 return False
             raise Unreachable(actor, f"{decision.reason}, and no host on another node could serve it")
-        node, trouble = self._locations.node_of(entry, actor), self._trouble(entry)
         if trouble:
             self._locations.record_failure(node, entry.name)
         has_process_failed = bool(trouble and trouble.fault in PROCESS_FAULTS)

@@ -22,7 +22,7 @@ from raylite.actors.registry.placement.locations import ActorLocations
 from raylite.actors.registry.placement.moves import DatabaseMover
 from raylite.actors.registry.standby import Standby
 from raylite.actors.registry.supervision import node_watch
-from raylite.policies.failover import decide_failover
+from raylite.policies.failover import SLOW_STARTS, decide_failover
 from raylite.protocol.health import Fault
 from raylite.router.transport import connections
 
@@ -53,7 +53,11 @@ MUTANTS = {
     "stays on a failed disk": (0, SERVES, ignoring(Fault.CANNOT_WRITE)),
     "stays without a quorum": (24, SERVES, ignoring(Fault.NO_QUORUM)),
     "stays where it cannot open": (3, "databases return to their files", ignoring(Fault.CANNOT_OPEN)),
-    "stays where its download hangs": (52, "databases return to their files", ignoring(Fault.OPENING)),
+    "stays where its download hangs": (
+        52,
+        "databases return to their files",
+        ignoring(*SLOW_STARTS, Fault.CANNOT_OPEN),
+    ),
     "silence counts without a quorum": (
         0,
         "working primaries stay",

@@ -30,6 +30,7 @@ CUT_OFF = NodeReport(2.0, is_reached_by_quorum=True)
         PrimaryReport(FULL, None, 0.5),
         PrimaryReport(FULL, Trouble(Fault.BLOCKED), 99),
         PrimaryReport(UP, Trouble(Fault.OPENING), 4),
+        PrimaryReport(UP, Trouble(Fault.REPLAYING), 4),
     ],
 )
 def test_primary_is_left_alone(report):
@@ -49,11 +50,18 @@ def test_primary_is_left_alone(report):
         (PrimaryReport(UP, Trouble(Fault.CANNOT_OPEN), 1), FAR_WITH_FILE),
         (PrimaryReport(UP, Trouble(Fault.OPENING), 5, Readiness.NEEDS_DOWNLOAD), FAR_WITH_FILE),
         (PrimaryReport(UP, Trouble(Fault.OPENING), 5, Readiness.HAS_FILE), None),
+        (PrimaryReport(UP, Trouble(Fault.REPLAYING), 5, Readiness.NEEDS_DOWNLOAD), FAR_WITH_FILE),
     ],
 )
 def test_faulty_primary_moves_only_to_a_better_node(report, successor):
     assert decide_failover(report, [UNFIT, NEAR, FAR_WITH_FILE], LEASE)[1:] == (Urgency.FAULT, successor)
     assert decide_failover(report, [UNFIT], LEASE).successor is None
+
+
+@pytest.mark.parametrize(("fault", "successor"), [(Fault.OPENING, NEAR), (Fault.REPLAYING, None)])
+def test_busy_host_loses_a_primary_only_if_that_has_no_quorum_yet(fault, successor):
+    report = PrimaryReport(UP, Trouble(fault), 99, Readiness.UNFIT)
+    assert decide_failover(report, [NEAR], LEASE).successor == successor
 
 
 def test_primary_leaves_a_lost_node_at_once():
