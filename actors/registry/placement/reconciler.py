@@ -163,7 +163,7 @@ class DatabaseActorReconciler:
         )
 
     async def start_postponed_replicas(self, entry: DatabaseEntry) -> None:
-        """Reconcile a database in the background if one of its replicas has waited for a region that works again."""
+        """Reconcile a database in the background if one of its replicas has waited for its region or its primary."""
         tracked = self._tracked_actors.get(entry.name, ())
         missing = [replica_actor_name(entry.name, one) for one in _regions_missing_always_on_replica(entry)]
         for actor in (*missing, *(one.actor_name for one in tracked if not one.is_started)):
@@ -365,13 +365,15 @@ class DatabaseActorReconciler:
         await self.reconcile(name, replicas=False)
 
     async def start_hosted_replica(self, entry: DatabaseEntry, region: str) -> DatabaseEntry:
-        """Start a database's replica in a host of `region`, if that region works. Return the catalogue entry."""
+        """Start a database's replica in a host of `region`, unless it must wait. Return the catalogue entry."""
         actor = replica_actor_name(entry.name, region)
         wish = self._wish(entry, actor)
         if await self._host_pool.choose_region(wish) != region:
             return entry
         host = await self._host_pool.choose_host(actor, wish)
         with self._awake.reserve_host_actor_slot(host):
+            if await self._is_primary_opening_beside(entry, host):
+                return entry
             entry = await self._databases.commit_entry(
                 entry.with_host_actor_assignments(entry.hosts_by_actor | {actor: host})
             )
@@ -380,6 +382,21 @@ class DatabaseActorReconciler:
         finally:
             self._publisher.mark_route_changed(entry.name)
         return entry
+
+    async def _is_primary_opening_beside(self, entry: DatabaseEntry, host: str) -> bool:
+        """After a failover, such a primary is about to take the file that a replica in `host` would lock again."""
+        node = self._locations.live_node_of(host)
+        if node is None or node != self._locations.live_node_of(entry.primary_process):
+            return False
+        with contextlib.suppress(Error):
+            trouble = await self._cluster.actor_proxy(
+                Primary,
+                primary_actor_name(entry.name),
+                host=entry.primary_host_actor,
+                seconds=limits.LIVENESS_CHECK_TIMEOUT_SECONDS,
+            ).trouble()
+            return trouble is not None
+        return True
 
     async def close_hosted_replica(self, entry: DatabaseEntry, actor: str) -> None:
         others = {name: host for name, host in entry.hosts_by_actor.items() if name != actor}

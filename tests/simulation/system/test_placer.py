@@ -12,6 +12,7 @@ from tests.simulation.system.test_regions import hosted, run
 from tests.simulation.system.world import Tenant
 
 from raylite.actors.cluster import launch, ray_calls
+from raylite.actors.host.host import Host
 from raylite.policies.placement.actors import Wish
 from raylite.policies.placement.hosts import HostActorOccupancy
 from raylite.protocol.config import Config
@@ -250,3 +251,49 @@ def test_long_transactions_do_not_delay_the_isolation_of_their_database():
         await holding
 
     run(case, hosted("weur"), world.SERVES)
+
+
+def lose_enam_with_a_slow_bucket(system):
+    system.bucket.seconds = 5.0
+    for node in sorted({*system.in_region("enam")} & {*system.nodes}):
+        system.power_off(node)
+
+
+def test_primary_with_a_slow_download_moves_to_a_distant_node_that_has_its_file():
+    async def case(one):
+        lose_enam_with_a_slow_bucket(one.system)
+        await until(lambda: one.region_of("primary:shop") == "weur", 10)
+        await asyncio.wait_for(one.use(one.tenants[0], "weur"), 12)
+        assert one.region_of("primary:shop") == "apac"
+
+    run(case, [Tenant("shop", "enam", "auto", "apac", ["weur"])], world.SETTINGS)
+
+
+@pytest.mark.parametrize("replication", ["auto", "weur"])
+def test_primary_gets_the_file_of_the_replica_in_a_region_of_one_node(replication):
+    async def case(one):
+        await until(lambda: one.region_of("replica:shop:weur"), 20)
+        await asyncio.sleep(10)
+        lose_enam_with_a_slow_bucket(one.system)
+        await asyncio.wait_for(one.use(one.tenants[0], "weur"), 8)
+        await until(lambda: one.region_of("replica:shop:weur"), 30)
+
+    topology = Topology([(one, "") for one in ("enam", "enam", "weur", "apac", "apac")], "enam")
+    run(case, [Tenant("shop", "enam", "auto", replication, ["weur"])], world.SETTINGS, topology=topology)
+
+
+def test_slow_downloads_after_the_loss_of_a_region_cause_few_questions_to_the_hosts(monkeypatch):
+    questions, readiness = [], Host.readiness
+
+    async def count(host, config):
+        questions.append(config.database)
+        return await readiness(host, config)
+
+    async def case(one):
+        lose_enam_with_a_slow_bucket(one.system)
+        began = one.system.loop.now
+        await asyncio.wait_for(asyncio.gather(*(one.use(tenant, "weur") for tenant in one.tenants)), 60)
+        assert 0 < len(questions) / (one.system.loop.now - began) < 10, len(questions)
+
+    monkeypatch.setattr(Host, "readiness", count)
+    run(case, [Tenant(f"db-{n}", "enam", "auto", "disabled", ["weur"]) for n in range(40)], world.SETTINGS)
