@@ -85,15 +85,18 @@ class Deployment:
         for name in names:
             self.machines[name].boot("raylite-head.service" if name == "head" else "raylite-worker.service")
 
-    def start_url_client(self, token):
+    def use_token(self, token):
         self._url_environment["RAYLITE_TOKEN"] = token
+
+    def start_url_client(self, token):
+        self.use_token(token)
         self.lan.run(*_PROGRAM, "create", _URL_PREFIX, environment=self._url_environment)
         client = self.lan.spawn("client", [*_PROGRAM, "write", _URL_PREFIX, "url"], self._url_environment)
         self._outputs["url"].append(client.output)
 
     def start_regional_clients(self, token, home, regions):
         """Create the databases in the region `home`. Each of `regions` writes to them through its own gateway."""
-        self._url_environment["RAYLITE_TOKEN"] = token
+        self.use_token(token)
         self.lan.run(*_PROGRAM, "create", _URL_PREFIX, home, environment=self._url_environment)
         for region in regions:
             machine = self.machines[LANS[region]]

@@ -3,6 +3,7 @@
 PREFIX precedes a database's name. It is a URL, or empty for a client in the Ray cluster.
 """
 
+import asyncio
 import itertools
 import json
 import os
@@ -90,6 +91,39 @@ def write_once(prefix, name):
     )
 
 
+def write_to_fleet(prefix, count, number, location=""):
+    """Add the row `number` to each tenant of a fleet, and retry until that works. A `location` creates the tenants.
+
+    Print when each write was acknowledged, its region, its failed attempts, and the tenant's rows.
+    """
+    options = {"create": True, "placement": "shared", "location_hint": location} if location else {}
+    queries = (
+        "CREATE TABLE IF NOT EXISTS t (n PRIMARY KEY)",
+        f"INSERT OR IGNORE INTO t VALUES ({int(number)})",
+        "SELECT n FROM t ORDER BY n",
+    )
+
+    async def work(name, slots):
+        errors = []
+        async with slots:
+            while True:
+                try:
+                    db = await raylite.connect_async(prefix + name, **options)
+                    *_, result = await db.batch([db.prepare(one) for one in queries])
+                    break
+                except raylite.Error as error:
+                    errors.append(f"{type(error).__name__}: {error}")
+                    await asyncio.sleep(REST_SECONDS)
+        region, rows = result.meta.served_by_region, [one["n"] for one in result.results]
+        return {"time": time.monotonic(), "region": region, "errors": errors, "rows": rows}
+
+    async def main():
+        slots = asyncio.Semaphore(16 if location else 64)
+        return await asyncio.gather(*(work(f"fleet-{one}", slots) for one in range(int(count))))
+
+    print(json.dumps(asyncio.run(main())))
+
+
 def describe(prefix):
     """Print each database's settings, the actor that runs its primary, and the regions that serve two reads."""
 
@@ -135,5 +169,5 @@ def dump(prefix):
 
 
 if __name__ == "__main__":
-    programs = create, write, write_once, describe, sign_up, use_libsql, dump
+    programs = create, write, write_once, write_to_fleet, describe, sign_up, use_libsql, dump
     {one.__name__: one for one in programs}[sys.argv[1]](*sys.argv[2:])
