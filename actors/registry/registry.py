@@ -460,6 +460,7 @@ class Registry:
             self._host_pool.start_missing_hosts,
             "a host could not start",
         )
+        every(PLACEMENT_INTERVAL_SECONDS, self._placer.start_postponed_actors, "an actor could not start")
         every(
             PLACEMENT_INTERVAL_SECONDS, self._placer.place_databases, "a database could not move to its place"
         )

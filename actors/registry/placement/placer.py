@@ -64,11 +64,14 @@ class Placer:
         self._cluster = cluster
         self._retry_times: dict[str, float] = {}
 
-    async def place_databases(self) -> None:
-        """Move primaries and replicas until none is left that should and can move. Then stop the surplus hosts."""
+    async def start_postponed_actors(self) -> None:
+        """Schedule promotions and starts of replicas. They do not wait for a fleet's return, which takes minutes."""
         for entry in [*self._awake.entries_by_name.values()]:
             self._balancer.check_placement_mode(entry)
             await self._reconciler.start_postponed_replicas(entry)
+
+    async def place_databases(self) -> None:
+        """Move primaries and replicas until none is left that should and can move. Then stop the surplus hosts."""
         while self._locations.watch.has_quorum and (moves := await self._plan()):
             results = await asyncio.gather(*map(self._move, moves, moves.values()), return_exceptions=True)
             for error in filter(None, results):

@@ -13,6 +13,7 @@ from tests.simulation.system.world import Tenant
 
 from raylite.actors.cluster import launch, ray_calls
 from raylite.actors.host.host import Host
+from raylite.actors.registry.placement.placer import Placer
 from raylite.policies.placement.actors import Wish
 from raylite.policies.placement.hosts import HostActorOccupancy
 from raylite.protocol.config import Config
@@ -98,7 +99,7 @@ def test_dedicated_database_leaves_a_dead_process_without_the_head():
 
 
 @pytest.mark.parametrize("placement", ["auto", "dedicated"])
-def test_wake_after_the_loss_of_another_node_waits_for_no_process_and_gets_one_later(placement):
+def test_wake_after_the_loss_of_another_node_waits_for_no_process_and_gets_one_later(placement, monkeypatch):
     async def case(one):
         tenant = one.tenants[0]
         one.system.start_seconds = 8.0, 8.0
@@ -111,6 +112,7 @@ def test_wake_after_the_loss_of_another_node_waits_for_no_process_and_gets_one_l
                 await asyncio.gather(one.use(tenant, "weur"), asyncio.sleep(2))
         assert one.region_of(tenant.primary) == "weur"
 
+    monkeypatch.setattr(Placer, "place_databases", lambda _: asyncio.sleep(600))  # as for a large fleet
     run(case, [Tenant("asleep", "weur", placement, "disabled", users=())], world.WAKES, config=Config())
 
 
