@@ -36,7 +36,7 @@ from raylite.policies.placement.replication import ReplicationMode, ReplicationS
 from raylite.protocol import limits
 from raylite.protocol.catalogue import DatabaseEntry, DatabaseState
 from raylite.protocol.config import Config
-from raylite.protocol.errors import Error, Unreachable
+from raylite.protocol.errors import Error, Overloaded, Unreachable
 from raylite.protocol.hosting import PlacementMode
 from raylite.protocol.rebuilt import UNREAD_RECOVERY_POINT
 from raylite.protocol.system import database_of_actor, primary_actor_name, replica_actor_name
@@ -299,38 +299,43 @@ class DatabaseActorReconciler:
         actor = primary_actor_name(entry.name)
         entry = entry_with_added_replica_regions(entry, regions).with_state(DatabaseState.ACTIVE)
         host = ""
-        if not await self._should_wake_in_dedicated_actors(entry, len(nodes), briefly=briefly):
+        self._locations.displaced.pop(entry.name, None)  # of an earlier wake, or of a deleted namesake
+        mode = effective_placement_mode(entry.placement_mode, self._config)
+        is_dedicated = await self._should_wake_in_dedicated_actors(mode, len(nodes), briefly=briefly)
+        # In an outage, the caller may have waited for the standby already, and a new process takes seconds more.
+        is_displaced = (
+            is_dedicated and mode is not PlacementMode.ISOLATED and await self._locations.is_in_outage()
+        )
+        if is_displaced or not is_dedicated:
             node = self.node_with_cloned_file.get(entry.database_id, "")
-            host = await self._host_pool.choose_host(actor, self._wish(entry, actor, node=node))
+            try:
+                host = await self._host_pool.choose_host(actor, self._wish(entry, actor, node=node))
+            except Overloaded:
+                if not (is_displaced and await self._locations.is_head_up()):
+                    raise
         with self._awake.reserve_host_actor_slot(host):
             yield entry.with_host_actor_assignments({actor: host} if host else {})
+        if is_displaced and host and mode is PlacementMode.AUTO:
+            self._locations.displaced[entry.name] = 0.0
 
     async def _should_wake_in_dedicated_actors(
-        self, entry: DatabaseEntry, nodes: int, *, briefly: bool
+        self, mode: PlacementMode, nodes: int, *, briefly: bool
     ) -> bool:
         """Return whether a waking database should get dedicated actors instead of sharing a host actor.
 
         With automatic placement it gets them only if all databases, awake or not, fit within the limit on
         dedicated databases. With more databases wakes are frequent, and dedicated actors take seconds to start,
         so they are kept for the busy ones.
-
-        During an outage, the caller may already have waited for the standby's takeover. The database then passes
-        through a host if it may, as in a failover.
         """
-        mode = effective_placement_mode(entry.placement_mode, self._config)
-        if mode in (PlacementMode.SHARED, PlacementMode.ISOLATED):
-            return mode is PlacementMode.ISOLATED
+        if mode is not PlacementMode.AUTO:
+            return mode.is_dedicated
         slots = host_placement.max_databases_with_own_actors(self._config, nodes)
-        if mode is PlacementMode.AUTO and (
-            briefly
-            or len(self._awake.entries_by_name) > slots
-            or await self._databases.catalogue.count_databases() > slots
-        ):
+        if briefly or len(self._awake.entries_by_name) > slots:
             return False
-        if await self._locations.is_in_outage():
-            self._locations.displaced.setdefault(entry.name, 0.0)
-            return False
-        return mode is PlacementMode.DEDICATED or self._awake.used_and_reserved_slot_count("") < slots
+        return (
+            await self._databases.catalogue.count_databases() <= slots
+            and self._awake.used_and_reserved_slot_count("") < slots
+        )
 
     async def reconcile(self, name: str, *, replicas: bool = True) -> None:
         """Make a database's actors and route match the catalogue.

@@ -116,6 +116,38 @@ def test_wake_after_the_loss_of_another_node_waits_for_no_process_and_gets_one_l
     run(case, [Tenant("asleep", "weur", placement, "disabled", users=())], world.WAKES, config=Config())
 
 
+def test_dedicated_database_wakes_during_an_outage_although_the_hosts_are_full():
+    async def case(one):
+        one.system.power_off(one.node_of("host:weur:0"))
+        await asyncio.sleep(5)
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(HostActorOccupancy, "has_room", False)
+            await asyncio.wait_for(one.use(one.tenants[0], "apac"), 15)
+        assert "primary:asleep" in one.system.actors
+
+    tenant = Tenant("asleep", "apac", "dedicated", "disabled", users=())
+    run(case, [tenant], world.SETTINGS, config=Config(hosts_per_node=1))
+
+
+def test_namesake_of_a_database_that_woke_during_an_outage_is_not_promoted():
+    async def case(one):
+        async def create(name):
+            await ask(one, "create", name, "enam", "", "disabled", "", None, "", "auto")
+
+        one.system.power_off(one.node_of("host:apac:0"))
+        await asyncio.sleep(5)
+        await create("shop")
+        await ask(one, "wake", "shop")
+        await ask(one, "delete", "shop")
+        for name in (*(f"other-{number}" for number in range(6)), "shop"):  # more than may be dedicated
+            await create(name)
+        for _ in range(60):
+            assert (await ask(one, "wake", "shop")).primary_host_actor
+            await asyncio.sleep(1)
+
+    run(case, [], world.SETTINGS, config=Config(dedicated_per_node=1), rest_seconds=600)
+
+
 def test_replica_of_a_cut_off_region_is_left_to_serve_there():
     async def case(one):
         process = one.system.actors["replica:shop:apac"].process
