@@ -49,6 +49,32 @@ class Mode(enum.StrEnum):
     SETTLE = "settle"
 
 
+class Kind(enum.Enum):
+    """What a query's fields ask for. `Query.kind` derives it, so it is not sent.
+
+    A subclass of `Query` runs on the primary's write connection, even if its fields ask for a read.
+
+    Attributes:
+        READ: A read of the current state.
+        PAST: A read of an earlier state.
+        POLL: A long poll.
+        READ_TRANSACTION: A step of a read-only transaction.
+        TRANSACTION: A step of a transaction that holds the write lock.
+        WRITE: Any other query. It is allowed to write, whether or not its SQL does.
+        is_read: Whether such a query never writes, so that it needs no idempotency key.
+    """
+
+    READ = "read"
+    PAST = "past"
+    POLL = "poll"
+    READ_TRANSACTION = "read transaction"
+    TRANSACTION = "transaction"
+    WRITE = "write"
+
+    def __init__(self, value: str) -> None:
+        self.is_read = value not in ("transaction", "write")
+
+
 class Dialect(enum.StrEnum):
     """The SQL rules that apply: raylite's or Cloudflare D1's (docs/guides/d1.md)."""
 
@@ -156,6 +182,17 @@ class Query(msgspec.Struct, frozen=True, array_like=True, tag=True):
     expect_read: bool = False
     watch: LongPollOptions | None = None
     transaction_seconds: float = 0.0
+
+    @property
+    def kind(self) -> Kind:
+        """What the query asks for. This does not check that the other fields fit that kind."""
+        if self.watch is not None:
+            return Kind.POLL
+        if self.at:
+            return Kind.PAST
+        if self.expect_read or self.only_reads:
+            return Kind.READ_TRANSACTION if self.transaction else Kind.READ
+        return Kind.TRANSACTION if self.transaction else Kind.WRITE
 
 
 class SpeculativeQuery(Query, frozen=True):

@@ -41,7 +41,15 @@ from raylite.protocol.errors import (
     TransactionLost,
     Unreachable,
 )
-from raylite.protocol.query import RESEND_AS_WRITE_RESPONSE, Answer, Failure, Mode, Query, SpeculativeQuery
+from raylite.protocol.query import (
+    RESEND_AS_WRITE_RESPONSE,
+    Answer,
+    Failure,
+    Kind,
+    Mode,
+    Query,
+    SpeculativeQuery,
+)
 from raylite.runtime.platform.machine import boottime
 from raylite.runtime.stream.connection import Connection, DeferredReply
 
@@ -154,8 +162,9 @@ class QueryDispatcher:
         arrived = boottime() - waited
         seconds = min(query.seconds, self._max_query_seconds)
         response: DeferredReply[Answer | Failure]
-        if (query.only_reads or query.expect_read) and type(query) is Query:
-            if query.transaction:
+        kind = query.kind
+        if kind.is_read and type(query) is Query:
+            if kind is Kind.READ_TRANSACTION:
                 return self._submit_to_read_transaction(PinnedRead(query, arrived, seconds))
             self._admit_query(
                 query.bookmark, in_transaction=query.step > 0, checks_key=query.mode is Mode.SETTLE

@@ -356,7 +356,7 @@ class Replica(ActorService):
                 f"this primary is not connected to {self.name}, so that replica cannot forward the query",
             )
         remaining = max(0.0, deadline - boottime())
-        is_read = query.expect_read or query.only_reads
+        is_read = query.kind.is_read
         # The grace lets the primary's own timeout error arrive first.
         forwarded = msgspec.structs.replace(query, seconds=remaining)
         reply = asyncio.create_task(

@@ -8,7 +8,7 @@ from typing import Final
 from raylite.protocol.bookmark import Bookmark
 from raylite.protocol.config import DEFAULT_CONFIG, Config
 from raylite.protocol.features.transfer import TransferReply, TransferRequest
-from raylite.protocol.query import Mode, Query
+from raylite.protocol.query import Kind, Mode, Query
 from raylite.protocol.sql.hints import FastStatementCache, looks_like_read
 from raylite.router.query import calling_thread
 from raylite.router.query.forwarding import ForwardedRead, ForwardedWrite
@@ -73,8 +73,8 @@ class Router:
 
     async def forward_query(self, query: Query) -> QueryReply:
         """Run one attempt of a remote client, which has chosen between a read and a write. See `forwarding`."""
-        is_read = query.expect_read or query.only_reads or query.at or query.watch
-        return await self._send((ForwardedRead if is_read else ForwardedWrite)(query, self._routing_state))
+        request_type = ForwardedRead if query.kind.is_read else ForwardedWrite
+        return await self._send(request_type(query, self._routing_state))
 
     async def _send(self, request: QueryRequest) -> QueryReply:
         if (reply := await request.begin()) is not None:
@@ -96,12 +96,12 @@ class Router:
 
     def create_request(self, query: Query, permit: RevocableWritePermit | None = None) -> QueryRequest:
         """Return the request for a query, without sending it."""
-        needs_writer = query.transaction or query.key
+        kind = query.kind
         state = self._routing_state
         request: QueryRequest
-        if query.transaction and query.expect_read:
+        if kind is Kind.READ_TRANSACTION:
             request = ReadRequest(query, state)
-        elif not needs_writer and (query.at or query.only_reads or query.watch or looks_like_read(query)):
+        elif not query.key and (kind.is_read or looks_like_read(query)):
             request = ReadRequest(query, state, permit)
         else:
             request = WriteRequest(query, state, permit)

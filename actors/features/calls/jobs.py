@@ -14,7 +14,7 @@ from raylite.actors.writer.queries import QueryJob
 from raylite.protocol.config import Config
 from raylite.protocol.errors import Error, NotAllowed, UnsupportedVersion
 from raylite.protocol.features.calls import PYTHON_VERSION, Call, FunctionCallFailure, FunctionCallOutput
-from raylite.protocol.query import Dialect, Failure, Mode, Query, Statement
+from raylite.protocol.query import Dialect, Failure, Kind, Mode, Query, Statement
 
 
 class FunctionCallJobFactory:
@@ -107,7 +107,7 @@ def _reason_to_refuse_call(call: Call, config: Config) -> Error | None:
     if config.functions == "off":
         advice = "The operator has set `functions=off`. Use `run_transaction`, which runs the function in your process."
         return NotAllowed("running a function on the primary's node", advice)
-    is_write = call.mode is Mode.RUN and not (call.only_reads or call.expect_read or call.transaction)
+    is_write = call.mode is Mode.RUN and call.kind is Kind.WRITE
     if not is_write or call.dialect is not Dialect.RAYLITE or len(call.statements) != 1:
         return NotAllowed("running a function for this kind of client", "Use `call` of the Python API.")
     if call.python_version != PYTHON_VERSION:
