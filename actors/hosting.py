@@ -84,7 +84,7 @@ class SharedProcessResources:
             resources,
             FunctionProcessPool(config, limits.CALL_PROCESSES),
             ticker=ticker,
-            host_links=HostLinks(host, ticker),
+            host_links=HostLinks(host),
         )
 
     async def stop_unless_owned_by_host(self) -> None:

@@ -285,11 +285,6 @@ class Leader:
         return self.commit_index.position
 
     @property
-    def batched_followers(self) -> list[PeerProgress]:
-        """The followers that get no entries until the next tick, because the others form a quorum."""
-        return self._sender.batched_followers
-
-    @property
     def followers_with_matching_log(self) -> list[Member]:
         """The followers that have acknowledged all of the log before the chunks that the leader has in memory."""
         return self.voters.followers_that_acked_chunks(self.chunk_window.first_chunk_ordinal)
@@ -350,8 +345,6 @@ class Leader:
             self._sender.deferred_chunk_count += len(chunks)
             return []
         self._sender.deferred_chunk_count = 0
-        if self._sender.is_batch_full:
-            self._sender.batched_followers.clear()
         return [ship for peer in self.peers.values() for ship in self._sender.send_pending_chunks(peer, now)]
 
     def change_members(self, following: tuple[Member, ...], now: float) -> Sequence[Effect]:
@@ -405,11 +398,10 @@ class Leader:
         return self._catch_up.start_fetching_chunks(peer, self.chunk_window.position_before_chunk(first), now)
 
     def tick(self, now: float) -> list[Effect]:
-        """Send batches and due heartbeats, and retry overdue requests. Call this at least ten times per lease."""
+        """Send due heartbeats, and retry overdue requests. Call this at least ten times per lease."""
         self._update_clock_offset(now)
         self.has_follower_low_on_space = any(peer.has_low_disk_space for peer in self.peers.values())
-        # This also lets the batched followers stand in for one that has stalled or failed.
-        effects: list[Effect] = [*self._sender.end_batch(self.peers.values(), now)]
+        effects: list[Effect] = []
         for peer in self.peers.values():
             if peer.is_reply_overdue(now):
                 effects.append(self._sender.send_log_match_probe(peer, now))
@@ -567,8 +559,6 @@ class Leader:
         for peer in self.peers.values():
             if peer.follower_member is None and peer.state is STREAMING:
                 effects += self._sender.send_chunks_or_heartbeat(peer, now)
-        if not self.is_changing_members:
-            self._sender.start_batch(self.peers.values())
         return [*effects, *self._membership_change.on_commit_advanced()]
 
     def _on_log_mismatch(self, peer: PeerProgress, reply: m.LogMismatch, now: float) -> Sequence[Effect]:

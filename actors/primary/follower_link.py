@@ -57,14 +57,14 @@ class FollowerLink(ReconnectingActorLink):
             on_demand=host_links is not None,
         )
 
-    def send_append(self, message: m.AppendRequest, *, may_group: bool, may_wait: bool) -> None:
-        """Send an append, or drop it if there is no connection. With `may_wait`, it may join the host's batch."""
+    def send_append(self, message: m.AppendRequest, *, may_group: bool) -> None:
+        """Send an append, or drop it if there is no connection."""
         shared = self._usable_host_link() if may_group else None
         size = sum(map(len, message.chunks))
         if shared is not None and self._grouped_bytes + size <= MAX_GROUPED_BYTES:
             self._grouped_count += 1
             self._grouped_bytes += size
-            shared.append(message, size, partial(self._on_grouped_reply, size), may_wait and size > 0)
+            shared.append(message, size, partial(self._on_grouped_reply, size))
         elif self.connection is not None:
             self._direct_count += 1
             self._send_directly(message, self._on_direct_reply)

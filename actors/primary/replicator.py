@@ -124,7 +124,7 @@ class Replicator:
         elif self._deferred_send_timer is not None:
             self._deferred_send_timer.cancel()
             self._deferred_send_timer = None
-        self._skips_tick = self.is_idle  # a tick later, even the batched followers have replied
+        self._skips_tick = self.is_idle  # a tick later, even the slower followers have replied
         self._execute_effects(self.state_machine.replicate(chunks, boottime(), defer=defer))
 
     def on_replay_finished(self) -> None:
@@ -344,7 +344,6 @@ class Replicator:
             elif type(effect) is lead.CommitPositionAdvanced:
                 self._last_commit_time_us = wall_us()
                 self._primary.on_committed()
-                self._share_batch_with_host()
             elif type(effect) is lead.AnnounceCommit:
                 for peer in effect.peer_ids:
                     self._follower_links[peer].announce_commit(
@@ -365,13 +364,6 @@ class Replicator:
             self._wal_reads,
         )
         return outbox
-
-    def _share_batch_with_host(self) -> None:
-        leader = self.state_machine.leader
-        if self._host_links is not None and leader is not None and (batched := leader.batched_followers):
-            self._host_links.start_batch(
-                one.follower_member.follower for one in batched if one.follower_member
-            )
 
     def _leave_idle_state(self) -> None:
         self.is_idle = False
@@ -451,10 +443,7 @@ class Replicator:
             self._replica_connections[peer].send_with_callback(message, partial(self._on_peer_response, peer))
         else:
             link = self._follower_links.get(peer) or self._get_follower_link(member)
-            # During a batch of its own, the primary needs every follower to which it sends.
-            link.send_append(
-                message, may_group=type(effect) is SendAppend, may_wait=not leader.batched_followers
-            )
+            link.send_append(message, may_group=type(effect) is SendAppend)
 
     def _fetch_log_chunks_from_follower(self, effect: FetchChunksFromFollower) -> None:
         """Start a read for a lagging peer. The leader repeats an overdue request, which must not add a second read."""

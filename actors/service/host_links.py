@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from functools import partial
 from typing import Final
 
 from raylite.actors.core.host_lease import HeldHostLease
 from raylite.actors.service.links import ReconnectingActorLink
 from raylite.actors.service.service import ActorService
-from raylite.actors.service.ticker import Ticker
 from raylite.protocol import limits
 from raylite.protocol.bookmark import Bookmark
 from raylite.protocol.errors import Error, Unreachable
@@ -41,13 +40,11 @@ class HostLink:
 
     Attributes:
         on_connected: Called for each new connection.
-        is_batched: Whether other followers form the quorums, so that appends which may wait do so until `flush`.
     """
 
     def __init__(self, host: ActorService, host_id: str, follower: str) -> None:
         self.on_connected: Callable[[], None] = lambda: None
         self.connection: Connection | None = None
-        self.is_batched = False
         self._host_id = host_id
         self._write_batcher = host.write_batcher
         self._loop = asyncio.get_running_loop()
@@ -62,16 +59,14 @@ class HostLink:
             host, follower, on_up=self._on_up, on_down=self._on_down, handler=reject_all_requests
         )
 
-    def append(
-        self, message: m.AppendRequest, size_bytes: int, on_reply: AppendCallback, may_wait: bool
-    ) -> None:
+    def append(self, message: m.AppendRequest, size_bytes: int, on_reply: AppendCallback) -> None:
         """Add an append to the next group. The link must be connected."""
         self._appends.append(message)
         self._callbacks.append(on_reply)
         self._group_bytes += size_bytes
         if self._group_bytes >= FULL_GROUP_BYTES:
             self.flush()
-        elif self._timer is None and not (may_wait and self.is_batched):
+        elif self._timer is None:
             if self._groups_in_flight:
                 self._timer = self._loop.call_later(limits.GROUP_COMMIT_WAIT_SECONDS, self.flush)
             else:
@@ -172,10 +167,8 @@ class HostLink:
 class HostLinks(dict[str, HostLink]):
     """A host's links by the name of the follower. A link is created when it is first looked up."""
 
-    def __init__(self, host: ActorService, ticker: Ticker) -> None:
+    def __init__(self, host: ActorService) -> None:
         super().__init__()
-        self._ticker = ticker
-        self._batched: list[HostLink] = []
         self._host = host
         # A restarted host must not renew the leases of its predecessor's primaries, which would delay their successors.
         self._host_id = token_hex(8)
@@ -183,18 +176,3 @@ class HostLinks(dict[str, HostLink]):
     def __missing__(self, follower: str) -> HostLink:
         link = self[follower] = HostLink(self._host, self._host_id, follower)
         return link
-
-    def start_batch(self, followers: Iterable[str]) -> None:
-        """Collect appends until the next tick for the followers that a commit did not need, unless a batch is open."""
-        if not self._batched:
-            self._batched = [self[name] for name in followers]
-            for link in self._batched:
-                link.is_batched = True
-            self._ticker.add(self._end_batch)
-
-    def _end_batch(self) -> None:
-        self._ticker.remove(self._end_batch)
-        batched, self._batched = self._batched, []
-        for link in batched:
-            link.is_batched = False
-            link.flush()

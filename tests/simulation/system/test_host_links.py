@@ -8,7 +8,6 @@ from tests.simulation.system.test_idle_guests import HOST, OTHER, hosted
 
 from raylite.actors.core.leader import Leader
 from raylite.actors.core.on_demand import OnDemandHeartbeatLeader
-from raylite.actors.primary import startup
 from raylite.actors.primary.follower_link import MAX_GROUPED_BYTES
 from raylite.protocol import limits
 from raylite.protocol.query import Failure
@@ -50,7 +49,7 @@ def test_group_waits_for_the_writes_of_the_following_turns():
         for counts, sizes in ([1, 0, 1, 1], [1, 2]), ([2, 0, 1, 1], [4]):
             for count in counts:
                 for _ in range(count):
-                    link.append(append, 0, lambda *_: None, False)
+                    link.append(append, 0, lambda *_: None)
                 await asyncio.sleep(0)
             await asyncio.sleep(0.5)
             assert [len(one.appends) for one in world.groups] == sizes
@@ -87,9 +86,8 @@ def test_lone_writes_wait_neither_for_a_group_nor_for_slow_followers():
     hosted(use)
 
 
-def test_followers_beyond_the_quorum_get_batches_and_stand_in_within_a_tick():
+def test_lone_write_costs_its_primary_one_tick():
     async def use(world):
-        startup.are_followers_equally_near = lambda settings: True
         names = [f"tenant-{number}" for number in range(12)]
         for name in names:
             await world.create(name)
@@ -101,15 +99,6 @@ def test_followers_beyond_the_quorum_get_batches_and_stand_in_within_a_tick():
         await asyncio.sleep(1.0)
         assert len(ticks) == len(names)
         assert len(world.seen) == 5 * len(names)
-        assert len(world.groups) < 4 * len(names)
-
-        await world.rows(names[0], INSERT)
-        links = world.system.service(HOST)._process_context.host_links
-        needed = next(name for name, link in links.items() if not link.is_batched)
-        world.system.service(needed)._log_store._fsync_and_send_replies = lambda: None
-        for name in names:
-            async with asyncio.timeout(1.5 * limits.PRIMARY_TICK_SECONDS):
-                await world.rows(name, INSERT)
 
     hosted(use)
 
