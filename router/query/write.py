@@ -196,7 +196,10 @@ class WriteRequest(QueryRequest):
     def _no_time_to_retry_error(self) -> Error:
         if not self._outcome.is_outcome_unknown:
             return super()._no_time_to_retry_error()
-        error = self._outcome_unknown_error(f"{self._in_doubt_reason}. {DATABASE_UNAVAILABLE_ADVICE}")
+        reason = self._in_doubt_reason
+        if DATABASE_UNAVAILABLE_ADVICE not in reason:  # a gateway's router may have added it
+            reason = f"{reason}. {DATABASE_UNAVAILABLE_ADVICE}"
+        error = self._outcome_unknown_error(reason)
         error.__cause__ = self._last_error
         return error
 

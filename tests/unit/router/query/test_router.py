@@ -57,6 +57,7 @@ from raylite.protocol.query import (
     error_from_failure,
 )
 from raylite.router.query.ports import QueryReply
+from raylite.router.query.request import DATABASE_UNAVAILABLE_ADVICE
 from raylite.router.query.router import Router
 from raylite.router.query.write import RevocableWritePermit
 
@@ -648,3 +649,10 @@ def test_read_whose_caller_gave_up_is_not_resent_as_a_write(revoked: bool) -> No
         assert world.actors == [NEAR]
 
     run(scenario())
+
+
+@pytest.mark.parametrize("reason", ["no response", f"no response. {DATABASE_UNAVAILABLE_ADVICE}"])
+def test_unknown_outcome_gives_its_advice_once(reason: str) -> None:
+    world = World()
+    world.on(PRIMARY, *[OutcomeUnknown(NAME, reason)] * 1000)
+    assert str(fail(world, query(WRITE))).count(DATABASE_UNAVAILABLE_ADVICE) == 1
