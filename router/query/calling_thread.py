@@ -17,6 +17,9 @@ from collections.abc import Callable, Generator
 from contextvars import ContextVar
 from typing import Final
 
+from raylite.protocol.errors import Error
+from raylite.protocol.query import Answer, Failure, Query
+from raylite.router.query.ports import BlockingSocket
 from raylite.runtime.platform.signals import reraise_if_from_signal_handler
 
 
@@ -57,6 +60,19 @@ def run_step(loop: asyncio.AbstractEventLoop, step: Callable[[], object]) -> Non
 def may_block() -> bool:
     """Return whether the current coroutine still runs on its calling thread, and may block there."""
     return threading.get_ident() in _loops_by_thread and _may_block.get()
+
+
+def exchange(socket: BlockingSocket, query: Query, wait_seconds: float) -> Answer | Failure | Error | None:
+    """Send a query, and return its response, the socket's error, or None if the wait ends first.
+
+    An `Error` that this function raises came from a signal handler.
+    """
+    try:
+        socket.send(query, query.seconds)
+        return socket.receive(wait_seconds)
+    except Error as error:
+        reraise_if_from_signal_handler(error)
+        return error
 
 
 @contextlib.contextmanager

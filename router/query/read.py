@@ -26,6 +26,7 @@ from raylite.protocol.errors import (
     Unavailable,
 )
 from raylite.protocol.query import RESEND_AS_WRITE_RESPONSE, Answer, Failure, Query, error_from_failure
+from raylite.router.query.calling_thread import exchange
 from raylite.router.query.ports import DatabaseRoute, QueryReply
 from raylite.router.query.request import (
     CLIENT_SHUTDOWN_MESSAGE,
@@ -38,7 +39,6 @@ from raylite.router.query.request import (
 from raylite.router.query.write import RevocableWritePermit, WriteRequest
 from raylite.runtime.platform import machine, tracing
 from raylite.runtime.platform.machine import boottime
-from raylite.runtime.platform.signals import reraise_if_from_signal_handler
 
 
 def try_read_on_calling_thread(
@@ -77,14 +77,10 @@ def try_read_on_calling_thread(
         if (socket := destination.transport.borrow_blocking_socket(actor)) is None:
             return None
         try:
-            socket.send(brief, seconds)
-            response = socket.receive(seconds + limits.CLIENT_WAIT_PAST_TIMEOUT_SECONDS)
-        except Error as error:  # the event loop handles failures
-            reraise_if_from_signal_handler(error)
-            return None
+            response = exchange(socket, brief, seconds + limits.CLIENT_WAIT_PAST_TIMEOUT_SECONDS)
         finally:
             socket.release()
-        answer = response if isinstance(response, Answer) else None
+        answer = response if isinstance(response, Answer) else None  # the event loop handles failures
     if answer is None:
         return None  # the span is dropped, because the request that follows has its own
     if span is not None:

@@ -34,7 +34,6 @@ from raylite.router.query.ports import BlockingSocket, DatabaseRoute, QueryReply
 from raylite.runtime.platform import machine, tracing
 from raylite.runtime.platform.executor import run_in_daemon_thread
 from raylite.runtime.platform.machine import boottime
-from raylite.runtime.platform.signals import is_from_signal_handler
 
 if TYPE_CHECKING:
     from opentelemetry.trace import Span
@@ -238,15 +237,12 @@ class QueryRequest(abc.ABC):
         self._start_clock_and_span()
         query = self._query
         self._attempt_count = 1
-        outcome: Answer | Failure | Error | None
+        wait_seconds = min(query.seconds, limits.BLOCKING_WRITE_WAIT_SECONDS)
         try:
             try:
-                socket.send(query, query.seconds)
-                outcome = socket.receive(min(query.seconds, limits.BLOCKING_WRITE_WAIT_SECONDS))
+                outcome = calling_thread.exchange(socket, query, wait_seconds)
             except Error as error:
-                if is_from_signal_handler(error):
-                    raise calling_thread.Interrupt(error) from None
-                outcome = error
+                raise calling_thread.Interrupt(error) from None
             if isinstance(outcome, Answer):
                 self._on_blocking_attempt_ended()
                 if self._span is not None:

@@ -1,4 +1,4 @@
-"""The blocking connections that a client's threads borrow to query one actor."""
+"""The blocking connections that a client's threads borrow to query one dedicated actor or host."""
 
 from __future__ import annotations
 
@@ -10,11 +10,13 @@ from raylite.protocol import limits
 from raylite.protocol.query import Answer, Failure, Query
 from raylite.runtime.stream.blocking import BlockingConnection
 
+LoanFactory = Callable[["BlockingConnectionPool", BlockingConnection | None], "BorrowedConnection"]
+
 
 class BlockingConnectionPool:
-    """Lends blocking connections to one actor. Any thread may use it.
+    """Lends blocking connections to one process. Any thread may use it.
 
-    The pool lives as long as the event loop's connection to the actor, because only the pings on that connection
+    The pool lives as long as the event loop's connection to the process, because only the pings on that connection
     detect a dead peer. It takes no lock, because a finalizer can use it at any point.
     """
 
@@ -24,13 +26,15 @@ class BlockingConnectionPool:
         self._connections: set[weakref.ref[BlockingConnection]] = set()
         self._is_closed = False
 
-    def borrow(self) -> BorrowedConnection | None:
+    def borrow(self, lend: LoanFactory | None = None) -> BorrowedConnection | None:
         """Return a connection, which dials on first use, or None if too many are in use."""
         try:
-            return BorrowedConnection(self, self._idle.pop())
+            connection = self._idle.pop()
         except IndexError:
-            is_full = len(self._connections) >= limits.MAX_BLOCKING_SOCKETS
-            return None if is_full else BorrowedConnection(self, None)
+            if len(self._connections) >= limits.MAX_BLOCKING_SOCKETS:
+                return None
+            connection = None
+        return (lend or BorrowedConnection)(self, connection)
 
     def dial(self, seconds: float) -> BlockingConnection:
         """Open another connection."""
@@ -45,10 +49,14 @@ class BlockingConnectionPool:
         if connection.is_idle:
             self._idle.append(connection)
         else:
-            connection.shut_down()
-            self._connections.discard(weakref.ref(connection))
+            self.discard(connection)
         if self._is_closed:
             self.close()
+
+    def discard(self, connection: BlockingConnection) -> None:
+        """End a borrowed connection, which makes room for another."""
+        connection.shut_down()
+        self._connections.discard(weakref.ref(connection))
 
     def close(self) -> None:
         """End all connections. A thread that waits for a response gets `NoReply` at once."""
@@ -69,10 +77,12 @@ class BorrowedConnection:
 
     def send(self, query: Query, seconds: float) -> None:
         """Send the query, and dial first if necessary."""
-        if self._connection is None:
-            self._connection = self._pool.dial(seconds)
-            self._unreleased.append(self._connection)
-        self._connection.send(query, seconds)
+        (self._connection or self._dial(seconds)).send(query, seconds)
+
+    def _dial(self, seconds: float) -> BlockingConnection:
+        connection = self._connection = self._pool.dial(seconds)
+        self._unreleased.append(connection)
+        return connection
 
     def receive(self, seconds: float) -> Answer | Failure | None:
         """Return the response, or None if it has not arrived within `seconds`."""

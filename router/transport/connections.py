@@ -14,7 +14,7 @@ from raylite.router.transport.blocking_pool import BlockingConnectionPool, Borro
 from raylite.router.transport.channels import HostedActorConnection, MultiplexedChannelCache
 from raylite.router.transport.latency import RoundTripSamples, ping_until_closed
 from raylite.runtime.ports.peers import PeerActorClient
-from raylite.runtime.stream.blocking import BlockingConnection
+from raylite.runtime.stream.blocking import BlockingConnection, BlockingHostConnection
 from raylite.runtime.stream.connection import Connection, WriteBatcher
 from raylite.runtime.stream.group import LocalActorConnectionContext
 from raylite.runtime.stream.handshake import CLIENT_NAME_PREFIX, Endpoint, Identity, tls_from_environment
@@ -39,7 +39,7 @@ class ConnectionPool:
     The event loop uses one multiplexed connection per actor. Other threads borrow blocking connections.
 
     A dedicated actor has its own socket. A primary or replica in a host actor has a channel on the
-    shared socket to that host actor, and no blocking connection.
+    shared socket to that host actor, and shares that host's blocking connections.
     """
 
     def __init__(
@@ -57,6 +57,7 @@ class ConnectionPool:
         self._unshared: dict[str, Connection] = {}
         self._ping_tasks: set[asyncio.Task[None]] = set()
         self._blocking_pools: dict[str, BlockingConnectionPool] = {}
+        self._host_blocking_pools: dict[MultiplexedSocket, BlockingConnectionPool] = {}
         self._local_actor = LocalActorConnectionContext(
             self._client_identity, reject_all_requests, report_crash_to_event_loop
         )
@@ -180,9 +181,26 @@ class ConnectionPool:
         # After a refusal the caller refreshes its route, and with it the host. Asking the registry here instead
         # would cost one call for each guest of a host that has restarted.
         connection = await shared_socket.open_channel(actor, self._local_actor, HostedActorConnection)
+        if not shared_socket.is_open:
+            raise Unreachable(actor, "the connection to the actor's host has closed")
+        connection.attach_to_host(host, self._blocking_pool_of_host(shared_socket))
         self._channels.add(actor, connection)
-        connection.host_actor = host
         return connection
+
+    def _blocking_pool_of_host(self, shared_socket: MultiplexedSocket) -> BlockingConnectionPool:
+        pools = self._host_blocking_pools
+        if shared_socket not in pools:
+            endpoint = self._host_actor_socket_pool.endpoint_of(shared_socket)
+            pools[shared_socket] = self._create_blocking_pool(BlockingHostConnection, endpoint)
+            shared_socket.on_closed(lambda: pools.pop(shared_socket).close())
+        return pools[shared_socket]
+
+    def _create_blocking_pool(
+        self, kind: type[BlockingConnection], endpoint: Endpoint
+    ) -> BlockingConnectionPool:
+        return BlockingConnectionPool(
+            partial(kind, self._client_identity, endpoint, self._tls_contexts, self._region_delay)
+        )
 
     async def _connect_over_unshared_socket(self, actor: str, endpoint: Endpoint) -> Connection:
         connection = await connect(
@@ -204,11 +222,7 @@ class ConnectionPool:
             connection.close()
             raise
         self._unshared[actor] = connection
-        self._blocking_pools[actor] = BlockingConnectionPool(
-            partial(
-                BlockingConnection, self._client_identity, endpoint, self._tls_contexts, self._region_delay
-            )
-        )
+        self._blocking_pools[actor] = self._create_blocking_pool(BlockingConnection, endpoint)
         connection.on_closed(lambda _: self._on_connection_closed(actor, connection))
         self._round_trips.discard_round_trips(actor)
         self._round_trips.record_round_trip(actor, first_ms)
@@ -225,9 +239,9 @@ class ConnectionPool:
             self._blocking_pools.pop(actor).close()
 
     def borrow_blocking_socket(self, actor: str) -> BorrowedConnection | None:
-        """Lend a blocking connection, if the event loop has a socket of its own to this actor."""
+        """Lend a blocking connection, if the event loop is connected to this actor."""
         pool = self._blocking_pools.get(actor)
-        return pool.borrow() if pool else None
+        return pool.borrow() if pool else self._channels.borrow_blocking_socket(actor)
 
     async def close(self) -> None:
         for task in (*self._ping_tasks,):

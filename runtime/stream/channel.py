@@ -26,7 +26,7 @@ FLOW_CONTROL_WINDOW_BYTES: Final = limits.MAX_INFLIGHT_BYTES_PER_PEER
 
 A smaller window would slow replication between regions.
 """
-_MIN_CREDIT_GRANT_BYTES: Final = FLOW_CONTROL_WINDOW_BYTES // 8
+MIN_CREDIT_GRANT_BYTES: Final = FLOW_CONTROL_WINDOW_BYTES // 8
 """The minimum flow control credit in one CREDIT frame, so that small messages do not each need such a frame."""
 
 
@@ -228,7 +228,7 @@ class MultiplexedChannel(asyncio.Transport):
         self._multiplexer.add_buffered_bytes(size)
 
     def _grant_credit_to_peer(self) -> None:
-        if self._owed_credit_bytes >= _MIN_CREDIT_GRANT_BYTES:
+        if self._owed_credit_bytes >= MIN_CREDIT_GRANT_BYTES:
             self._multiplexer.send_frame(
                 CREDIT_FRAME_KIND, self.channel_number, encode_flow_control_credit(self._owed_credit_bytes)
             )

@@ -83,6 +83,10 @@ class MultiplexedSocketPool:
             else await self._await_shared_dial_task(process)
         )
 
+    def endpoint_of(self, shared_socket: MultiplexedSocket) -> Endpoint:
+        """Return the endpoint of an open socket of this pool."""
+        return next(endpoint for endpoint, one in self._by_endpoint.items() if one is shared_socket)
+
     async def stop(self) -> None:
         """Close all sockets of the pool, and refuse to open new ones."""
         self._is_stopped = True

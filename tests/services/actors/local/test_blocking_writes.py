@@ -17,9 +17,9 @@ ENDLESS = "WITH RECURSIVE c(i) AS (SELECT 0 UNION ALL SELECT i + 1 FROM c) SELEC
 names = itertools.count()
 
 
-@pytest.fixture(scope="module", autouse=True)
-def system():
-    raylite.local(placement="dedicated")
+@pytest.fixture(scope="module", autouse=True, params=["dedicated", "shared"])
+def system(request):
+    raylite.local(placement=request.param)
     yield
     raylite.shutdown()
 
@@ -91,6 +91,14 @@ def test_successful_writes_and_transactions_start_no_task(db, monkeypatch):
     assert not tasks
     assert "" < seen < session.bookmark
     assert rows(session) == [1, 2, 3 + 2 * limits.MAX_BLOCKING_SOCKETS]
+
+
+def test_fast_read_starts_no_task(db, monkeypatch):
+    monkeypatch.setattr(limits, "FAST_READ_THRESHOLD_MS", 30_000.0)
+    assert rows(db) == []
+    with monkeypatch.context() as patch:
+        patch.delattr(background._BlockingCall, "start_task")
+        assert rows(db) == []
 
 
 def test_write_and_commit_with_lost_responses_apply_once(db, on_next_receive):

@@ -137,7 +137,9 @@ def test_exception_propagates_from_every_step(db, operation, kind):
 @pytest.mark.parametrize("db", ["dedicated"], indirect=True)
 def test_exception_propagates_from_every_step_of_connecting(db, kind, monkeypatch):
     monkeypatch.setattr(BlockingConnectionPool, "give_back", lambda _, connection: connection.shut_down())
-    monkeypatch.setattr(BlockingConnectionPool, "borrow", lambda pool: BorrowedConnection(pool, None))
+    monkeypatch.setattr(
+        BlockingConnectionPool, "borrow", lambda pool, lend=BorrowedConnection: lend(pool, None)
+    )
     interrupt_every_step(db, OPERATIONS["write"], kind)
 
 

@@ -264,7 +264,6 @@ def test_client_uses_one_socket_and_one_lookup_for_all_guests_of_a_host() -> Non
             assert len((await world.first_host._socket_server_task).multiplexed_sockets) == 1
             assert len(asyncio.all_tasks()) <= tasks
             await until(lambda: [*world.round_trips.shortest_ms_by_actor()] == [HOST])
-            assert world.client.borrow_blocking_socket(names[0]) is None
             assert world.first_host.guests[names[0]].handled == [query()]  # type: ignore[attr-defined]
 
     run_on("uvloop", body)
