@@ -24,6 +24,7 @@ class Error(Exception):
     may_have_applied: ClassVar[bool] = False
     outcome: str = ""
     advice: str = ""
+    retry_after_seconds: float = 0.0  # a server's `Retry-After`, for the client's own retries
 
     def __init__(self, *fields: str | int | float) -> None:
         super().__init__(*fields)

@@ -412,6 +412,8 @@ class QueryRequest(abc.ABC):
     async def _back_off(self, failures: int) -> None:
         """Wait before the next attempt. Raise the timeout error if no time would be left for it."""
         seconds = RETRY_BACKOFF.delay_seconds(failures, machine.current_machine.random())
+        if self._last_error is not None:
+            seconds += self._last_error.retry_after_seconds
         if self._seconds_left() <= seconds:
             raise self._no_time_to_retry_error()
         if isinstance(self._last_error, (*_ERRORS_REPORTED_AS_TIMEOUT, NoQuorum)):
