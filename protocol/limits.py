@@ -400,6 +400,24 @@ MIGRATION_STATEMENT_SECONDS = 600.0
 """Timeout of one statement in a Django or Alembic migration, unless the connection has a longer one."""
 URL_KEEPALIVE_SECONDS = 4.0
 """Time for which a Python client reuses an idle HTTP connection. Gateways before 0.4 close it after 5 s."""
+URL_SILENCE_SECONDS = 3.0
+"""Time without any data on its WebSocket after which a Python client repeats its queries on a new connection."""
+URL_DEAD_PEER_SECONDS = 9
+"""The same for a script or a statement of a transaction, which it cannot repeat, and for an unacknowledged packet."""
+URL_HTTP_FALLBACK_SECONDS = 60.0
+"""Time for which a Python client uses HTTP after a gateway or proxy has refused a WebSocket."""
+URL_WEBSOCKET_TOKENS = 32
+"""Number of tokens for which one event loop of a Python client keeps a WebSocket. Further tokens use HTTP."""
+WEBSOCKET_LIFETIME_SECONDS = 50.0
+"""Time after which a Python client has replaced a WebSocket, so that its connections spread over the gateways."""
+WEBSOCKET_HEARTBEAT_SECONDS = 0.5
+"""Interval at which a gateway sends a frame on a WebSocket that has queries in flight."""
+WEBSOCKET_FRAME_BYTES = 64 << 10
+"""Maximum size of a client's frame. The Python client sends a larger query by HTTP."""
+WEBSOCKET_FRAME_QUERIES = 64
+"""Maximum number of queries in a client's frame."""
+WEBSOCKET_MEMORY_BYTES = 256 << 20
+"""Maximum memory for one gateway's WebSockets and their queued messages. One client may use half."""
 D1_SQL_BYTES = 100_000
 """Maximum length of one statement on D1's routes."""
 D1_RESULT_BYTES = 32 << 20

@@ -56,6 +56,11 @@ class Router:
         """The newest bookmark in any response so far, or ""."""
         return self._routing_state.newest_seen_bookmark
 
+    @property
+    def url_transport(self) -> str:
+        """See `Database.transport`."""
+        return ""
+
     async def run_query(self, query: Query, permit: RevocableWritePermit | None = None) -> QueryReply:
         """Run a query within `query.seconds`. An error that an actor reports is returned as a `Failure`.
 
