@@ -101,9 +101,12 @@ class FolderStore(StoreWithTimeouts):
     def ensure_object_durable(self, name: str) -> None:
         """Make an object found by `list` durable by fsyncing its folder.
 
-        Its bytes and the parent folders were fsynced before the object got its name.
+        Its bytes and the parent folders were fsynced before the object got its name. The next `put` into that folder
+        therefore need not fsync the parents again.
         """
-        self._call_with_timeout(lambda: self._fsyncer.fsync_folder((self._path / name).parent))
+        folder = (self._path / name).parent
+        self._call_with_timeout(lambda: self._fsyncer.fsync_folder(folder))
+        self._remember_durable_folder(folder)
 
     def read(self, name: str, first: int = 0, size: int | None = None) -> bytes | None:
         on_progress = progress_listener.get()
@@ -258,6 +261,9 @@ class FolderStore(StoreWithTimeouts):
         with contextlib.suppress(FileExistsError):
             folder.mkdir()
         self._fsyncer.fsync_folder(folder.parent)
+        self._remember_durable_folder(folder)
+
+    def _remember_durable_folder(self, folder: Path) -> None:
         with self._lock:
             if len(self._fsynced_folders) >= _FSYNCED_FOLDER_CACHE_SIZE:
                 self._fsynced_folders.clear()

@@ -209,6 +209,21 @@ def test_a_folder_syncs_the_bytes_before_the_name_and_every_new_folder(tmp_path:
     assert os.listdir(tmp_path / "tmp") == []
 
 
+def test_put_beside_a_durable_object_syncs_the_parents_only_if_they_were_removed(tmp_path: Path) -> None:
+    other = FolderStore(tmp_path)
+    other.put("a/b/old", b"data")
+    syncs = Recorded(tmp_path)
+    store = FolderStore(tmp_path, syncs=syncs)
+    store.ensure_object_durable("a/b/old")
+    store.put("a/b/one", b"data")
+    assert [where for _, where, _ in syncs.seen] == ["a/b", "tmp", "a/b"]
+    other.delete("a/b/old")
+    other.delete("a/b/one")
+    syncs.seen.clear()
+    store.put("a/b/one", b"data")
+    assert [where for _, where, _ in syncs.seen] == ["tmp", ".", "a", "a/b"]
+
+
 def test_a_folder_whose_file_does_not_sync_has_no_object_and_takes_the_next(tmp_path: Path) -> None:
     syncs = Recorded(tmp_path, "file:tmp")
     store = FolderStore(tmp_path, syncs=syncs)
