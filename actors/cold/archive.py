@@ -328,11 +328,14 @@ class Archive:
     def _build_archive_state(
         self, manifest: Manifest, chain: SegmentChain, listed: list[ListedSegment]
     ) -> ArchiveState:
-        last = self.find_last_complete_entry(chain.ranges)
-        state = manifest.snapshot_state
-        newest = (
-            RestorePoint(last.position, last.time_us) if last else RestorePoint(state.bookmark, state.time_us)
-        )
+        name = chain.ranges[-1].segment if chain.ranges else None
+        if name and name.ends_with_complete_entry and name.last_position == chain.end_position:
+            # This saves a request. `read_state` then verifies the whole segment against its name.
+            newest = RestorePoint(name.last_position, name.last_timestamp_us)
+        elif last := self.find_last_complete_entry(chain.ranges):
+            newest = RestorePoint(last.position, last.time_us)
+        else:
+            newest = RestorePoint(manifest.snapshot_state.bookmark, manifest.snapshot_state.time_us)
         size = sum(one.segment_bytes for one in chain.ranges)
         return ArchiveState(newest, manifest, chain, size + manifest.fork_ancestor_log_bytes, listed)
 

@@ -22,7 +22,7 @@ from tests.unit.cold_world import (
     upload,
 )
 
-from raylite.actors.cold.archive import Archive
+from raylite.actors.cold.archive import Archive, RestorePoint
 from raylite.actors.cold.fork import fork
 from raylite.actors.cold.names import SegmentName
 from raylite.actors.cold.restore import restore
@@ -543,3 +543,23 @@ def test_what_the_store_keeps_corrupt_is_noticed_before_it_counts(
     assert held is not None
     assert held.newest_restore_point.bookmark == log.position(5)
     assert held.manifest.snapshot_state.bookmark == log.start
+
+
+def test_inspection_reads_the_last_segment_once(log: Log, archive: Archive) -> None:
+    archive.upload_segment(log.start, log.chunks(0, 3))
+    store = store_of(archive).copy()
+    state = Archive(store, DATABASE).read_state()
+    assert state is not None
+    assert state.newest_restore_point == RestorePoint(log.entries[2].position, log.entries[2].time_us)
+    assert store.requests == {"list": 2, "read": 2}, "the manifest and the segment"
+
+
+def test_inspection_does_not_trust_the_name_of_the_last_segment(log: Log, archive: Archive) -> None:
+    name = archive.upload_segment(log.start, log.chunks(0, 3))
+    store = store_of(archive)
+    wrong = msgspec.structs.replace(name, last_timestamp_us=name.last_timestamp_us + 1)
+    store.objects[str(wrong)] = store.objects.pop(str(name))
+    state = Archive(store, DATABASE).read_state()
+    assert state is not None
+    assert state.newest_restore_point.bookmark == log.start
+    assert state.problems
