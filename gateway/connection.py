@@ -23,13 +23,14 @@ class HttpConnection(HttpToolsProtocol):
 
     _head_bytes = 0
     """The bytes since the parser last completed a head, or delivered a part of a body."""
+    _is_upgraded = False
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         self._joining = _JoiningTransport(transport, self.tasks)
         super().connection_made(cast("asyncio.Transport", self._joining))
 
     def data_received(self, data: bytes) -> None:
-        while data and not self._joining.is_closing():
+        while data and not (self._is_upgraded or self._joining.is_closing()):
             room = limits.HTTP_HEAD_BYTES - self._head_bytes
             part, data = data[:room], data[room:]
             self._head_bytes += len(part)
@@ -47,6 +48,11 @@ class HttpConnection(HttpToolsProtocol):
     def on_body(self, body: bytes) -> None:
         self._head_bytes = 0
         super().on_body(body)
+
+    def handle_websocket_upgrade(self) -> None:
+        self.transport = self._joining.unwrap()
+        self._is_upgraded = True
+        super().handle_websocket_upgrade()
 
     def _refuse(self) -> None:
         # The client would take the status for the response to an earlier request, which may be a running write.
@@ -95,7 +101,10 @@ class _JoiningTransport:
         if data and not self.is_closing():  # uvicorn tells only the last pipelined request of a disconnect
             self._transport.write(data)
 
-    def __getattr__(self, name: str) -> Any:
+    def unwrap(self) -> asyncio.Transport:
         self.flush_head()  # `close` must not drop what is held
         self._send_response()
-        return getattr(self._transport, name)
+        return self._transport
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.unwrap(), name)

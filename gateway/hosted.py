@@ -8,6 +8,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from operator import itemgetter
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from typing import cast
 
 from starlette.applications import Starlette
 from starlette.requests import Request
@@ -34,10 +35,11 @@ from raylite.gateway.http.shedding import SheddingMiddleware
 from raylite.gateway.http.tokens import TokenAuthorizer
 from raylite.gateway.partitions.reach import Reach, ReachWatch
 from raylite.gateway.partitions.tracking import TrackingTransport
+from raylite.gateway.websocket.connection import GatewayLayers
+from raylite.gateway.websocket.route import WebSocketMiddleware
 from raylite.protocol import limits
 from raylite.protocol.gateways import GATEWAY_NAME_PREFIX
 from raylite.protocol.system import Settings
-from raylite.router.transport.caller import ClientTransport
 from raylite.runtime.ports.rpc import make_actor_proxy
 
 
@@ -54,6 +56,9 @@ async def hosted(
     is_stopping: Callable[[], bool] = lambda: False,
     allow_origins: Iterable[str] = (),
     advertise_url: str = "",
+    websocket: bool = False,
+    is_leaving: Callable[[], bool] = lambda: False,
+    on_socket_requests: Callable[[int], None] = lambda _: None,
 ) -> AsyncGenerator[ASGIApp]:
     """Run the HTTP API on this event loop for the duration of the block, and yield its ASGI application.
 
@@ -72,6 +77,9 @@ async def hosted(
         is_stopping: Ends event streams early once it returns true.
         allow_origins: The origins whose web pages may send requests.
         advertise_url: The URL at which libSQL's drivers reach this process and no other, or "".
+        websocket: Whether raylite's client may send its queries on a WebSocket.
+        is_leaving: Sends the clients on WebSockets elsewhere once it returns true.
+        on_socket_requests: Gets the number of requests in each frame of a WebSocket.
     """
     is_open = isinstance(authorizer, AllowAllAuthorizer)
     origins = checked_origins(allow_origins, local=is_open)
@@ -79,9 +87,9 @@ async def hosted(
         settings,
         peers=process.peers,
         is_in_process_system=api.uses_in_process_system(),
-        transport_class=ClientTransport if settings.simulated_region_names else TrackingTransport,
+        transport_class=TrackingTransport,
     )
-    transport = runtime.transport_for_region(region)
+    transport = cast("TrackingTransport", runtime.transport_for_region(region))
     watch = ReachWatch(runtime.actor_client, transport.connection_at, settings.config.lease_seconds)
     databases = GatewayDatabaseManager(runtime, region)
     async with AsyncExitStack() as stack:
@@ -122,12 +130,13 @@ async def hosted(
         app.add_api_route("/system", system, include_in_schema=False)
         app.add_api_route("/ready", ready, include_in_schema=False)
         app.add_api_route("/metrics", metrics, include_in_schema=False)
-        outer: ASGIApp = AdmissionMiddleware(
+        admission = AdmissionMiddleware(
             app, authorizer, rate, local=is_open, allowed_origins=origins, count_request=count_request
         )
-        if isinstance(transport, TrackingTransport):
-            outer = SheddingMiddleware(outer, watch, transport)
-            stack.push_async_callback(_cancel_and_wait, asyncio.create_task(outer.run()))
+        shedding = SheddingMiddleware(admission, watch, transport)
+        stack.push_async_callback(_cancel_and_wait, asyncio.create_task(shedding.run()))
+        layers = GatewayLayers(shedding, admission, authorizer, databases, is_leaving, on_socket_requests)
+        outer = WebSocketMiddleware(shedding, layers, origins, local=is_open) if websocket else shedding
         yield with_cors_headers(outer, origins)
 
 
@@ -137,6 +146,7 @@ def own_application(
     rate: float = 0.0,
     authorizer: Authorizer | None = None,
     allow_origins: Iterable[str] = (),
+    websocket: bool = False,
 ) -> Starlette:
     """Create the HTTP API as an ASGI application, to mount in FastAPI or to host in Ray Serve or another server.
 
@@ -148,6 +158,8 @@ def own_application(
         rate: The maximum number of requests per second for each client, or 0 for no limit.
         authorizer: Custom access control. By default, requests need a token from `raylite token create`.
         allow_origins: The other origins whose web pages may send requests, such as `https://example.com`.
+        websocket: Let raylite's client send its queries on a WebSocket, which is faster. Those queries do not pass
+            your HTTP middleware, and the authorizer's `request` is the handshake.
 
     Returns:
         A Starlette application.
@@ -168,6 +180,7 @@ def own_application(
                 rate=rate,
                 authorizer=authorizer,
                 allow_origins=origins,
+                websocket=websocket,
             ) as app:
                 yield app
 

@@ -21,6 +21,7 @@ from raylite.gateway.hosted import hosted
 from raylite.gateway.http.gate import RequestCounter
 from raylite.gateway.http.origins import checked_origins
 from raylite.gateway.http.ports import AllowAllAuthorizer
+from raylite.gateway.websocket.server import WEBSOCKET_OPTIONS
 from raylite.protocol import limits
 from raylite.protocol.errors import NotAllowed, ParameterError
 from raylite.protocol.gateways import GatewayOptions
@@ -103,6 +104,9 @@ class HttpServer:
 
         return serve
 
+    def _count_requests(self, count: int) -> None:
+        self._recent_requests += count
+
     async def _log_summaries(self) -> None:
         log.write_detail(log.LogEvent("opened", self._options.url))
         while True:
@@ -141,6 +145,9 @@ class HttpServer:
             is_stopping=lambda: self.state == "draining",
             allow_origins=options.allowed_origins,
             advertise_url=options.advertised_url,
+            websocket=True,
+            is_leaving=lambda: self._is_stop_announced or self.state == "draining",
+            on_socket_requests=self._count_requests,
         ) as application:
             configuration = uvicorn.Config(
                 self._with_stop_notice(worker.application if worker else application),
@@ -154,6 +161,7 @@ class HttpServer:
                 ssl_keyfile=options.private_key_path or None,
                 timeout_keep_alive=limits.HTTP_KEEPALIVE_SECONDS,
                 timeout_graceful_shutdown=limits.HTTP_SHUTDOWN_SECONDS,
+                **WEBSOCKET_OPTIONS,
             )
             configuration.load()
             gc.freeze()  # a full collection would otherwise stall every client to visit all imported modules

@@ -16,7 +16,7 @@ from raylite.gateway.hrana.responses import encode_rows
 from raylite.gateway.http.access import Access, Rules
 from raylite.gateway.http.guard import write_audit_record_on_exit
 from raylite.gateway.http.ports import TargetDatabase
-from raylite.gateway.http.reading import bearer_token
+from raylite.gateway.http.reading import bearer_token, rejecting
 from raylite.gateway.http.results import encode_results
 from raylite.protocol import limits
 from raylite.protocol.bookmark import Bookmark
@@ -37,6 +37,7 @@ from raylite.protocol.query import (
     RESEND_AS_WRITE_RESPONSE,
     Answer,
     Failure,
+    Kind,
     Mode,
     Query,
     Rows,
@@ -59,7 +60,7 @@ _AUDIT_ACTIONS: Final = {
 
 
 class Forwarder(Struct, frozen=True):
-    """Forwards for one HTTP request that may query the database."""
+    """Forwards for one request that may query the database."""
 
     access: Access
     target: TargetDatabase
@@ -68,7 +69,7 @@ class Forwarder(Struct, frozen=True):
         """Return the response, or the failure that the database's actor reported."""
         match message:
             case x.RunQuery():
-                answer = await self._run_query(message)
+                answer = await self.run_query(await self.check_query(message))
                 if isinstance(answer, Answer):
                     return x.QueryResponse.from_answer(answer, await self._encode(answer.results))
                 return x.QueryResponse(needs_writer=True) if answer == RESEND_AS_WRITE_RESPONSE else answer
@@ -104,7 +105,8 @@ class Forwarder(Struct, frozen=True):
         self._check_database(route.database_id)
         return route.primary, route.actors_nearest_first
 
-    async def _run_query(self, message: x.RunQuery) -> Answer | Failure:
+    async def check_query(self, message: x.RunQuery) -> Query:
+        """Return the query that the client may run, or raise."""
         self._check_database(message.database_id)
         access = self.access
         config = self.target.router.config
@@ -134,6 +136,10 @@ class Forwarder(Struct, frozen=True):
             await access.require(Rules.WRITE)
         query = await access.ticket.client.run(decode, size)
         await access.before_step()
+        return query
+
+    async def run_query(self, query: Query) -> Answer | Failure:
+        """Forward a query that `check_query` has returned."""
         guard = (
             asyncio.create_task(self._cancel_without_access(query.number))
             if query.mode in _LONG_MODES
@@ -200,6 +206,13 @@ class Forwarder(Struct, frozen=True):
         return 1 << 47 | int.from_bytes(hashlib.blake2b(text.encode(), digest_size=6).digest())
 
 
+def count_long_poll(access: Access, message: x.ExtensionRequest) -> None:
+    """If a request is a long poll, count it among the event streams. Raise `RejectedRequest` if they are full."""
+    if isinstance(message, x.RunQuery) and message.watch is not None:
+        with rejecting(429):
+            access.ticket.move_to(access.ticket.client.budget.event_streams)
+
+
 def _transfer_rule(request: t.TransferRequest) -> Rule:
     if isinstance(request, CursorRequest):
         return Rules.QUERY
@@ -220,14 +233,15 @@ def _restricted_to_reads(query: Query) -> Query:
 
 def _validated(query: Query) -> Query:
     """Reject what raylite's client never sends. The actors trust a query's fields, and a key enters the log."""
-    if query.transaction and query.expect_read:
+    kind = query.kind
+    if kind is Kind.READ_TRANSACTION:
         is_valid = type(query) is Query and query.mode in _READ_TRANSACTION_MODES and query.primary
-        is_valid = is_valid and not (query.key or query.at or query.watch)
-    elif query.expect_read or query.only_reads or query.at or query.watch:
+        is_valid = is_valid and query.expect_read and not query.key
+    elif kind.is_read:
         is_valid = query.mode in _READ_MODES and not (query.key or query.transaction or query.step)
         is_valid = is_valid and (query.watch is None or (query.mode is Mode.RUN and not query.at))
     else:
-        if query.transaction:
+        if kind is Kind.TRANSACTION:
             is_valid = query.mode not in (Mode.SETTLE, Mode.SCRIPT)
             needs_key = query.mode is Mode.COMMIT
         else:

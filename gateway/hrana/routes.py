@@ -13,7 +13,7 @@ from starlette.types import Receive, Scope, Send
 
 from raylite.gateway.hrana.affinity import Affinity
 from raylite.gateway.hrana.batons import OpenStream, StreamExpired, StreamTable
-from raylite.gateway.hrana.forwarding import Forwarder
+from raylite.gateway.hrana.forwarding import Forwarder, count_long_poll
 from raylite.gateway.hrana.lone_statement import needs_stream, run_lone_statement
 from raylite.gateway.hrana.responses import (
     EXTENDED_CODES,
@@ -135,13 +135,8 @@ class HranaRoutes:
                 case _:
                     await self._send_cursor(access, target, await _read(access, _CURSOR_DECODER), send)
                     return
-        except RejectedRequest as error:
-            code = "STREAM_EXPIRED" if isinstance(error, StreamExpired) else REJECTED_CODE
-            response = JsonResponse({"message": error.error_message, "code": code}, error.http_status)
-        except Error as error:
-            response = JsonResponse(encode_error(error), error.http_status)
-        except Exception as error:  # noqa: BLE001 - logged
-            response = JsonResponse(_internal_error(request, error), OUTCOME_UNKNOWN_HTTP_STATUS)
+        except Exception as error:  # noqa: BLE001 - an unexpected one is logged
+            response = JsonResponse(*error_body_and_status(request, error))
         await response(scope, receive, send)
 
     async def _authorize(self, request: Request) -> tuple[Access, TargetDatabase]:
@@ -150,13 +145,7 @@ class HranaRoutes:
         access = Access(
             request, self._authorizer, normalize_database_name_or_id(request.path_params["database"])
         )
-        if not await access.permits(Rules.QUERY):
-            raise Unauthorized(
-                "the gateway",
-                "the token is missing or invalid, or does not permit access to this database",
-                "Use a token from `raylite token create --url URL`. raylite's own client reads it from RAYLITE_TOKEN.",
-            )
-        return access, await self._databases.find_query_target(access.database)
+        return access, await authorize_query(access, self._databases)
 
     def _new_stream(self, access: Access, target: TargetDatabase) -> Stream:
         pragmas = SchemaPragmas(self._leftover_pragmas, _owner(access, target))
@@ -241,6 +230,32 @@ class HranaRoutes:
         await send({"type": "http.response.body", "body": bytes(tail)})
 
 
+async def authorize_query(access: Access, databases: DatabaseFinder) -> TargetDatabase:
+    """Return the database that a request may query. Raise `Unauthorized`, or the error of the lookup."""
+    if not await access.permits(Rules.QUERY):
+        raise Unauthorized(
+            "the gateway",
+            "the token is missing or invalid, or does not permit access to this database",
+            "Use a token from `raylite token create --url URL`. raylite's own client reads it from RAYLITE_TOKEN.",
+        )
+    return await databases.find_query_target(access.database)
+
+
+def error_body_and_status(request: Request, error: Exception) -> tuple[Json, int]:
+    """Describe an error that ends a whole request. Log it if it is a bug."""
+    if isinstance(error, RejectedRequest):
+        code = "STREAM_EXPIRED" if isinstance(error, StreamExpired) else REJECTED_CODE
+        return {"message": error.error_message, "code": code}, error.http_status
+    if isinstance(error, Error):
+        return encode_error(error), error.http_status
+    return _internal_error(request, error), OUTCOME_UNKNOWN_HTTP_STATUS
+
+
+def malformed_body_error(error: Exception) -> RejectedRequest:
+    """Return the rejection for a decoder's error."""
+    return RejectedRequest(400, f"invalid request body: {str(error)[:500]}. Nothing was run.")
+
+
 def _owner(access: Access, target: TargetDatabase) -> Owner:
     return Owner(target.database_id, (bearer_token(access.request), access.ticket.who), access.may_write)
 
@@ -266,9 +281,7 @@ def _with_bookmark(response: Response, bookmark: str) -> Response:
 
 async def _forward(access: Access, target: TargetDatabase, message: ExtensionRequest) -> Json:
     """Forward a request. A disconnect does not cancel it, because the client retries under the same query id."""
-    if isinstance(message, RunQuery) and message.watch is not None:
-        with rejecting(429):
-            access.ticket.move_to(access.ticket.client.budget.event_streams)
+    count_long_poll(access, message)
     try:
         response = await Forwarder(access, target).respond(message)
     except Error as error:
@@ -296,7 +309,7 @@ async def _read(access: Access, decoder: msgspec.json.Decoder[BodyT]) -> BodyT:
         with rejecting(503):
             return await access.ticket.client.run_on_thread(decode_large)
     except (ValueError, RecursionError) as error:
-        raise RejectedRequest(400, f"invalid request body: {str(error)[:500]}. Nothing was run.") from error
+        raise malformed_body_error(error) from error
 
 
 async def _confirm_version(_: Request) -> Response:

@@ -11,7 +11,7 @@ import time
 
 from starlette.requests import Request
 
-from raylite.gateway.http.budget import ticket_of
+from raylite.gateway.http.budget import Ticket, ticket_of
 from raylite.gateway.http.ports import Authorizer, authorize
 from raylite.protocol import limits
 from raylite.protocol.errors import Unauthorized
@@ -51,17 +51,20 @@ class Access:
         request: The request, with its token.
         authorizer: Decides.
         name: The database's name or id in the request, or "" if the request concerns all databases.
+        ticket: The ticket of a query on a WebSocket, whose `request` is the handshake.
 
     Attributes:
         database: The name or id that the authorizer has admitted. Use it instead of `name`, because a name can pass
             to another database.
     """
 
-    def __init__(self, request: Request, authorizer: Authorizer, name: str) -> None:
+    def __init__(
+        self, request: Request, authorizer: Authorizer, name: str, ticket: Ticket | None = None
+    ) -> None:
         self.request = request
         self.name = name
         self.database = ""
-        self.ticket = ticket_of(request.scope)
+        self.ticket = ticket or ticket_of(request.scope)
         self._authorizer = authorizer
         self._grants: dict[tuple[Scope, str], str] = {}
         self._checked_at = time.monotonic()

@@ -59,6 +59,7 @@ class Budget:
         self.memory = Pool("the gateway's memory", limits.HTTP_MEMORY_BYTES, "bytes")
         self.event_streams = Pool("the gateway's event streams", limits.HTTP_STREAMS, "streams")
         self.hrana_streams = Pool("the gateway's libSQL connections", limits.HRANA_STREAMS, "connections")
+        self.websockets = Pool("the gateway's memory for WebSockets", limits.WEBSOCKET_MEMORY_BYTES, "bytes")
         self.transfers = Pool("the gateway's imports and exports", limits.HTTP_TRANSFERS, "transfers")
         self.disk = Pool("the gateway's disk for imports and exports", limits.HTTP_SPOOL_BYTES, "bytes")
         self.disconnect_checks = DelayedCalls(limits.LONG_QUERY_SECONDS)
@@ -110,6 +111,11 @@ class Client:
         self._iteration_seconds = 0.0
         self._slice_clock = thread_time
         self._is_slice_admitted = False
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether a step of the client waits for its turn."""
+        return self._paused.locked()
 
     def count_request(self) -> float:
         """Count a request against the rate limit and return 0.0, or return the seconds until one is allowed."""

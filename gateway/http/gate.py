@@ -28,6 +28,8 @@ RequestCounter = Callable[[Client], Awaitable[float]]
 
 _OVERLOADED_PREFIX: Final = "D1 DB is overloaded. Too many requests queued"
 """Cloudflare D1's documentation tells programs to retry on this text."""
+RETRY_SOON_SECONDS: Final = 0.02
+"""The `Retry-After` of a rejection that a retry may not meet. Clients other than raylite's wait for a second."""
 _RESPONSE_CHUNK_BYTES: Final = 64 << 10
 GATEWAY_STOPPED_MESSAGE: Final = (
     "the gateway stopped while the request was in flight. A write may or may not have taken effect. "
@@ -94,45 +96,51 @@ class AdmissionMiddleware:
         if scope["path"] == "/health":
             await self._application(scope, receive, send)
             return
-        address = (scope.get("client") or ("",))[0]
-        request = Request(scope)
         try:
-            token = token_of(request, self._authorizer)
-            who = token.owner if token else await self._identify(request, address)
+            client, who = await self.identify(Request(scope))
         except Error as error:
-            await rejection_response(429 if isinstance(error, Overloaded) else 503, str(error), 1.0)(
-                scope, receive, send
-            )
+            await login_failure_response(error)(scope, receive, send)
             return
-        client = self.budget.client(f"client {who}" if who else f"address {address}")
-        await client.metered(self._admit(client, who, scope, receive, send))
+        await client.metered(self._admit_and_serve(Ticket(client, who), scope, receive, send))
 
-    async def _identify(self, request: Request, address: str) -> str:
-        with self._unidentified.take(
-            header(request, b"authorization") or header(request, b"cookie") or address
-        ):
-            return await identify(self._authorizer, request)
+    async def identify(self, request: Request) -> tuple[Client, str]:
+        """Return a request's client, and the authorizer's name for it or "". Raise the authorizer's `Error`."""
+        address = (request.scope.get("client") or ("",))[0]
+        if token := token_of(request, self._authorizer):
+            who = token.owner
+        else:
+            with self._unidentified.take(
+                header(request, b"authorization") or header(request, b"cookie") or address
+            ):
+                who = await identify(self._authorizer, request)
+        return self.budget.client(f"client {who}" if who else f"address {address}"), who
 
-    async def _admit(self, client: Client, who: str, scope: Scope, receive: Receive, send: Send) -> None:
-        ticket = scope[TICKET_KEY] = Ticket(client, who)
+    async def admit(self, ticket: Ticket) -> Response | None:
+        """Give a request its slot and its turn, or return its rejection."""
+        client = ticket.client
         try:
-            try:
-                ticket.slot.grow(1)
-                wait = await self._count_request(client) if self._count_request else client.count_request()
-                if not wait:
-                    await client.pause()
-            except Overloaded as error:
-                text = f"{_OVERLOADED_PREFIX}: {error.summary}. Nothing was run. Try again."
-                rejection = rejection_response(503, text, 1.0)
+            ticket.slot.grow(1)
+            wait = await self._count_request(client) if self._count_request else client.count_request()
+            if not wait:
+                await client.pause()
+                return None
+            rejection = rejection_response(429, _RATE_LIMITED_MESSAGE, wait)
+        except Overloaded as error:
+            text = f"{_OVERLOADED_PREFIX}: {error.summary}. Nothing was run. Try again."
+            rejection = rejection_response(503, text, RETRY_SOON_SECONDS)
+        ticket.close()
+        await asyncio.sleep(client.count_rejection())
+        return rejection
+
+    async def _admit_and_serve(self, ticket: Ticket, scope: Scope, receive: Receive, send: Send) -> None:
+        scope[TICKET_KEY] = ticket
+        try:
+            if rejection := await self.admit(ticket):
+                await rejection(scope, receive, send)
             else:
-                if not wait:
-                    await self._serve(ticket, scope, receive, send)
-                    return
-                rejection = rejection_response(429, _RATE_LIMITED_MESSAGE, wait)
+                await self._serve(ticket, scope, receive, send)
         finally:
             ticket.close()
-        await asyncio.sleep(client.count_rejection())
-        await rejection(scope, receive, send)
 
     async def _serve(self, ticket: Ticket, scope: Scope, receive: Receive, send: Send) -> None:
         has_begun = False
@@ -174,9 +182,14 @@ async def _send_in_parts(ticket: Ticket, send: Send, message: Message) -> None:
     ticket.memory.add(-uncounted)
 
 
+def login_failure_response(error: Error) -> Response:
+    """Return the response to a request whose client cannot be identified now."""
+    return rejection_response(429 if isinstance(error, Overloaded) else 503, str(error), 1.0)
+
+
 def rejection_response(status: int, text: str, seconds: float = 0.0) -> Response:
     """Return an error that the clients of every protocol understand, with `seconds` as its `Retry-After`."""
-    content = {
+    content: dict[str, object] = {
         "success": False,
         "error": text,
         "message": text,
@@ -185,5 +198,7 @@ def rejection_response(status: int, text: str, seconds: float = 0.0) -> Response
         "errors": [{"code": CODE_GENERIC_FAILURE, "message": text}],
         "messages": [],
     }
+    if seconds:  # the header has only whole seconds
+        content["retry_after_seconds"] = seconds
     headers = {"retry-after": f"{max(1, round(seconds))}"} if seconds else {}
     return Response(msgspec.json.encode(content), status, headers, "application/json")

@@ -18,6 +18,10 @@ from raylite.protocol.errors import NotAllowed, ParameterError
 
 ANY_ORIGIN: Final = "*"
 _ORIGIN_PATTERN: Final = re.compile(r"[a-z][a-z0-9+.-]*://[^/?#@*\s]+")
+_FOREIGN_ORIGIN_MESSAGE: Final = (
+    "the gateway does not accept browser requests from pages of another origin. Nothing was run. "
+    "To admit that origin, use `raylite serve --allow-origin` on a cluster node."
+)
 
 
 def checked_origins(origins: Iterable[str], *, local: bool = False) -> tuple[str, ...]:
@@ -76,11 +80,17 @@ def browser_refusal(headers: Mapping[bytes, bytes], origins: Collection[str], *,
     if site in (b"cross-site", b"same-site") or (
         checks_origin and origin not in (None, f"http://{host}", f"https://{host}")
     ):
-        return (
-            "the gateway does not accept browser requests from pages of another origin. Nothing was run. "
-            "To admit that origin, use `raylite serve --allow-origin` on a cluster node."
-        )
+        return _FOREIGN_ORIGIN_MESSAGE
     return ""
+
+
+def websocket_refusal(headers: Mapping[bytes, bytes], origins: Collection[str], *, local: bool) -> str:
+    """Do the same for a handshake. Browsers apply no CORS to it, so its origin must be the gateway's or be named."""
+    host = headers.get(b"host", b"").decode("latin-1")
+    named = {f"http://{host}", f"https://{host}", *origins} - {ANY_ORIGIN}
+    if b"origin" in headers and headers[b"origin"].decode("latin-1") not in named:
+        return _FOREIGN_ORIGIN_MESSAGE
+    return browser_refusal(headers, origins, local=local)
 
 
 @lru_cache(16)

@@ -15,7 +15,7 @@ from typing import Final
 from starlette.requests import ClientDisconnect, Request
 from starlette.types import Receive, Scope
 
-from raylite.gateway.http.budget import Client, ticket_of
+from raylite.gateway.http.budget import Client, Ticket, ticket_of
 from raylite.gateway.http.json_bodies import JsonShape
 from raylite.gateway.http.waiting import run_until_waiting
 from raylite.policies.shares import Hold
@@ -142,6 +142,14 @@ async def read_body(request: Request, max_body_bytes: int, *, has_typed_values: 
     finally:
         parts.clear()
     return body
+
+
+def reserve_for_message(ticket: Ticket, size_bytes: int) -> None:
+    """Count the memory of a MessagePack message, of which each byte can be an item. Raise `RejectedRequest`."""
+    try:
+        ticket.memory.grow((_COPIES_OF_BODY + _BYTES_PER_JSON_ITEM) * size_bytes)
+    except (Overloaded, LimitExceeded) as error:
+        raise _rejection(error, 503) from None
 
 
 async def _receive_parts(receive: Receive, parts: list[bytes], memory: Hold, max_body_bytes: int) -> None:

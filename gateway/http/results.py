@@ -142,7 +142,7 @@ async def encode_results(
         batches.append(one.rows)
         column_count += len(one.columns)
     encoded: list[EncodedJson] = []
-    if _is_small(batches, column_count):
+    if is_small(batches, column_count):
         for one in results:
             small = msgspec.json.encode(build(len(encoded), convert(one, one.rows)))
             ticket.memory.add(len(small))
@@ -196,7 +196,7 @@ async def encode_in_parts(
     Unless they are few, the rows and `column_count` names count as the request's memory meanwhile, and the batches are
     then emptied. Raise the errors of `Hold.grow` and `Client.pause`.
     """
-    if _is_small(batches, column_count):
+    if is_small(batches, column_count):
         for index, rows in enumerate(batches):
             if rows:
                 yield encode(index, rows)
@@ -233,7 +233,8 @@ async def encode_in_parts(
             rows.clear()
 
 
-def _is_small(batches: Sequence[RowBatch], column_count: int) -> bool:
+def is_small(batches: Sequence[RowBatch], column_count: int) -> bool:
+    """Return whether results can be encoded in one step."""
     objects = column_count
     size = 0
     for rows in batches:

@@ -8,13 +8,15 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import re
+from collections.abc import Awaitable
 from typing import Final
 
+from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from raylite.gateway.http.envelope import OUTCOME_UNKNOWN_HTTP_STATUS
 from raylite.gateway.http.event_source import is_event_source_request, send_retryable_errors_as_events
-from raylite.gateway.http.gate import rejection_response
+from raylite.gateway.http.gate import RETRY_SOON_SECONDS, rejection_response
 from raylite.gateway.partitions.reach import Reach, ReachWatch
 from raylite.gateway.partitions.tracking import TrackedRequest, TrackingTransport, current_request
 from raylite.protocol import limits
@@ -65,21 +67,27 @@ class SheddingMiddleware:
         elif is_query or scope["method"] in ("GET", "HEAD"):
             await self._serve_unless_stalled(scope, receive, send)
         elif self._watch.reach <= Reach.NO_QUORUM:  # the registry's changes are not tracked
-            await self._shed(scope, receive, send, may_have_applied=False)
+            await self._shed(self.send_elsewhere(scope, str(self._watch)), scope, receive, send)
         else:
             await self._application(scope, receive, send)
 
-    async def _serve_unless_stalled(self, scope: Scope, receive: Receive, send: Send) -> None:
-        async def send_unless_shed(message: Message) -> None:
-            if not request.is_shed:
-                request.is_tracked = False
-                await send(message)
+    @property
+    def is_cut_off(self) -> bool:
+        """Whether the gateway gives up the requests that stall."""
+        return self._watch.reach is not Reach.WHOLE
 
-        request = TrackedRequest(self._watch)
+    def new_request(self) -> TrackedRequest:
+        """Return the argument of `run_unless_stalled` for the current task."""
+        return TrackedRequest(self._watch)
+
+    async def run_unless_stalled(
+        self, request: TrackedRequest, work: Awaitable[None], scope: Scope | None = None
+    ) -> Response | None:
+        """Run a request's work. If it stalls, cancel it and return the response to send instead."""
         self._requests[request] = None
         token = current_request.set(request)
         try:
-            await self._application(scope, receive, send_unless_shed)
+            await work
         except asyncio.CancelledError:
             if not request.is_shed:
                 raise
@@ -89,26 +97,38 @@ class SheddingMiddleware:
             may_have_applied = request.is_shed and request.may_have_applied
             # A task that the request has started keeps this object.
             request.is_tracked, request.writes, request.last = request.is_shed, [], None
-        if request.is_shed:
-            request.task.uncancel()
-            await self._shed(scope, receive, send, may_have_applied=may_have_applied)
+        if not request.is_shed:
+            return None
+        request.task.uncancel()
+        if not may_have_applied:
+            return self.send_elsewhere(scope, str(self._watch))
+        text = "A write may or may not have taken effect. Check whether it did before you retry the request."
+        return rejection_response(OUTCOME_UNKNOWN_HTTP_STATUS, f"{self._watch}. {text}")
 
-    async def _shed(self, scope: Scope, receive: Receive, send: Send, *, may_have_applied: bool) -> None:
+    def send_elsewhere(self, scope: Scope | None, reason: str) -> Response:
+        """Return the response to a request of which nothing has run. `scope` is given if a proxy sees the response."""
+        status = 421 if scope is not None and _REPEAT_HEADER in scope["headers"] else 503
+        return rejection_response(
+            status, f"{reason}. Nothing was run. Try another gateway.", RETRY_SOON_SECONDS
+        )
+
+    async def _serve_unless_stalled(self, scope: Scope, receive: Receive, send: Send) -> None:
+        async def send_unless_shed(message: Message) -> None:
+            if not request.is_shed:
+                request.is_tracked = False
+                await send(message)
+
+        request = self.new_request()
+        work = self._application(scope, receive, send_unless_shed)
+        if response := await self.run_unless_stalled(request, work, scope):
+            await self._shed(response, scope, receive, send)
+
+    async def _shed(self, response: Response, scope: Scope, receive: Receive, send: Send) -> None:
         with contextlib.suppress(TimeoutError):  # a close with unread data would reset the connection
             async with asyncio.timeout(limits.CONNECTION_CLOSE_TIMEOUT_SECONDS):
                 while (await asyncio.wait_for(receive(), _SWEEP_SECONDS)).get("more_body"):
                     pass
-        if may_have_applied:
-            text = (
-                "A write may or may not have taken effect. Check whether it did before you retry the request."
-            )
-            response = rejection_response(OUTCOME_UNKNOWN_HTTP_STATUS, f"{self._watch}. {text}")
-        else:
-            status = 421 if _REPEAT_HEADER in scope["headers"] else 503
-            response = rejection_response(
-                status, f"{self._watch}. Nothing was run. Try another gateway.", 1.0
-            )
-            if status == 503 and is_event_source_request(scope):
-                send = send_retryable_errors_as_events(send)
+        if response.status_code == 503 and is_event_source_request(scope):
+            send = send_retryable_errors_as_events(send)
         response.headers["connection"] = "close"  # a balancer of connections then chooses again
         await response(scope, receive, send)

@@ -65,7 +65,7 @@ def _has_verdict(reply: asyncio.Future[Answer | Failure]) -> bool:
 
 
 def _may_write(query: Query) -> bool:
-    return not (type(query) is Query and (query.expect_read or query.only_reads))
+    return not (type(query) is Query and query.kind.is_read)
 
 
 current_request: Final[ContextVar[TrackedRequest | None]] = ContextVar("request", default=None)

@@ -5,8 +5,9 @@ They use no state of a stream, so any gateway can serve any of them.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterable, Sequence
-from typing import Annotated, Any, Final, cast
+from typing import Annotated, Any, ClassVar, Final, Self, cast
 
 import msgspec
 
@@ -27,7 +28,7 @@ from raylite.protocol.query import (
     Value,
 )
 
-_Seconds = Annotated[float, msgspec.Meta(ge=0)]
+_Seconds = Annotated[float, msgspec.Meta(ge=0, le=sys.float_info.max)]
 _Integer = Annotated[int, msgspec.Meta(ge=-(1 << 63), le=(1 << 63) - 1)]
 _Count = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 _ShortText = Annotated[str, msgspec.Meta(max_length=256)]
@@ -75,6 +76,17 @@ class QueryStmt(msgspec.Struct, omit_defaults=True):
     tables: Annotated[tuple[str, ...], msgspec.Meta(max_length=limits.FEED_TABLES)] = ()
     switched_pragmas: Annotated[tuple[_ShortText, ...], msgspec.Meta(max_length=8)] = ()
 
+    @classmethod
+    def from_statement(cls, one: Statement) -> Self:
+        return cls(
+            one.sql, _encode_arguments(one.params), [*map(_encode_arguments, one.rows)], one.batch_bytes,
+            one.raw_text, one.is_own, one.tables, one.switched_pragmas,
+        )  # fmt: skip
+
+    def decode_arguments(self) -> tuple[tuple[Value, ...], tuple[tuple[Value, ...], ...]]:
+        """Return `Statement.params` and `Statement.rows`."""
+        return decode_values(self.args), tuple(map(decode_values, self.arg_rows))
+
 
 class Watch(msgspec.Struct):
     """The options of a long poll. See `LongPollOptions`."""
@@ -87,6 +99,8 @@ class Watch(msgspec.Struct):
 
 class RunQuery(msgspec.Struct, tag="raylite_query", omit_defaults=True):
     """One attempt at a `Query`, which describes the fields. `query_id` is any text, and `Cancel` repeats it."""
+
+    stmt_class: ClassVar[type[QueryStmt]] = QueryStmt
 
     database_id: _ShortText
     mode: Mode
@@ -110,14 +124,8 @@ class RunQuery(msgspec.Struct, tag="raylite_query", omit_defaults=True):
     transaction_seconds: _Seconds = 0.0
 
     @classmethod
-    def from_query(cls, query: Query, query_id: str) -> RunQuery:
-        stmts = [
-            QueryStmt(
-                one.sql, _encode_arguments(one.params), [*map(_encode_arguments, one.rows)], one.batch_bytes,
-                one.raw_text, one.is_own, one.tables, one.switched_pragmas,
-            )
-            for one in query.statements
-        ]  # fmt: skip
+    def from_query(cls, query: Query, query_id: str) -> Self:
+        stmts = [*map(cls.stmt_class.from_statement, query.statements)]
         return cls(
             query.database, query.mode, stmts, query.seconds, query_id, query.bookmark, query.primary, query.at,
             query.key, query.since, query.repeated, query.trace, query.transaction, query.step,
@@ -129,7 +137,7 @@ class RunQuery(msgspec.Struct, tag="raylite_query", omit_defaults=True):
         """Decode the query, and limit its timeouts. Raise `ParameterError` if a value is malformed."""
         statements = [
             Statement(
-                one.sql, decode_values(one.args), tuple(map(decode_values, one.arg_rows)),
+                one.sql, *one.decode_arguments(),
                 min(one.batch_bytes, limits.CURSOR_BATCH_BYTES), one.raw_text, one.internal, one.tables,
                 one.switched_pragmas, max_values=limits.HRANA_RESULT_VALUES,
             )

@@ -10,11 +10,16 @@ from __future__ import annotations
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.fuzz import cold_decoders, storage_decoders, stream_decoders
+from tests.fuzz import cold_decoders, storage_decoders, stream_decoders, websocket_decoders
 from tests.fuzz.decoder import Decoder
 from tests.fuzz.mutations import mutated, tried
 
-DECODERS = (*storage_decoders.DECODERS, *stream_decoders.DECODERS, *cold_decoders.DECODERS)
+DECODERS = (
+    *storage_decoders.DECODERS,
+    *stream_decoders.DECODERS,
+    *cold_decoders.DECODERS,
+    *websocket_decoders.DECODERS,
+)
 FORGED = tuple(one for one in DECODERS if one.forge)
 
 

@@ -1,0 +1,1 @@
+"""Serves the queries of raylite's own client on a WebSocket (docs/internals/websocket.md)."""

@@ -1,0 +1,222 @@
+"""Serves one client's WebSocket. Each query passes the layers that an HTTP request passes, in the same order."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final
+
+import msgspec
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.types import Receive, Send
+
+from raylite.gateway.hrana.forwarding import Forwarder, count_long_poll
+from raylite.gateway.hrana.routes import authorize_query, error_body_and_status, malformed_body_error
+from raylite.gateway.http.access import Access
+from raylite.gateway.http.budget import Client, Ticket
+from raylite.gateway.http.error_text import error_details
+from raylite.gateway.http.gate import AdmissionMiddleware, login_failure_response
+from raylite.gateway.http.ports import Authorizer, DatabaseFinder
+from raylite.gateway.http.reading import normalize_database_name_or_id, reserve_for_message
+from raylite.gateway.http.shedding import SheddingMiddleware
+from raylite.gateway.partitions.tracking import keep_request_here
+from raylite.gateway.websocket.outbox import Outbox
+from raylite.gateway.websocket.transactions import CarriedTransactions
+from raylite.policies.shares import Hold
+from raylite.protocol import limits, websocket
+from raylite.protocol.errors import Error, LimitExceeded, Overloaded
+from raylite.protocol.query import RESEND_AS_WRITE_RESPONSE, Answer, error_from_failure
+
+_TASK_BYTES: Final = 8 << 10
+"""The memory of a request that waits, without its message."""
+
+
+@dataclass(frozen=True)
+class GatewayLayers:
+    """What the WebSockets share with the HTTP API.
+
+    Attributes:
+        is_leaving: Returns whether the gateway is about to stop.
+        on_requests: Gets the number of requests in each frame.
+    """
+
+    shedding: SheddingMiddleware
+    admission: AdmissionMiddleware
+    authorizer: Authorizer
+    databases: DatabaseFinder
+    is_leaving: Callable[[], bool] = lambda: False
+    on_requests: Callable[[int], None] = lambda _: None
+
+    def should_send_clients_away(self) -> bool:
+        """Return whether another gateway would serve them better. If there is none, they return by HTTP."""
+        return self.is_leaving() or self.shedding.is_cut_off
+
+
+class ClientConnection:
+    """An accepted WebSocket.
+
+    Args:
+        layers: The gateway.
+        handshake: The request that opened the connection. Its token is checked for each query.
+        client: Pays for the connection's time.
+        memory: The connection's part of `Budget.websockets`.
+        send: ASGI's function.
+    """
+
+    _timer: asyncio.TimerHandle
+
+    def __init__(
+        self, layers: GatewayLayers, handshake: Request, client: Client, memory: Hold, send: Send
+    ) -> None:
+        self._layers = layers
+        self._handshake = handshake
+        self._client = client
+        self._memory = memory
+        self._outbox = Outbox(send, memory)
+        self._transactions = CarriedTransactions()
+        self._loop = asyncio.get_running_loop()
+        self._tasks: dict[int, asyncio.Task[None]] = {}
+        self._last_number = self._last_number_at_tick = 0
+        self._idle_seconds = 0.0
+        self._is_accepting = True
+
+    async def serve(self, receive: Receive) -> None:
+        """Serve until the connection and its requests have ended.
+
+        A disconnect cancels no query, because the client retries under the same query id.
+        """
+        reading = asyncio.create_task(self._client.metered(self._read(receive)))
+        self._on_tick()
+        try:
+            await self._outbox.run()
+            self._is_accepting = False
+            await asyncio.wait([reading], timeout=limits.CONNECTION_CLOSE_TIMEOUT_SECONDS)
+            if self._tasks:
+                await asyncio.wait(self._tasks.values())
+        finally:
+            self._timer.cancel()
+            for task in (reading, *self._tasks.values()):
+                task.cancel()
+
+    async def _read(self, receive: Receive) -> None:
+        while (message := await receive())["type"] == "websocket.receive":
+            try:
+                await self._client.pause()
+                if self._is_accepting:
+                    self._start_requests(message.get("bytes") or b"")
+            except (ValueError, Overloaded, LimitExceeded):
+                self._go_away()
+        self._is_accepting = False
+        self._outbox.close()
+        if message.get("code") != websocket.NORMAL_CLOSURE:
+            await self._transactions.roll_back()
+            if self._tasks:  # a first step may not have been sent yet
+                await asyncio.wait(self._tasks.values())
+                await self._transactions.roll_back()
+
+    def _start_requests(self, frame: bytes) -> None:
+        requests = websocket.decode_requests(frame)
+        self._layers.on_requests(len(requests))
+        for request in requests:
+            if request.number <= self._last_number:
+                raise ValueError("the numbers do not increase")
+            request.query = request.query.copy()  # it would keep the whole frame in memory
+            self._memory.grow(_TASK_BYTES + len(request.query))
+            self._last_number = request.number
+            self._tasks[request.number] = self._loop.create_task(self._serve_unless_stalled(request))
+
+    def _on_tick(self) -> None:
+        self._timer = self._loop.call_later(limits.WEBSOCKET_HEARTBEAT_SECONDS, self._on_tick)
+        if self._tasks or self._client.is_paused:
+            self._outbox.send_heartbeat()
+        is_idle = not self._tasks and self._last_number == self._last_number_at_tick
+        self._idle_seconds = self._idle_seconds + limits.WEBSOCKET_HEARTBEAT_SECONDS if is_idle else 0.0
+        self._last_number_at_tick = self._last_number
+        if self._idle_seconds > limits.HTTP_KEEPALIVE_SECONDS or self._layers.should_send_clients_away():
+            self._go_away()
+
+    def _go_away(self) -> None:
+        if self._is_accepting:
+            self._is_accepting = False
+            self._outbox.post(websocket.GoAway(self._last_number))
+        if not self._tasks:
+            self._outbox.close()
+
+    # One request
+
+    async def _serve_unless_stalled(self, request: websocket.Request) -> None:
+        shedding = self._layers.shedding
+        try:
+            if refusal := await shedding.run_unless_stalled(shedding.new_request(), self._identify(request)):
+                self._go_away()
+                self._refuse(request, refusal)
+        finally:
+            self._memory.add(-_TASK_BYTES - len(request.query))
+            del self._tasks[request.number]
+            if not self._is_accepting:
+                self._go_away()
+
+    async def _identify(self, request: websocket.Request) -> None:
+        try:
+            client, who = await self._layers.admission.identify(self._handshake)
+        except Error as error:
+            self._refuse(request, login_failure_response(error))
+            return
+        if client is not self._client:  # as after a revocation
+            self._go_away()
+        await client.metered(self._admit(request, Ticket(client, who)))
+
+    async def _admit(self, request: websocket.Request, ticket: Ticket) -> None:
+        try:
+            if rejection := await self._layers.admission.admit(ticket):
+                self._refuse(request, rejection)
+                return
+            name = normalize_database_name_or_id(request.database)
+            access = Access(self._handshake, self._layers.authorizer, name, ticket)
+            target = await authorize_query(access, self._layers.databases)
+            reserve_for_message(ticket, len(request.query))
+            try:
+                message = websocket.decode_query(request.query)
+            except ValueError as error:
+                raise malformed_body_error(error) from None
+            count_long_poll(access, message)
+            await self._forward(request.number, Forwarder(access, target), message)
+        except Exception as error:  # noqa: BLE001 - an unexpected one is logged
+            body, status = error_body_and_status(self._handshake, error)
+            if status == 429:
+                await asyncio.sleep(ticket.client.count_rejection())
+            self._outbox.post(websocket.Refused(request.number, status, msgspec.json.encode(body)))
+        finally:
+            ticket.close()
+
+    async def _forward(self, number: int, forwarder: Forwarder, message: websocket.SocketQuery) -> None:
+        router = forwarder.target.router
+        try:
+            query = await forwarder.check_query(message)
+            if query.transaction:
+                self._transactions.record(router, query, is_running=True)
+            answer = await forwarder.run_query(query)
+            keep_request_here()
+            if query.transaction:
+                self._transactions.record(router, query, is_running=False)
+            if isinstance(answer, Answer):
+                await self._send_answer(number, answer, forwarder.access.ticket)
+            elif answer == RESEND_AS_WRITE_RESPONSE:
+                self._outbox.post(websocket.Answered(number, None))
+            else:
+                details = error_details(error_from_failure(answer), answer.bookmark)
+                self._outbox.post(websocket.Failed(number, details))
+        except Error as error:
+            self._outbox.post(websocket.Failed(number, error_details(error)))
+
+    async def _send_answer(self, number: int, answer: Answer, ticket: Ticket) -> None:
+        try:
+            await self._outbox.send_answer(number, answer, ticket)
+        except OSError:  # the client reads too slowly, or has left
+            self._go_away()
+            self._outbox.close()
+
+    def _refuse(self, request: websocket.Request, response: Response) -> None:
+        self._outbox.post(websocket.Refused(request.number, response.status_code, bytes(response.body)))
