@@ -24,10 +24,10 @@ from benchmarks.record import Recorder
 
 FILE = 'DATABASES["default"]["OPTIONS"] = {"init_command": "PRAGMA journal_mode = WAL"}'
 COUNT_REQUESTS = """
-from raylite.router.remote import gateway
+from raylite.router.remote import transport
 
-sent, encode = [], gateway._encode
-gateway._encode = lambda body: sent.append(None) or encode(body)
+sent, begin = [], transport.GatewayTransport._begin_attempt
+transport.GatewayTransport._begin_attempt = lambda *given: sent.append(None) or begin(*given)
 MIDDLEWARE.insert(0, __name__ + ".count")
 
 def count(get_response):

@@ -94,6 +94,11 @@ class AsyncDatabase(AsyncDatabaseOrSession):
         return self._router.url
 
     @property
+    def transport(self) -> str:
+        """How the latest query by URL was sent: `"websocket"` or `"http"`. It is `""` if there was none."""
+        return self._router.url_transport
+
+    @property
     def region(self) -> str:
         """The client's region, which determines the nearest replica."""
         return self._router.region

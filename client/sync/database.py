@@ -79,6 +79,11 @@ class Database(DatabaseOrSession):
         return self._inner.url
 
     @property
+    def transport(self) -> str:
+        """How the latest query by URL was sent: `"websocket"` or `"http"`. It is `""` if there was none."""
+        return self._inner.transport
+
+    @property
     def region(self) -> str:
         """The client's region, which determines the nearest replica."""
         return self._inner.region

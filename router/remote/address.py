@@ -11,6 +11,8 @@ from raylite.protocol.errors import ParameterError
 
 URL_VARIABLE: Final = "RAYLITE_URL"
 TOKEN_VARIABLE: Final = "RAYLITE_TOKEN"
+TRANSPORT_VARIABLE: Final = "RAYLITE_TRANSPORT"
+CA_FILE_VARIABLE: Final = "RAYLITE_CA_FILE"
 _URL_PATTERN: Final = re.compile(r"((?i:https?)://[^/?#@\s]+(?:/[^/?#\s]+)*?)(?:/db/([^/#=@:\s]+))?/?")
 
 
@@ -62,6 +64,13 @@ def database_name(name_or_url: str) -> str:
 def beside(name_or_url: str, name: str) -> str:
     """Return the name or URL of another database in the same system."""
     return str(DatabaseUrl(DatabaseUrl.parse(name_or_url).gateway, name)) if is_url(name_or_url) else name
+
+
+def is_websocket_wanted() -> bool:
+    """Return False if the user has asked for HTTP alone."""
+    if (wanted := os.environ.get(TRANSPORT_VARIABLE) or "auto") not in ("auto", "http"):
+        raise ParameterError(f"{TRANSPORT_VARIABLE} is {wanted!r}", "Set it to `auto` or `http`.")
+    return wanted == "auto"
 
 
 def default_url() -> str:

@@ -1,4 +1,4 @@
-"""The HTTP connections that the handles of one event loop share."""
+"""The connections to gateways that the handles of one event loop share."""
 
 from __future__ import annotations
 
@@ -20,14 +20,17 @@ from raylite.protocol.errors import Error
 from raylite.protocol.lru import BoundedStringKeyCache
 from raylite.router.background import background
 from raylite.router.exit_order import register_exit_handler
-from raylite.router.remote.blocking_http import HEADERS
+from raylite.router.remote.dialing import USER_AGENT, new_socket, tls_context
+from raylite.router.remote.responses import HttpResponse
+from raylite.router.remote.websocket.pool import WebSocketPool
 
+_HEADERS: Final = {"User-Agent": USER_AGENT, "Content-Type": "application/json"}
 _TIMEOUT: Final = aiohttp.ClientTimeout(connect=limits.CONNECT_TIMEOUT_SECONDS)
 _LARGE_BODY_BYTES: Final = 64 << 10
 """The size above which aiohttp gets a body as a file, which it sends in parts."""
 
 
-class HttpConnections:
+class GatewayConnections:
     """A pool of connections, which closes when its event loop ends.
 
     Attributes:
@@ -37,7 +40,9 @@ class HttpConnections:
     """
 
     def __init__(self) -> None:
-        self._session: aiohttp.ClientSession | None = None
+        self._sessions: dict[bool, aiohttp.ClientSession] = {}  # by whether the body is large
+        self._is_cleanup_arranged = False
+        self.websockets = WebSocketPool()
         self.client_id = secrets.token_hex(8)
         self.rollbacks = BoundedStringKeyCache[Callable[[], Coroutine[object, object, object]]](
             limits.WAITING_QUERIES
@@ -47,7 +52,7 @@ class HttpConnections:
         self._lifetime = self._close_with_loop()
 
     @classmethod
-    def of(cls, loop: asyncio.AbstractEventLoop) -> HttpConnections:
+    def of(cls, loop: asyncio.AbstractEventLoop) -> GatewayConnections:
         """Return a loop's pool, and create it on first use. Any thread may call this method."""
         if (found := _by_loop.get(loop)) is None:
             for ended in [one for one in [*_by_loop] if one.is_closed()]:
@@ -56,7 +61,7 @@ class HttpConnections:
         return found
 
     @classmethod
-    def of_running_loop(cls) -> HttpConnections:
+    def of_running_loop(cls) -> GatewayConnections:
         """Return the running loop's pool."""
         return cls.of(asyncio.get_running_loop())
 
@@ -69,31 +74,43 @@ class HttpConnections:
 
     async def request(
         self, method: str, url: str, token: str, data: bytes, proxy: str | None
-    ) -> tuple[int, bytes]:
-        """Return the status and body of the response. Raise aiohttp's errors. Only connecting has a timeout."""
-        if self._session is None:
-            self._session = aiohttp.ClientSession(
-                connector=aiohttp.TCPConnector(limit=0, keepalive_timeout=limits.URL_KEEPALIVE_SECONDS),
+    ) -> HttpResponse:
+        """Return the response, or raise aiohttp's errors. Only connecting and a dead peer have a timeout."""
+        is_large = len(data) > _LARGE_BODY_BYTES
+        if (session := self._sessions.get(is_large)) is None:
+            session = self._sessions[is_large] = aiohttp.ClientSession(
+                connector=aiohttp.TCPConnector(
+                    limit=0,
+                    keepalive_timeout=limits.URL_KEEPALIVE_SECONDS,
+                    # A busy gateway may leave a large body unread for long, which the kernel takes for a dead peer.
+                    socket_factory=None if is_large else new_socket,
+                ),
                 timeout=_TIMEOUT,
                 cookie_jar=aiohttp.DummyCookieJar(),
-                headers=HEADERS,
+                headers=_HEADERS,
             )
-            await anext(self._lifetime)
-        async with self._session.request(
+            await self.close_when_loop_ends()
+        async with session.request(
             method,
             url,
-            data=io.BytesIO(data) if len(data) > _LARGE_BODY_BYTES else data,
+            data=io.BytesIO(data) if is_large else data,
             headers={"authorization": f"Bearer {token}"} if token else {},
             proxy=proxy,
+            ssl=tls_context() if url[:6].lower() == "https:" else True,
             allow_redirects=False,
         ) as response:
-            return response.status, await response.read()
+            return HttpResponse(
+                response.status, await response.read(), response.headers.get("retry-after", "")
+            )
+
+    async def close_when_loop_ends(self) -> None:
+        """Arrange for the cleanup. Call this before opening a connection."""
+        if not self._is_cleanup_arranged:
+            self._is_cleanup_arranged = True
+            await anext(self._lifetime)
 
     async def close(self) -> None:
         """Roll back the open transactions, and close the connections."""
-        await (
-            self._roll_back()
-        )  # blocking sockets may have begun them all, so that this opens the first connection
         await self._lifetime.aclose()
 
     async def _roll_back(self) -> None:
@@ -108,11 +125,12 @@ class HttpConnections:
         finally:
             await self._roll_back()
             _by_loop.pop(asyncio.get_running_loop(), None)
-            if self._session is not None:
-                await self._session.close()
+            await self.websockets.close()
+            for session in self._sessions.values():
+                await session.close()
 
 
-_by_loop: Final[dict[asyncio.AbstractEventLoop, HttpConnections]] = {}
+_by_loop: Final[dict[asyncio.AbstractEventLoop, GatewayConnections]] = {}
 
 
 def _close_background_connections() -> None:

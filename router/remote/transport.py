@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 from typing import TypeVar, cast
 
 import msgspec
 
-from raylite.protocol import limits
+from raylite.protocol import limits, websocket
 from raylite.protocol.bookmark import Bookmark
 from raylite.protocol.config import Config
 from raylite.protocol.errors import (
@@ -32,7 +32,6 @@ from raylite.protocol.query import (
     Mode,
     Query,
     SpeculativeQuery,
-    Statement,
     error_to_failure,
 )
 from raylite.router.background import background
@@ -40,11 +39,14 @@ from raylite.router.query.ports import BlockingSocket, DatabaseRoute
 from raylite.router.query.request import QueryRequest
 from raylite.router.query.router import Router
 from raylite.router.remote.address import DatabaseUrl
-from raylite.router.remote.blocking_http import BlockingPost
-from raylite.router.remote.connections import HttpConnections
+from raylite.router.remote.connections import GatewayConnections
 from raylite.router.remote.gateway import GatewayClient, retry_read
+from raylite.router.remote.responses import HttpResponse, error_from_response
+from raylite.router.remote.rollback import rollback_after
+from raylite.router.remote.websocket.blocking import Loan, borrow
+from raylite.router.remote.websocket.shared import SharedSocket
+from raylite.router.remote.websocket.wire import fits_frame, silence_seconds
 from raylite.runtime.platform.machine import boottime
-from raylite.runtime.platform.signals import reraise_if_from_signal_handler
 
 ResponseT = TypeVar("ResponseT")
 
@@ -65,37 +67,50 @@ async def _call(
     return response
 
 
-class _GatewaySocket:
-    """A `BlockingSocket` that holds a connection only during `receive`, because no transaction depends on it."""
+class _BorrowedSocket:
+    """A `BlockingSocket` to a gateway. It gives its connection back with the response, also in a transaction."""
 
     _query: Query
 
-    def __init__(self, exchange: Callable[[Query], Answer | Failure]) -> None:
-        self._exchange = exchange
+    def __init__(self, transport: GatewayTransport, connections: GatewayConnections, loan: Loan) -> None:
+        self._transport = transport
+        self._connections = connections
+        self._loan = loan
+        self.release = loan.end
 
     def send(self, query: Query, seconds: float) -> None:
         self._query = query
+        self._loan.send(
+            self._transport.name, self._transport.encode_attempt(self._connections, query), seconds
+        )
 
     def receive(self, seconds: float) -> Answer | Failure:
-        return self._exchange(self._query)
-
-    def release(self) -> None:
-        """Do nothing."""
+        query = self._query
+        response = self._loan.receive(
+            query.seconds + limits.CLIENT_WAIT_PAST_TIMEOUT_SECONDS, silence_seconds(query)
+        )
+        return self._transport.decode_response(self._connections, query, response)
 
 
 class GatewayTransport:
-    """Sends one database's requests to a gateway, which is the only actor on the database's route."""
+    """Sends one database's requests to a gateway, which is the only actor on the database's route.
+
+    Attributes:
+        last_used: How the latest query was sent: `websocket`, `http`, or "" before the first.
+    """
+
+    last_used = ""
 
     def __init__(self, gateway: GatewayClient, name: str, database_id: str) -> None:
         self._gateway = gateway
-        self._name = name
+        self.name = name
         self._database_id = database_id
         self._opened_at = boottime()
         self._route: DatabaseRoute | None = DatabaseRoute(database_id, gateway.url, [gateway.url])
         self._cancellations: set[asyncio.Task[None]] = set()
 
     async def send_query(self, actor: str, query: Query, seconds: float) -> Answer | Failure:
-        connections = HttpConnections.of_running_loop()
+        connections = GatewayConnections.of_running_loop()
         if query.step or query.watch:  # the queued queries may be waiting for this transaction to end
             return await self._send(connections, query)
         slots = connections.query_slots(query.database)
@@ -113,44 +128,96 @@ class GatewayTransport:
         finally:
             slots.release()
 
-    async def _send(self, connections: HttpConnections, query: Query) -> Answer | Failure:
-        request = self._begin_attempt(connections, query)
-        seconds = query.seconds + limits.CLIENT_WAIT_PAST_TIMEOUT_SECONDS
-        try:
-            response = await self._gateway.pipeline(self._name, request, x.QueryResponse, seconds)
-        except Invalid as error:
-            self._on_refused(query, error)
-            raise
-        return self._end_attempt(connections, query, response)
+    def send_if_connected(self, actor: str, query: Query) -> asyncio.Future[Answer | Failure]:
+        """Start the first attempt. It needs no task if a WebSocket is open, and the query need not wait for others."""
+        connections = GatewayConnections.of_running_loop()
+        socket = connections.websockets.get_if_open(self._gateway.websocket_destination)
+        if socket is not None and fits_frame(query):
+            if query.step or query.watch:
+                return self._send_on_socket(connections, socket, query)
+            if not (slots := connections.query_slots(query.database)).locked():
+                reply = self._send_on_socket(connections, socket, query)
+                next(slots.acquire().__await__(), None)  # a semaphore that is not locked does not suspend
+                reply.add_done_callback(lambda _: slots.release())
+                return reply
+        return asyncio.create_task(self.send_query(actor, query, query.seconds))
 
-    def _send_blocking(self, post: BlockingPost, query: Query) -> Answer | Failure:
-        connections = HttpConnections.of(background.loop)  # that loop retries, cancels and rolls back
-        seconds = query.seconds + limits.CLIENT_WAIT_PAST_TIMEOUT_SECONDS
-        try:
-            request = self._begin_attempt(connections, query)
-            response = self._gateway.blocking_pipeline(post, request, x.QueryResponse, seconds)
-        except Invalid as error:
-            self._on_refused(query, error)
-            raise
-        finally:
-            post.close()
-        return self._end_attempt(connections, query, response)
+    def borrow_blocking_socket(self, actor: str) -> BlockingSocket | None:
+        connections = GatewayConnections.of(
+            background.loop
+        )  # that loop connects, retries, cancels and rolls back
+        socket = connections.websockets.get_if_open(self._gateway.websocket_destination)
+        loan = None if socket is None else borrow(socket)
+        return None if loan is None else _BorrowedSocket(self, connections, loan)
 
-    def _begin_attempt(self, connections: HttpConnections, query: Query) -> x.RunQuery:
-        """Encode a query, and add its transaction to those that the pool rolls back when it closes."""
+    async def _send(self, connections: GatewayConnections, query: Query) -> Answer | Failure:
         if type(query) not in (Query, SpeculativeQuery):
             raise NotAllowed(
                 "`call` on a database that was opened by URL",
                 "A gateway never runs a client's code. Use `transaction()` or `batch()`, or connect by name.",
             )
-        if query.transaction:
-            rollback = Query(
-                query.database, Mode.ROLLBACK, (Statement("ROLLBACK"),), "", limits.CONNECTION_CLOSE_TIMEOUT_SECONDS,
-                primary=True, transaction=query.transaction, step=query.step + 1, only_reads=query.only_reads,
-                expect_read=query.expect_read,
-            )  # fmt: skip
-            connections.rollbacks.put(query.transaction.hex(), partial(self._send, connections, rollback))
-        return x.RunQuery.from_query(query, f"{connections.client_id}.{query.number}")
+        destination = self._gateway.websocket_destination
+        if destination is None or not fits_frame(query):
+            return await self._post(connections, query)
+        until = boottime() + query.seconds
+        await connections.close_when_loop_ends()
+        socket = await connections.websockets.acquire(destination, query.seconds)
+        if (left := until - boottime()) < query.seconds - limits.CLIENT_WAIT_PAST_TIMEOUT_SECONDS / 2:
+            query = msgspec.structs.replace(query, seconds=max(0.001, left))
+        if socket is None:
+            return await self._post(connections, query)
+        try:
+            async with asyncio.timeout(query.seconds + limits.CLIENT_WAIT_PAST_TIMEOUT_SECONDS):
+                return await self._send_on_socket(connections, socket, query)
+        except TimeoutError:
+            raise NoReply(self._gateway.url, f"no response within {query.seconds:g} s") from None
+
+    async def _post(self, connections: GatewayConnections, query: Query) -> Answer | Failure:
+        self.last_used = "http"
+        request = x.RunQuery.from_query(query, self._begin_attempt(connections, query))
+        seconds = query.seconds + limits.CLIENT_WAIT_PAST_TIMEOUT_SECONDS
+        try:
+            response = await self._gateway.pipeline(self.name, request, x.QueryResponse, seconds)
+        except Invalid as error:
+            self._on_refused(query, error)
+            raise
+        return self._end_attempt(connections, query, self._decode(response))
+
+    def _send_on_socket(
+        self, connections: GatewayConnections, socket: SharedSocket, query: Query
+    ) -> asyncio.Future[Answer | Failure]:
+        decode = partial(self.decode_response, connections, query)
+        return socket.start_request(
+            self.name, self.encode_attempt(connections, query), silence_seconds(query), decode
+        )
+
+    def encode_attempt(self, connections: GatewayConnections, query: Query) -> bytes:
+        """Begin an attempt on a WebSocket, and return its message."""
+        self.last_used = "websocket"
+        return websocket.encode(
+            websocket.SocketQuery.from_query(query, self._begin_attempt(connections, query))
+        )
+
+    def decode_response(
+        self, connections: GatewayConnections, query: Query, response: websocket.Response
+    ) -> Answer | Failure:
+        """End an attempt on a WebSocket, with the result or error that it would have over HTTP."""
+        if isinstance(response, websocket.Answered):
+            return self._end_attempt(connections, query, response.answer or RESEND_AS_WRITE_RESPONSE)
+        if isinstance(response, websocket.Failed):
+            return self._end_attempt(connections, query, self._decode(response.error))
+        error = error_from_response(self._gateway.url, HttpResponse(response.status, response.body))
+        if isinstance(error, Invalid):
+            self._on_refused(query, error)
+        raise error
+
+    def _begin_attempt(self, connections: GatewayConnections, query: Query) -> str:
+        """Return the query's id, and add its transaction to those that the pool rolls back when it closes."""
+        if query.transaction and not query.step:
+            connections.rollbacks.put(
+                query.transaction.hex(), partial(self._post, connections, rollback_after(query))
+            )
+        return f"{connections.client_id}.{query.number}"
 
     def _on_refused(self, query: Query, error: Invalid) -> None:
         if isinstance(error, DatabaseNotFound):
@@ -159,9 +226,8 @@ class GatewayTransport:
             raise Unreachable(self._gateway.url, error.summary) from error
 
     def _end_attempt(
-        self, connections: HttpConnections, query: Query, response: x.QueryResponse | ErrorDetails
+        self, connections: GatewayConnections, query: Query, answer: Answer | Failure
     ) -> Answer | Failure:
-        answer = self._decode(response)
         error_name = answer.error_class_name if isinstance(answer, Failure) else ""
         if error_name == TransactionLost.__name__ or query.mode in (Mode.COMMIT, Mode.ROLLBACK):
             connections.rollbacks.pop(query.transaction.hex(), None)
@@ -175,7 +241,6 @@ class GatewayTransport:
         try:
             return RESEND_AS_WRITE_RESPONSE if response.needs_writer else response.to_answer()
         except (Invalid, ValueError) as error:
-            reraise_if_from_signal_handler(error)
             raise NoReply(self._gateway.url, "the response is malformed") from error
 
     async def send_transfer_request(
@@ -183,7 +248,7 @@ class GatewayTransport:
     ) -> TransferReply | None:
         message = x.Transfer.from_message(request, actor, seconds)
         seconds += limits.CLIENT_WAIT_PAST_TIMEOUT_SECONDS
-        response = await _call(self._gateway, self._name, message, x.Transfer, seconds)
+        response = await _call(self._gateway, self.name, message, x.Transfer, seconds)
         try:
             return cast("TransferReply | None", response.to_message())
         except Invalid as error:
@@ -196,9 +261,9 @@ class GatewayTransport:
         task.add_done_callback(self._cancellations.discard)
 
     async def _cancel(self, number: int) -> None:
-        request = x.Cancel(f"{HttpConnections.of_running_loop().client_id}.{number}")
+        request = x.Cancel(f"{GatewayConnections.of_running_loop().client_id}.{number}")
         with suppress(Error):  # the query then stops at its timeout
-            await self._gateway.pipeline(self._name, request, x.Cancel, limits.CONNECT_TIMEOUT_SECONDS)
+            await self._gateway.pipeline(self.name, request, x.Cancel, limits.CONNECT_TIMEOUT_SECONDS)
 
     def cached_route(self, name: str) -> DatabaseRoute | None:
         """Return the route, or None after the gateway has failed to find the database."""
@@ -207,26 +272,18 @@ class GatewayTransport:
     async def get_route(self, name: str) -> DatabaseRoute:
         """Return the route, and look up the database if it may have been deleted."""
         if (route := self._route) is None:
-            found = await look_up(self._gateway, self._name)
+            found = await look_up(self._gateway, self.name)
             route = DatabaseRoute(found.database_id, self._gateway.url, [self._gateway.url])
             if found.database_id == self._database_id:
                 self._route = route
             elif (
                 boottime() > self._opened_at + limits.CONFIRM_SECONDS
             ):  # until then, this gateway may be behind
-                raise DatabaseNotFound(self._name, found.database_id)
+                raise DatabaseNotFound(self.name, found.database_id)
         return route
 
     async def wait_for_route_change(self, name: str, failed: DatabaseRoute | None, seconds: float) -> None:
         await asyncio.sleep(seconds)
-
-    def send_if_connected(self, actor: str, query: Query) -> asyncio.Future[Answer | Failure]:
-        """Start the first attempt, which connects if necessary."""
-        return asyncio.create_task(self.send_query(actor, query, query.seconds))
-
-    def borrow_blocking_socket(self, actor: str) -> BlockingSocket | None:
-        post = self._gateway.reserve_blocking_post(self._name)
-        return None if post is None else _GatewaySocket(partial(self._send_blocking, post))
 
     def local_replica_file(self, route: DatabaseRoute) -> None:
         """Return None, because this process has no access to replicas' files."""
@@ -247,18 +304,22 @@ class GatewayRouter(Router):
     def __init__(
         self, gateway: GatewayClient, name: str, database_id: str, region: str, config: Config
     ) -> None:
-        transport = GatewayTransport(gateway, name, database_id)
+        transport = self._gateway_transport = GatewayTransport(gateway, name, database_id)
         super().__init__(name, region, transport, transport, config)
         self.gateway = gateway
         self.database_id = database_id
         self.url = str(DatabaseUrl(gateway.url, name))
+
+    @property
+    def url_transport(self) -> str:
+        return self._gateway_transport.last_used
 
     def try_read_on_calling_thread(self, query: Query, seen: Bookmark | None, *, waits: bool) -> None:
         """Return None, because `run_query` already begins every blocking query on its calling thread."""
 
     def _suits_blocking_socket(self, request: QueryRequest) -> bool:
         """The event loop keeps waiting for an interrupted script, whose outcome has no key to resolve it by."""
-        return request.query.mode is not Mode.SCRIPT
+        return request.query.mode is not Mode.SCRIPT and fits_frame(request.query)
 
     async def look_up(self, *, locate: bool = False) -> x.Opened:
         """Look up the database. Raise `DatabaseNotFound` if another one has its name now."""

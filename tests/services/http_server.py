@@ -19,12 +19,11 @@ from raylite.router.background import background
 
 
 @contextmanager
-def serving(application, *, on_background_loop=False, **options):
+def serving(application, *, on_background_loop=False, websocket=False, **options):
     """Serve an ASGI application without a lifespan, as if it were mounted, and yield its URL."""
+    options |= {"ws": "websockets-sansio", "ws_ping_interval": None} if websocket else {"ws": "none"}
     server = uvicorn.Server(
-        uvicorn.Config(
-            application, lifespan="off", ws="none", log_config=None, timeout_graceful_shutdown=1, **options
-        )
+        uvicorn.Config(application, lifespan="off", log_config=None, timeout_graceful_shutdown=1, **options)
     )
     with socket.create_server(("127.0.0.1", 0), backlog=1024) as bound:
         url = f"http://127.0.0.1:{bound.getsockname()[1]}"
@@ -39,6 +38,11 @@ def serving(application, *, on_background_loop=False, **options):
         finally:
             server.should_exit = True
             wait(20)
+
+
+def serving_gateway(**options):
+    """Serve the current system by HTTP and WebSocket."""
+    return serving(http.application(websocket=True, **options), websocket=True)
 
 
 async def serve_and_drain(server, bound):
@@ -66,7 +70,7 @@ def new_token(name, scope, database=None):
 @contextmanager
 def local_gateway(**options):
     """Yield the URL of a gateway to a new local system, and a token for each scope."""
-    with raylite.local(placement="shared"), serving(http.application(**options)) as url:
+    with raylite.local(placement="shared"), serving_gateway(**options) as url:
         yield url, {scope.value: new_token(scope.value, scope) for scope in Scope}
 
 

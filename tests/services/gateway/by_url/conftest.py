@@ -14,6 +14,13 @@ def gateway():
         yield made
 
 
+@pytest.fixture(params=["websocket", pytest.param("http", marks=pytest.mark.slow)])
+def transport(request, monkeypatch):
+    """Run the test with each transport of raylite's client."""
+    monkeypatch.setenv("RAYLITE_TRANSPORT", request.param.replace("websocket", "auto"))
+    return request.param
+
+
 @pytest.fixture
 def tokens(gateway):
     return gateway[1]

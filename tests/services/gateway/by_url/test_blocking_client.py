@@ -12,7 +12,7 @@ from unittest.mock import patch
 import pytest
 from sqlalchemy.ext.asyncio import create_async_engine
 from tests.services.gateway.by_url.test_connecting import INSERT, Balancer, count, run_program
-from tests.services.http_server import serving
+from tests.services.http_server import new_token, serving
 
 import raylite
 from raylite import dbapi
@@ -37,12 +37,14 @@ def sent(monkeypatch):
         found.append(request.stmts[0].sql if hasattr(request, "stmts") else type(request).__name__)
         return encode(body)
 
+    monkeypatch.setenv("RAYLITE_TRANSPORT", "http")
     monkeypatch.setattr(gateway_client, "_encode", record)
     return found
 
 
-def test_successful_queries_do_not_use_the_event_loop(url, tokens):
-    db = raylite.connect(url, token=tokens["write"])
+def test_successful_queries_do_not_use_the_event_loop(url):
+    db = raylite.connect(url, token=new_token("blocking", "write"))
+    assert count(db) == 0  # the event loop connects
     with patch.object(background._BlockingCall, "wait", side_effect=AssertionError):
         with db.transaction() as transaction:
             transaction.executemany(INSERT, [(), ()])
@@ -99,6 +101,7 @@ def test_new_connection_finds_a_database_that_another_process_has_replaced(
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("transport")
 def test_waiting_threads_do_not_starve_an_open_transaction(url, tokens):
     db = raylite.connect(url, token=tokens["write"])
     with ThreadPoolExecutor(limits.HTTP_REQUESTS) as pool, db.transaction() as transaction:
@@ -109,6 +112,7 @@ def test_waiting_threads_do_not_starve_an_open_transaction(url, tokens):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("transport")
 def test_signal_handlers_error_interrupts_a_write_and_frees_the_writer(url, tokens, direct):
     source = f"""
         import signal, raylite
@@ -164,18 +168,21 @@ for start in (raylite.local, lambda: raylite.init("127.0.0.1:1")):
 @pytest.mark.parametrize(
     "start", [PATCH, LIKE_GUNICORNS_PRELOAD], ids=["patched first", "patched after a fork"]
 )
-def test_greenlets_wait_for_each_other_and_retried_writes_apply_once(start, direct, tokens):
+def test_greenlets_wait_for_each_other_and_retried_writes_apply_once(start, direct, tokens, transport):
     balancer, requests = Balancer(), []
 
     async def lose_some_responses(scope, receive, send):
         requests.append(scope)
+        if scope["type"] == "websocket":
+            balancer.faults += [502] * (len(requests) % 11 == 2 and len(requests) < 50)
+            return await balancer(scope, receive, send)
         if len(requests) % 11 or len(requests) > 150:
             return await balancer(scope, receive, send)
         await balancer(scope, receive, asyncio.Queue().put)
         await send({"type": "http.response.start", "status": 502})
         return await send({"type": "http.response.body"})
 
-    with serving(lose_some_responses) as base:
+    with serving(lose_some_responses, websocket=True) as base:
         url = f"{base.replace('127.0.0.1', 'localhost')}/db/{direct.name}"
         assert run_program(start + GREENLETS, url, tokens["write"]) == "True\nTrue\n"
     assert count(direct) == 123
@@ -205,7 +212,7 @@ def test_sessions_and_local_systems_work_if_gevent_leaves_threads_unpatched(
 VERIFY_THE_CERTIFICATE = """
 import raylite
 db = raylite.connect()
-print([db.execute("SELECT 1").meta.total_attempts for _ in range(3)])
+print([db.execute("SELECT 1").meta.total_attempts for _ in range(3)], db.transport)
 gateway = db.inner.executor.router.gateway
 gateway.url = gateway.url.replace("localhost", "127.0.0.1")
 try:
@@ -221,10 +228,14 @@ except raylite.Unreachable as error:
 def test_blocking_socket_uses_tls_and_checks_the_name(start, direct, tokens, tmp_path, monkeypatch):
     command = "openssl req -x509 -newkey rsa:2048 -nodes -keyout key -out cert -subj /CN=localhost"
     subprocess.run(command.split(), cwd=tmp_path, check=True, capture_output=True, timeout=60)
-    monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "cert"))
-    with serving(Balancer(), ssl_keyfile=tmp_path / "key", ssl_certfile=tmp_path / "cert") as base:
+    monkeypatch.setenv("RAYLITE_CA_FILE", str(tmp_path / "cert"))
+    with serving(
+        Balancer(), websocket=True, ssl_keyfile=tmp_path / "key", ssl_certfile=tmp_path / "cert"
+    ) as base:
         url = f"{base.replace('http://127.0.0.1', 'https://localhost')}/db/{direct.name}"
-        assert run_program(start + VERIFY_THE_CERTIFICATE, url, tokens["read"]) == "[1, 1, 1]\nTrue\n"
+        assert (
+            run_program(start + VERIFY_THE_CERTIFICATE, url, tokens["read"]) == "[1, 1, 1] websocket\nTrue\n"
+        )
 
 
 def test_idle_async_connections_hold_no_thread(url, tokens):

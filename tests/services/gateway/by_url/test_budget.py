@@ -11,10 +11,9 @@ from http.client import IncompleteRead
 
 import pytest
 from tests.services.gateway.by_url.test_hrana import Connection, execute, transaction, values
-from tests.services.http_server import call, new_token, send, serving
+from tests.services.http_server import call, new_token, send, serving_gateway
 
 import raylite
-from raylite import http
 from raylite.gateway.hrana import batch
 from raylite.gateway.http import gate
 from raylite.gateway.http.budget import Budget
@@ -53,7 +52,7 @@ def start(direct, monkeypatch):
         for name, value in changed.items():
             monkeypatch.setattr(limits, name, value)
         monkeypatch.setattr(gate, "Budget", keep)
-        with serving(http.application(**dict(options))) as base:
+        with serving_gateway(**dict(options)) as base:
             call(f"{base}/health", method="GET")
             budget = budgets[-1]
             yield base, budget
@@ -115,6 +114,7 @@ def test_a_slow_reader_is_dropped_when_a_smaller_client_needs_its_memory(start, 
                 one.read()
 
 
+@pytest.mark.usefixtures("transport")
 def test_the_dropped_rows_of_a_write_are_not_reported_as_not_run(start, direct, token):
     insert, writer = "INSERT INTO t (v) VALUES (1) RETURNING zeroblob(1900000)", token("writer")
     with start(HTTP_MEMORY_BYTES=4 * MB) as (base, _):
@@ -132,6 +132,7 @@ def test_the_dropped_rows_of_a_write_are_not_reported_as_not_run(start, direct, 
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("transport")
 def test_large_results_are_the_same_in_parts(url, gateway, tokens, direct):
     sqls = [
         series(5000, "i, i / 2.0, NULL, 'é' || i"),
@@ -162,6 +163,7 @@ def test_large_results_are_the_same_in_parts(url, gateway, tokens, direct):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("transport")
 def test_a_result_has_a_limit_on_its_values_except_in_a_cursor(url, tokens, monkeypatch):
     monkeypatch.setattr(limits, "HRANA_RESULT_VALUES", 3000)
     monkeypatch.setattr(limits, "CURSOR_BATCH_BYTES", 20_000)

@@ -73,6 +73,7 @@ def test_clients_leave_ray_unimported(url, tokens, direct):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("transport")
 def test_handle_works_after_a_fork_and_rolls_back_at_exit(url, tokens, direct):
     source = f"""
         import os, warnings, raylite
@@ -117,6 +118,7 @@ def test_django_runs_on_a_test_database_behind_the_same_gateway(url, tokens, dir
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("transport")
 def test_extreme_values_round_trip(db):
     row = (
         -(2**63),
@@ -158,6 +160,7 @@ def test_time_travel_fork_export_import_and_deletion(db, gateway, tokens, tmp_pa
         copy.set_placement("shared")
 
 
+@pytest.mark.usefixtures("transport")
 def test_session_continues_while_its_database_moves(db):
     session, written = db.with_session(), 0
     db.set_placement("dedicated")
@@ -167,9 +170,10 @@ def test_session_continues_while_its_database_moves(db):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("transport")
 def test_scopes_apply(url, tokens, direct, tmp_path):
     reader, writer = (raylite.connect(url, token=tokens[one], create=True) for one in ("read", "write"))
-    owner = raylite.connect(url, token=new_token("owner", "admin", direct.name))
+    owner = raylite.connect(url, token=new_token(f"owner-{direct.name}", "admin", direct.name))
     (tmp_path / "rows.csv").write_text("v\n1\n")
     (tmp_path / "rows.sql").write_text(INSERT)
     bookmark = writer.load("t", tmp_path / "rows.csv").bookmark
@@ -204,6 +208,7 @@ def test_scopes_apply(url, tokens, direct, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("transport")
 def test_read_token_follows_live_queries_and_the_feed(url, tokens, direct):
     reader = raylite.connect(url, token=tokens["read"])
     direct.enable_changes("t")
@@ -213,6 +218,7 @@ def test_read_token_follows_live_queries_and_the_feed(url, tokens, direct):
         assert (next(live).rows, next(feed).new) == ([(1,)], {"id": 1, "v": 1})
 
 
+@pytest.mark.usefixtures("transport")
 def test_operations_that_need_the_cluster_refuse(db):
     for operation in (lambda: db.call(count), lambda: raylite.read_sql("SELECT 1", db)):
         with pytest.raises(raylite.NotAllowed, match="URL"):
@@ -242,6 +248,7 @@ def test_token_is_in_no_repr_log_pickle_or_error(db, url, tokens, caplog, monkey
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("transport")
 def test_queued_writes_do_not_starve_an_open_transaction(url, tokens, direct):
     async def main():
         async with await raylite.connect_async(url, token=tokens["write"]) as db:
@@ -257,6 +264,7 @@ def test_queued_writes_do_not_starve_an_open_transaction(url, tokens, direct):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("transport")
 def test_cancellation_frees_the_writer(url, tokens, direct):
     async def main():
         db = await raylite.connect_async(url, token=tokens["write"])
@@ -270,24 +278,36 @@ def test_cancellation_frees_the_writer(url, tokens, direct):
 
 
 class Balancer:
-    """Alternates between two gateways. Each status in `faults` replaces the response to one request, which has run."""
+    """Alternates between two gateways. Each status in `faults` replaces the response to one request, which has run.
+
+    A WebSocket is closed instead.
+    """
 
     def __init__(self):
-        self.gateways, self.faults, self.on_fault = [http.application(), http.application()], [], lambda: None
+        self.gateways = [http.application(websocket=True) for _ in range(2)]
+        self.faults, self.on_fault = [], lambda: None
 
     async def __call__(self, scope, receive, send):
+        async def send_or_close(message):
+            if self.faults and len(message.get("bytes", b"")) > 1:
+                self.faults.pop(0)
+                self.on_fault()
+                message = {"type": "websocket.close"}
+            await send(message)
+
         self.gateways.reverse()
-        if not self.faults:
-            return await self.gateways[0](scope, receive, send)
+        if not self.faults or scope["type"] == "websocket":
+            return await self.gateways[0](scope, receive, send_or_close)
         await self.gateways[0](scope, receive, asyncio.Queue().put)
         self.on_fault()
         return await Response("from the proxy", self.faults.pop(0))(scope, receive, send)
 
 
 @pytest.fixture
-def balanced(direct, tokens):
-    with serving(balancer := Balancer()) as url:
-        yield balancer, raylite.connect(f"{url}/db/{direct.name}", token=tokens["write"])
+def balanced(direct, tokens, transport):
+    with serving(balancer := Balancer(), websocket=True) as url:
+        yield balancer, (db := raylite.connect(f"{url}/db/{direct.name}", token=tokens["write"]))
+    assert (db.transport, balancer.faults) == (transport, [])
 
 
 @pytest.mark.slow

@@ -2,11 +2,13 @@
 
 import asyncio
 import gzip
+import time
 from contextlib import asynccontextmanager, closing, suppress
+from email.utils import formatdate
 
 import pytest
 
-from raylite.protocol.errors import NoReply
+from raylite.protocol.errors import Error, NoReply
 from raylite.protocol.hrana.extension import Cancel
 from raylite.router.remote.gateway import GatewayClient
 
@@ -36,16 +38,8 @@ async def server(*responses):
         yield f"http://127.0.0.1:{listening.sockets[0].getsockname()[1]}", requests
 
 
-@pytest.fixture(params=["event loop", "blocking socket"])
-def post(request):
-    async def send(url, token="t", seconds=30):
-        client, arguments = GatewayClient(url, token), (Cancel(""), Cancel, seconds)
-        if request.param == "event loop" or (blocking := client.reserve_blocking_post("x")) is None:
-            return (await client.pipeline("x", *arguments)).query_id
-        with closing(blocking):
-            return (await asyncio.to_thread(client.blocking_pipeline, blocking, *arguments)).query_id
-
-    return send
+async def post(url, token="t", seconds=30):
+    return (await GatewayClient(url, token).pipeline("x", Cancel(""), Cancel, seconds)).query_id
 
 
 @pytest.mark.parametrize(
@@ -60,7 +54,7 @@ def post(request):
         ([b"HTTP/1.0 200 OK\r\n\r\n", BODY, None], 2),
     ],
 )
-def test_valid_response_is_read_whole(post, parts, connections):
+def test_valid_response_is_read_whole(parts, connections):
     async def case():
         async with server(parts, parts) as (url, requests):
             assert [await post(url), await post(url)] == ["fine", "fine"]
@@ -80,7 +74,7 @@ def test_valid_response_is_read_whole(post, parts, connections):
         [OK, *[0.2, b"A: b\r\n"] * 4, sized(BODY)[len(OK) :]],
     ],
 )
-def test_broken_or_late_response_does_not_reach_the_next_request(post, parts):
+def test_broken_or_late_response_does_not_reach_the_next_request(parts):
     async def case():
         async with server(parts, [sized(BODY)]) as (url, requests):
             with pytest.raises(NoReply):
@@ -91,7 +85,7 @@ def test_broken_or_late_response_does_not_reach_the_next_request(post, parts):
     asyncio.run(case())
 
 
-def test_each_request_has_its_own_token_and_a_quoted_path(post):
+def test_each_request_has_its_own_token_and_a_quoted_path():
     async def case():
         async with server(*[[sized(BODY)]] * 3) as (url, requests):
             for token in ("a", "b", ""):
@@ -104,7 +98,7 @@ def test_each_request_has_its_own_token_and_a_quoted_path(post):
     assert b"Bearer" not in third
 
 
-def test_proxy_gets_the_whole_url(post, monkeypatch):
+def test_proxy_gets_the_whole_url(monkeypatch):
     async def case():
         async with server([sized(BODY)]) as (url, requests):
             monkeypatch.setenv("http_proxy", url)
@@ -115,7 +109,7 @@ def test_proxy_gets_the_whole_url(post, monkeypatch):
     asyncio.run(case())
 
 
-def test_connection_that_the_server_has_closed_is_not_reused(post):
+def test_connection_that_the_server_has_closed_is_not_reused():
     async def case():
         async with server([sized(BODY), None], [sized(BODY)]) as (url, requests):
             await post(url)
@@ -124,3 +118,35 @@ def test_connection_that_the_server_has_closed_is_not_reused(post):
             assert await post(url) == "fine"
 
     asyncio.run(case())
+
+
+@pytest.mark.parametrize(
+    ("status", "explanation", "may_have_applied"),
+    [
+        (407, "user and password", False),
+        (413, "client_max_body_size", False),
+        (502, "a proxy could not", True),
+    ],
+)
+def test_error_of_a_proxy_is_explained(status, explanation, may_have_applied):
+    async def case():
+        async with server([sized(b"<html>\xff").replace(b"200", b"%d" % status)]) as (url, _):
+            await post(url)
+
+    with pytest.raises(Error, match=explanation) as raised:
+        asyncio.run(case())
+    assert raised.value.may_have_applied == may_have_applied
+
+
+@pytest.mark.parametrize(
+    ("header", "seconds"), [("5", 5), ("DATE", 1000), ("-1", 0), ("nan", 0), ("9" * 400, 0)]
+)
+def test_retry_after_is_a_number_or_a_date(header, seconds):
+    async def case():
+        line = f"Retry-After: {header}\r\n".replace("DATE", formatdate(time.time() + 1000, usegmt=True))
+        async with server([sized(b"", line.encode()).replace(b"200 OK", b"429 No")]) as (url, _):
+            await post(url)
+
+    with pytest.raises(Error) as raised:
+        asyncio.run(case())
+    assert raised.value.retry_after_seconds == pytest.approx(seconds, rel=0.1)

@@ -11,6 +11,7 @@ import raylite
 from raylite.gateway.hrana import forwarding, responses
 from raylite.gateway.hrana.affinity import Affinity
 from raylite.gateway.http import binding
+from raylite.gateway.websocket import outbox
 
 INSERT = "INSERT INTO t (v) VALUES (1) RETURNING v"
 BATCH = {"batch": {"steps": [{"stmt": {"sql": INSERT}}]}}
@@ -57,6 +58,7 @@ def test_error_rolls_back_the_streams_transaction(
     assert direct.execute("SELECT v FROM t").rows == [(2,)]
 
 
+@pytest.mark.usefixtures("transport")
 def test_python_client_resolves_the_outcome(url, tokens, direct, monkeypatch, caplog):
     def fail_once(*_):
         monkeypatch.undo()
@@ -64,5 +66,6 @@ def test_python_client_resolves_the_outcome(url, tokens, direct, monkeypatch, ca
 
     db = raylite.connect(url, token=tokens["write"])
     monkeypatch.setattr(forwarding, "encode_results", fail_once)
+    monkeypatch.setattr(outbox, "is_small", fail_once)
     assert db.execute(INSERT).rows == direct.execute("SELECT v FROM t").rows == [(1,)]
     assert "a secret" in caplog.text

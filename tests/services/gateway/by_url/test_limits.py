@@ -127,6 +127,7 @@ def leave_free_pages(db, pages):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("transport")
 def test_index_build_reports_the_size_limit(direct, url, tokens):
     add_vectors(direct)
     leave_free_pages(direct, 2)

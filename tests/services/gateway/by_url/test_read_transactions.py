@@ -21,6 +21,7 @@ def database(request, direct, url, tokens):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("transport")
 def test_transaction_reads_one_snapshot_and_cannot_write(database, direct, tmp_path):
     direct.execute(INSERT)
     with direct.transaction() as writer, database.transaction(read_only=True) as tx:
@@ -41,6 +42,7 @@ def test_transaction_reads_one_snapshot_and_cannot_write(database, direct, tmp_p
     assert database.run_transaction(ids, read_only=True) == [1, 2]
 
 
+@pytest.mark.usefixtures("transport")
 def test_asyncio_transaction_survives_a_timeout(url, tokens, direct):
     async def use():
         database = await raylite.connect_async(url, token=tokens["write"])

@@ -1,16 +1,16 @@
 from itertools import islice
 
 import pytest
-from tests.services.http_server import new_token, serving
+from tests.services.http_server import new_token, serving_gateway
 
 import raylite
-from raylite import http
 from raylite.protocol.query import RayliteGeneratedSql
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("transport")
 def test_a_read_token_cannot_lift_lowered_limits_but_follows_the_feed():
-    with raylite.local(settings={"result_rows": 5}), serving(http.application()) as base:
+    with raylite.local(settings={"result_rows": 5}), serving_gateway() as base:
         direct = raylite.connect("shop", create=True)
         direct.execute("CREATE TABLE t (id INTEGER PRIMARY KEY)")
         direct.enable_changes("t")

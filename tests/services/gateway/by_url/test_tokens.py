@@ -2,19 +2,22 @@
 
 import asyncio
 import time
+from contextlib import suppress
 from unittest.mock import Mock, patch
 
 import pytest
-from tests.services.http_server import call, serving
+from tests.services.gateway.by_url.websocket.test_frames import exchange
+from tests.services.http_server import call, serving_gateway
 from tests.services.local_cli import cli
+from websockets.exceptions import InvalidStatus
+from websockets.sync.client import connect
 
 import raylite
-from raylite import http
 from raylite.cli.main import main
 from raylite.client.catalogue import choose_admin
 from raylite.gateway.databases import GatewayDatabaseManager
 from raylite.gateway.http.tokens import TokenAuthorizer
-from raylite.protocol import limits
+from raylite.protocol import limits, websocket
 from raylite.protocol import operations as ops
 from raylite.protocol.tokens import Grant, Token, format_token, secret_digest
 from raylite.router.background import background
@@ -26,14 +29,27 @@ ACCOUNT = "/client/v4/accounts/a/d1"
 def works(url, token):
     status = call(f"{url}/v3/pipeline", token, {"requests": [{"type": "close"}]})[0]
     assert status in (200, 401, 403)
+    assert works_on_websocket(url, token) == (status == 200)
     return status == 200
+
+
+def works_on_websocket(url, token):
+    base, _, name = url.replace("http", "ws", 1).partition("/db/")
+    options = {"additional_headers": {"Authorization": f"Bearer {token}"}, "proxy": None}
+    with (
+        suppress(InvalidStatus),
+        connect(base + websocket.PATH, subprotocols=[websocket.SUBPROTOCOL], **options) as socket,
+    ):
+        return exchange(socket, [1, name, None]).status == 400  # only an authorized query is decoded
+    return False
 
 
 def wait_until_refused(url, token):
     deadline = time.monotonic() + 30
-    while works(url, token):
+    while call(f"{url}/v3/pipeline", token, {"requests": []})[0] == 200:
         assert time.monotonic() < deadline
         time.sleep(0.05)
+    assert not works(url, token)
 
 
 def names(url, token):
@@ -53,7 +69,7 @@ def tenant(url, direct, root):
 
 @pytest.mark.slow
 def test_revocation_is_immediate_at_its_gateway_and_reaches_the_others(url, direct, root, tenant):
-    with serving(http.application()) as other:
+    with serving_gateway() as other:
         assert works(f"{other}/db/{direct.name}", tenant.token)
         raylite.revoke_token(tenant.name, url, token=root)
         assert not works(url, tenant.token)
@@ -112,7 +128,7 @@ def test_derived_tokens_are_few_and_end_with_their_creator(url, root, tenant, mo
 @pytest.mark.slow
 def test_derived_token_shares_its_creators_rate(url, direct, tenant):
     derived = raylite.create_token("second", "read", url, token=tenant.token)
-    with serving(http.application(rate=0.001)) as base:
+    with serving_gateway(rate=0.001) as base:
         statuses = [call(f"{base}{ACCOUNT}/access", one.token, method="GET")[0] for one in (tenant, derived)]
     assert statuses == [200, 429]
 
@@ -187,7 +203,7 @@ def test_custom_authorizer_creates_no_token(direct):
         async def who(self, token):
             return "ada"
 
-    with serving(http.application(authorizer=OneDatabase())) as base:
+    with serving_gateway(authorizer=OneDatabase()) as base:
         with pytest.raises(raylite.NotAllowed, match="custom authorizer"):
             raylite.create_token("ada", "read", f"{base}/db/{direct.name}")
         access = background.run(choose_admin(base)[0].send(ops.GetAccess(database=direct.name)))
@@ -224,6 +240,7 @@ def test_expired_derived_tokens_make_room(url, root, tenant, monkeypatch):
     assert names(url, root) == [tenant.name, f"{tenant.name}/a", f"{tenant.name}/d"]
 
 
+@pytest.mark.usefixtures("transport")
 def test_token_from_before_an_undelete_uses_the_route_cache(url, root, tenant):
     raylite.delete_database(url, token=root)
     raylite.undelete_database(url, token=root)
@@ -245,6 +262,7 @@ def test_token_from_before_an_undelete_uses_the_route_cache(url, root, tenant):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_script", [True, False], ids=["script", "batch"])
+@pytest.mark.usefixtures("transport")
 def test_revocation_stops_a_running_query(url, direct, root, tenant, is_script):
     endless = "WITH n(i) AS (SELECT 1 UNION ALL SELECT i FROM n) INSERT INTO t (v) SELECT max(i) FROM n"
     statements = ["INSERT INTO t (v) VALUES (1)", endless]

@@ -5,16 +5,19 @@ from unittest.mock import patch
 
 import pytest
 from starlette.routing import Router as Application
-from tests.services.http_server import serving
+from tests.services.http_server import serving, serving_gateway
 from tests.services.python_system import python_system
 
 import raylite
-from raylite import http
 from raylite.client import api, known_databases
 from raylite.client.process import process
 from raylite.gateway.hrana.routes import HranaRoutes
 from raylite.gateway.http.gate import AdmissionMiddleware
 from raylite.gateway.http.ports import AllowAllAuthorizer, TargetDatabase
+from raylite.gateway.http.shedding import SheddingMiddleware
+from raylite.gateway.partitions.reach import ReachWatch
+from raylite.gateway.websocket.connection import GatewayLayers
+from raylite.gateway.websocket.route import WebSocketMiddleware
 
 
 def pytest_itemcollected(item):
@@ -38,9 +41,17 @@ def served():
 
         def database(region="weur"):
             if region not in urls:
-                routes = HranaRoutes(Finder(region), AllowAllAuthorizer()).routes()
-                application = AdmissionMiddleware(Application(routes), AllowAllAuthorizer())
-                urls[region] = gateways.enter_context(serving(application, on_background_loop=True))
+                finder, authorizer = Finder(region), AllowAllAuthorizer()
+                admission = AdmissionMiddleware(
+                    Application(HranaRoutes(finder, authorizer).routes()), authorizer
+                )
+                shedding = SheddingMiddleware(admission, ReachWatch(None, None, 1.0), None)
+                application = WebSocketMiddleware(
+                    shedding, GatewayLayers(shedding, admission, authorizer, finder)
+                )
+                urls[region] = gateways.enter_context(
+                    serving(application, on_background_loop=True, websocket=True)
+                )
             return raylite.connect(f"{urls[region]}/db/shop")
 
         system.database = database
@@ -61,9 +72,7 @@ def names_become_urls():
             if system not in urls:
                 assert system is not None, "the gateway would start Ray"
                 gateway.close()
-                urls[system] = gateway.enter_context(
-                    serving(http.application(authorizer=AllowAllAuthorizer()))
-                )
+                urls[system] = gateway.enter_context(serving_gateway(authorizer=AllowAllAuthorizer()))
             return connect(f"{urls[system]}/db/{name}", **options)
 
         return connect_by_url

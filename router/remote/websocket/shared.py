@@ -1,0 +1,169 @@
+"""The WebSocket that all queries of one event loop and one token share. It runs no task."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import NamedTuple, cast
+
+from aiohappyeyeballs import AddrInfoType
+
+from raylite.protocol import limits, websocket
+from raylite.protocol.errors import NoReply
+from raylite.protocol.query import Answer, Failure
+from raylite.router.remote.websocket.wire import Destination, Wire, not_run_error, silence_error
+from raylite.runtime.platform import machine
+from raylite.runtime.platform.machine import boottime
+
+ResponseDecoder = Callable[[websocket.Response], Answer | Failure]
+
+
+class _Pending(NamedTuple):
+    reply: asyncio.Future[Answer | Failure]
+    silence_seconds: float
+    decode: ResponseDecoder
+
+
+class SharedSocket(asyncio.Protocol):
+    """A connection that takes queries until it is old or has failed, and closes after their responses.
+
+    Any thread may use `is_usable`, `has_failed`, `destination` and `address`.
+
+    Attributes:
+        handshake: Gets None when the connection is established, or else the error.
+        has_failed: Whether this connection, or a blocking one to its address, was lost, silent or sent away.
+    """
+
+    address: AddrInfoType
+    _transport: asyncio.Transport
+    _timer: asyncio.TimerHandle | None = None
+
+    def __init__(self, destination: Destination, on_closed: Callable[[SharedSocket], None]) -> None:
+        self.destination = destination
+        self._on_closed = on_closed
+        self._wire = Wire(destination)
+        self.uri = self._wire.uri
+        self._loop = asyncio.get_running_loop()
+        self.handshake: asyncio.Future[OSError | None] = self._loop.create_future()
+        self.has_failed = False
+        # Processes that start together must not all reconnect together.
+        share = (1 + machine.current_machine.random()) / 2
+        self._usable_until = boottime() + share * limits.WEBSOCKET_LIFETIME_SECONDS
+        self._pending: dict[int, _Pending] = {}
+        self._unsent: list[websocket.Request] = []
+        self._last_sent_number = 0
+        self._silent_ticks = 0
+        self._is_write_paused = False
+
+    @property
+    def is_usable(self) -> bool:
+        """Whether the connection takes new queries."""
+        return not self.has_failed and boottime() < self._usable_until
+
+    def start_request(
+        self, database: str, query: bytes, silence_seconds: float, decode: ResponseDecoder
+    ) -> asyncio.Future[Answer | Failure]:
+        """Send a query with the others of this iteration of the loop. The future has no deadline."""
+        request = self._wire.new_request(database, query)
+        reply: asyncio.Future[Answer | Failure] = self._loop.create_future()
+        self._pending[request.number] = _Pending(reply, silence_seconds, decode)
+        if not self._unsent:
+            self._loop.call_soon(self._flush)
+        self._unsent.append(request)
+        return reply
+
+    def close(self, reason: str = "the client closed the connection") -> None:
+        """End the connection, and fail the queries that wait."""
+        self._usable_until = 0.0
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+            if not self._transport.is_closing():
+                self._wire.close()
+                self._transport.write(self._wire.take_output())
+            self._transport.abort()  # `close` would wait for a silent peer
+        self._fail_after(self._last_sent_number)
+        for number in [*self._pending]:
+            self._fail(number, NoReply(self.destination.url, reason))
+        self._on_closed(self)
+
+    # asyncio's callbacks
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast("asyncio.Transport", transport)
+        self._transport.write(self._wire.take_output())
+        self._timer = self._loop.call_later(limits.WEBSOCKET_HEARTBEAT_SECONDS, self._on_tick)
+
+    def data_received(self, data: bytes) -> None:
+        self._silent_ticks = 0
+        try:
+            for message in self._wire.receive(data):
+                self._deliver(message)
+            if self._wire.has_ended:
+                raise ConnectionResetError("the gateway closed the connection")
+        except ConnectionError as error:
+            self.connection_lost(error)
+            return
+        if output := self._wire.take_output():
+            self._transport.write(output)
+        if self._wire.is_established and not self.handshake.done():
+            self.handshake.set_result(None)
+
+    def eof_received(self) -> None:
+        self.data_received(b"")
+
+    def connection_lost(self, error: Exception | None) -> None:
+        if not self.handshake.done():
+            self.handshake.set_result(error if isinstance(error, OSError) else ConnectionResetError())
+        if self._timer is not None:
+            self.has_failed = True
+            self.close(f"the connection failed ({error or 'closed'})")
+
+    def pause_writing(self) -> None:
+        self._is_write_paused = True
+
+    def resume_writing(self) -> None:
+        self._is_write_paused = False
+        self._flush()
+
+    def _flush(self) -> None:
+        pending = self._pending
+        self._unsent = [
+            one for one in self._unsent if one.number in pending and not pending[one.number].reply.done()
+        ]
+        if self._unsent and not (self._is_write_paused or self._transport.is_closing()):
+            requests, self._unsent = self._unsent, []
+            self._last_sent_number = requests[-1].number
+            self._wire.send(requests)
+            self._transport.write(self._wire.take_output())
+
+    def _deliver(self, message: websocket.Response | websocket.GoAway) -> None:
+        if isinstance(message, websocket.GoAway):
+            self.has_failed = True
+            self._fail_after(message.last_number)
+        elif (pending := self._pending.pop(message.number, None)) and not pending.reply.done():
+            try:
+                pending.reply.set_result(pending.decode(message))
+            except Exception as error:  # noqa: BLE001 - it belongs to the query
+                pending.reply.set_exception(error)
+
+    def _on_tick(self) -> None:
+        """Count silence in ticks, so that a stall of this process blames no gateway."""
+        self._timer = self._loop.call_later(limits.WEBSOCKET_HEARTBEAT_SECONDS, self._on_tick)
+        silence = self._silent_ticks * limits.WEBSOCKET_HEARTBEAT_SECONDS
+        self._silent_ticks += bool(self._pending)
+        self.has_failed |= silence >= limits.URL_SILENCE_SECONDS
+        for number, one in [*self._pending.items()]:
+            if one.reply.done() or silence >= one.silence_seconds:
+                self._fail(number, silence_error(self.destination.url, silence))
+        self._flush()
+        if not (self._pending or self.is_usable):
+            self.close()
+
+    def _fail_after(self, last_number: int) -> None:
+        for number in [one for one in self._pending if one > last_number]:
+            self._fail(number, not_run_error(self.destination.url))
+
+    def _fail(self, number: int, error: Exception) -> None:
+        if not (reply := self._pending.pop(number).reply).done():
+            reply.set_exception(error)
