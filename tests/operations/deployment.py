@@ -6,6 +6,7 @@ import signal
 import sys
 import time
 from contextlib import contextmanager
+from pathlib import Path
 
 from tests.cluster.ray_processes import until
 from tests.operations import history, programs, proxy
@@ -133,6 +134,17 @@ class Deployment:
         name = f"new-{secrets.token_hex(4)}"
         self.lan.run(*_PROGRAM, "sign_up", _URL_PREFIX, name, environment=self._url_environment)
         say(f"created {name}")
+
+    def start_gunicorn(self, worker_class, port):
+        """Serve web_application.py, which trusts the proxy's certificate by raylite's own variable."""
+        environment = {
+            "RAYLITE_URL": f"{_URL_PREFIX}web-{worker_class}",
+            "RAYLITE_TOKEN": self._url_environment["RAYLITE_TOKEN"],
+            "RAYLITE_CA_FILE": str(proxy.certificate(self.lan)),
+        }
+        options = f"--preload --workers 2 --worker-class {worker_class} --bind 127.0.0.1:{port} --timeout 120"
+        command = ["gunicorn", *options.split(), "--pythonpath", Path(__file__).parent, "web_application"]
+        return self.lan.spawn(f"gunicorn-{worker_class}", command, environment)
 
     def use_libsql(self):
         name = f"libsql-{secrets.token_hex(4)}"
