@@ -14,6 +14,7 @@ BENCHMARKS = {
     "compare": "latency and CPU time, beside another installation of raylite",
     "http": "the HTTP clients, beside the direct client and D1 in workerd, which `just compat` installs",
     "wagtail": "Wagtail's pages and publishing by URL, beside a SQLite file",
+    "by-url": "queries by URL and in the cluster, beside another installation",
     "url-client": "a lone query by URL, beside the client of another installation",
     "calls": "transfers by `db.call`, beside interactive transactions and PostgreSQL",
     "watch": "the delay from a write to a live query and a change feed, beside PostgreSQL's NOTIFY",

@@ -18,10 +18,12 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from functools import partial
+from itertools import count
 from multiprocessing.connection import Connection
 from typing import Any, NamedTuple
 
 import aiohttp
+import msgspec
 import psutil
 import uvloop
 
@@ -30,7 +32,7 @@ from benchmarks.peers import free_ports
 from benchmarks.record import Recorder
 from raylite.actors.cluster.gateways import GatewayOptions
 from raylite.gateway import gateway
-from raylite.protocol import limits
+from raylite.protocol import limits, websocket
 from raylite.protocol.tokens import Scope
 from raylite.router.background import background
 
@@ -39,6 +41,7 @@ REQUESTS_PER_SECOND = 20
 _RAY_WORKER_NICENESS = 15
 PIPELINE, CURSOR = "/db/abuser/v3/pipeline", "/db/abuser/v3/cursor"
 REST = "/client/v4/accounts/raylite/d1/database/abuser"
+SOCKET, SOME_ID = websocket.PATH, "DATABASE_ID".ljust(32)
 CLOSE = {"type": "close"}
 
 
@@ -84,13 +87,18 @@ def many_values() -> bytes:
     row = b"[" + b",".join([b'{"type":"integer","value":"1234"}'] * 36) + b"]"
     query = {
         "type": "raylite_query",
-        "database_id": "DATABASE_ID",
+        "database_id": SOME_ID,
         "mode": "many",
         "seconds": 30,
         "query_id": "",
     }
     query |= {"key": "A" * 22 + "==", "stmts": [{"sql": "SELECT missing", "arg_rows": "X"}]}
     return encoded({"requests": [query, CLOSE]}, b"[" + b",".join([row] * 100_000) + b"]")
+
+
+def frame(sql: str, queries: int = 1, args: object = ()) -> Callable[[], bytes]:
+    query = {"database_id": SOME_ID, "mode": "run", "seconds": 30, "query_id": "", "expect_read": True}
+    return partial(websocket.encode, [query | {"stmts": [{"sql": sql, "args": args}]}] * queries)
 
 
 BLOB = "SELECT zeroblob(45000000)"
@@ -162,6 +170,26 @@ ABUSES = {
         partial(encoded, {"action": "init", "etag": "0" * 32}),
         32,
     ),
+    "socket-flood": Abuse("Small queries on 1,000 WebSockets", READ, SOCKET, frame("SELECT 1"), 1000),
+    "socket-frames": Abuse(
+        "Frames of 64 queries on 200 WebSockets", READ, SOCKET, frame("SELECT 1", 64), 200
+    ),
+    "socket-unread": Abuse(
+        "Results of 45 MB on WebSockets that it does not read", READ, SOCKET, frame(BLOB), 40, False
+    ),
+    "socket-blobs": Abuse(
+        "Results of 180 MB on WebSockets", WRITE, SOCKET, frame(series(4, "zeroblob(45000000)")), 2
+    ),
+    "socket-integers": Abuse(
+        "Results of 4 million integers on WebSockets",
+        WRITE,
+        SOCKET,
+        frame(series(200_000, ", ".join("i" * 20))),
+        2,
+    ),
+    "socket-malformed": Abuse(
+        "Frames of 60,000 arrays", READ, SOCKET, frame("SELECT ?", 1, [[[]] * 60_000]), 200
+    ),
 }
 
 
@@ -171,7 +199,7 @@ def abuse_in_child(
     """Send one kind of request until the time is over. Report when that begins, and then the statuses."""
     os.nice(_RAY_WORKER_NICENESS)  # it would otherwise take the cores from the gateway
     abuse, statuses = ABUSES[name], Counter[str]()
-    body = memoryview(abuse.body().replace(b"DATABASE_ID", database_id.encode()))
+    body = memoryview(abuse.body().replace(SOME_ID.encode(), database_id.encode()))
     head = (
         f"POST {abuse.path} HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {token}\r\n"
         f"Content-Type: application/json\r\nContent-Length: {len(body)}\r\n\r\n"
@@ -197,8 +225,34 @@ def abuse_in_child(
         finally:
             writer.transport.abort()
 
+    async def repeat_on_socket() -> None:
+        queries, numbers = msgspec.msgpack.decode(body, type=list[msgspec.Raw]), count(1)
+        url, headers = f"http://127.0.0.1:{port}{SOCKET}", {"authorization": f"Bearer {token}"}
+
+        async def send_frames(socket: aiohttp.ClientWebSocketResponse) -> None:
+            while True:
+                await socket.send_bytes(websocket.encode([(next(numbers), "abuser", one) for one in queries]))
+                left = len(queries)
+                while left:
+                    for one in websocket.decode_gateway_messages(await socket.receive_bytes()):
+                        if not isinstance(one, websocket.RowsPart):
+                            statuses[str(getattr(one, "status", type(one).__name__))] += 1
+                            left -= not isinstance(one, websocket.GoAway)
+                        elif not abuse.reads:
+                            await asyncio.Event().wait()
+
+        async with aiohttp.ClientSession(headers=headers) as session:
+            while True:
+                try:
+                    await send_frames(await session.ws_connect(url, protocols=[websocket.SUBPROTOCOL]))
+                except (aiohttp.ClientError, OSError, TypeError):
+                    statuses["closed"] += 1
+
     async def run() -> None:
-        tasks = [asyncio.create_task(repeat()) for _ in range(abuse.connections)]
+        tasks = [
+            asyncio.create_task(repeat_on_socket() if abuse.path == SOCKET else repeat())
+            for _ in range(abuse.connections)
+        ]
         parent.send(None)
         await asyncio.sleep(seconds)
         for one in tasks:
