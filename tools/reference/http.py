@@ -19,6 +19,7 @@ OTHER_ROUTES = (
         "`POST /db/{database}/v2/pipeline`, `/v3/pipeline`",
         "Run requests of [Hrana](../internals/hrana.md), libSQL's protocol.",
     ),
+    ("`GET /websocket`", "Open [the WebSocket](../internals/websocket.md) of raylite's own client."),
     ("`POST /db/{database}/v3/cursor`", "Run a Hrana batch, and stream its rows."),
     (
         "`GET /db/{database}/v2`, `/v3`",
