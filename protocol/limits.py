@@ -403,7 +403,7 @@ URL_KEEPALIVE_SECONDS = 4.0
 URL_SILENCE_SECONDS = 3.0
 """Time without any data on its WebSocket after which a Python client repeats its queries on a new connection."""
 URL_DEAD_PEER_SECONDS = 9
-"""The same for a script or a statement of a transaction, which it cannot repeat, and for an unacknowledged packet."""
+"""The same for a script or a statement of a transaction, which may then fail, and for an unacknowledged packet."""
 URL_HTTP_FALLBACK_SECONDS = 60.0
 """Time for which a Python client uses HTTP after a gateway or proxy has refused a WebSocket."""
 URL_WEBSOCKET_TOKENS = 32

@@ -104,7 +104,7 @@ GatewayMessage = Response | RowsPart | GoAway
 encode: Final = msgspec.msgpack.Encoder().encode
 _STRUCTURE: Final = msgspec.msgpack.Decoder(msgspec.Raw)
 _REQUESTS: Final[msgspec.msgpack.Decoder[list[Request]]] = msgspec.msgpack.Decoder(
-    Annotated[list[Request], msgspec.Meta(min_length=1, max_length=limits.WEBSOCKET_FRAME_QUERIES)]
+    Annotated[list[Request], msgspec.Meta(max_length=limits.WEBSOCKET_FRAME_QUERIES)]
 )
 _QUERY: Final = msgspec.msgpack.Decoder(SocketQuery)
 _GATEWAY_MESSAGES: Final = msgspec.msgpack.Decoder(list[GatewayMessage])

@@ -20,7 +20,7 @@ from raylite.runtime.stream.connection import Connection
 _UNKNOWN_TRANSACTION_REASON = (
     "the current primary has no record of the transaction, probably because of a failover"
 )
-_ROLLED_BACK_REASON = "the client requested a rollback"
+_ROLLED_BACK_REASON = "the client requested a rollback, or lost its connection to a gateway"
 
 
 def time_limit_reason(seconds: float, source: str = "the setting `transaction_seconds`") -> str:

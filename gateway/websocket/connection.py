@@ -119,6 +119,8 @@ class ClientConnection:
     def _start_requests(self, frame: bytes) -> None:
         requests = websocket.decode_requests(frame)
         self._layers.on_requests(len(requests))
+        if not requests:
+            self._outbox.send_heartbeat()
         for request in requests:
             if request.number <= self._last_number:
                 raise ValueError("the numbers do not increase")

@@ -18,7 +18,7 @@ from raylite.protocol import limits, websocket
 from raylite.protocol.errors import NoReply
 from raylite.router.remote.dialing import connect_error, new_socket, tls_context
 from raylite.router.remote.websocket.shared import SharedSocket
-from raylite.router.remote.websocket.wire import Wire, not_run_error, silence_error
+from raylite.router.remote.websocket.wire import UpgradeRefused, Wire, not_run_error, silence_error
 from raylite.runtime.platform import green_threads
 from raylite.runtime.platform.machine import boottime
 from raylite.runtime.platform.signals import reraise_if_from_signal_handler
@@ -126,6 +126,9 @@ class Loan:
                 raise ConnectionResetError("the gateway closed the connection")
             connection.wire.send([connection.wire.new_request(database, query)])
             connection.flush(seconds)
+        except UpgradeRefused as error:
+            self._guide.accepts_more = False
+            raise connect_error(self._guide.destination.url, error) from None
         except OSError as error:  # the gateway discards an incomplete frame
             reraise_if_from_signal_handler(error)
             self._guide.has_failed = True
@@ -177,7 +180,7 @@ class Loan:
 
 def borrow(guide: SharedSocket) -> Loan | None:
     """Return a loan, or None if the event loop must send the query."""
-    if green_threads.is_half_patched():
+    if not guide.accepts_more or green_threads.is_half_patched():
         return None
     pool = _pools[green_threads.socket_owner()]
     return Loan(pool, guide) if len(pool.loans) < limits.MAX_BLOCKING_SOCKETS else None

@@ -8,14 +8,17 @@ import socket
 from collections import defaultdict
 from contextlib import ExitStack
 from dataclasses import dataclass
+from functools import partial
+from ipaddress import ip_address
 from typing import Final
 
 import aiohappyeyeballs
 
 from raylite.protocol import limits
 from raylite.protocol.errors import Error, Unreachable
+from raylite.router.query.calling_thread import call_soon_unless_closed
 from raylite.router.remote.dialing import connect_error, new_socket, tls_context
-from raylite.router.remote.websocket.shared import SharedSocket
+from raylite.router.remote.websocket.shared import RENEWAL_SECONDS, SharedSocket
 from raylite.router.remote.websocket.wire import Destination, UpgradeRefused, not_run_error
 from raylite.runtime.platform.machine import boottime
 
@@ -32,7 +35,7 @@ class _Server:
     """What a client has learned about a URL.
 
     Attributes:
-        http_until: The `boottime` before which no WebSocket is opened.
+        http_until: The `boottime` before which no WebSocket is opened, or 0.0 unless the client has fallen back.
         retries_left: How many more handshakes may go unanswered before the client tries HTTP. Where one has
             succeeded before, the likely cause is a gateway that hangs, and not a proxy that drops handshakes.
         latest: The last connection that reached an address.
@@ -55,20 +58,27 @@ class WebSocketPool:
     def get_if_open(self, destination: Destination | None) -> SharedSocket | None:
         """Return the connection that takes queries now. Any thread may call this method."""
         found = self._current.get(destination)
-        return found if found is not None and found.is_usable else None
+        if found is None or not found.is_usable:
+            return None
+        if (now := boottime()) > found.renew_at:
+            found.renew_at = now + RENEWAL_SECONDS
+            call_soon_unless_closed(found.handshake.get_loop(), partial(self._start_dial, found.destination))
+        return found
 
     async def acquire(self, destination: Destination, seconds: float) -> SharedSocket | None:
         """Return a usable connection, or None if the query must go by HTTP. After an error, nothing was sent."""
         if (found := self.get_if_open(destination)) is not None:
             return found
-        if (dial := self._dials.get(destination)) is None:
-            self._current.pop(destination, None)
-            is_full = len(self._current) + len(self._dials) >= limits.URL_WEBSOCKET_TOKENS
-            if is_full or boottime() < self._servers[destination.url].http_until:
-                return None
-            dial = self._dials[destination] = asyncio.create_task(self._dial(destination))
-            dial.add_done_callback(lambda _: self._dials.pop(destination))
-        await asyncio.wait([dial], timeout=seconds)
+        server = self._servers[destination.url]
+        is_full = len({*self._current, *self._dials, destination}) > limits.URL_WEBSOCKET_TOKENS
+        if is_full or boottime() < server.http_until:
+            return None
+        dial = self._start_dial(destination)
+        if server.http_until:  # the last handshake failed, so no query waits for this one
+            return None
+        await asyncio.wait([dial], timeout=seconds if server.retries_left else seconds / 2)
+        if not (dial.done() or server.retries_left):
+            return None
         if not dial.done() or dial.cancelled():
             raise connect_error(destination.url, TimeoutError())
         if isinstance(opened := dial.result(), Error):
@@ -86,6 +96,12 @@ class WebSocketPool:
             one.close()
         await asyncio.sleep(0)  # a transport closes its socket in the next iteration
 
+    def _start_dial(self, destination: Destination) -> asyncio.Task[SharedSocket | Error | None]:
+        if (dial := self._dials.get(destination)) is None:
+            dial = self._dials[destination] = asyncio.create_task(self._dial(destination))
+            dial.add_done_callback(lambda _: self._dials.pop(destination))
+        return dial
+
     async def _dial(self, destination: Destination) -> SharedSocket | Error | None:
         server = self._servers[destination.url]
         opening = SharedSocket(destination, self._on_closed)
@@ -102,12 +118,19 @@ class WebSocketPool:
             failure = opening.handshake.result() if opening.handshake.done() else TimeoutError("timed out")
             if failure is not None:
                 opening.has_failed = True
-                return _on_handshake_failed(destination.url, server, failure)
+                if (retry := _on_handshake_failed(destination.url, server, failure)) is None:
+                    self._retire(destination)
+                return retry
             undo.pop_all()
-        server.retries_left = _HANDSHAKE_RETRIES
+        server.retries_left, server.http_until = _HANDSHAKE_RETRIES, 0.0
         if opening.is_usable:
+            self._retire(destination)
             self._current[destination] = opening
         return opening
+
+    def _retire(self, destination: Destination) -> None:
+        if (old := self._current.get(destination)) is not None:
+            old.is_replaced = True
 
     def _on_closed(self, closed: SharedSocket) -> None:
         self._unclosed.discard(closed)
@@ -120,7 +143,7 @@ async def _connect(opening: SharedSocket, server: _Server) -> None:
     loop = asyncio.get_running_loop()
     uri = opening.uri
     tls = tls_context() if uri.secure else None
-    addresses = await loop.getaddrinfo(uri.host, uri.port, type=socket.SOCK_STREAM)
+    addresses = await _resolve(uri.host, uri.port)
     if (latest := server.latest) is not None and latest.has_failed:
         addresses.sort(key=lambda one: one[4] == latest.address[4])
     connected = await aiohappyeyeballs.start_connection(
@@ -131,6 +154,14 @@ async def _connect(opening: SharedSocket, server: _Server) -> None:
     await loop.create_connection(
         lambda: opening, sock=connected, ssl=tls, server_hostname=uri.host if tls else None
     )
+
+
+async def _resolve(host: str, port: int) -> list[aiohappyeyeballs.AddrInfoType]:
+    try:
+        family = socket.AF_INET6 if ip_address(host).version == 6 else socket.AF_INET
+    except ValueError:  # only a name needs the application's executor, which may be busy
+        return [*await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)]
+    return [(family, socket.SOCK_STREAM, 0, "", (host, port))]
 
 
 def _on_handshake_failed(url: str, server: _Server, failure: OSError) -> Unreachable | None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import NamedTuple, cast
+from typing import Final, NamedTuple, cast
 
 from aiohappyeyeballs import AddrInfoType
 
@@ -17,6 +17,9 @@ from raylite.runtime.platform.machine import boottime
 
 ResponseDecoder = Callable[[websocket.Response], Answer | Failure]
 
+RENEWAL_SECONDS: Final = 5.0
+"""Time for which a connection stays usable after `renew_at`, and between the attempts to replace it."""
+
 
 class _Pending(NamedTuple):
     reply: asyncio.Future[Answer | Failure]
@@ -25,12 +28,14 @@ class _Pending(NamedTuple):
 
 
 class SharedSocket(asyncio.Protocol):
-    """A connection that takes queries until it is old or has failed, and closes after their responses.
+    """A connection that takes queries until it is replaced, is unused or has failed, and closes after their responses.
 
-    Any thread may use `is_usable`, `has_failed`, `destination` and `address`.
+    Any thread may use its attributes and `is_usable`.
 
     Attributes:
-        handshake: Gets None when the connection is established, or else the error.
+        handshake: Gets None when a frame has passed in each direction, or else the error.
+        renew_at: The `boottime` after which a query should start to open the successor, and postpone this time.
+        accepts_more: Whether its address has accepted every blocking connection.
         has_failed: Whether this connection, or a blocking one to its address, was lost, silent or sent away.
     """
 
@@ -45,10 +50,11 @@ class SharedSocket(asyncio.Protocol):
         self.uri = self._wire.uri
         self._loop = asyncio.get_running_loop()
         self.handshake: asyncio.Future[OSError | None] = self._loop.create_future()
-        self.has_failed = False
+        self.has_failed = self.is_replaced = False
+        self.accepts_more = True
         # Processes that start together must not all reconnect together.
         share = (1 + machine.current_machine.random()) / 2
-        self._usable_until = boottime() + share * limits.WEBSOCKET_LIFETIME_SECONDS
+        self.renew_at = boottime() + share * limits.WEBSOCKET_LIFETIME_SECONDS
         self._pending: dict[int, _Pending] = {}
         self._unsent: list[websocket.Request] = []
         self._last_sent_number = 0
@@ -58,7 +64,7 @@ class SharedSocket(asyncio.Protocol):
     @property
     def is_usable(self) -> bool:
         """Whether the connection takes new queries."""
-        return not self.has_failed and boottime() < self._usable_until
+        return not (self.has_failed or self.is_replaced) and boottime() < self.renew_at + RENEWAL_SECONDS
 
     def start_request(
         self, database: str, query: bytes, silence_seconds: float, decode: ResponseDecoder
@@ -74,7 +80,7 @@ class SharedSocket(asyncio.Protocol):
 
     def close(self, reason: str = "the client closed the connection") -> None:
         """End the connection, and fail the queries that wait."""
-        self._usable_until = 0.0
+        self.is_replaced = True
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -104,10 +110,13 @@ class SharedSocket(asyncio.Protocol):
         except ConnectionError as error:
             self.connection_lost(error)
             return
+        if not self.handshake.done():
+            if self._wire.has_frames:
+                self.handshake.set_result(None)
+            elif self._wire.is_established:
+                self._wire.send([])  # a proxy may pass the upgrade, and nothing after it
         if output := self._wire.take_output():
             self._transport.write(output)
-        if self._wire.is_established and not self.handshake.done():
-            self.handshake.set_result(None)
 
     def eof_received(self) -> None:
         self.data_received(b"")

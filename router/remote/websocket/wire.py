@@ -90,6 +90,7 @@ class Wire:
 
     Attributes:
         is_established: Whether the handshake has succeeded.
+        has_frames: Whether a frame has arrived since.
         last_number: The number of the latest request.
     """
 
@@ -107,7 +108,7 @@ class Wire:
         self._protocol.send_request(handshake)
         self._fragments: list[bytes | bytearray | memoryview] = []
         self._partial: defaultdict[int, _PartialRows] = defaultdict(_PartialRows)
-        self.is_established = False
+        self.is_established = self.has_frames = False
         self.last_number = 0
 
     @property
@@ -164,6 +165,7 @@ class Wire:
                 self.is_established = True
             elif event.opcode in (Opcode.BINARY, Opcode.CONT):
                 self._fragments.append(event.data)
+                self.has_frames = True
                 if event.fin:
                     try:
                         self._decode(b"".join(self._fragments), messages)

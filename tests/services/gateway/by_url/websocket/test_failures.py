@@ -128,9 +128,32 @@ def test_connections_are_replaced_and_a_transaction_continues(connect, balancer,
         transaction.execute(INSERT)
         before = len(balancer.connections)
         time.sleep(1.3)
-        for _ in range(3):
+        transaction.execute(INSERT)
+        until(lambda: len(balancer.connections) > before, "a new connection")
+        for _ in range(2):
+            time.sleep(0.3)  # the old one closes
             transaction.execute(INSERT)
-    assert (count(db), len(balancer.connections) > before) == (4, True)
+    assert count(db) == 4
+
+
+def test_old_connection_serves_while_the_name_does_not_resolve(connect, balancer, monkeypatch):
+    async def fail(*given):
+        lookups.append(given)
+        raise socket.gaierror
+
+    monkeypatch.setattr(limits, "WEBSOCKET_LIFETIME_SECONDS", 1.0)
+    db, lookups = connect(balancer.url), []
+    monkeypatch.setattr(pool, "_resolve", fail)
+    until(lambda: count(db) or lookups, "a lookup")
+    assert (db.execute(INSERT).meta.total_attempts, db.transport) == (1, "websocket")
+
+
+def test_refused_blocking_socket_leaves_the_shared_one_in_use(direct, tokens, monkeypatch):
+    monkeypatch.setattr(limits, "WEBSOCKET_MEMORY_BYTES", 120 << 10)
+    with serving_gateway() as base:
+        db = raylite.connect(f"{base}/db/{direct.name}", token=tokens["write"])
+        assert [db.execute(INSERT).meta.total_attempts for _ in range(4)] == [1, 2, 1, 1]
+        assert db.transport == "websocket"
 
 
 def test_gateway_that_stops_finishes_its_script_and_sends_its_clients_elsewhere(
@@ -200,7 +223,7 @@ def test_dead_first_address_fails_no_attempt(gateway, direct, tokens, monkeypatc
     assert db.transport == "websocket"
 
 
-@pytest.mark.parametrize("obstacle", ["no upgrade", "no route", "refusal", "silence"])
+@pytest.mark.parametrize("obstacle", ["no upgrade", "no route", "refusal", "silence", "no frames"])
 def test_client_falls_back_to_http_and_says_so(direct, tokens, obstacle, caplog, monkeypatch):
     application, handshakes = http.application(), []
 
@@ -209,13 +232,18 @@ def test_client_falls_back_to_http_and_says_so(direct, tokens, obstacle, caplog,
             handshakes.append(scope)
             if obstacle == "refusal":
                 return await Response("no", 403)(scope, receive, send)
+            if obstacle == "no frames":
+                await receive()
+                await send({"type": "websocket.accept", "subprotocol": "raylite.1"})
+                await receive()
+                return None
             if obstacle == "silence":
                 return await asyncio.sleep(2)
         return await application(scope, receive, send)
 
     caplog.set_level(logging.INFO, "raylite.transport")
     monkeypatch.setattr(limits, "CONNECT_TIMEOUT_SECONDS", 1.0)
-    with serving(proxy, websocket=obstacle == "no route") as base:
+    with serving(proxy, websocket=obstacle in ("no route", "no frames")) as base:
         db = raylite.connect(f"{base}/db/{direct.name}", token=tokens["write"])
         db.exec(INSERT)
         assert (count(db), db.transport, len(handshakes)) == (1, "http", 1)

@@ -78,7 +78,7 @@ def test_connection_reaches_only_its_tokens_database(server, direct):
     [
         pickle.dumps(print),
         "text",
-        b"\x90",
+        b"",
         b"\xdd\xff\xff\xff\xff",
         b"\x91" * 60_000,
         w.encode([[1, "a", 0]] * 65),
@@ -155,7 +155,7 @@ def test_waiting_queries_of_all_databases_share_frames(gateway, url, tokens, mon
     sizes, decode = [], w.decode_requests
     monkeypatch.setattr(w, "decode_requests", lambda frame: sizes.append(len(decode(frame))) or decode(frame))
     asyncio.run(main())
-    assert sizes == [1, 64, 6]
+    assert sizes == [0, 1, 64, 6]
 
 
 def test_query_that_is_said_to_fit_a_frame_does():
