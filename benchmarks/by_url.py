@@ -59,7 +59,7 @@ async def rate(step: Callable[[], Awaitable[object]]) -> float:
 
 def blocking_rate(db: raylite.Database, sql: str) -> float:
     times = []
-    for _ in range(100):
+    for _ in range(150):
         began = time.perf_counter()
         db.execute(sql, key())
         times.append(time.perf_counter() - began)

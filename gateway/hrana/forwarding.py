@@ -6,6 +6,7 @@ import asyncio
 import hashlib
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
+from functools import partial
 from typing import Final, cast
 
 from msgspec import Struct
@@ -14,6 +15,7 @@ from msgspec.structs import replace
 from raylite.client.features.feed.reader import FEED_PAGE_QUERY_SQL
 from raylite.gateway.hrana.responses import encode_rows
 from raylite.gateway.http.access import Access, Rules
+from raylite.gateway.http.budget import THREAD_THRESHOLD_BYTES
 from raylite.gateway.http.guard import write_audit_record_on_exit
 from raylite.gateway.http.ports import TargetDatabase
 from raylite.gateway.http.reading import bearer_token, rejecting
@@ -109,17 +111,6 @@ class Forwarder(Struct, frozen=True):
         """Return the query that the client may run, or raise."""
         self._check_database(message.database_id)
         access = self.access
-        config = self.target.router.config
-        may_write = access.may_write
-        max_seconds = config.max_query_seconds if may_write else config.query_seconds
-
-        def decode() -> Query:
-            query = message.to_query(self._query_number(message.query_id), max_seconds)
-            for one in message.stmts:
-                while one.arg_rows:  # freeing millions of values at once would stall the event loop
-                    one.arg_rows.pop()
-            return _validated(query) if may_write else _restricted_to_reads(_validated(query))
-
         size = 0
         for one in message.stmts:
             size += 256 + len(one.sql) + 32 * len(one.args)
@@ -134,9 +125,22 @@ class Forwarder(Struct, frozen=True):
             or message.mode is Mode.SETTLE
         ):
             await access.require(Rules.WRITE)
-        query = await access.ticket.client.run(decode, size)
+        if size <= THREAD_THRESHOLD_BYTES:
+            query = self._decode(message)
+        else:
+            query = await access.ticket.client.run_on_thread(partial(self._decode, message))
         await access.before_step()
         return query
+
+    def _decode(self, message: x.RunQuery) -> Query:
+        config = self.target.router.config
+        may_write = self.access.may_write
+        max_seconds = config.max_query_seconds if may_write else config.query_seconds
+        query = message.to_query(self._query_number(message.query_id), max_seconds)
+        for one in message.stmts:
+            while one.arg_rows:  # freeing millions of values at once would stall the event loop
+                one.arg_rows.pop()
+        return _validated(query) if may_write else _restricted_to_reads(_validated(query))
 
     async def run_query(self, query: Query) -> Answer | Failure:
         """Forward a query that `check_query` has returned."""
@@ -206,11 +210,10 @@ class Forwarder(Struct, frozen=True):
         return 1 << 47 | int.from_bytes(hashlib.blake2b(text.encode(), digest_size=6).digest())
 
 
-def count_long_poll(access: Access, message: x.ExtensionRequest) -> None:
-    """If a request is a long poll, count it among the event streams. Raise `RejectedRequest` if they are full."""
-    if isinstance(message, x.RunQuery) and message.watch is not None:
-        with rejecting(429):
-            access.ticket.move_to(access.ticket.client.budget.event_streams)
+def count_long_poll(access: Access) -> None:
+    """Count a request among the event streams. Raise `RejectedRequest` if they are full."""
+    with rejecting(429):
+        access.ticket.move_to(access.ticket.client.budget.event_streams)
 
 
 def _transfer_rule(request: t.TransferRequest) -> Rule:

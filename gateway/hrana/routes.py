@@ -281,7 +281,8 @@ def _with_bookmark(response: Response, bookmark: str) -> Response:
 
 async def _forward(access: Access, target: TargetDatabase, message: ExtensionRequest) -> Json:
     """Forward a request. A disconnect does not cancel it, because the client retries under the same query id."""
-    count_long_poll(access, message)
+    if isinstance(message, RunQuery) and message.watch is not None:
+        count_long_poll(access)
     try:
         response = await Forwarder(access, target).respond(message)
     except Error as error:

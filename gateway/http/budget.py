@@ -146,6 +146,14 @@ class Client:
         """Return a coroutine that runs `work`, and charges its time on the event loop to this client."""
         return _MeteredCoroutine(work, self)
 
+    def has_turn(self) -> bool:
+        """Return whether a step of the client may start now."""
+        return not (
+            self._iteration_seconds > _ITERATION_SECONDS
+            or self._cpu.wait_seconds(monotonic())
+            or self._paused.locked()
+        )
+
     async def pause(self) -> None:
         """Let other tasks run if this one has run for long, and wait until the client is within its share of the CPU.
 
@@ -156,9 +164,8 @@ class Client:
             await asyncio.sleep(0)
         if self._is_slice_admitted:
             return
-        now = monotonic()
-        must_yield = self._iteration_seconds > _ITERATION_SECONDS
-        if must_yield or self._cpu.wait_seconds(now) or self._paused.locked():
+        if not self.has_turn():
+            must_yield = self._iteration_seconds > _ITERATION_SECONDS
             async with _deadline_for_turn(), self._paused:
                 if must_yield:
                     await asyncio.sleep(0)
@@ -222,16 +229,22 @@ class Client:
         Wall time would charge a modest client for the time that others held the GIL or the core. CPU time costs
         system calls, so it is used only while there are others.
         """
-        is_alone = self.budget.is_alone(self, monotonic())
-        clock = self._slice_clock = monotonic if is_alone else thread_time
-        began = self._slice_began = clock()
+        began = monotonic()
+        if is_alone := self.budget.is_alone(self, began):
+            self._slice_clock = monotonic
+        else:
+            self._slice_clock, began = thread_time, thread_time()
+        self._slice_began = began
         try:
             return resume(*arguments)
         finally:
-            seconds = clock() - began
+            seconds = self._slice_clock() - began
             self._slice_began = math.inf
-            self.charge(seconds)
-            if not is_alone:
+            if is_alone:
+                self._is_slice_admitted = False
+                self._cpu.spend(began, seconds / _SHARE_OF_ONLY_CLIENT)
+            else:
+                self.charge(seconds)
                 if not self._iteration_seconds:
                     asyncio.get_running_loop().call_soon(self._begin_iteration)
                 self._iteration_seconds += seconds

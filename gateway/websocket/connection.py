@@ -29,8 +29,12 @@ from raylite.protocol import limits, websocket
 from raylite.protocol.errors import Error, LimitExceeded, Overloaded
 from raylite.protocol.query import RESEND_AS_WRITE_RESPONSE, Answer, error_from_failure
 
+FRAME_HANDLER_EXTENSION: Final = "raylite.frames"
+"""An ASGI extension. The server offers each frame to its function `take`, and queues those that it declines."""
 _TASK_BYTES: Final = 8 << 10
 """The memory of a request that waits, without its message."""
+_UNCOUNTED_QUERY_BYTES: Final = 1 << 10
+"""The size up to which the limit on requests in flight is enough to bound the memory of decoded queries."""
 
 
 @dataclass(frozen=True)
@@ -101,13 +105,18 @@ class ClientConnection:
                 task.cancel()
 
     async def _read(self, receive: Receive) -> None:
-        while (message := await receive())["type"] == "websocket.receive":
+        extension = (self._handshake.scope.get("extensions") or {}).get(FRAME_HANDLER_EXTENSION, {})
+        while True:
+            extension["take"] = self._take_frame_if_due
+            message = await receive()
+            del extension["take"]  # no later frame may overtake this one
+            if message["type"] != "websocket.receive":
+                break
             try:
                 await self._client.pause()
-                if self._is_accepting:
-                    self._start_requests(message.get("bytes") or b"")
-            except (ValueError, Overloaded, LimitExceeded):
+            except Overloaded:
                 self._go_away()
+            self._take_frame(message.get("bytes") or b"")
         self._is_accepting = False
         self._outbox.close()
         if message.get("code") != websocket.NORMAL_CLOSURE:
@@ -115,6 +124,18 @@ class ClientConnection:
             if self._tasks:  # a first step may not have been sent yet
                 await asyncio.wait(self._tasks.values())
                 await self._transactions.roll_back()
+
+    def _take_frame_if_due(self, frame: bytes) -> bool:
+        if is_due := self._client.has_turn():
+            self._client.run_slice(self._take_frame, frame)
+        return is_due
+
+    def _take_frame(self, frame: bytes) -> None:
+        try:
+            if self._is_accepting and not self._outbox.is_closing:
+                self._start_requests(frame)
+        except (ValueError, Overloaded, LimitExceeded):
+            self._go_away()
 
     def _start_requests(self, frame: bytes) -> None:
         requests = websocket.decode_requests(frame)
@@ -178,12 +199,14 @@ class ClientConnection:
             name = normalize_database_name_or_id(request.database)
             access = Access(self._handshake, self._layers.authorizer, name, ticket)
             target = await authorize_query(access, self._layers.databases)
-            reserve_for_message(ticket, len(request.query))
+            if len(request.query) > _UNCOUNTED_QUERY_BYTES:
+                reserve_for_message(ticket, len(request.query))
             try:
                 message = websocket.decode_query(request.query)
             except ValueError as error:
                 raise malformed_body_error(error) from None
-            count_long_poll(access, message)
+            if message.watch is not None:
+                count_long_poll(access)
             await self._forward(request.number, Forwarder(access, target), message)
         except Exception as error:  # noqa: BLE001 - an unexpected one is logged
             body, status = error_body_and_status(self._handshake, error)
@@ -204,7 +227,9 @@ class ClientConnection:
             if query.transaction:
                 self._transactions.record(router, query, is_running=False)
             if isinstance(answer, Answer):
-                await self._send_answer(number, answer, forwarder.access.ticket)
+                holds_lock = bool(query.transaction) and not (query.key or query.expect_read)
+                is_urgent = holds_lock or (len(self._tasks) == 1 and self._outbox.is_empty)
+                await self._outbox.send_answer(number, answer, forwarder.access.ticket, is_urgent=is_urgent)
             elif answer == RESEND_AS_WRITE_RESPONSE:
                 self._outbox.post(websocket.Answered(number, None))
             else:
@@ -212,13 +237,6 @@ class ClientConnection:
                 self._outbox.post(websocket.Failed(number, details))
         except Error as error:
             self._outbox.post(websocket.Failed(number, error_details(error)))
-
-    async def _send_answer(self, number: int, answer: Answer, ticket: Ticket) -> None:
-        try:
-            await self._outbox.send_answer(number, answer, ticket)
-        except OSError:  # the client reads too slowly, or has left
-            self._go_away()
-            self._outbox.close()
 
     def _refuse(self, request: websocket.Request, response: Response) -> None:
         self._outbox.post(websocket.Refused(request.number, response.status_code, bytes(response.body)))

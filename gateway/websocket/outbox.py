@@ -9,6 +9,7 @@ from typing import Final
 import msgspec
 from starlette.types import Message, Send
 
+from raylite.client.execution.cursors import RowBatch
 from raylite.gateway.http.budget import Ticket
 from raylite.gateway.http.results import dropped_rows_error, encode_in_parts, is_small
 from raylite.gateway.http.waiting import run_until_waiting
@@ -29,11 +30,16 @@ class Outbox:
         self._messages: list[msgspec.Raw] = []
         self._is_due = asyncio.Event()
         self._flushes: list[asyncio.Future[None]] = []
-        self._is_closing = False
+        self.is_closing = False
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether no message waits."""
+        return not self._messages
 
     def post(self, message: websocket.GatewayMessage) -> None:
         """Queue a message, unless the connection has ended."""
-        if not self._is_closing:
+        if not self.is_closing:
             data = websocket.encode(message)
             self._memory.add(len(data))
             self._messages.append(msgspec.Raw(data))
@@ -45,39 +51,54 @@ class Outbox:
 
     def close(self) -> None:
         """Close the connection after the queued messages."""
-        self._is_closing = True
+        self.is_closing = True
         self._is_due.set()
 
-    async def send_answer(self, number: int, answer: Answer, ticket: Ticket) -> None:
+    async def send_answer(self, number: int, answer: Answer, ticket: Ticket, *, is_urgent: bool) -> None:
         """Send an answer. Large results go in parts, one in each frame, so that other responses can overtake them.
 
-        Raises:
-            Error: The results do not fit the client's share. See `encode_results`.
-            OSError: The client has left, or has stopped reading.
+        An urgent answer does not wait for others to share its frame.
+
+        Raise the errors of `encode_results` if the results do not fit the client's share.
         """
         batches = []
         column_count = 0
         for one in answer.results:
             batches.append(one.rows)
             column_count += len(one.columns)
-        if not is_small(batches, column_count):
-            arrays = encode_in_parts(ticket, batches, lambda _, rows: websocket.encode(rows), column_count)
-            index = 0
-            try:
-                async with aclosing(arrays):  # it empties the batches
-                    async for array in arrays:
-                        if array is None:
-                            index += 1
-                        else:
-                            await self._send_rows(number, index, array, ticket)
-            except (LimitExceeded, Overloaded) as error:
-                raise dropped_rows_error(error, answer.results) from None
-        self.post(websocket.Answered(number, answer))
+        try:
+            if not is_small(batches, column_count):
+                await self._send_batches(number, batches, column_count, ticket)
+            elif is_urgent and not self.is_closing:
+                frame = websocket.encode([websocket.Answered(number, answer)])
+                if sending := run_until_waiting(self._send({"type": "websocket.send", "bytes": frame})):
+                    ticket.memory.add(len(frame))
+                    await ticket.wait_for_client(sending, limits.HTTP_SENDING_SECONDS)
+                return
+        except (LimitExceeded, Overloaded) as error:
+            raise dropped_rows_error(error, answer.results) from None
+        except (OSError, RuntimeError):  # the client reads too slowly, or has left
+            self.close()
+        else:
+            self.post(websocket.Answered(number, answer))
+
+    async def _send_batches(
+        self, number: int, batches: list[RowBatch], column_count: int, ticket: Ticket
+    ) -> None:
+        """Send the rows, and empty the batches."""
+        index = 0
+        arrays = encode_in_parts(ticket, batches, lambda _, rows: websocket.encode(rows), column_count)
+        async with aclosing(arrays):
+            async for array in arrays:
+                if array is None:
+                    index += 1
+                else:
+                    await self._send_rows(number, index, array, ticket)
 
     async def _send_rows(self, number: int, index: int, array: bytes, ticket: Ticket) -> None:
         for at in range(0, len(array), _PART_BYTES):
             await ticket.client.pause()
-            if self._is_closing:
+            if self.is_closing:
                 raise ConnectionResetError
             end = at + _PART_BYTES
             self.post(websocket.RowsPart(number, index, array[at:end], end >= len(array)))
@@ -89,7 +110,7 @@ class Outbox:
         flushes: list[asyncio.Future[None]] = []
         try:
             with suppress(OSError, RuntimeError):  # ASGI servers raise either after a disconnect
-                while self._messages or not self._is_closing:
+                while self._messages or not self.is_closing:
                     await self._is_due.wait()
                     self._is_due.clear()
                     frame = websocket.encode(self._messages)
@@ -100,7 +121,7 @@ class Outbox:
                     _wake(flushes)
                 await self._send_in_time({"type": "websocket.close", "code": websocket.NORMAL_CLOSURE})
         finally:
-            self._is_closing = True
+            self.is_closing = True
             _wake(flushes + self._flushes)
 
     async def _send_in_time(self, message: Message) -> None:

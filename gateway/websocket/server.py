@@ -9,7 +9,9 @@ from typing import Any, Final, cast
 from starlette.types import Scope
 from uvicorn.protocols.websockets.websockets_sansio_impl import WebSocketsSansIOProtocol
 from websockets.frames import Frame
+from websockets.http11 import Request
 
+from raylite.gateway.websocket.connection import FRAME_HANDLER_EXTENSION
 from raylite.gateway.websocket.route import is_raylite_socket
 from raylite.policies.shares import Meter
 from raylite.protocol import limits
@@ -30,6 +32,7 @@ class WebSocketConnection(WebSocketsSansIOProtocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.close_timeout = _CLOSE_SECONDS
+        self._extension: dict[Any, Any] = {}
         self.conn.debug = False  # it would log the token
         self._control_frames = Meter(_CONTROL_BURST_SECONDS)
         super().connection_made(transport)
@@ -41,6 +44,17 @@ class WebSocketConnection(WebSocketsSansIOProtocol):
             super().data_received(data[at : at + _PARSED_BYTES])
             if self.queue.qsize() > _MAX_QUEUED_FRAMES or len(self.frames) > _MAX_FRAGMENTS:
                 self.transport.abort()
+
+    def handle_connect(self, event: Request) -> None:
+        super().handle_connect(event)
+        if hasattr(self, "scope"):
+            self.scope["extensions"][FRAME_HANDLER_EXTENSION] = self._extension
+
+    def handle_bytes(self, event: Frame) -> None:
+        """Offer a frame to the application first. ASGI's queue costs a turn of the loop and two system calls."""
+        take = self._extension.get("take")
+        if not (take and event.fin and self.queue.empty() and take(event.data)):
+            super().handle_bytes(event)
 
     def handle_ping(self) -> None:
         if self._admit_control_frame():

@@ -17,6 +17,9 @@ class _Transaction(NamedTuple):
     rollback: Query
     expires_at: float
 
+    async def roll_back(self) -> None:
+        await self.router.forward_query(self.rollback)
+
 
 class CarriedTransactions:
     """The transactions that may be open, and of which one connection has recently carried a step.
@@ -43,6 +46,4 @@ class CarriedTransactions:
         now = monotonic()
         recent = [one for one in self._by_id.values() if one.expires_at > now]
         self._by_id.clear()
-        await asyncio.gather(
-            *(one.router.forward_query(one.rollback) for one in recent), return_exceptions=True
-        )
+        await asyncio.gather(*(one.roll_back() for one in recent), return_exceptions=True)

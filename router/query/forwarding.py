@@ -16,6 +16,8 @@ from raylite.router.query.write import WriteRequest
 class ForwardedRead(ReadRequest):
     """A read that goes back to the client if it turns out to write, so that the client chooses the key."""
 
+    _build_reply = QueryRequest._build_reply  # only the client needs to know which statements are fast
+
     def _resend_to_write_connection(self) -> None:
         if self._query.at or self._query.only_reads:  # it stays a read
             super()._resend_to_write_connection()

@@ -42,7 +42,13 @@ from raylite.runtime.platform.machine import boottime
 
 
 def try_read_on_calling_thread(
-    query: Query, destination: DatabaseRoutingState, region: str, seen: Bookmark | None, *, may_block: bool
+    query: Query,
+    destination: DatabaseRoutingState,
+    region: str,
+    seen: Bookmark | None,
+    *,
+    may_block: bool,
+    wait_seconds: float = 0.0,
 ) -> QueryReply | None:
     """Try to run a read on the calling thread, bypassing the event loop, if its SQL was fast when it last ran.
 
@@ -77,9 +83,13 @@ def try_read_on_calling_thread(
         if (socket := destination.transport.borrow_blocking_socket(actor)) is None:
             return None
         try:
-            response = exchange(socket, brief, seconds + limits.CLIENT_WAIT_PAST_TIMEOUT_SECONDS)
+            response = exchange(
+                socket, brief, wait_seconds or seconds + limits.CLIENT_WAIT_PAST_TIMEOUT_SECONDS
+            )
         finally:
             socket.release()
+        if isinstance(response, Error) and 0 < response.retry_after_seconds < query.seconds:
+            machine.current_machine.sleep(response.retry_after_seconds)
         answer = response if isinstance(response, Answer) else None  # the event loop handles failures
     if answer is None:
         return None  # the span is dropped, because the request that follows has its own
@@ -162,14 +172,13 @@ class ReadRequest(QueryRequest):
             return []
         return [self._route.primary] if self._query.primary else self._route.actors_nearest_first
 
+    def _build_reply(self, answer: Answer | Failure) -> QueryReply:
+        if isinstance(answer, Answer) and self._query.expect_read and not self._query.at:
+            self._routing_state.fast_statement_cache.record_durations(self._query.statements, answer.results)
+        return super()._build_reply(answer)
+
     def _handle_final_response(self, answer: Answer | Failure) -> None:
-        if isinstance(answer, Answer):
-            super()._handle_final_response(answer)
-            if self._query.expect_read and not self._query.at:
-                self._routing_state.fast_statement_cache.record_durations(
-                    self._query.statements, answer.results
-                )
-        elif answer == RESEND_AS_WRITE_RESPONSE:
+        if answer == RESEND_AS_WRITE_RESPONSE:
             self._resend_to_write_connection()
         else:
             super()._handle_final_response(answer)

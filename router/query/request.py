@@ -161,6 +161,14 @@ class QueryRequest(abc.ABC):
             self._attempt_count = 1
             self._watch_first_attempt(attempt)
 
+    async def wait(self) -> QueryReply:
+        """Return the reply of a request that runs on the event loop. A cancellation also cancels the request."""
+        try:
+            return await self.reply
+        except asyncio.CancelledError:
+            await self.cancel_and_stop_retries()
+            raise
+
     def release_connection(self) -> None:
         """Call this on the first request of a transaction that has ended.
 

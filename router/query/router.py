@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
+from collections.abc import Awaitable
 from typing import Final
 
 from raylite.protocol.bookmark import Bookmark
@@ -74,21 +74,14 @@ class Router:
             OutcomeUnknown: A write may have taken effect. A read never raises this error.
             Error: No actor responded, and nothing was applied.
         """
-        return await self._send(self.create_request(query, permit))
+        request = self.create_request(query, permit)
+        return await request.begin() or await request.wait()
 
-    async def forward_query(self, query: Query) -> QueryReply:
-        """Run one attempt of a remote client, which has chosen between a read and a write. See `forwarding`."""
-        request_type = ForwardedRead if query.kind.is_read else ForwardedWrite
-        return await self._send(request_type(query, self._routing_state))
-
-    async def _send(self, request: QueryRequest) -> QueryReply:
-        if (reply := await request.begin()) is not None:
-            return reply
-        try:
-            return await request.reply
-        except asyncio.CancelledError:
-            await request.cancel_and_stop_retries()
-            raise
+    def forward_query(self, query: Query) -> Awaitable[QueryReply]:
+        """Start one attempt of a remote client, which has chosen between a read and a write. See `forwarding`."""
+        request = (ForwardedRead if query.kind.is_read else ForwardedWrite)(query, self._routing_state)
+        request.start()
+        return request.wait()
 
     def start_query(self, query: Query, permit: RevocableWritePermit | None = None) -> QueryRequest:
         """Start sending a query, and return its `ReadRequest` or `WriteRequest` without waiting for the reply.

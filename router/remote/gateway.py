@@ -63,12 +63,9 @@ class GatewayClient:
         is_direct = parts.hostname in _LOOPBACK_HOSTS or proxy_bypass(parts.netloc)
         proxy = None if is_direct else getproxies().get(parts.scheme)
         self._proxy = f"http://{proxy}" if proxy and "://" not in proxy else proxy  # as curl does
-        self._may_use_websocket = is_websocket_wanted() and not proxy
-
-    @property
-    def websocket_destination(self) -> Destination | None:
-        """Where to open a WebSocket, or None if this client uses only HTTP."""
-        return Destination(self.url, self._token) if self._may_use_websocket else None
+        self.websocket_destination = (
+            Destination(url, self._token) if is_websocket_wanted() and not proxy else None
+        )
 
     def __deepcopy__(self, _memo: object) -> Self:
         return self

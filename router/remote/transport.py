@@ -35,7 +35,8 @@ from raylite.protocol.query import (
     error_to_failure,
 )
 from raylite.router.background import background
-from raylite.router.query.ports import BlockingSocket, DatabaseRoute
+from raylite.router.query.ports import BlockingSocket, DatabaseRoute, QueryReply
+from raylite.router.query.read import try_read_on_calling_thread
 from raylite.router.query.request import QueryRequest
 from raylite.router.query.router import Router
 from raylite.router.remote.address import DatabaseUrl
@@ -87,7 +88,7 @@ class _BorrowedSocket:
     def receive(self, seconds: float) -> Answer | Failure:
         query = self._query
         response = self._loan.receive(
-            query.seconds + limits.CLIENT_WAIT_PAST_TIMEOUT_SECONDS, silence_seconds(query)
+            max(seconds, query.seconds + limits.CLIENT_WAIT_PAST_TIMEOUT_SECONDS), silence_seconds(query)
         )
         return self._transport.decode_response(self._connections, query, response)
 
@@ -188,7 +189,11 @@ class GatewayTransport:
     ) -> asyncio.Future[Answer | Failure]:
         decode = partial(self.decode_response, connections, query)
         return socket.start_request(
-            self.name, self.encode_attempt(connections, query), silence_seconds(query), decode
+            self.name,
+            self.encode_attempt(connections, query),
+            silence_seconds(query),
+            decode,
+            is_urgent=query.step > 0,
         )
 
     def encode_attempt(self, connections: GatewayConnections, query: Query) -> bytes:
@@ -228,6 +233,8 @@ class GatewayTransport:
     def _end_attempt(
         self, connections: GatewayConnections, query: Query, answer: Answer | Failure
     ) -> Answer | Failure:
+        if isinstance(answer, Answer) and not query.transaction:
+            return answer
         error_name = answer.error_class_name if isinstance(answer, Failure) else ""
         if error_name == TransactionLost.__name__ or query.mode in (Mode.COMMIT, Mode.ROLLBACK):
             connections.rollbacks.pop(query.transaction.hex(), None)
@@ -314,8 +321,15 @@ class GatewayRouter(Router):
     def url_transport(self) -> str:
         return self._gateway_transport.last_used
 
-    def try_read_on_calling_thread(self, query: Query, seen: Bookmark | None, *, waits: bool) -> None:
-        """Return None, because `run_query` already begins every blocking query on its calling thread."""
+    def try_read_on_calling_thread(
+        self, query: Query, seen: Bookmark | None, *, waits: bool
+    ) -> QueryReply | None:
+        """Wait for the whole timeout, because rows can be slow to arrive, and the socket notices a silent gateway."""
+        if not (waits and fits_frame(query)):
+            return None
+        return try_read_on_calling_thread(
+            query, self._routing_state, self.region, seen, may_block=True, wait_seconds=query.seconds
+        )
 
     def _suits_blocking_socket(self, request: QueryRequest) -> bool:
         """The event loop keeps waiting for an interrupted script, whose outcome has no key to resolve it by."""

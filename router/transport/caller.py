@@ -116,9 +116,9 @@ class ClientTransport:
         if (connection := self._connection_pool.get_if_open(actor)) is None:
             return None
         response = connection.start_request(query)
-        if (
-            query.expect_read or query.transaction
-        ):  # other writes share a group commit if they arrive together
+        if query.step and not query.expect_read:  # it holds the write lock
+            connection.flush_now()
+        elif query.expect_read or query.transaction:  # other writes share a group commit
             connection.flush_to_keep_peer_busy()
         return cast("asyncio.Future[Answer | Failure]", response)
 

@@ -340,6 +340,10 @@ class Connection(asyncio.Protocol):
         self.send_with_callback(message, waiting)
         return waiting
 
+    def flush_now(self) -> None:
+        """Write the queued requests without waiting for the end of the loop's turn."""
+        self._write_batcher.flush()
+
     def flush_to_keep_peer_busy(self) -> None:
         """Write the queued requests now if the peer has no others, and after every few more.
 

@@ -24,12 +24,15 @@ from raylite.runtime.platform.machine import boottime
 from raylite.runtime.platform.signals import reraise_if_from_signal_handler
 
 _RECEIVE_BYTES: Final = 64 << 10
+_UNCHECKED_SECONDS: Final = 0.005
+"""Time for which a connection counts as open after a response. A close could as well be on its way."""
 
 
 class _Connection:
     """A socket that closes when its last user drops it, also after an interrupt."""
 
     _socket: socket.socket
+    idle_since = 0.0
 
     def __init__(self, guide: SharedSocket, seconds: float) -> None:
         deadline = boottime() + seconds
@@ -40,7 +43,7 @@ class _Connection:
         self._socket.connect(guide.address[4])
         if guide.uri.secure:
             self._socket = tls_context().wrap_socket(self._socket, server_hostname=guide.uri.host)
-        self.flush(seconds)
+        self.flush()
         while not self.wire.is_established:
             self.read(deadline - boottime())
 
@@ -48,9 +51,8 @@ class _Connection:
         if hasattr(self, "_socket"):
             self._socket.close()
 
-    def flush(self, seconds: float) -> None:
+    def flush(self) -> None:
         if output := self.wire.take_output():
-            self._socket.settimeout(seconds)
             self._socket.sendall(output)
 
     def read(self, seconds: float) -> list[websocket.Response | websocket.GoAway]:
@@ -58,17 +60,22 @@ class _Connection:
             raise ConnectionResetError("the gateway closed the connection")
         if seconds <= 0:
             raise TimeoutError
-        self.flush(seconds)
-        self._socket.settimeout(seconds)
-        return self.wire.receive(self._socket.recv(_RECEIVE_BYTES))
+        if self._socket.gettimeout() != seconds:  # a change is a system call
+            self._socket.settimeout(seconds)
+        if not (messages := self.wire.receive(self._socket.recv(_RECEIVE_BYTES))):
+            self.flush()  # a pong
+        return messages
 
     def is_reusable(self) -> bool:
         """Return False if the gateway has closed the idle connection, which would leave a write in doubt."""
+        if boottime() < self.idle_since + _UNCHECKED_SECONDS and not self.wire.has_ended:
+            return True
         try:
             self._socket.settimeout(0)
             while not (self.wire.has_ended or self.wire.receive(self._socket.recv(_RECEIVE_BYTES))):
                 pass  # a heartbeat or a ping
         except (BlockingIOError, ssl.SSLWantReadError):
+            self._socket.settimeout(limits.URL_SILENCE_SECONDS)
             return True
         except OSError as error:
             reraise_if_from_signal_handler(error)
@@ -77,7 +84,8 @@ class _Connection:
     def close(self) -> None:
         try:
             self.wire.close()
-            self.flush(0)
+            self._socket.settimeout(0)
+            self.flush()
         except OSError as error:
             reraise_if_from_signal_handler(error)
         finally:
@@ -100,10 +108,12 @@ class _Pool:
         return None
 
     def give_back(self, connection: _Connection) -> None:
+        connection.idle_since = boottime()
         self._idle[connection] = True
-        for one in [*self._idle][: -limits.MAX_BLOCKING_SOCKETS]:
-            if self._idle.pop(one, False):
-                one.close()
+        if len(self._idle) > limits.MAX_BLOCKING_SOCKETS:
+            for one in [*self._idle][:1]:
+                if self._idle.pop(one, False):
+                    one.close()
 
 
 class Loan:
@@ -125,7 +135,7 @@ class Loan:
             if connection.wire.has_ended:
                 raise ConnectionResetError("the gateway closed the connection")
             connection.wire.send([connection.wire.new_request(database, query)])
-            connection.flush(seconds)
+            connection.flush()
         except UpgradeRefused as error:
             self._guide.accepts_more = False
             raise connect_error(self._guide.destination.url, error) from None

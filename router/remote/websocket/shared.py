@@ -67,15 +67,20 @@ class SharedSocket(asyncio.Protocol):
         return not (self.has_failed or self.is_replaced) and boottime() < self.renew_at + RENEWAL_SECONDS
 
     def start_request(
-        self, database: str, query: bytes, silence_seconds: float, decode: ResponseDecoder
+        self, database: str, query: bytes, silence_seconds: float, decode: ResponseDecoder, *, is_urgent: bool
     ) -> asyncio.Future[Answer | Failure]:
-        """Send a query with the others of this iteration of the loop. The future has no deadline."""
+        """Send a query, and return a future without a deadline.
+
+        Unless it is urgent, the query shares a frame with the others of this iteration of the loop.
+        """
         request = self._wire.new_request(database, query)
         reply: asyncio.Future[Answer | Failure] = self._loop.create_future()
         self._pending[request.number] = _Pending(reply, silence_seconds, decode)
-        if not self._unsent:
-            self._loop.call_soon(self._flush)
         self._unsent.append(request)
+        if is_urgent:
+            self._flush()
+        elif len(self._unsent) == 1:
+            self._loop.call_soon(self._flush)
         return reply
 
     def close(self, reason: str = "the client closed the connection") -> None:

@@ -24,6 +24,7 @@ _QUERY_BYTES: Final = 2048
 _STATEMENT_BYTES: Final = 160
 _VALUE_BYTES: Final = 9
 """The most that MessagePack needs for a query, a statement and a value, without their text."""
+_DATA_OPCODES: Final = (Opcode.BINARY, Opcode.CONT)
 _REQUEST_BYTES: Final = 300
 _MAX_BYTES_PER_CHARACTER: Final = 4
 
@@ -91,6 +92,7 @@ class Wire:
     Attributes:
         is_established: Whether the handshake has succeeded.
         has_frames: Whether a frame has arrived since.
+        has_ended: Whether the gateway has closed the connection.
         last_number: The number of the latest request.
     """
 
@@ -108,13 +110,8 @@ class Wire:
         self._protocol.send_request(handshake)
         self._fragments: list[bytes | bytearray | memoryview] = []
         self._partial: defaultdict[int, _PartialRows] = defaultdict(_PartialRows)
-        self.is_established = self.has_frames = False
+        self.is_established = self.has_frames = self.has_ended = False
         self.last_number = 0
-
-    @property
-    def has_ended(self) -> bool:
-        """Whether either end has closed the connection."""
-        return self._protocol.state > State.OPEN
 
     def new_request(self, database: str, query: bytes) -> websocket.Request:
         """Give an encoded query the next number."""
@@ -163,7 +160,7 @@ class Wire:
                 if protocol.subprotocol != websocket.SUBPROTOCOL:
                     raise UpgradeRefused(getattr(event, "status_code", 0))
                 self.is_established = True
-            elif event.opcode in (Opcode.BINARY, Opcode.CONT):
+            elif event.opcode in _DATA_OPCODES:
                 self._fragments.append(event.data)
                 self.has_frames = True
                 if event.fin:
@@ -172,6 +169,8 @@ class Wire:
                     except (ValueError, IndexError) as error:
                         raise ConnectionError("the response is malformed") from error
                     self._fragments.clear()
+            elif event.opcode is Opcode.CLOSE:
+                self.has_ended = True
         # The parser keeps any exception to itself, even one of a signal handler.
         if failure := protocol.handshake_exc or protocol.parser_exc:
             reason = "the response is malformed" if data else "the server closed the connection"
