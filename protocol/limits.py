@@ -416,6 +416,8 @@ WEBSOCKET_FRAME_BYTES = 64 << 10
 """Maximum size of a client's frame. The Python client sends a larger query by HTTP."""
 WEBSOCKET_FRAME_QUERIES = 64
 """Maximum number of queries in a client's frame."""
+WEBSOCKET_BURST_READS = 16
+"""Number of waiting reads that are sent at once. With whole bursts, a client and its gateway would take turns."""
 WEBSOCKET_MEMORY_BYTES = 256 << 20
 """Maximum memory for one gateway's WebSockets and their queued messages. One client may use half."""
 D1_SQL_BYTES = 100_000

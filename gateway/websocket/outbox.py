@@ -30,7 +30,7 @@ class Outbox:
         self._messages: list[msgspec.Raw] = []
         self._is_due = asyncio.Event()
         self._flushes: list[asyncio.Future[None]] = []
-        self.is_closing = False
+        self.is_closing = self._is_heartbeat_due = False
 
     @property
     def is_empty(self) -> bool:
@@ -47,6 +47,7 @@ class Outbox:
 
     def send_heartbeat(self) -> None:
         """Send a frame, even if it has no messages."""
+        self._is_heartbeat_due = True
         self._is_due.set()
 
     def close(self) -> None:
@@ -57,7 +58,7 @@ class Outbox:
     async def send_answer(self, number: int, answer: Answer, ticket: Ticket, *, is_urgent: bool) -> None:
         """Send an answer. Large results go in parts, one in each frame, so that other responses can overtake them.
 
-        An urgent answer does not wait for others to share its frame.
+        An urgent answer is sent at once, ahead of the waiting messages in the same frame.
 
         Raise the errors of `encode_results` if the results do not fit the client's share.
         """
@@ -66,11 +67,15 @@ class Outbox:
         for one in answer.results:
             batches.append(one.rows)
             column_count += len(one.columns)
+        ends_burst = len(self._messages) + 1 == limits.WEBSOCKET_BURST_READS and not answer.wrote
         try:
             if not is_small(batches, column_count):
                 await self._send_batches(number, batches, column_count, ticket)
-            elif is_urgent and not self.is_closing:
-                frame = websocket.encode([websocket.Answered(number, answer)])
+            elif (is_urgent or ends_burst) and not (self.is_closing or self._flushes):
+                frame = websocket.encode([websocket.Answered(number, answer), *self._messages])
+                if self._messages:
+                    self._memory.add(-sum(map(len, self._messages)))
+                    self._messages = []
                 if sending := run_until_waiting(self._send({"type": "websocket.send", "bytes": frame})):
                     ticket.memory.add(len(frame))
                     await ticket.wait_for_client(sending, limits.HTTP_SENDING_SECONDS)
@@ -113,6 +118,9 @@ class Outbox:
                 while self._messages or not self.is_closing:
                     await self._is_due.wait()
                     self._is_due.clear()
+                    if not (self._messages or self._is_heartbeat_due):
+                        continue
+                    self._is_heartbeat_due = False
                     frame = websocket.encode(self._messages)
                     size = sum(map(len, self._messages))
                     flushes, self._flushes, self._messages = self._flushes, [], []

@@ -188,13 +188,7 @@ class GatewayTransport:
         self, connections: GatewayConnections, socket: SharedSocket, query: Query
     ) -> asyncio.Future[Answer | Failure]:
         decode = partial(self.decode_response, connections, query)
-        return socket.start_request(
-            self.name,
-            self.encode_attempt(connections, query),
-            silence_seconds(query),
-            decode,
-            is_urgent=query.step > 0,
-        )
+        return socket.start_request(self.name, query, self.encode_attempt(connections, query), decode)
 
     def encode_attempt(self, connections: GatewayConnections, query: Query) -> bytes:
         """Begin an attempt on a WebSocket, and return its message."""

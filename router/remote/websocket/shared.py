@@ -10,8 +10,14 @@ from aiohappyeyeballs import AddrInfoType
 
 from raylite.protocol import limits, websocket
 from raylite.protocol.errors import NoReply
-from raylite.protocol.query import Answer, Failure
-from raylite.router.remote.websocket.wire import Destination, Wire, not_run_error, silence_error
+from raylite.protocol.query import Answer, Failure, Query
+from raylite.router.remote.websocket.wire import (
+    Destination,
+    Wire,
+    not_run_error,
+    silence_error,
+    silence_seconds,
+)
 from raylite.runtime.platform import machine
 from raylite.runtime.platform.machine import boottime
 
@@ -67,17 +73,15 @@ class SharedSocket(asyncio.Protocol):
         return not (self.has_failed or self.is_replaced) and boottime() < self.renew_at + RENEWAL_SECONDS
 
     def start_request(
-        self, database: str, query: bytes, silence_seconds: float, decode: ResponseDecoder, *, is_urgent: bool
+        self, database: str, query: Query, encoded: bytes, decode: ResponseDecoder
     ) -> asyncio.Future[Answer | Failure]:
-        """Send a query, and return a future without a deadline.
-
-        Unless it is urgent, the query shares a frame with the others of this iteration of the loop.
-        """
-        request = self._wire.new_request(database, query)
+        """Send a query with others of this iteration of the loop, and return a future without a deadline."""
+        request = self._wire.new_request(database, encoded)
         reply: asyncio.Future[Answer | Failure] = self._loop.create_future()
-        self._pending[request.number] = _Pending(reply, silence_seconds, decode)
+        self._pending[request.number] = _Pending(reply, silence_seconds(query), decode)
         self._unsent.append(request)
-        if is_urgent:
+        # A later step may hold the write lock. Other writes share a group commit if they arrive together.
+        if query.step or (query.expect_read and len(self._unsent) == limits.WEBSOCKET_BURST_READS):
             self._flush()
         elif len(self._unsent) == 1:
             self._loop.call_soon(self._flush)

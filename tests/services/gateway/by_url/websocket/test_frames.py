@@ -151,11 +151,12 @@ def test_waiting_queries_of_all_databases_share_frames(gateway, url, tokens, mon
         await handles[0].execute("SELECT 1")
         results = await asyncio.gather(*(handles[one % 2].execute("SELECT ?", (one,)) for one in range(70)))
         assert [one.rows for one in results] == [[(one,)] for one in range(70)]
+        await asyncio.gather(*(handles[one % 2].execute("DROP TABLE IF EXISTS x") for one in range(70)))
 
     sizes, decode = [], w.decode_requests
     monkeypatch.setattr(w, "decode_requests", lambda frame: sizes.append(len(decode(frame))) or decode(frame))
     asyncio.run(main())
-    assert sizes == [0, 1, 64, 6]
+    assert sizes == [0, 1, 16, 16, 16, 16, 6, 64, 6]
 
 
 def test_query_that_is_said_to_fit_a_frame_does():
