@@ -150,10 +150,11 @@ async def http_application():
     with (
         tempfile.TemporaryDirectory() as folder,
         patch.object(module, "Runtime", return_value=Mock(close=AsyncMock())),
-        patch.object(module, "AdmissionMiddleware", lambda application, *_, **__: application),
+        patch.object(module, "AdmissionMiddleware") as admission,
+        patch.object(module, "SheddingMiddleware", return_value=AsyncMock(), create=True),
     ):
-        async with module.hosted(Mock(), "weur", Path(folder, "spool"), authorizer=Mock()) as application:
-            return application
+        async with module.hosted(Mock(), "weur", Path(folder, "spool"), authorizer=Mock()):
+            return admission.call_args.args[0]
 
 
 def route_items(application):

@@ -219,4 +219,6 @@ def test_each_release_is_copied_into_its_own_folder(name):
 
 
 def test_proxy_reuses_no_connection_whatever_the_default_of_nginx():
-    assert re.search(r"(?m)^ +proxy_set_header Connection close;", (PRODUCTION / "nginx.conf").read_text())
+    site = (PRODUCTION / "nginx.conf").read_text()
+    assert re.search(r"(?m)^ +proxy_set_header Connection \$raylite_connection;", site)
+    assert re.search(r"\$raylite_connection \{\s+websocket upgrade;\s+default close;", site)
