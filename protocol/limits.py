@@ -413,7 +413,7 @@ WEBSOCKET_LIFETIME_SECONDS = 50.0
 WEBSOCKET_HEARTBEAT_SECONDS = 0.5
 """Interval at which a gateway sends a frame on a WebSocket that has queries in flight."""
 WEBSOCKET_FRAME_BYTES = 64 << 10
-"""Maximum size of a client's frame. The Python client sends a larger query by HTTP."""
+"""Maximum size of a client's frame on a WebSocket. The Python client sends a larger query by HTTP."""
 WEBSOCKET_FRAME_QUERIES = 64
 """Maximum number of queries in a client's frame."""
 WEBSOCKET_BURST_READS = 16
