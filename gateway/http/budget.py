@@ -112,11 +112,6 @@ class Client:
         self._slice_clock = thread_time
         self._is_slice_admitted = False
 
-    @property
-    def is_paused(self) -> bool:
-        """Whether a step of the client waits for its turn."""
-        return self._paused.locked()
-
     def count_request(self) -> float:
         """Count a request against the rate limit and return 0.0, or return the seconds until one is allowed."""
         if not self.budget.seconds_per_request:

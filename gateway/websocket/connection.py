@@ -85,6 +85,7 @@ class ClientConnection:
         self._last_number = self._last_number_at_tick = 0
         self._idle_seconds = 0.0
         self._is_accepting = True
+        self._has_waiting_frame = False
 
     async def serve(self, receive: Receive) -> None:
         """Serve until the connection and its requests have ended.
@@ -112,10 +113,12 @@ class ClientConnection:
             del extension["take"]  # no later frame may overtake this one
             if message["type"] != "websocket.receive":
                 break
+            self._has_waiting_frame = True
             try:
                 await self._client.pause()
             except Overloaded:
                 self._go_away()
+            self._has_waiting_frame = False
             self._take_frame(message.get("bytes") or b"")
         self._is_accepting = False
         self._outbox.close()
@@ -152,7 +155,7 @@ class ClientConnection:
 
     def _on_tick(self) -> None:
         self._timer = self._loop.call_later(limits.WEBSOCKET_HEARTBEAT_SECONDS, self._on_tick)
-        if self._tasks or self._client.is_paused:
+        if self._tasks or self._has_waiting_frame:
             self._outbox.send_heartbeat()
         is_idle = not self._tasks and self._last_number == self._last_number_at_tick
         self._idle_seconds = self._idle_seconds + limits.WEBSOCKET_HEARTBEAT_SECONDS if is_idle else 0.0

@@ -20,6 +20,8 @@ from raylite.protocol.websocket import PATH, SUBPROTOCOL
 
 _CONNECTION_BYTES: Final = 32 << 10
 """The memory of an idle connection."""
+_HANDSHAKE_SECONDS: Final = 0.001
+"""An estimate of the server's CPU time for a new connection."""
 
 
 class WebSocketMiddleware:
@@ -68,6 +70,8 @@ class WebSocketMiddleware:
             if not who and isinstance(layers.authorizer, TokenAuthorizer):
                 raise RejectedRequest(401, "the token is missing or invalid")
             with rejecting(429):
+                await client.pause()
+                client.charge(_HANDSHAKE_SECONDS)
                 memory = client.budget.websockets.take(client.name, _CONNECTION_BYTES)
         except RejectedRequest as error:
             await asyncio.sleep(client.count_rejection())
