@@ -32,6 +32,7 @@ def test_hosted_databases_keep_their_rows_and_placement(expected):
 def test_feed_continues_from_a_stored_cursor(expected):
     shop, last = raylite.connect("shop"), {"id": 2, "v": "last"}
     assert shop.at(expected["bookmark"]).prepare("SELECT * FROM t").raw() == [[1, 2.5]]
+    shop.set_change_retention(keep_seconds=10**9)  # the stored changes are as old as their release
     shop.execute("DELETE FROM t WHERE id = 2")
     assert [(one.op, one.old, one.new) for one in shop.changes(after=expected["cursor"], follow=False)] == [
         ("update", {"id": 1, "v": b"\0\xff"}, {"id": 1, "v": 2.5}),
