@@ -127,6 +127,6 @@ def test_handles_with_a_url_load_and_work(monkeypatch):
         database, statement = pickle.loads(pickled.replace(b"0" * 32, database_id.encode()))
         assert database.url == "http://127.0.0.1:8787/db/shop"
         router = database.inner.executor.router
-        router.gateway.url = url
+        router.gateway.__init__(url)
         for copy, select in ((database, statement), pickle.loads(pickle.dumps((database, statement)))):
             assert (copy.info().database_id, select.raw()) == (database_id, [[7]])
