@@ -16,8 +16,11 @@ from raylite.protocol.system import follower_actor_name
 from raylite.runtime.platform import log
 from raylite.runtime.platform.machine import boottime
 
-_MAX_CHECK_GAP_SECONDS: Final = 30.0
-"""After a longer pause between two checks, as without the head, a node's absence counts from the start."""
+_MAX_CHECK_GAP_SECONDS: Final = 60.0
+"""After a longer pause between two checks, as without the head, a node's absence counts from the start.
+
+One task that times out on a busy head must not cause such a pause.
+"""
 _LAST_CHECK_SECONDS: Final = 10.0
 """The timeout of the check that condemns a silent node. Ray's own checks give a slow node as long."""
 
@@ -136,7 +139,8 @@ def _ask_head(
             return None
         return {node: miss for node, one in checks.items() if node not in heads and (miss := one.result())}
 
-    if (found := nodes.run_on_head(find_missing)) is None:
+    # A check can wait twice: for gRPC, and for a plain connection.
+    if (found := nodes.run_on_head(find_missing, 2 * seconds)) is None:
         raise Unreachable(
             "Ray's head node",
             "the head could not check the nodes that do not respond",

@@ -282,8 +282,11 @@ def run_on_nodes(
     return found
 
 
-def run_on_head(function: Callable[[], ResultT]) -> ResultT | None:
-    """Run a function that is pickled by value in a task on the head node. Return None if that fails. Blocks."""
+def run_on_head(function: Callable[[], ResultT], run_seconds: float = 0.0) -> ResultT | None:
+    """Run a function that is pickled by value in a task on the head node. Return None if that fails. Blocks.
+
+    The function may take `run_seconds`, besides the time that Ray needs to start a worker for it.
+    """
 
     # The GCS keeps a task's first definition, with the values that it has captured, so `function` is an argument.
     def call(work: Callable[[], object]) -> object:
@@ -294,7 +297,8 @@ def run_on_head(function: Callable[[], ResultT]) -> ResultT | None:
             call, scheduling_strategy=NodeAffinitySchedulingStrategy(node.id, soft=False)
         )
         with suppress(RayError):
-            result: ResultT = ray.get(task.remote(function), timeout=limits.NODE_DISK_SCAN_TIMEOUT_SECONDS)
+            seconds = limits.NODE_DISK_SCAN_TIMEOUT_SECONDS + run_seconds
+            result: ResultT = ray.get(task.remote(function), timeout=seconds)
             return result
     return None
 

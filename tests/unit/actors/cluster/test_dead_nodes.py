@@ -12,7 +12,7 @@ from unittest.mock import AsyncMock, Mock
 import cloudpickle
 import pytest
 from click.testing import CliRunner
-from ray.exceptions import ActorDiedError, ActorUnavailableError
+from ray.exceptions import ActorDiedError, ActorUnavailableError, GetTimeoutError
 
 from raylite.actors.cluster import (
     dead_nodes,
@@ -24,6 +24,7 @@ from raylite.actors.cluster import (
     ray_private,
 )
 from raylite.actors.cluster.final_upload import UploadOutcome, UploadReport
+from raylite.actors.cluster.nodes import run_on_head
 from raylite.actors.cluster.ray_private import Raylet
 from raylite.actors.registry.supervision import liveness, registry_failure
 from raylite.cli.main import main
@@ -58,7 +59,7 @@ class Cluster:
         self.before_check(node)
         return "silent" if node != "head" and self.latency > seconds else self._view.get(node)
 
-    def _run_on_head(self, function):
+    def _run_on_head(self, function, _seconds):
         self._view, self.head_tasks = self.at_head, self.head_tasks + 1
         try:
             return function() if self.head_runs_tasks else None
@@ -126,6 +127,31 @@ def test_time_without_the_head_does_not_count(cluster):
     assert cluster.seconds_until_removal() == 120
 
 
+@pytest.mark.parametrize("timeouts", [0, 1])
+def test_busy_head_still_condemns_a_silent_node(cluster, monkeypatch, timeouts):
+    """The last check waits twice for 10 s, after Ray has started a worker for it."""
+    start_seconds = [15, *[1000] * timeouts]
+
+    def get(function, timeout):
+        seconds = start_seconds.pop() + 20
+        cluster.now += min(seconds, timeout)
+        if seconds > timeout:
+            raise GetTimeoutError
+        return function()
+
+    cluster.fail("worker", "silent", "silent")
+    assert cluster.seconds_until_removal(120) is None
+    monkeypatch.setattr(nodes, "run_on_head", run_on_head)
+    monkeypatch.setattr(nodes, "live_nodes", lambda: [Node("a" * 56, "", head=True)])
+    monkeypatch.setattr(nodes, "_make_remote_task", lambda *_, **__: Mock(remote=lambda function: function))
+    monkeypatch.setattr(nodes.ray, "get", get)
+    for _ in range(timeouts):
+        with pytest.raises(Unreachable, match="could not check"):
+            cluster.remover.check(has_quorum=True)
+        cluster.now += 10
+    assert cluster.remover.check(has_quorum=True)
+
+
 def test_slow_node_that_ray_would_keep_stays(cluster):
     cluster.latency = 9
     assert cluster.seconds_until_removal() is None
@@ -185,7 +211,7 @@ def test_many_nodes_are_checked_at_once_here_and_in_one_task_on_the_head(cluster
 
 def test_task_for_the_head_needs_no_raylite(monkeypatch):
     tasks = []
-    monkeypatch.setattr(nodes, "run_on_head", lambda task: tasks.append(cloudpickle.dumps(task)) or {})
+    monkeypatch.setattr(nodes, "run_on_head", lambda task, _: tasks.append(cloudpickle.dumps(task)) or {})
     dead_nodes._ask_head({"worker": Raylet("b", 1, 0)}, ["worker"], 1.0)
     program = "import pickle, sys; sys.modules['raylite'] = None; pickle.load(sys.stdin.buffer)"
     subprocess.run([sys.executable, "-c", program], input=tasks[0], check=True, timeout=60)

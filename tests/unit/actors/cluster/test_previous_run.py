@@ -60,7 +60,7 @@ class Cluster:
             (ray_private, "cluster_auth_token", str),
             (nodes.ray, "init", lambda *_, **__: pytest.fail("Ray was started")),
             (ray_private, "make_raylet_health_check", lambda _: self._check),
-            (nodes, "run_on_head", lambda function: function()),
+            (nodes, "run_on_head", lambda function, _=0: function()),
             (dead_nodes, "boottime", lambda: self.now),
             (ray_private, "live_raylets", self._raylets),
             (ray_private, "unregister_node", lambda node, _: self.ports.pop(node)),
