@@ -7,8 +7,10 @@ import msgspec
 import pytest
 from tests.unit.router.transport.test_guest_connections import cluster
 from tests.unit.runtime.stream.test_blocking import asked, echo, value
+from tests.unit.runtime.stream.test_tls import certified
 from tests.unit.stream_world import run_on, until
 
+from raylite.actors.service import service
 from raylite.protocol import limits
 from raylite.protocol.errors import NoReply, Unreachable
 from raylite.protocol.query import Mode
@@ -88,7 +90,13 @@ def test_limit_on_sockets_applies_to_the_whole_host(monkeypatch):
 
 
 @pytest.mark.slow
-def test_queries_and_responses_may_exceed_the_flow_control_window():
+@pytest.mark.parametrize("uses_tls", [False, True])
+def test_queries_and_responses_may_exceed_the_flow_control_window(uses_tls, tmp_path, monkeypatch):
+    if uses_tls:
+        tls = certified(tmp_path, "cluster", "127.0.0.1")
+        for module in service, connections:
+            monkeypatch.setattr(module, "tls_from_environment", lambda _: tls)
+
     async def use(world):
         for size in 2 * FLOW_CONTROL_WINDOW_BYTES, 0, 100_000:
             for name in A, B:
