@@ -1,4 +1,4 @@
-"""`raylite serve --workers` on a real Ray node, with libSQL's driver."""
+"""`raylite serve --workers` on a real Ray node, with libSQL's driver and raylite's client."""
 
 import json
 import os
@@ -15,6 +15,7 @@ from tests.cluster import test_upgrade
 from tests.cluster.test_gateway_return import until
 from tests.services.http_server import call, unassigned_port
 
+import raylite
 from raylite.gateway.workers.ownership import owner_of
 
 connect, old = test_upgrade.connect, test_upgrade.old
@@ -47,6 +48,14 @@ def test_workers_share_a_port_and_return_after_a_crash_or_an_upgrade(connect, tm
                 connection.execute("INSERT INTO t VALUES (1)")
                 end()
             connection.close()
+        for handle in handles:
+            handle.execute("INSERT INTO t VALUES (2)")
+            with handle.transaction() as transaction:
+                assert (
+                    transaction.execute("DELETE FROM t WHERE (SELECT max(rowid) FROM t) = rowid").meta.changes
+                    == 1
+                )
+        until(lambda: handles[0].execute("SELECT 1").rows and handles[0].transport == "websocket")
 
     def count_by_https():
         context = ssl.create_default_context(cafile=certificate)
@@ -63,6 +72,7 @@ def test_workers_share_a_port_and_return_after_a_crash_or_an_upgrade(connect, tm
     token = os.environ["RAYLITE_TOKEN"]
     serve = ("serve", "--every-node", "--port", port)
     (url,) = run(*serve, "--workers", 3)["serving"]
+    handles = [raylite.connect(f"{url}/db/{one.name}") for one in databases]
     write_everywhere()
     status = json.loads(test_upgrade.start(program, "status", "--json").communicate(timeout=60)[0])
     (pid,) = (one["pid"] for one in status["actors"] if one["actor"].endswith(f":{port}"))
