@@ -209,15 +209,16 @@ def encode_wire_message(payload: WireMessage) -> bytes:
 
 
 def decode_wire_message(encoded: bytes | memoryview) -> WireMessage:
-    """Decode a request or reply from MessagePack. Raise `ProtocolViolation` if it is invalid."""
+    """Decode a request or reply from MessagePack. Raise `ProtocolViolation` if it is invalid.
+
+    An answer's values are not checked. An authenticated actor has read them from SQLite, and a pass over millions of
+    them would stall a gateway.
+    """
     try:
         payload = _DECODER.decode(encoded)
-        if isinstance(payload, Message):
+        if isinstance(payload, (Message, Answer)):
             return payload
-        if isinstance(payload, Answer):
-            for one in payload.results:
-                check_value_types(one.rows)
-        elif isinstance(payload, Query):
+        if isinstance(payload, Query):
             check_value_types([one.params for one in payload.statements])
             if payload.mode is Mode.MANY:
                 check_value_types(chain.from_iterable([one.rows for one in payload.statements]))

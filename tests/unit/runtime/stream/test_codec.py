@@ -262,11 +262,10 @@ FOREIGN: list[object] = [
 
 
 @pytest.mark.parametrize("value", FOREIGN)
-def test_values_that_sqlite_does_not_have_are_refused_in_queries_and_answers(value: object) -> None:
+def test_values_that_sqlite_does_not_have_are_refused_in_queries(value: object) -> None:
     query = ["Query", "db", "run", [["SELECT ?", [value]]], "", 1.0]
-    meta = [0.5, 1, 7, True, 8192, None, None]
-    answer = ["Answer", [[["a"], [[1], [value]], meta]], "", "p", "weur", True, False]
-    for foreign in (query, answer):
+    many = ["Query", "db", "many", [["SELECT ?", [], [[1], [value]]]], "", 1.0]
+    for foreign in (query, many):
         with pytest.raises(ProtocolViolation, match="SQLite"):
             decode_wire_message(msgspec.msgpack.encode(foreign))
 
