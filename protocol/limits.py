@@ -61,6 +61,8 @@ MAX_CHUNKS_WITHHELD_FROM_REPLICAS = 64
 
 Below this number, a replica receives the chunks together with the news of their commit.
 """
+FOLLOWER_BATCH_BYTES = 256 << 10
+"""On a single node, the most log data that a primary collects for the followers that its quorum does not need."""
 IN_MEMORY_LOG_BYTES = 32 << 20
 """Size of the recent chunks that a leader keeps in memory for peers that lag."""
 MAX_UNCOMMITTED_LOG_CHUNKS = 4096

@@ -345,6 +345,8 @@ class Leader:
             self._sender.deferred_chunk_count += len(chunks)
             return []
         self._sender.deferred_chunk_count = 0
+        if self._sender.is_batch_full:
+            self._sender.batched_followers.clear()
         return [ship for peer in self.peers.values() for ship in self._sender.send_pending_chunks(peer, now)]
 
     def change_members(self, following: tuple[Member, ...], now: float) -> Sequence[Effect]:
@@ -398,10 +400,11 @@ class Leader:
         return self._catch_up.start_fetching_chunks(peer, self.chunk_window.position_before_chunk(first), now)
 
     def tick(self, now: float) -> list[Effect]:
-        """Send due heartbeats, and retry overdue requests. Call this at least ten times per lease."""
+        """Send batches and due heartbeats, and retry overdue requests. Call this at least ten times per lease."""
         self._update_clock_offset(now)
         self.has_follower_low_on_space = any(peer.has_low_disk_space for peer in self.peers.values())
-        effects: list[Effect] = []
+        # This also lets the batched followers stand in for one that has stalled or failed.
+        effects: list[Effect] = [*self._sender.end_batch(self.peers.values(), now)]
         for peer in self.peers.values():
             if peer.is_reply_overdue(now):
                 effects.append(self._sender.send_log_match_probe(peer, now))
@@ -559,6 +562,8 @@ class Leader:
         for peer in self.peers.values():
             if peer.follower_member is None and peer.state is STREAMING:
                 effects += self._sender.send_chunks_or_heartbeat(peer, now)
+        if not self.is_changing_members:
+            self._sender.start_batch(self.peers.values())
         return [*effects, *self._membership_change.on_commit_advanced()]
 
     def _on_log_mismatch(self, peer: PeerProgress, reply: m.LogMismatch, now: float) -> Sequence[Effect]:

@@ -112,7 +112,8 @@ class OnDemandHeartbeatLeader(Leader):
 
     def broadcast_commit_position(self, now: float) -> list[Effect]:
         """Send the commit position to the peers that lack it, without waiting for the next tick."""
-        return [
+        batches: list[Effect] = [*self._sender.end_batch(self.peers.values(), now)]
+        return batches + [
             self._sender.send_heartbeat(peer, now)
             for peer in self.peers.values()
             if peer.state is STREAMING and peer.sent_commit_position != self.commit_position
@@ -133,7 +134,7 @@ class OnDemandHeartbeatLeader(Leader):
 
     def tick(self, now: float) -> list[Effect]:
         """Send due heartbeats and retries. If the leader is now idle, also shrink its in-memory window of chunks."""
-        effects: list[Effect] = [*self._announce_commit()]
+        effects: list[Effect] = [*self._sender.end_batch(self.peers.values(), now), *self._announce_commit()]
         if self.has_follower_low_on_space or self.needs_tick(now):
             effects += super().tick(now)
         else:
@@ -179,4 +180,8 @@ class OnDemandHeartbeatLeader(Leader):
             return True
         if peer.state is not STREAMING:
             return peer.is_connected
-        return peer.sent_commit_position != self.commit_index.position or peer.has_low_disk_space
+        return (
+            peer.sent_commit_position != self.commit_index.position
+            or peer.has_low_disk_space
+            or peer in self._sender.batched_followers
+        )

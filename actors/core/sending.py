@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 import msgspec
 
 from raylite.actors.core.progress import PeerProgress
@@ -35,12 +37,15 @@ class ReplicationFlowLimits(msgspec.Struct, frozen=True):
         max_inflight_bytes: Unacknowledged data per peer.
         max_chunks_withheld_from_replicas: If more chunks than this are uncommitted, replicas receive them before the
             commit.
+        follower_batch_bytes: The most data that is collected for the followers beyond the quorum. With 0, every
+            follower gets each entry at once.
     """
 
     chunk_window_bytes: int = limits.IN_MEMORY_LOG_BYTES
     max_append_bytes: int = limits.MAX_APPEND_MESSAGE_BYTES
     max_inflight_bytes: int = limits.MAX_INFLIGHT_BYTES_PER_PEER
     max_chunks_withheld_from_replicas: int = limits.MAX_CHUNKS_WITHHELD_FROM_REPLICAS
+    follower_batch_bytes: int = 0
 
 
 DEFAULT_FLOW_LIMITS = ReplicationFlowLimits()
@@ -51,6 +56,7 @@ class AppendSender:
 
     Attributes:
         last_message_number: The latest message number, shared by all peers.
+        batched_followers: The followers that get no chunks until `end_batch`, because the others form a quorum.
         deferred_chunk_count: How many of the newest chunks wait to share an append with later ones.
     """
 
@@ -61,6 +67,39 @@ class AppendSender:
         self._commit_index = commit_index
         self._flow_limits = bounds
         self.last_message_number = self.deferred_chunk_count = 0
+        self.batched_followers: list[PeerProgress] = []
+        self._batch_full_at_bytes = 0
+
+    def start_batch(self, peers: Iterable[PeerProgress]) -> None:
+        """Start to collect chunks for the followers that the latest commit did not need, unless a batch is open."""
+        batch_bytes = self._flow_limits.follower_batch_bytes
+        if batch_bytes and not self.batched_followers:
+            self._batch_full_at_bytes = self._window.total_added_bytes + batch_bytes
+            end = self._window.end_chunk_ordinal - self.deferred_chunk_count
+            self.batched_followers = [
+                peer
+                for peer in peers
+                if peer.follower_member is not None
+                and peer.acked_chunk_ordinal < self._commit_index.committed_chunk_ordinal
+                and peer.next_chunk_ordinal == end  # a backlog must not wait
+            ]
+
+    @property
+    def is_batch_full(self) -> bool:
+        """Whether the log has grown by more than `follower_batch_bytes` since the latest batch started."""
+        return self._window.total_added_bytes > self._batch_full_at_bytes
+
+    def end_batch(self, peers: Iterable[PeerProgress], now: float) -> list[SendAppend]:
+        """Return appends with the collected chunks. All followers then get each entry, until the next commit."""
+        batched = self.batched_followers
+        self.batched_followers = []
+        end = self._window.end_chunk_ordinal
+        return [
+            append
+            for peer in peers
+            if peer.next_chunk_ordinal < end and peer in batched
+            for append in self.send_pending_chunks(peer, now)
+        ]
 
     def send_pending_chunks(self, peer: PeerProgress, now: float) -> list[SendAppend]:
         """Return appends with the chunks that the peer lacks, as many as flow control allows.
@@ -68,6 +107,8 @@ class AppendSender:
         Unless the backlog is large, a replica receives an entry only once it is committed. One message then carries
         both the entry and its commit.
         """
+        if peer in self.batched_followers:
+            return []
         appends: list[SendAppend] = []
         ahead = (
             peer.follower_member is not None

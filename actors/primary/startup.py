@@ -8,6 +8,8 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
 
+import msgspec
+
 from raylite.actors.cold.access import describe_error_for_status
 from raylite.actors.core.on_demand import HOSTED_PRIMARY_FLOW_LIMITS
 from raylite.actors.core.primary import PrimaryStateMachine
@@ -25,6 +27,11 @@ from raylite.runtime.platform import machine, threads
 OpenFailureCallback = Callable[[StorageFull | Unreachable], None]
 
 
+def are_followers_equally_near(settings: Settings) -> bool:
+    """Return whether all followers share one node's CPUs and disk, without simulated delays."""
+    return bool(settings.simulated_region_names) and not settings.simulates_wan_latency
+
+
 def create_primary_state_machine(
     config: PrimaryConfig, directory: DatabaseDirectory, settings: Settings, *, hosted: bool
 ) -> PrimaryStateMachine:
@@ -34,6 +41,8 @@ def create_primary_state_machine(
     round trip in the takeover.
     """
     bounds = HOSTED_PRIMARY_FLOW_LIMITS if hosted else DEFAULT_FLOW_LIMITS
+    if are_followers_equally_near(settings):  # waking a fourth and a fifth would only delay the commit
+        bounds = msgspec.structs.replace(bounds, follower_batch_bytes=limits.FOLLOWER_BATCH_BYTES)
     core = PrimaryStateMachine(
         config.database_id,
         config.database,

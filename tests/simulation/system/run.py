@@ -29,6 +29,7 @@ from tests.simulation.system.workload import (
     visit_tenants,
 )
 
+from raylite.actors.primary import startup
 from raylite.actors.scheduler import connection_budget, resources
 from raylite.policies.placement import hosts
 from raylite.protocol import limits
@@ -94,6 +95,9 @@ async def everything(system: System, hosted_share: float = HOSTED) -> Report:  #
         hosts.GUESTS_PER_OPEN_GUEST = hosting.choice((1, 2))  # so that a few tenants fill a host
         config = msgspec.structs.replace(system.settings.config, placement="shared", **small)
         system.settings = msgspec.structs.replace(system.settings, config=config)
+    batches = Random(f"batches {system.seed}").random() < SHARE
+    steps += ["follower batches"] * batches
+    startup.are_followers_equally_near = lambda settings: batches  # each seed has its own process
     if (clocks := Random(f"clocks {system.seed}")).random() < SHARE:
         steps.append("clock drift")
         # No clock may jump back. Leases tolerate rates that differ by a tenth.

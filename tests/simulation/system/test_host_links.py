@@ -8,6 +8,7 @@ from tests.simulation.system.test_idle_guests import HOST, OTHER, hosted
 
 from raylite.actors.core.leader import Leader
 from raylite.actors.core.on_demand import OnDemandHeartbeatLeader
+from raylite.actors.primary import startup
 from raylite.actors.primary.follower_link import MAX_GROUPED_BYTES
 from raylite.protocol import limits
 from raylite.protocol.query import Failure
@@ -88,6 +89,7 @@ def test_lone_writes_wait_neither_for_a_group_nor_for_slow_followers():
 
 def test_lone_write_costs_its_primary_one_tick():
     async def use(world):
+        startup.are_followers_equally_near = lambda settings: True
         names = [f"tenant-{number}" for number in range(12)]
         for name in names:
             await world.create(name)
