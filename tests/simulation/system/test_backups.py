@@ -1,6 +1,7 @@
 """The campaign of backups passes, and fails without each mechanism that it tests."""
 
 import asyncio
+import re
 from functools import partial
 
 import pytest
@@ -133,8 +134,14 @@ def search_only_the_unbroken_log(patch):
 )
 def test_campaign_detects_a_fault_of_backups(mutate, symptom, monkeypatch):
     mutate(monkeypatch)
-    with pytest.raises(CheckFailed, match=symptom):
-        played(few_tenants, **OPTIONS)
+    reports = []
+    for seed in 1, 2, 3:  # the symptom depends on the object at which a seed kills a backup
+        with pytest.raises(CheckFailed) as raised:
+            played(few_tenants, seed, **OPTIONS)
+        if re.search(symptom, str(raised.value)):
+            return
+        reports.append(str(raised.value))
+    pytest.fail("\n".join(reports))
 
 
 @pytest.mark.release
