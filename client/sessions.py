@@ -22,7 +22,7 @@ from raylite.client.features.feed.snapshot import AsyncSnapshot, take_snapshot
 from raylite.client.features.feed.streams import AsyncChanges
 from raylite.client.statements import AsyncQueryMethods, AsyncStatement, run_batch
 from raylite.protocol import limits
-from raylite.protocol.errors import TransactionLost
+from raylite.protocol.errors import ParameterError, TransactionLost
 from raylite.protocol.query import Answer, Mode, Statement
 from raylite.runtime.platform import machine
 from raylite.runtime.platform.machine import boottime
@@ -149,10 +149,14 @@ class AsyncSession(AsyncDatabaseOrSession):
         mode = query_mode_from_deprecated_args(mode, together, after, self.see)
         return (await self._executor.run_query(mode, validate_batch_size(texts), timeout)).answer
 
-    def transaction(self, *, speculative: bool = False, read_only: bool = False) -> AsyncTransaction:
+    def transaction(
+        self, *, speculative: bool = False, read_only: bool = False, anywhere: bool = False
+    ) -> AsyncTransaction:
         """Create a transaction in this session, for use with `async with`. See `Session.transaction`."""
         if read_only:
-            return AsyncTransaction(ReadTransactionExecutor(self._executor))
+            return AsyncTransaction(ReadTransactionExecutor(self._executor, anywhere=anywhere))
+        if anywhere:
+            raise ParameterError("only a read-only transaction can run at a replica", "Add `read_only=True`.")
         return AsyncTransaction(TransactionExecutor(self._executor, speculative=speculative))
 
 

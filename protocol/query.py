@@ -160,6 +160,8 @@ class Query(msgspec.Struct, frozen=True, array_like=True, tag=True):
             `RESEND_AS_WRITE_RESPONSE`. With `transaction`, the transaction is read-only, and a write fails.
         watch: Set if the query is a long poll.
         transaction_seconds: In step 0, a longer time limit that the client wants for the transaction, or 0.
+        replica: In a read-only transaction, the replica that holds the snapshot, or `ANY_REPLICA` before it is taken.
+            It overrides `primary`.
     """
 
     database: str
@@ -182,6 +184,7 @@ class Query(msgspec.Struct, frozen=True, array_like=True, tag=True):
     expect_read: bool = False
     watch: LongPollOptions | None = None
     transaction_seconds: float = 0.0
+    replica: str = ""
 
     @property
     def kind(self) -> Kind:
@@ -287,6 +290,9 @@ RESEND_AS_WRITE_RESPONSE: Final = Failure("NeedsWriter", ())
 
 Nothing was applied, and the client resends the query as a write.
 """
+
+ANY_REPLICA: Final = "*"
+"""The `Query.replica` that lets the nearest replica, or else the primary, take a transaction's snapshot."""
 
 IDEMPOTENCY_KEY_BYTES: Final = 16
 """The size in bytes of a write's idempotency key."""

@@ -104,16 +104,18 @@ class ReplicaDatabase:
         return self._file.wal_bytes if self._file else 0
 
     @property
+    def blocked_wal_bytes(self) -> int:
+        """The growth of the WAL since readers began to block checkpoints."""
+        return self._file.wal_growth_since_checkpoint_blocked if self._file else 0
+
+    @property
     def is_wal_over_limit(self) -> bool:
         """Whether the WAL has outgrown its limit while readers block checkpoints.
 
         Only the growth since checkpoints became blocked counts, because a single entry can be as large as the
         limit.
         """
-        return (
-            self._file is not None
-            and self._file.wal_growth_since_checkpoint_blocked > limits.MAX_REPLICA_WAL_BYTES
-        )
+        return self.blocked_wal_bytes > limits.MAX_REPLICA_WAL_BYTES
 
     async def open(self, root: Path, check: CheckPrimaryHasPosition) -> Bookmark:
         """Lock the directory, open the database, and return the newest log entry that the file certainly holds.

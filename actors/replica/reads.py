@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from raylite.actors.scheduler.read_pool import ReadPool, ReadResultWithLogPosition
+from raylite.actors.scheduler.read_pool import PinnedRead, ReadPool, ReadResultWithLogPosition
+from raylite.actors.scheduler.read_transactions import ReadTransactions
 from raylite.actors.scheduler.request import RequestEvent, ScheduledRequest
 from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.protocol.bookmark import Bookmark
@@ -15,8 +16,10 @@ from raylite.protocol.errors import Error
 class PendingReads:
     """Lets a replica await reads in its read pool. Implements `read_pool.ReadOutcomeHandler`.
 
-    The `restart` callback ends the replica if a read is stuck.
+    The `restart` callback ends the replica if a read is stuck. The replica sets `transactions` once it is open.
     """
+
+    transactions: ReadTransactions | None = None
 
     def __init__(self, restart: Callable[[Error], None]) -> None:
         self._restart_replica: Callable[[Error], None] | None = restart
@@ -27,12 +30,16 @@ class PendingReads:
 
         Raises `Overloaded` if the process has reached its limit of queries in flight.
         """
-        pool.admission_control.raise_if_too_many_queries(pool.database_name, len(self._result_futures))
+        if not request.query.step:
+            pool.admission_control.raise_if_too_many_queries(pool.database_name, len(self._result_futures))
         result: asyncio.Future[ReadResultWithLogPosition] = asyncio.get_running_loop().create_future()
         self._result_futures[request] = result
         pool.admission_control.queries_in_flight += 1
         try:
-            pool.submit(request)
+            if self.transactions and isinstance(request, PinnedRead):
+                self.transactions.submit(request)
+            else:
+                pool.submit(request)
             return await result
         finally:
             pool.admission_control.queries_in_flight -= 1
@@ -41,6 +48,10 @@ class PendingReads:
         self, request: ScheduledRequest, execution: ExecutionResult, position: Bookmark
     ) -> None:
         """Pass a finished read's result to its waiting caller at once, because a replica shows only committed data."""
+        if self.transactions and isinstance(request, PinnedRead):
+            position = (
+                self.transactions.on_query_ended(request, None if execution.error else position) or position
+            )
         request.apply_event(RequestEvent.FINISH_EXECUTION)
         request.apply_event(RequestEvent.SEND_RESPONSE)
         if not (result := self._result_futures.pop(request)).done():
@@ -51,6 +62,8 @@ class PendingReads:
         if request.is_finished:
             return
         request.apply_event(RequestEvent.FAIL)
+        if self.transactions and isinstance(request, PinnedRead):
+            self.transactions.on_query_ended(request, None)
         if not (result := self._result_futures.pop(request)).done():
             result.set_exception(error)
 

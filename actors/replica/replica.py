@@ -26,7 +26,8 @@ from raylite.actors.replica.reads import PendingReads
 from raylite.actors.replica.subscription import LogSubscription
 from raylite.actors.scheduler.cursors import Cursor, CursorManager
 from raylite.actors.scheduler.past_read import run_time_travel_query
-from raylite.actors.scheduler.read_pool import ReadResultWithLogPosition
+from raylite.actors.scheduler.read_pool import PinnedRead, ReadResultWithLogPosition
+from raylite.actors.scheduler.read_transactions import ReadTransactions
 from raylite.actors.scheduler.request import ScheduledRequest
 from raylite.actors.scheduler.workers import DatabaseWorkerThreads
 from raylite.actors.service.idle_timer import IdleTimer
@@ -49,7 +50,7 @@ from raylite.protocol.errors import (
 from raylite.protocol.features.transfer import CloseTransferRequest, ReadExportPartRequest, StartExportRequest
 from raylite.protocol.features.usage import ReportId, UsageReport
 from raylite.protocol.jurisdictions import id_suffix_of
-from raylite.protocol.query import Answer, Failure, LongPollOptions, Query
+from raylite.protocol.query import Answer, Failure, LongPollOptions, Mode, Query
 from raylite.protocol.read_counts import InProcessReadCounts
 from raylite.protocol.replication import messages as m
 from raylite.protocol.status import ActorStatus, DatabaseFileCheck
@@ -88,7 +89,7 @@ class Replica(ActorService):
         )
         self.query_responder.may_log_sql = not id_suffix_of(config.database_id)
         self._pending_reads = PendingReads(self.crash_after_short_delay)
-        workers = DatabaseWorkerThreads(
+        workers = self._workers = DatabaseWorkerThreads(
             config.database, environment.crash_and_restart_actor, self.process_context.sql_resources
         )
         self._database = ReplicaDatabase(
@@ -136,10 +137,20 @@ class Replica(ActorService):
             self._database.temp_file_directory,
             self.settings.config,
             self.query_responder,
-            self._on_cursor_found_corruption,
+            self._rebuild_corrupt_file,
         )
         self.idle_timer.is_busy_callbacks += (self._exports.has_open_exports, self._cursors.has_open_cursors)
         if not self.is_fenced:
+            self._pending_reads.transactions = ReadTransactions(
+                self._database.read_pool,
+                self._workers,
+                self.idle_timer,
+                self.settings.config,
+                lambda: self._database.blocked_wal_bytes,
+                self._pending_reads.fail_request,
+                self.name,
+                self._restart_wal,
+            )
             self._subscription = LogSubscription(
                 self, config.database, log, self._database, self._visible_position, self.idle_timer
             )
@@ -177,6 +188,8 @@ class Replica(ActorService):
         if isinstance(payload, Query) and payload.database == self.config.database_id:
             if payload.watch is not None:
                 return self._submit_live_query(payload, payload.watch)
+            if payload.replica:
+                return self._run_in_transaction(payload)
             return self._start_local_read_if_ready(payload) or self._serve_after_wait_or_forward(payload)
         if isinstance(payload, CursorRequest) and self._cursors is not None:
             return self._cursors.handle_request(payload)
@@ -288,6 +301,34 @@ class Replica(ActorService):
             except Error as failed:
                 return self.query_responder.build_failure_response(failed)
 
+    async def _run_in_transaction(self, query: Query) -> Answer | Failure:
+        """Respond to a query of a read-only transaction. It is never forwarded: the client tries the next actor."""
+        transactions = self._pending_reads.transactions
+        if query.mode is Mode.ROLLBACK:
+            if transactions:
+                transactions.roll_back(query)
+            return Answer([], "", self.name, self.region, False, False)
+        request = PinnedRead(query, boottime(), min(query.seconds, self.settings.config.max_query_seconds))
+        with self.idle_timer.mark_busy_during_query(query):
+            if not (transactions and (query.step or await self._wait_for_bookmark(query.bookmark))):
+                raise Unreachable(self.name, "the replica has not caught up with the session")
+            self._raise_if_not_running()
+            request.cursor = self._prepare_cursor(query)
+            try:
+                execution, position = await self._pending_reads.run_read_in_pool(
+                    self._database.read_pool, request
+                )
+            except Error as failed:
+                return self.query_responder.build_failure_response(failed)
+        if isinstance(execution.error, Corrupt):
+            self._rebuild_corrupt_file(execution.error)
+            raise Unreachable(self.name, "the replica is rebuilding its corrupt file")
+        return self.query_responder.build_response(query, execution, position, request.arrived_at)
+
+    def _restart_wal(self) -> None:
+        if self._database.is_checkpoint_due and not self.is_fenced:
+            self.spawn(self._database.checkpoint(force=True))
+
     async def _forward_query_and_rebuild_file(
         self, query: Query, deadline: float, error: Corrupt
     ) -> WireMessage | None:
@@ -306,11 +347,8 @@ class Replica(ActorService):
     def _prepare_cursor(self, query: Query) -> Cursor | None:
         return self._cursors.create_cursor_if_batched(query) if self._cursors else None
 
-    def _on_cursor_found_corruption(self, error: Corrupt) -> None:
-        """Restart the replica with an empty database, because a cursor found the file corrupt.
-
-        The cursor has already sent rows, so its query cannot be forwarded to the primary.
-        """
+    def _rebuild_corrupt_file(self, error: Corrupt) -> None:
+        """Restart the replica with an empty database, after a cursor's or transaction's query, which stays here."""
         if not self.is_fenced:
             self._database.mark_file_unusable()
             self.crash_after_short_delay(error)
@@ -399,6 +437,8 @@ class Replica(ActorService):
         """Immediately stop serving reads and applying log entries. See `ActorService.fence`."""
         self._database.is_closing = True
         self._database.stop_reads()
+        if transactions := self._pending_reads.transactions:
+            transactions.stop()
         if self._cursors is not None:
             self._cursors.stop()
         if self.live_query_server is not None:
@@ -419,6 +459,9 @@ class Replica(ActorService):
             await self._exports.stop()
         if self._cursors is not None:
             await self._cursors.close()
+        if transactions := self._pending_reads.transactions:
+            await self._database.read_pool.close()
+            await transactions.close()
         await self._database.close()
         await self.process_context.stop_unless_owned_by_host()
 
@@ -435,11 +478,19 @@ class Replica(ActorService):
             self.query_responder.record_client_side_reads(counts)
 
     def queries_in_progress(self) -> Collection[tuple[Query, float]]:
-        """Return the queries in progress and the running cursors, each with its start time."""
+        """Return the queries in progress, idle transactions and running cursors, each with its start time."""
+        transactions = self._pending_reads.transactions
         return (
+            *(transactions.idle_transactions if transactions else ()),
             *self.idle_timer.queries_in_progress.values(),
             *(self._cursors.running_queries if self._cursors else ()),
         )
+
+    async def cancel_query(self, number: int) -> None:
+        """Cancel the query with this number, or end the idle transaction that it began."""
+        await super().cancel_query(number)
+        if transactions := self._pending_reads.transactions:
+            transactions.cancel_by_query_id(number)
 
     async def usage_reports(self, stored: ReportId) -> list[UsageReport]:
         """Return this process's usage after the report `stored`."""

@@ -381,6 +381,8 @@ class Engine:
                 else "the transaction is read-only"
             )
             refusal = StatementError(f"attempt to write, but {cause}", apsw.SQLITE_READONLY, -1)
+            # No other connection has a transaction's snapshot.
+            trace.can_forward = self._is_read_only and not (self._are_query_errors_final or query.transaction)
         trace.is_on_event_loop = self.is_on_event_loop
         self._batcher.sink = sink
         # D1 keeps no row of a failed statement, whatever its conflict resolution.
@@ -410,7 +412,7 @@ class Engine:
             problem = self._handle_query_failure(caught)
         trace.end_query()
         self._batcher.sink = None
-        if trace.needs_writer and (query.only_reads or query.transaction) and self._is_reader_on_primary:
+        if trace.needs_writer and (query.transaction or (query.only_reads and self._is_reader_on_primary)):
             trace.needs_writer = False
             problem = refusal
         if trace.has_query_written and not self.in_transaction and not (problem and query.transaction):
@@ -1338,7 +1340,7 @@ class Engine:
         may_succeed_on_writer = isinstance(caught, apsw.Error) and isinstance(
             error, _ERRORS_FORWARDED_TO_PRIMARY
         )
-        if self._is_read_only and not self._are_query_errors_final and may_succeed_on_writer:
+        if self.query_tracer.can_forward and may_succeed_on_writer:
             self.query_tracer.needs_writer = True
         elif self._is_reader_on_primary and isinstance(caught, apsw.ReadOnlyError):
             # A function or virtual table can write from within a statement that SQLite reports as read-only.

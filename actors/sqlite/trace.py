@@ -89,6 +89,7 @@ class QueryTracer:
     database is written by another process.
 
     Attributes:
+        can_forward: Whether the primary can run the query instead, as it must for SQL that depends on its process.
         finished_statements: The statements that have finished.
         wrote, needs_writer, sql_over_time_budget: See `ExecutionResult`.
         session_last_rowid_and_changes: The client session's `last_insert_rowid()` and `changes()`.
@@ -123,7 +124,7 @@ class QueryTracer:
         self._authorizer = authorizer
         self._commits = commits
         self._is_read_connection = reader
-        self._is_writer_in_other_process = is_remote
+        self.can_forward = is_remote
         self.extensions: Sequence[EngineExtension] = ()
         self.deadline = QueryDeadline(connection)
         self.result_limits = ResultSizeLimiter(connection, self.deadline, config)
@@ -299,12 +300,10 @@ class QueryTracer:
             declared_types,
         )
         values = (
-            cast("tuple[Value, ...]", bindings)
-            if self._is_writer_in_other_process and isinstance(bindings, tuple)
-            else ()
+            cast("tuple[Value, ...]", bindings) if self.can_forward and isinstance(bindings, tuple) else ()
         )
         is_local = not _TIME_ZONE_MODIFIERS.isdisjoint(values) and _TIME_FUNCTION_PATTERN.search(sql)
-        if self._is_writer_in_other_process and (is_local or _PRIMARY_ONLY_SQL_PATTERN.search(sql)):
+        if self.can_forward and (is_local or _PRIMARY_ONLY_SQL_PATTERN.search(sql)):
             self.needs_writer = True
             return False
         if not readonly:
@@ -384,7 +383,7 @@ class QueryTracer:
         if cached is None or not params_fit_statement_cache(statement.params):
             return False
         if (
-            self._is_writer_in_other_process
+            self.can_forward
             and not _TIME_ZONE_MODIFIERS.isdisjoint(statement.params)
             and _TIME_FUNCTION_PATTERN.search(statement.sql)
         ):

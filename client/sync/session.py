@@ -215,13 +215,29 @@ class Session(DatabaseOrSession):
         """
         return self._run_statement_batch(statements, timeout)
 
-    def transaction(self, *, speculative: bool = False, read_only: bool = False) -> Transaction:
-        """Create a transaction on the primary. After the commit, the session's queries see the transaction's writes.
+    def transaction(
+        self, *, speculative: bool = False, read_only: bool = False, anywhere: bool = False
+    ) -> Transaction:
+        """Create a transaction. After the commit, the session's queries see the transaction's writes.
 
-        See `Transaction` for the rules and limits, and `Database.transaction` for the arguments.
+        See `Transaction` for the rules and limits.
+
+        Args:
+            speculative: See `Database.transaction`.
+            read_only: See `Database.transaction`.
+            anywhere: Take a read-only transaction's snapshot where the session's next read would run, which is usually
+                the nearest replica. It is at or after the session's bookmark, but can lack other sessions' latest
+                writes. By default, a transaction runs on the primary.
+
+        Example:
+            ```python
+            with db.with_session().transaction(read_only=True, anywhere=True) as tx:
+                tables = tx.execute("SELECT name FROM sqlite_schema").rows
+            ```
         """
         return Transaction(
-            self._inner.transaction(speculative=speculative, read_only=read_only), self._seconds
+            self._inner.transaction(speculative=speculative, read_only=read_only, anywhere=anywhere),
+            self._seconds,
         )
 
     def see(self, bookmark: str) -> None:

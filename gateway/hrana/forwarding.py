@@ -240,6 +240,8 @@ def _validated(query: Query) -> Query:
     if kind is Kind.READ_TRANSACTION:
         is_valid = type(query) is Query and query.mode in _READ_TRANSACTION_MODES and query.primary
         is_valid = is_valid and query.expect_read and not query.key
+    elif query.replica:
+        is_valid = False
     elif kind.is_read:
         is_valid = query.mode in _READ_MODES and not (query.key or query.transaction or query.step)
         is_valid = is_valid and (query.watch is None or (query.mode is Mode.RUN and not query.at))

@@ -88,6 +88,7 @@ _PREFIXES: Final = (
 """Some drivers need a slash at the end of the URL, and others add a second one to it."""
 _CURSOR_HEADERS: Final = [(b"content-type", b"application/x-ndjson"), (b"x-accel-buffering", b"no")]
 _BOOKMARK_HEADER: Final = BOOKMARK_HEADER.encode()
+_SNAPSHOT_HEADER: Final = b"x-raylite-snapshot"
 _CLOSED: Final[Json] = {"type": "ok", "response": {"type": "close"}}
 
 
@@ -149,7 +150,12 @@ class HranaRoutes:
 
     def _new_stream(self, access: Access, target: TargetDatabase) -> Stream:
         pragmas = SchemaPragmas(self._leftover_pragmas, _owner(access, target))
-        return Stream(target, _constraint(access), pragmas, may_write=access.may_write)
+        where = header(access.request, _SNAPSHOT_HEADER) or "primary"
+        if where not in ("primary", "anywhere"):
+            raise RejectedRequest(400, "x-raylite-snapshot must be `primary` or `anywhere`. Nothing was run.")
+        return Stream(
+            target, _constraint(access), pragmas, may_write=access.may_write, anywhere=where == "anywhere"
+        )
 
     def _open_stream(self, access: Access, target: TargetDatabase, baton: str | None) -> OpenStream:
         if baton is not None:

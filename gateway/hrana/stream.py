@@ -59,11 +59,11 @@ async def _run_in_session(session: SessionExecutor, mode: Mode, statements: tupl
     return response_or_raise(reply).answer
 
 
-class _PrimaryTransaction:
+class _Transaction:
     """An interactive transaction, whose first statement takes the primary's writer, or a snapshot."""
 
-    def __init__(self, session: SessionExecutor, pragmas: PragmaSettings, *, read_only: bool = False) -> None:
-        self._executor = (ReadTransactionExecutor if read_only else TransactionExecutor)(session)
+    def __init__(self, executor: TransactionExecutor, pragmas: PragmaSettings) -> None:
+        self._executor = executor
         self._unsent_pragmas = tuple(map(Statement, pragmas.changed_pragma_sql_by_name.values()))
 
     @property
@@ -95,8 +95,15 @@ class Stream:
     """
 
     def __init__(
-        self, target: TargetDatabase, constraint: str, schema_pragmas: SchemaPragmas, *, may_write: bool
+        self,
+        target: TargetDatabase,
+        constraint: str,
+        schema_pragmas: SchemaPragmas,
+        *,
+        may_write: bool,
+        anywhere: bool = False,
     ) -> None:
+        self._takes_snapshots_anywhere = anywhere
         self.session = SessionExecutor(
             target.router,
             target.database_id,
@@ -110,7 +117,7 @@ class Stream:
         self._pragmas = PragmaSettings()
         self._savepoints = Savepoints()
         self._schema_pragmas = schema_pragmas
-        self._transaction: _PrimaryTransaction | None = None
+        self._transaction: _Transaction | None = None
         self._stored_sql: dict[int, str] = {}
 
     @property
@@ -223,7 +230,8 @@ class Stream:
             return await self._transaction.run(mode, statements)
         if not self._needs_pragmas(statements):
             return await _run_in_session(self.session, mode, statements)
-        transaction = _PrimaryTransaction(self.session, self._pragmas)  # a setting lasts for one transaction
+        # A setting lasts for one transaction.
+        transaction = _Transaction(TransactionExecutor(self.session), self._pragmas)
         try:
             answer = await transaction.run(mode, statements)
             await transaction.commit()
@@ -260,8 +268,12 @@ class Stream:
         if control.action is Action.BEGIN:
             if not self.report_autocommit():
                 raise StatementError("cannot start a transaction within a transaction")
-            read_only = control.is_read_only or not self._may_write
-            self._transaction = _PrimaryTransaction(self.session, self._pragmas, read_only=read_only)
+            executor = (
+                ReadTransactionExecutor(self.session, anywhere=self._takes_snapshots_anywhere)
+                if control.is_read_only or not self._may_write
+                else TransactionExecutor(self.session)
+            )
+            self._transaction = _Transaction(executor, self._pragmas)
             return
         transaction = self._transaction
         if transaction is None:

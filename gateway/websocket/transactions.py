@@ -8,8 +8,8 @@ from typing import NamedTuple
 
 from raylite.protocol import limits
 from raylite.protocol.query import Mode, Query
+from raylite.router.query.rollback import rollback_after
 from raylite.router.query.router import Router
-from raylite.router.remote.rollback import rollback_after
 
 
 class _Transaction(NamedTuple):

@@ -122,6 +122,7 @@ class RunQuery(msgspec.Struct, tag="raylite_query", omit_defaults=True):
     last_rowid_and_changes: tuple[_Integer, _Integer] | None = None
     watch: Watch | None = None
     transaction_seconds: _Seconds = 0.0
+    replica: _ShortText = ""
 
     @classmethod
     def from_query(cls, query: Query, query_id: str) -> Self:
@@ -131,6 +132,7 @@ class RunQuery(msgspec.Struct, tag="raylite_query", omit_defaults=True):
             query.key, query.since, query.repeated, query.trace, query.transaction, query.step,
             isinstance(query, SpeculativeQuery), query.only_reads, query.expect_read, query.recalls,
             Watch(*msgspec.structs.astuple(query.watch)) if query.watch else None, query.transaction_seconds,
+            query.replica,
         )  # fmt: skip
 
     def to_query(self, number: int, max_seconds: float) -> Query:
@@ -154,7 +156,7 @@ class RunQuery(msgspec.Struct, tag="raylite_query", omit_defaults=True):
             primary=self.primary, at=self.at, key=self.key, since=self.since, repeated=self.repeated, number=number,
             trace=self.traceparent, transaction=self.transaction, step=self.step, only_reads=self.read_only,
             recalls=self.last_rowid_and_changes, expect_read=self.expect_read, watch=poll,
-            transaction_seconds=self.transaction_seconds,
+            transaction_seconds=self.transaction_seconds, replica=self.replica,
         )  # fmt: skip
 
 

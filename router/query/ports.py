@@ -24,6 +24,7 @@ class DatabaseRoute(msgspec.Struct, frozen=True):
         forbids_in_process_reads: Whether only the first of those may open its database file. That is so if it runs
             in a host. It is also so for an isolated database, because a client such as a gateway serves others too.
         on_demand_replica_region: The region of a nearer replica that a session read should start, or "".
+        omitted_replicas: The live replicas that the policy has left out. They still serve their open transactions.
     """
 
     database_id: str
@@ -31,6 +32,7 @@ class DatabaseRoute(msgspec.Struct, frozen=True):
     actors_nearest_first: list[str]
     forbids_in_process_reads: bool = False
     on_demand_replica_region: str = ""
+    omitted_replicas: tuple[str, ...] = ()
 
     @classmethod
     def from_candidate_actors(
@@ -42,7 +44,10 @@ class DatabaseRoute(msgspec.Struct, frozen=True):
         """
         names = {one.actor for one in copies}
         nearest = [one.actor for one in policy.rank(region, copies) if one.actor in names]
-        return cls(database_id, primary, nearest if primary in nearest else [*nearest, primary])
+        if primary not in nearest:
+            nearest.append(primary)
+        omitted = tuple(one.actor for one in copies if one.alive and one.actor not in nearest)
+        return cls(database_id, primary, nearest, omitted_replicas=omitted)
 
 
 class QueryReply(msgspec.Struct, frozen=True):

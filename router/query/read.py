@@ -149,14 +149,18 @@ class ReadRequest(QueryRequest):
         )
 
     def _choose_first_actor(self, route: DatabaseRoute) -> str:
-        if self._query.primary:
-            return route.primary
         if route.on_demand_replica_region:
             self._request_on_demand_replica(route)
-        return route.actors_nearest_first[0]
+        return self._actors_on(route)[0]
+
+    def _actors_on(self, route: DatabaseRoute) -> list[str]:
+        return [route.primary] if self._query.primary else route.actors_nearest_first
+
+    def _wants_nearby_replica(self) -> bool:
+        return not (self._query.primary or self._query.at)
 
     def _request_on_demand_replica(self, route: DatabaseRoute) -> None:
-        if not (self._query.primary or self._query.at):
+        if self._wants_nearby_replica():
             self._routing_state.route_directory.request_on_demand_replica(
                 self._routing_state.database_name, route
             )
@@ -168,9 +172,7 @@ class ReadRequest(QueryRequest):
 
     def _actors_to_try_in_order(self) -> list[str]:
         """Return the actors that may serve the read, best first."""
-        if self._route is None:
-            return []
-        return [self._route.primary] if self._query.primary else self._route.actors_nearest_first
+        return [] if self._route is None else self._actors_on(self._route)
 
     def _build_reply(self, answer: Answer | Failure) -> QueryReply:
         if isinstance(answer, Answer) and self._query.expect_read and not self._query.at:

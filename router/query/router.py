@@ -15,6 +15,7 @@ from raylite.router.query.forwarding import ForwardedRead, ForwardedWrite
 from raylite.router.query.ports import QueryReply, RouteDirectory, Transport
 from raylite.router.query.read import ReadRequest, try_read_on_calling_thread
 from raylite.router.query.request import DatabaseRoutingState, QueryRequest
+from raylite.router.query.snapshot import SnapshotRequest
 from raylite.router.query.write import RevocableWritePermit, WriteRequest
 
 _BLOCKING_WRITE_MODES: Final = frozenset((Mode.RUN, Mode.BATCH, Mode.COMMIT))
@@ -79,7 +80,8 @@ class Router:
 
     def forward_query(self, query: Query) -> Awaitable[QueryReply]:
         """Start one attempt of a remote client, which has chosen between a read and a write. See `forwarding`."""
-        request = (ForwardedRead if query.kind.is_read else ForwardedWrite)(query, self._routing_state)
+        read = SnapshotRequest if query.replica else ForwardedRead
+        request = (read if query.kind.is_read else ForwardedWrite)(query, self._routing_state)
         request.start()
         return request.wait()
 
@@ -98,7 +100,7 @@ class Router:
         state = self._routing_state
         request: QueryRequest
         if kind is Kind.READ_TRANSACTION:
-            request = ReadRequest(query, state)
+            request = (SnapshotRequest if query.replica else ReadRequest)(query, state)
         elif not query.key and (kind.is_read or looks_like_read(query)):
             request = ReadRequest(query, state, permit)
         else:

@@ -38,12 +38,12 @@ from raylite.router.background import background
 from raylite.router.query.ports import BlockingSocket, DatabaseRoute, QueryReply
 from raylite.router.query.read import try_read_on_calling_thread
 from raylite.router.query.request import QueryRequest
+from raylite.router.query.rollback import rollback_after
 from raylite.router.query.router import Router
 from raylite.router.remote.address import DatabaseUrl
 from raylite.router.remote.connections import GatewayConnections
 from raylite.router.remote.gateway import GatewayClient, retry_read
 from raylite.router.remote.responses import HttpResponse, error_from_response
-from raylite.router.remote.rollback import rollback_after
 from raylite.router.remote.websocket.blocking import Loan, borrow
 from raylite.router.remote.websocket.shared import SharedSocket
 from raylite.router.remote.websocket.wire import fits_frame, silence_seconds

@@ -152,7 +152,13 @@ async def use_sessions(
                 ledger.check(found, "a session", seen)
                 seen |= set(found)
             elif kind == "snapshot":
-                await _read_snapshot(session, ledger, seen, chance.uniform(0, 1), seconds)
+                if number % 3 == 2:  # the bookmark reaches a distant replica before the write does
+                    await write(writer := databases[0].with_session(session.bookmark), [number])
+                    seen |= ledger.acknowledged & {number}
+                    session = databases[-1].with_session(writer.bookmark)
+                await _read_snapshot(
+                    session, ledger, seen, chance.uniform(0, 1), seconds, anywhere=number % 3 > 0
+                )
             elif kind == "wander":
                 session = chance.choice(databases).with_session(session.bookmark)
             elif kind == "crowd":
@@ -170,12 +176,12 @@ async def use_sessions(
 
 
 async def _read_snapshot(
-    session: AsyncSession, ledger: Ledger, seen: set[int], pause: float, seconds: float
+    session: AsyncSession, ledger: Ledger, seen: set[int], pause: float, seconds: float, *, anywhere: bool
 ) -> None:
-    """Check that a read-only transaction sees one state, which has every write that was acknowledged before it."""
-    earlier = seen | ledger.acknowledged
+    """Check that a read-only transaction sees one state, with what its session or, at the primary, anyone saw."""
+    earlier = {*seen} if anywhere else seen | ledger.acknowledged
     try:
-        async with session.transaction(read_only=True) as tx:
+        async with session.transaction(read_only=True, anywhere=anywhere) as tx:
             found = await _rows(tx.prepare("SELECT n FROM t"), seconds)
             ledger.check(found, "a read-only transaction", earlier)
             seen.update(found)
@@ -186,6 +192,7 @@ async def _read_snapshot(
         ledger.snapshots[type(error).__name__] += 1
         raise
     ledger.snapshots["kept"] += 1
+    ledger.snapshots["at a replica"] += bool(tx.executor._replica)
 
 
 class Traveller:
@@ -222,7 +229,7 @@ class Traveller:
                     self._same(await _rows(past.prepare("SELECT n FROM t")), [then], f"the past at {when}")
                 elif kind == "restore":
                     may_be.append(then)
-                    await database.restore(bookmark)
+                    await self._restore_under_snapshot(database, bookmark, state, then)
                     may_be = may_be[1:]
                 elif kind == "fork":
                     await self._fork(database, f"{self._name}-{number}", bookmark, then)
@@ -238,6 +245,28 @@ class Traveller:
             state = await self._look(database)
             self._same(state, may_be, f"{self._name} after {kind}")
             await asyncio.sleep(self._chance.uniform(0, 0.5))
+
+    async def _restore_under_snapshot(
+        self, database: AsyncDatabase, bookmark: str, now: list[int], then: list[int]
+    ) -> None:
+        """Restore while a replica's transaction is open. Only the session's next transaction may see that."""
+
+        async def expect(tx, state):
+            with contextlib.suppress(Error):
+                self._same(await _rows(tx.prepare("SELECT n FROM t")), [state], "a snapshot beside a restore")
+                return True
+
+        session = database.with_session(self._known[-1][0])
+        before, after = (session.transaction(read_only=True, anywhere=True) for _ in range(2))
+        try:
+            has_begun = await expect(before, now)
+            session.see((await database.restore(bookmark)).bookmark)
+            await expect(after, then)
+            if has_begun:
+                await expect(before, now)
+        finally:
+            before.leave()
+            after.leave()
 
     async def _fork(self, database: AsyncDatabase, name: str, bookmark: str, then: list[int]) -> None:
         fork = await database.fork(name, bookmark)

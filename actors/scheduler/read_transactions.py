@@ -1,4 +1,4 @@
-"""The read-only transactions of a primary (docs/internals/hrana.md).
+"""The read-only transactions of a primary or replica (docs/internals/hrana.md).
 
 Each one keeps a SQLite read transaction open on a connection of its own. The connection of a read-only token is in a
 child process. The queries wait in the read pool like any other read, so an idle transaction takes no turn there.
@@ -31,7 +31,7 @@ from raylite.runtime.platform.machine import boottime
 
 _CHECK_SECONDS: Final = 0.1
 _MAX_WAITING: Final = limits.WAITING_QUERIES // 8
-_UNKNOWN_REASON: Final = "its snapshot is gone, probably because the database restarted or moved"
+_UNKNOWN_REASON: Final = "its snapshot is gone, probably because its primary or replica restarted or moved"
 
 
 @dataclass(eq=False)
@@ -61,11 +61,13 @@ def _key(query: Query) -> str:
 
 
 class ReadTransactions:
-    """Begins, limits and ends the read-only transactions of one primary. Call all methods on the event loop.
+    """Begins, limits and ends the read-only transactions of a primary or replica. Call it on the event loop.
 
     Args:
         wal_bytes: Returns the size of the WAL, which cannot restart while a transaction is open.
         fail: Responds to a query with an error.
+        replica: The replica's name, or "" at the primary.
+        restart_wal: Called when transactions wait for a checkpoint that none blocks. The primary retries by itself.
     """
 
     def __init__(
@@ -76,7 +78,11 @@ class ReadTransactions:
         config: Config,
         wal_bytes: Callable[[], int],
         fail: Callable[[PinnedRead, Error], None],
+        replica: str = "",
+        restart_wal: Callable[[], None] = lambda: None,
     ) -> None:
+        self._replica = replica
+        self._restart_wal = restart_wal
         self._name = pool.database_name
         self._pool = pool
         self._workers = workers
@@ -139,12 +145,14 @@ class ReadTransactions:
             self._end(key, "the transaction was cancelled")
 
     def stop(self) -> None:
-        """End all transactions. The caller fails the queries that wait."""
+        """End all transactions. Fail the queries that wait to begin one."""
+        reason = f"the {'replica' if self._replica else 'primary'} stopped"
         for only_reads, queue in self._waiting.items():
-            queue.drain()
+            for request in queue.drain():
+                self._fail(request, Unreachable(f"database {self._name!r}", reason))
             self._slots[only_reads].cancel_wait(self._begin_waiting)
         for key in [*self._open]:
-            self._end(key, "the primary stopped")
+            self._end(key, reason)
 
     async def close(self) -> None:
         """Wait until the connections are closed. Call this after the read pool has closed."""
@@ -209,8 +217,8 @@ class ReadTransactions:
             self._pool.submit(request)
 
     def _has_snapshot_of(self, transaction: _Transaction, query: Query) -> bool:
-        """Return False if a late copy of the first query has begun the transaction again at another primary."""
-        return not query.step or query.bookmark == str(transaction.position)
+        """Return False if a late or hedged copy of the first query has taken this snapshot."""
+        return not query.step or (query.replica, query.bookmark) == (self._replica, str(transaction.position))
 
     def _restart_idle_timeout(self, transaction: _Transaction) -> None:
         transaction.used_at = boottime()
@@ -236,6 +244,8 @@ class ReadTransactions:
                 self._end(
                     key, f"other clients' writes grew the WAL to {limits.READ_TRANSACTION_WAL_BYTES:,} bytes"
                 )
+        if self._is_wal_too_large() and not self.has_snapshots:
+            self._restart_wal()
         self._begin_waiting()
 
     def _end(self, key: str, reason: str) -> None:

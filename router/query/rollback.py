@@ -16,5 +16,5 @@ def rollback_after(step: Query) -> Query:
     return Query(
         step.database, Mode.ROLLBACK, _STATEMENTS, "", limits.CONNECTION_CLOSE_TIMEOUT_SECONDS, primary=True,
         transaction=step.transaction, step=_AFTER_EVERY_STEP, only_reads=step.only_reads,
-        expect_read=step.expect_read,
+        expect_read=step.expect_read, replica=step.replica,
     )  # fmt: skip
