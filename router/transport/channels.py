@@ -21,7 +21,7 @@ from raylite.runtime.stream.connection import Connection, ReplyCallback
 MAX_OPEN_CHANNELS: Final = 1024
 """The number of channels to hosted actors above which a client closes idle ones.
 
-Each costs a few KB on both sides, and a round trip to reopen.
+Each costs a few KB on both sides.
 """
 _MAX_CHANNELS_CHECKED_FOR_EVICTION: Final = 8
 """Number of least recently used channels that are considered for closing whenever one opens."""

@@ -180,9 +180,9 @@ class ConnectionPool:
     ) -> Connection:
         # After a refusal the caller refreshes its route, and with it the host. Asking the registry here instead
         # would cost one call for each guest of a host that has restarted.
-        connection = await shared_socket.open_channel(actor, self._local_actor, HostedActorConnection)
-        if not shared_socket.is_open:
-            raise Unreachable(actor, "the connection to the actor's host has closed")
+        connection = await shared_socket.open_channel(
+            actor, self._local_actor, HostedActorConnection, waits=False
+        )
         connection.attach_to_host(host, self._blocking_pool_of_host(shared_socket))
         self._channels.add(actor, connection)
         return connection

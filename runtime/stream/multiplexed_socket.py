@@ -94,12 +94,13 @@ class MultiplexedSocket(asyncio.Protocol):
         return len(self._channels)
 
     async def open_channel(
-        self, actor: str, caller: LocalActorConnectionContext, kind: type[_ConnectionT]
+        self, actor: str, caller: LocalActorConnectionContext, kind: type[_ConnectionT], *, waits: bool = True
     ) -> _ConnectionT:
         """Open a channel from `caller` to `actor` in the peer process. Return a connection of class `kind` on it.
 
         If `actor` owns the socket's other end, this returns at once. For a primary or replica that the peer
         hosts, it waits one round trip for acceptance. Raises `Unreachable` if the channel cannot be opened.
+        Without `waits`, the first requests travel with the opening, and a refusal fails them with `Unreachable`.
         """
         if self._close_reason is not None:
             raise Unreachable(actor, self._close_reason)
@@ -111,7 +112,7 @@ class MultiplexedSocket(asyncio.Protocol):
         connection = self._create_channel_and_connection(
             number, caller, Peer(actor, self.peer.region, self.peer.process_id), kind
         )
-        if actor == self.peer.actor_name:
+        if actor == self.peer.actor_name or not waits:
             return connection
         response = self._opening[number] = self._loop.create_future()
         refusal = f"could not connect: no response within {limits.CONNECT_TIMEOUT_SECONDS:g} s"
