@@ -57,9 +57,9 @@ class GatewayDatabaseManager:
 
         The registry is asked only if the database's route is not cached.
         """
-        known = self._runtime.routing_table_watcher.cached_route(name) or await self._look_up_and_cache_route(
+        known = self._runtime.routing_table_watcher.known_database(
             name
-        )
+        ) or await self._look_up_and_cache_route(name)
         return TargetDatabase(self._get_router(known.name, known.database_id), known.database_id)
 
     async def look_up_database_id(self, name: str) -> str:
@@ -68,7 +68,7 @@ class GatewayDatabaseManager:
         Raises `DatabaseNotFound` if there is none, or `Unreachable` if the registry does not respond.
         """
         return (
-            self._runtime.routing_table_watcher.cached_route(name)
+            self._runtime.routing_table_watcher.known_database(name)
             or await self._look_up_and_cache_route(name)
         ).database_id
 

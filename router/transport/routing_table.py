@@ -21,6 +21,7 @@ from raylite.policies.routing import Nearest, RoutingPolicy
 from raylite.protocol import limits
 from raylite.protocol.catalogue import ActorPlacement, DatabaseEntry, RouteEntry
 from raylite.protocol.errors import DatabaseNotFound, Error, Unavailable, Unreachable
+from raylite.protocol.lru import BoundedStringKeyCache
 from raylite.protocol.routes import MAX_CACHED_ROUTES_PER_CLIENT, RouteChanges, replicas_and_primary
 from raylite.protocol.status import ActorHealth
 from raylite.protocol.system import Settings, primary_actor_name
@@ -38,6 +39,8 @@ ROUTE_CONFLICT_CHECK_DELAY_SECONDS: Final = 0.25
 """How long to let the routing actor catch up before the registry is asked which of two routes is current."""
 MIN_ROUTE_RECHECK_INTERVAL_SECONDS: Final = 1.0
 """The shortest time between two lookups of a database that keeps failing."""
+HIBERNATING_NAME_SECONDS: Final = 1.0
+"""How long the id of a hibernating database counts as known. No route change announces its deletion."""
 MAX_REGISTRY_LOOKUPS_IN_FLIGHT: Final = 32
 """Maximum number of route lookups (`Registry.wake`) that one client has in flight."""
 
@@ -58,6 +61,7 @@ class CachedRouteState:
         routing_actor_update_count: The number of such updates for this database.
         is_confirmed_by_routing_actor: Whether that actor has agreed with the registry's last response.
         registry_responded_at: The time of that response.
+        hibernating_id: The database's id if that response said that it hibernates, and it has had no route since.
         registry_lookup_task: The call of `Registry.wake` in flight.
         failed_primary: The primary whose failure caused the last lookup, until the database responds.
         next_registry_recheck_at: The earliest time for another such lookup.
@@ -71,6 +75,7 @@ class CachedRouteState:
     is_recently_used = routing_actor_contradicts_registry = False
     last_route_from_routing_actor: RouteEntry | None = None
     routing_actor_update_count = 0
+    hibernating_id = ""
     is_confirmed_by_routing_actor = True
     registry_responded_at = next_registry_recheck_at = may_skip_backoff_again_at = -math.inf
     registry_lookup_task: asyncio.Task[RouteEntry] | None = None
@@ -103,6 +108,7 @@ class RoutingTableWatcher:
         self.departure_listeners: list[Callable[[str], None]] = []
         self._pickled_policy = b""
         self._records_by_id: dict[str, CachedRouteState] = {}
+        self._hibernating = BoundedStringKeyCache[RouteEntry](MAX_CACHED_ROUTES_PER_CLIENT // 10)
         self._recently_used: deque[str] = deque()
         self._evictable: deque[str] = deque()
         self._conflict_checks: OrderedDict[str, float] = OrderedDict()
@@ -138,9 +144,25 @@ class RoutingTableWatcher:
 
     def cache_route_from_registry(self, entry: DatabaseEntry) -> None:
         """Cache the route in a catalog entry from the registry, so that the database's first query needs no lookup."""
-        self._apply_registry_route(
-            entry.name, self._get_or_create_route_record(entry.name), _route_from_catalog_entry(entry)
-        )
+        record = self._get_or_create_route_record(entry.name)
+        self._apply_registry_route(entry.name, record, _route_from_catalog_entry(entry))
+        if entry.is_hibernating:
+            record.hibernating_id = entry.database_id
+            for key in entry.name, entry.database_id:
+                self._hibernating.put(key, entry.route)
+
+    def known_database(self, name: str) -> RouteEntry | None:
+        """Return `cached_route`, or the name and id of a hibernating database that has just been looked up.
+
+        A connection, its token's check and its first query thus share one lookup. Only the query wakes the database.
+        """
+        if route := self.cached_route(name):
+            return route
+        found = self._hibernating.get(name)
+        record = self.route_records_by_name.get(found.name) if found else None
+        if found is None or record is None or record.hibernating_id != found.database_id:
+            return None
+        return found if self._loop.time() < record.registry_responded_at + HIBERNATING_NAME_SECONDS else None
 
     def forget_deleted_database(self, name: str) -> None:
         """Drop the route of a database that this client has deleted, before the routing actor reports that."""
@@ -248,6 +270,7 @@ class RoutingTableWatcher:
                     one.actor for one in replicas_and_primary(record.route) if one not in current
                 )
             record.route = route
+            record.hibernating_id = ""
             if route is not None:
                 self._records_by_id[route.database_id] = record
                 self._remember_host_actors_of_route(route)
@@ -360,6 +383,7 @@ class RoutingTableWatcher:
         if self.route_records_by_name.get(name) is not record:  # it was evicted during the call
             return
         record.registry_responded_at = self._loop.time()
+        record.hibernating_id = ""
         record.is_confirmed_by_routing_actor = (
             record.routing_actor_update_count > 0 and record.last_route_from_routing_actor == route
         )
