@@ -583,6 +583,8 @@ COLD_STORAGE_MAX_RETRY_SECONDS = 60.0
 """Longest pause between retries of failed work on cold storage."""
 COLD_CATCH_UP_FINAL_ROUND_SECONDS = 5.0
 """If a round of catching up from cold storage takes less time than this, the rest of the log comes from replication."""
+DATABASE_COPY_BYTES = 4 << 20
+"""Size up to which a new hosted replica gets its database from the primary, instead of cold storage."""
 ARCHIVED_LOG_VALIDATION_WAIT_SECONDS = 5.0
 """Time that a starting replica waits for the primary to validate the log entries it loaded from cold storage."""
 VIRTUAL_TABLE_CHECK_SECONDS = 10.0

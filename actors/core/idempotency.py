@@ -133,6 +133,13 @@ class IdempotencyKeys:
         other._total_bytes = self._total_bytes
         return other
 
+    def copy_through(self, sequence: int) -> IdempotencyKeys:
+        """Return a copy without the keys of the entries after `sequence`."""
+        other = IdempotencyKeys(min(self.evicted_through_sequence, sequence))
+        other._results = {key: one for key, one in self._results.items() if one[0] <= sequence}
+        other._total_bytes = sum(len(outcome) for _, outcome in other._results.values())
+        return other
+
     def encode(self) -> bytes:
         """Serialize the idempotency keys and their write results for storage on disk."""
         return msgspec.msgpack.encode(

@@ -31,6 +31,7 @@ from raylite.actors.hosting import SharedProcessResources
 from raylite.actors.primary.adoption_check import AdoptionCheck
 from raylite.actors.primary.archiving import ArchiveManager
 from raylite.actors.primary.committed_log import CommittedLog
+from raylite.actors.primary.database_copy import copy_database
 from raylite.actors.primary.dispatcher import QueryDispatcher
 from raylite.actors.primary.hibernation import (
     QuiescedPrimaryRestartTimer,
@@ -206,6 +207,8 @@ class Primary(ActorService):
                 return None
             case m.ReadChunksRequest(database_id=self.config.database_id):
                 return self._check_replica_position_in_log(payload.after_position)
+            case m.DatabaseCopyRequest(database_id=self.config.database_id):
+                return self._copy_database(payload)
             case _ if isinstance(payload, CursorRequest):
                 if self._cursors is None:
                     raise NotPrimary(self.config.database, self._current_epoch())
@@ -380,6 +383,16 @@ class Primary(ActorService):
             None
             if await CommittedLog(self.replicator).contains_position(position)
             else await self.replicator.read_log_from_followers(position, 0)
+        )
+
+    async def _copy_database(self, request: m.DatabaseCopyRequest) -> m.DatabaseCopyReply | None:
+        await self._startup_gate.wait_until_primary_is_open(limits.PRIMARY_OPEN_WAIT_SECONDS)
+        if not (self._dispatcher and self.replicator and self._generation):
+            raise NotPrimary(self.config.database, self._current_epoch())
+        if self._database_bytes() > limits.DATABASE_COPY_BYTES or await self.is_checking_adopted_file():
+            return None
+        return await copy_database(
+            request, self._startup_gate, self.replicator, self._dispatcher.writer, self._generation
         )
 
     def registry_client(self) -> RegistryMethodsForActors:

@@ -16,6 +16,7 @@ from typing import Final
 
 from raylite.actors.cold.catch_up import catch_up, catch_up_file_to_entry, open_archive
 from raylite.actors.core import replica as core
+from raylite.actors.core.idempotency import IdempotencyKeys
 from raylite.actors.core.replica import PublishToReaders
 from raylite.actors.features.extensions import READ_CONNECTION_EXTENSIONS
 from raylite.actors.replica.file import ReplicaFile
@@ -24,10 +25,11 @@ from raylite.actors.scheduler.workers import DatabaseWorkerThreads, SerialJobQue
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.snapshot import OpenSnapshots, Snapshot, check_file_integrity_and_digest
 from raylite.actors.storage.directory import DatabaseDirectory
-from raylite.actors.storage.generation import DatabaseFileGeneration
+from raylite.actors.storage.generation import DatabaseFileGeneration, read_current_metadata
 from raylite.protocol import limits
-from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
 from raylite.protocol.errors import Error, StorageFull, Unreachable
+from raylite.protocol.replication.messages import DatabaseCopyReply
 from raylite.protocol.status import DatabaseFileCheck
 from raylite.protocol.system import Settings
 from raylite.runtime.platform import machine, threads
@@ -44,6 +46,8 @@ CheckPrimaryHasPosition = Callable[[Bookmark], Awaitable[Bookmark | None]]
 
 It returns None if so, and otherwise another entry to start from. A clone may have uploaded the missing entry.
 """
+RequestCopy = Callable[[Bookmark], Awaitable[DatabaseCopyReply | None]]
+"""A callback that asks the primary for the database, given the position of the replica's own file."""
 
 
 class ReplicaDatabase:
@@ -117,7 +121,9 @@ class ReplicaDatabase:
         """
         return self.blocked_wal_bytes > limits.MAX_REPLICA_WAL_BYTES
 
-    async def open(self, root: Path, check: CheckPrimaryHasPosition) -> Bookmark:
+    async def open(
+        self, root: Path, check: CheckPrimaryHasPosition, request_copy: RequestCopy | None = None
+    ) -> Bookmark:
         """Lock the directory, open the database, and return the newest log entry that the file certainly holds.
 
         If the disk is full, wait for free space.
@@ -125,7 +131,7 @@ class ReplicaDatabase:
         directory = self._directory = await DatabaseDirectory.lock_or_create_fallback_dir_async(
             root, self._settings.config.lease_seconds
         )
-        file = self._file = await self._open_file(directory, check)
+        file = self._file = await self._open_file(directory, check, request_copy)
         self._applier = FileChangeApplier(file)
         path = str(file.database_path)
         config = self._settings.config
@@ -141,11 +147,18 @@ class ReplicaDatabase:
         )
         return file.stored_file_metadata.applied_position
 
-    async def _open_file(self, directory: DatabaseDirectory, check: CheckPrimaryHasPosition) -> ReplicaFile:
+    async def _open_file(
+        self, directory: DatabaseDirectory, check: CheckPrimaryHasPosition, request_copy: RequestCopy | None
+    ) -> ReplicaFile:
+        copy = None
+        # A file that was found corrupt may have been the primary's, so its successor comes from cold storage.
+        if request_copy and not directory.is_database_file_invalidated():
+            own = read_current_metadata(directory.path, self._database_id)
+            copy = await request_copy(own.applied_position if own else empty_log_bookmark(self._database_id))
         while True:
             try:
                 generation, has_advanced = await threads.await_thread_result(
-                    self._queue.run(partial(self._load_from_cold_storage, directory))
+                    self._queue.run(partial(self._load_file, directory, copy))
                 )
                 if has_advanced and (base := await check(generation.applied_position)):
                     generation = await threads.await_thread_result(
@@ -161,16 +174,26 @@ class ReplicaDatabase:
                 self.disk_full_error = None
                 return file
 
-    def _load_from_cold_storage(self, directory: DatabaseDirectory) -> tuple[DatabaseFileGeneration, bool]:
-        """Bring the database file up to date from cold storage. Return the file, and whether its position changed.
+    def _load_file(
+        self, directory: DatabaseDirectory, copy: DatabaseCopyReply | None
+    ) -> tuple[DatabaseFileGeneration, bool]:
+        """Return the primary's copy or else this replica's file, and whether cold storage has advanced that.
 
         Cold storage that is unreachable, denied or corrupt is ignored here, because the primary streams the
         missing log entries. That stream reports a problem if the followers lack those entries too.
         """
+        if copy and copy.file:
+            generation = DatabaseFileGeneration.create_with_content(
+                directory, self._database_id, copy.position, copy.file
+            )
+            directory.write_idempotency_keys(
+                copy.position, IdempotencyKeys.decode(copy.idempotency_keys, copy.position.sequence)
+            )
+            return generation, False
         generation = DatabaseFileGeneration.take_over_previous_file(directory, self._database_id)
         settings = self._settings
         before = generation.applied_position
-        if settings.cold:
+        if settings.cold and not (copy and copy.position == before):
             try:
                 archive = open_archive(settings, self._database_id)
                 generation = catch_up(archive, generation)

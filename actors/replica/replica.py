@@ -119,7 +119,9 @@ class Replica(ActorService):
     async def _open_database_and_subscribe(self) -> None:
         config = self.config
         certain = await self._database.open(
-            self.data_subdirectory(config.directory), self._check_primary_has_position
+            self.data_subdirectory(config.directory),
+            self._check_primary_has_position,
+            self._request_copy if self.runs_in_host_actor else None,
         )
         self._visible_position.position = certain
         log = core.ReplicaLog(config.database_id, certain)
@@ -155,6 +157,17 @@ class Replica(ActorService):
                 self, config.database, log, self._database, self._visible_position, self.idle_timer
             )
         self._open_finished.set()
+
+    async def _request_copy(self, position: Bookmark) -> m.DatabaseCopyReply | None:
+        """Ask the primary once for a small database. Without it, the replica uses cold storage."""
+        request = m.DatabaseCopyRequest(self.config.database_id, position)
+        with suppress(Error, TimeoutError):
+            async with asyncio.timeout(limits.ARCHIVED_LOG_VALIDATION_WAIT_SECONDS):
+                reply = await self.request_over_new_connection(
+                    primary_actor_name(self.config.database), request
+                )
+                return reply if isinstance(reply, m.DatabaseCopyReply) else None
+        return None
 
     async def _check_primary_has_position(self, position: Bookmark) -> Bookmark | None:
         """Ask the primary whether its log has `position`, up to which the file was restored from cold storage.

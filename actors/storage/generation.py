@@ -136,16 +136,31 @@ class DatabaseFileGeneration:
         cls, directory: DatabaseDirectory, database_id: str, reset_reason: str
     ) -> DatabaseFileGeneration:
         """Create a new folder with an empty database at the start of the log, and delete the earlier folders."""
+        start = empty_log_bookmark(database_id)
+        return cls.create_with_content(
+            directory, database_id, start, EMPTY_DATABASE_FILE_CONTENT, reset_reason
+        )
+
+    @classmethod
+    def create_with_content(
+        cls,
+        directory: DatabaseDirectory,
+        database_id: str,
+        applied: Bookmark,
+        content: bytes,
+        reset_reason: str = "",
+    ) -> DatabaseFileGeneration:
+        """Create a new folder with this file at the log position `applied`, and delete the earlier folders."""
 
         def write(path: Path) -> None:
             try:
-                path.write_bytes(EMPTY_DATABASE_FILE_CONTENT)
+                path.write_bytes(content)
             except OSError as error:
                 raise to_storage_full_if_no_space(error, str(path)) from error
 
         return cls._create_in_new_folder(
             directory,
-            DatabaseFileMetadata(database_id, directory.boot_id, empty_log_bookmark(database_id)),
+            DatabaseFileMetadata(database_id, directory.boot_id, applied),
             write,
             reset_reason,
         )

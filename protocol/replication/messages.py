@@ -458,6 +458,20 @@ class AppendGroupReply(Message, frozen=True):
     replies: list[FollowerReply | None]
 
 
+class DatabaseCopyRequest(Message, frozen=True):
+    """A starting replica asks for a small database. Its own file is at `position`. An empty reply means too large."""
+
+    position: Bookmark
+
+
+class DatabaseCopyReply(Message, frozen=True):
+    """The file and its idempotency keys at the committed entry `position`. Both are empty if the replica's will do."""
+
+    position: Bookmark
+    file: bytes = b""
+    idempotency_keys: bytes = b""
+
+
 ReplicationMessage = (
     FollowerRequest
     | AppendGroupRequest
@@ -467,4 +481,6 @@ ReplicationMessage = (
     | ReplicaLogDiverged
     | FindMissingLogsRequest
     | FindMissingLogsReply
+    | DatabaseCopyRequest
+    | DatabaseCopyReply
 )
