@@ -12,9 +12,6 @@ from raylite.protocol.status import ActorHealth
 MAX_CACHED_ROUTES_PER_CLIENT: Final = 10_000
 """Maximum number of databases whose routes one client caches and subscribes to."""
 
-_HEALTH_OF_LIVE_ACTOR: Final = ActorHealth()
-_HEALTH_OF_DOWN_ACTOR: Final = ActorHealth(alive=False)
-
 
 class RouteChanges(msgspec.Struct, frozen=True):
     """The routing actor's response to a client's poll: the subscribed routes that have changed.
@@ -43,12 +40,3 @@ class RouteChanges(msgspec.Struct, frozen=True):
 def replicas_and_primary(route: RouteEntry) -> tuple[ActorPlacement, ...]:
     """Return the locations of a database's replicas, followed by the location of its primary."""
     return (*route.replicas, route.primary)
-
-
-def actor_health_until_first_report(route: RouteEntry, copy: ActorPlacement) -> ActorHealth:
-    """Return the health to assume for a primary or replica until the routing actor reports on it.
-
-    A replica in a host actor, which many databases share, counts as down, so that it gets no reads until
-    it is ready to serve them. Any other primary or replica counts as alive.
-    """
-    return _HEALTH_OF_DOWN_ACTOR if copy.host_actor and copy != route.primary else _HEALTH_OF_LIVE_ACTOR

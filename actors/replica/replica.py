@@ -201,6 +201,8 @@ class Replica(ActorService):
         if isinstance(payload, Query) and payload.database == self.config.database_id:
             if payload.watch is not None:
                 return self._submit_live_query(payload, payload.watch)
+            if self.runs_in_host_actor and not self._database.can_serve_reads:
+                raise Unreachable(self.name, "the replica is still starting")
             if payload.replica:
                 return self._run_in_transaction(payload)
             return self._start_local_read_if_ready(payload) or self._serve_after_wait_or_forward(payload)

@@ -6,27 +6,19 @@ A dedicated actor is asked for its status. A hosted one is never asked: its host
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
-from typing import Final
 
 from raylite.policies.freshness import CommitTimeSamples
 from raylite.protocol import limits
 from raylite.protocol.catalogue import ActorPlacement, RouteEntry
 from raylite.protocol.errors import Error
 from raylite.protocol.hosting import HostedActorBookmarkChanges
-from raylite.protocol.routes import actor_health_until_first_report, replicas_and_primary
+from raylite.protocol.routes import replicas_and_primary
 from raylite.protocol.status import ActorHealth
 from raylite.runtime.ports.actors import CommonActorMethods, HostActorMethods
 from raylite.runtime.ports.peers import PeerActorClient
 from raylite.runtime.ports.rpc import make_actor_proxy
-
-NEW_REPLICA_POLL_SECONDS: Final = 0.1
-"""Pause before a host is first polled for a new replica's health. Later pauses double.
-
-The replica gets no reads until it has been polled.
-"""
 
 
 @dataclass(slots=True)
@@ -43,13 +35,11 @@ class _WatchedHostActor:
         databases_by_actor: The database of each hosted primary or replica that has a route.
         bookmarks_by_actor: The last reported bookmark of each one that serves queries.
         actors_due_for_health_check: The new and the lagging ones, which the next poll evaluates even if unchanged.
-        replica_added_event: Set when a replica is added, to end the pause between two polls early.
     """
 
     databases_by_actor: dict[str, _WatchedDatabase] = field(default_factory=dict)
     bookmarks_by_actor: dict[str, str] = field(default_factory=dict)
     actors_due_for_health_check: dict[str, None] = field(default_factory=dict)
-    replica_added_event: asyncio.Event = field(default_factory=asyncio.Event)
     last_reporting_host_process: str = ""
     last_report_version: int = 0
 
@@ -66,8 +56,7 @@ class HealthMonitor:
         notify_hosts: Called when `unresponsive_host_actors` has changed.
 
     Attributes:
-        health_by_actor: The health of each primary and replica. A missing one has its
-            `actor_health_until_first_report`.
+        health_by_actor: The health of each primary and replica. A missing one counts as alive.
         unresponsive_host_actors: The host actors that did not respond to their last poll.
     """
 
@@ -110,8 +99,6 @@ class HealthMonitor:
             host_actor = self._watched_hosts[copy.host_actor]
             host_actor.databases_by_actor[copy.actor] = database
             host_actor.actors_due_for_health_check[copy.actor] = None
-            if copy != route.primary and copy not in kept:
-                host_actor.replica_added_event.set()
 
     def forget_database(self, name: str, keep: Collection[ActorPlacement] = ()) -> None:
         """Stop watching a database. Discard the health of its actors, except for those in `keep`."""
@@ -138,14 +125,10 @@ class HealthMonitor:
 
     async def _poll_host_actor_periodically(self, name: str) -> None:
         host = self._watched_hosts[name]
-        pause = limits.HEALTH_POLL_SECONDS
         proxy = make_actor_proxy(
             HostActorMethods, self._peer_actor_client.call, name, limits.ACTOR_STATUS_TIMEOUT_SECONDS
         )
         while host.databases_by_actor:
-            if host.replica_added_event.is_set():
-                await asyncio.sleep(pause := NEW_REPLICA_POLL_SECONDS)
-                host.replica_added_event.clear()
             try:
                 report = await proxy.poll_changed_log_positions(
                     host.last_reporting_host_process, host.last_report_version
@@ -155,10 +138,7 @@ class HealthMonitor:
             else:
                 self._apply_host_report(host, report)
                 self._set_host_silent(name, silent=False)
-            pause = min(2 * pause, limits.HEALTH_POLL_SECONDS)
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(pause):
-                    await host.replica_added_event.wait()
+            await asyncio.sleep(limits.HEALTH_POLL_SECONDS)
         del self._watched_hosts[name]
         self._set_host_silent(name, silent=False)
 
@@ -194,7 +174,12 @@ class HealthMonitor:
                 self._record_primary_bookmark(database, bookmark, now)
                 self._record_actor_health(database, actor, ActorHealth(bool(bookmark), 0.0))
             elif not bookmark:
-                self._record_actor_health(database, actor, ActorHealth(alive=False))
+                # A new replica has until the next poll, so that it gets reads as soon as it is ready.
+                if actor in self.health_by_actor:
+                    self._record_actor_health(database, actor, ActorHealth(alive=False))
+                else:
+                    self.health_by_actor[actor] = ActorHealth()
+                    host.actors_due_for_health_check[actor] = None
             else:
                 self._record_actor_health(
                     database, actor, ActorHealth(True, database.primary_commit_history.lag_ms(bookmark, now))
@@ -214,11 +199,9 @@ class HealthMonitor:
                     self._watched_hosts[replica.host_actor].actors_due_for_health_check[replica.actor] = None
 
     def _record_actor_health(self, database: _WatchedDatabase, actor: str, health: ActorHealth) -> None:
-        route = database.route
-        copy = next(one for one in replicas_and_primary(route) if one.actor == actor)
-        if health != self.health_by_actor.get(actor, actor_health_until_first_report(route, copy)):
+        if health != self.health_by_actor.get(actor, ActorHealth()):
             self.health_by_actor[actor] = health
-            self._on_changed((route.name,))
+            self._on_changed((database.route.name,))
 
     # Dedicated actors
 

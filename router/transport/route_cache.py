@@ -12,7 +12,7 @@ from raylite.protocol.catalogue import ActorPlacement, RouteEntry
 from raylite.protocol.config import Config
 from raylite.protocol.hosting import PlacementMode
 from raylite.protocol.regions import Regions
-from raylite.protocol.routes import actor_health_until_first_report, replicas_and_primary
+from raylite.protocol.routes import replicas_and_primary
 from raylite.protocol.status import ActorHealth
 from raylite.router.query.ports import DatabaseRoute
 from raylite.router.transport.latency import RoundTripSamples
@@ -123,7 +123,7 @@ def build_routing_candidates(
     """
 
     def candidate(one: ActorPlacement) -> Candidate:
-        known = health.get(one.actor) or actor_health_until_first_report(entry, one)
+        known = health.get(one.actor) or ActorHealth()
         measured = round_trips_ms.get(one.host_actor, round_trips_ms.get(one.actor))
         alive = known.alive and (one.host_actor or one.actor) not in silent_hosts
         return Candidate(one.actor, one.region, measured, known.lag_ms, alive, one == entry.primary)
