@@ -111,7 +111,7 @@ class Failover:
         suspects = {(one, one) for one in failed if is_primary_or_replica(one)}
         for host in {*failed}.intersection(self._hosts.host_names):
             guests = self._databases.awake_databases.actors_assigned_to_host(host)
-            suspects.update((one, host) for one in guests)
+            suspects.update((one, host) for one in self._hosts[host].guests_to_move)
             if not guests and self._locations.is_dead(host):  # on a silent node, it may return with its files
                 self._dead_hosts.add(host)
         for name, supervisor in self._supervisors.items():

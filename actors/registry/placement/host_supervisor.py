@@ -76,6 +76,13 @@ class HostSupervisor(Supervisor):
         return self._locations.is_lost(self.name)
 
     @property
+    def guests_to_move(self) -> list[str]:
+        """The guests that must leave if this host has failed. A cut-off region's replicas stay, and serve it."""
+        keeps_replicas = self._locations.is_lost_with_region(self.name)
+        guests = self._awake.actors_assigned_to_host(self.name)
+        return [one for one in guests if not (keeps_replicas and one.startswith("replica:"))]
+
+    @property
     def _is_silent(self) -> bool:
         return self.is_lost or self.fault == Trouble(Fault.SILENT)
 
@@ -216,7 +223,7 @@ class HostSupervisor(Supervisor):
 
     async def _restart_host(self, _: Supervisor, failure: ActorFailure) -> bool:
         # A host leaves a lost node only with the guests for which the failover has found no room.
-        if self.is_retiring or (self.is_lost and not self._awake.actors_assigned_to_host(self.name)):
+        if self.is_retiring or (self.is_lost and not self.guests_to_move):
             return False
         if failure.cause is RestartCause.CRASH:  # no actor has the name
             async with self._replacement_lock:

@@ -104,6 +104,19 @@ class ActorLocations:
     def has_failed(self, process: str) -> bool:
         return self.state_of(process) is not NodeState.UP
 
+    def is_lost_with_region(self, process: str) -> bool:
+        """Return whether an actor's node is silent but may return, and no other node of its region works steadily."""
+        node = self.live_node_of(process)
+        if node is None or not self.is_lost(process):
+            return False
+        live = self._monitor.last_live_nodes
+        # The nodes of a region are not found silent, or found again, at the same moment.
+        return all(
+            report.silent_seconds >= self.watch.lease_seconds / 2 or self.has_recently_failed(other)
+            for other, report in self.watch.reports.items()
+            if other in live and live[other].region == node.region
+        )
+
     async def unless_lost(self, process: str, call: Awaitable[ResultT]) -> ResultT:
         """Await a call, but raise `Unreachable` once the node of `process` is lost.
 
