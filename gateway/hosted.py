@@ -109,10 +109,11 @@ async def hosted(
         app.router.routes.extend(hrana.other_routes())
         app.add_api_route("/health", _handle_health_check, include_in_schema=False)
 
-        async def ready() -> Response:
+        async def ready(request: Request) -> Response:
             is_ready = (
                 runtime.routing_table_watcher.is_receiving_route_changes and watch.reach > Reach.NO_QUORUM
             )
+            is_ready = is_ready or ("reads" in request.query_params and transport.reaches_a_replica)
             return JSONResponse({"ready": is_ready}, 200 if is_ready else 503)
 
         async def metrics(request: Request) -> Response:

@@ -126,5 +126,10 @@ class TrackingTransport(ClientTransport):
         if not _is_request_shed():  # its query has the same number at the next gateway
             super().cancel_query(actors, number)
 
+    @property
+    def reaches_a_replica(self) -> bool:
+        """Whether a connection to a replica is open. A gateway that is cut off closes the silent ones."""
+        return any(one.peer.actor_name.startswith("replica:") for one in self._connection_pool.connections)
+
     async def close_silent_connections(self, seconds: float) -> None:
         await self._connection_pool.close_silent_connections(seconds)

@@ -74,6 +74,11 @@ class ConnectionPool:
             round_trips=self._round_trips,
         )
 
+    @property
+    def connections(self) -> tuple[Connection, ...]:
+        """The event loop's open connections."""
+        return (*self._unshared.values(), *self._channels)
+
     def get_if_open(self, actor: str) -> Connection | None:
         """Return the connection to the actor if one is open."""
         return self._unshared.get(actor) or self._channels.get(actor)
@@ -152,7 +157,7 @@ class ConnectionPool:
             except NoReply:
                 connection.close("the actor does not respond")
 
-        await asyncio.gather(*map(check, (*self._unshared.values(), *self._channels)), return_exceptions=True)
+        await asyncio.gather(*map(check, self.connections), return_exceptions=True)
 
     async def _dial(self, actor: str) -> Connection:
         try:
