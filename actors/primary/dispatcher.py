@@ -13,10 +13,10 @@ from raylite.actors.core.gate import ResponseAwaitingCommit
 from raylite.actors.primary.archiving import ArchiveManager
 from raylite.actors.primary.file_closer import FileCloser
 from raylite.actors.primary.replicator import Replicator
+from raylite.actors.read_transactions import ReadTransactions
 from raylite.actors.scheduler.cursors import CursorManager
 from raylite.actors.scheduler.job import wait_until
 from raylite.actors.scheduler.read_pool import PinnedRead, ReadPool, WriterChangeCounters
-from raylite.actors.scheduler.read_transactions import ReadTransactions
 from raylite.actors.scheduler.request import RequestEvent, RequestState, ScheduledRequest
 from raylite.actors.scheduler.workers import DatabaseWorkerThreads
 from raylite.actors.service.idle_timer import IdleTimer

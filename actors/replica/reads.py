@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
+from raylite.actors.read_transactions import ReadTransactions
 from raylite.actors.scheduler.read_pool import PinnedRead, ReadPool, ReadResultWithLogPosition
-from raylite.actors.scheduler.read_transactions import ReadTransactions
 from raylite.actors.scheduler.request import RequestEvent, ScheduledRequest
 from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.protocol.bookmark import Bookmark

@@ -21,13 +21,13 @@ from raylite.actors.features.files.transfers import ExportRequestHandler, Snapsh
 from raylite.actors.features.live.watchers import LongPollServer
 from raylite.actors.features.usage.meter import UsageMeter
 from raylite.actors.hosting import SharedProcessResources
+from raylite.actors.read_transactions import ReadTransactions
 from raylite.actors.replica.database import ReplicaDatabase, VisibleLogPositionTracker
 from raylite.actors.replica.reads import PendingReads
 from raylite.actors.replica.subscription import LogSubscription
 from raylite.actors.scheduler.cursors import Cursor, CursorManager
 from raylite.actors.scheduler.past_read import run_time_travel_query
 from raylite.actors.scheduler.read_pool import PinnedRead, ReadResultWithLogPosition
-from raylite.actors.scheduler.read_transactions import ReadTransactions
 from raylite.actors.scheduler.request import ScheduledRequest
 from raylite.actors.scheduler.workers import DatabaseWorkerThreads
 from raylite.actors.service.idle_timer import IdleTimer

@@ -11,7 +11,7 @@ from tests.simulation.system.test_cursors import ALL, EXPECTED, filled
 from tests.simulation.system.test_transactions import took
 from tests.simulation.system.workload import Ledger, check, prepared, use_sessions
 
-from raylite.actors.scheduler.read_transactions import ReadTransactions
+from raylite.actors.read_transactions import ReadTransactions
 from raylite.actors.sqlite.engine import Engine
 from raylite.protocol import limits
 from raylite.protocol.errors import DatabaseNotFound, Overloaded, TransactionLost
