@@ -5,6 +5,8 @@ A primary or replica needs this if it has no file, or lacks entries that the fol
 
 from __future__ import annotations
 
+from typing import Final
+
 from raylite.actors.cold.archive import Archive, ArchiveState
 from raylite.actors.cold.chain import SegmentChain
 from raylite.actors.cold.connections import connect_for_database
@@ -13,13 +15,17 @@ from raylite.actors.core.idempotency import IdempotencyKeys
 from raylite.actors.storage.files import RealFileSystem, require_free_space
 from raylite.actors.storage.generation import DatabaseFileGeneration, DatabaseFileReplay
 from raylite.actors.storage.wal_format import PAGE_SIZE
+from raylite.protocol import limits
 from raylite.protocol.bookmark import Bookmark
 from raylite.protocol.errors import BookmarkError, Corrupt, Unreachable
 from raylite.protocol.errors.unavailable import cold_storage_name
 from raylite.protocol.limits import COLD_CATCH_UP_FINAL_ROUND_SECONDS, MIN_LOG_BYTES_BEFORE_SNAPSHOT
+from raylite.protocol.replication.chunk import parse_chunk_metadata
 from raylite.protocol.system import Settings
 from raylite.runtime.platform import operations
 from raylite.runtime.platform.machine import boottime
+
+_MAX_SEGMENTS_PER_READ: Final = 128
 
 
 def open_archive(settings: Settings, database_id: str) -> Archive:
@@ -78,6 +84,27 @@ def catch_up(
             generation = _apply_log_or_restore_file(archive, generation, goal, archive_state)
         if boottime() - began < COLD_CATCH_UP_FINAL_ROUND_SECONDS:
             return generation
+
+
+def read_entries(archive: Archive, after: Bookmark, goal: Bookmark) -> list[bytes]:
+    """Return the chunks of as many whole entries from `after` towards `goal` as fit one read of a follower. Blocks.
+
+    The result is empty if the archive does not lead from one to the other, or if the next entry is too large.
+    """
+    chain = archive.find_segment_chain(after, goal)
+    found: list[bytes] = []
+    whole_count = size_bytes = 0
+    for _, chunks in read_log(archive, chain.ranges[:_MAX_SEGMENTS_PER_READ] if chain else ()):
+        for encoded in chunks:
+            size_bytes += len(encoded)
+            if size_bytes > limits.FOLLOWER_LOG_BYTES_PER_READ:
+                return found[:whole_count]
+            chunk = parse_chunk_metadata(after, encoded)
+            after = chunk.position
+            found.append(encoded)
+            if chunk.is_last_in_entry:
+                whole_count = len(found)
+    return found[:whole_count]
 
 
 def _is_snapshot_shorter(archive: Archive, state: ArchiveState, applied: Bookmark) -> bool:

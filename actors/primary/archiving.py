@@ -18,6 +18,7 @@ import msgspec
 
 from raylite.actors.cold import pools, timeline
 from raylite.actors.cold.access import ArchiveJobRunner, RevocableArchiveAccess
+from raylite.actors.cold.catch_up import read_entries
 from raylite.actors.cold.fork import fork
 from raylite.actors.cold.manifest import SnapshotState
 from raylite.actors.cold.past import (
@@ -411,6 +412,14 @@ class ArchiveManager:
 
         async with self.temporary_folder() as folder:
             return await ArchiveJobRunner(self._access, pools.create_digest_executor()).run_in_thread(digest)
+
+    async def read_compacted_entries(self, after: Bookmark, base: Bookmark) -> list[bytes]:
+        """Return the next chunks for a replica that is behind `base`, where the followers' logs start, or none."""
+        with contextlib.suppress(BookmarkError, Corrupt):
+            return await self._read_worker.run_in_thread(
+                lambda: read_entries(self._access.open_archive(), after, base)
+            )
+        return []
 
     async def digest_archived_state(self, goal: Bookmark) -> str:
         """Return the digest of the pages that cold storage has for a committed entry, or "" if it has expired."""

@@ -871,6 +871,13 @@ class Primary(ActorService):
             await self.archive_manager.upload_log_through(leader.commit_position)
         return leader.members
 
+    async def read_compacted_entries(self, after: Bookmark, base: Bookmark) -> list[bytes]:
+        if not self.settings.cold:
+            return []
+        if self.archive_manager is None:
+            raise NotPrimary(self.config.database, self._current_epoch())
+        return await self.archive_manager.read_compacted_entries(after, base)
+
     def propose_membership(self, members: Members) -> None:
         """Have the writer create a log entry that changes the membership, so that it is ordered with the writes."""
         assert self._file is not None, "the core proposes nothing before the file is open"

@@ -50,6 +50,9 @@ class ReplicatorCallbacks(Protocol):
     def start_log_replay(self, position: Bookmark) -> None:
         """Bring the database file up to this committed entry, then call `Replicator.on_replay_finished`."""
 
+    async def read_compacted_entries(self, after: Bookmark, base: Bookmark) -> list[bytes]:
+        """Return the next log chunks from cold storage, or none if it lacks them. An `Error` causes a retry."""
+
     def propose_membership(self, members: Members) -> None:
         """Create an entry that changes the membership, and pass it to `Replicator.replicate`."""
 
@@ -462,11 +465,23 @@ class Replicator:
                     reply = await self._log_reader.read_from_follower(
                         effect.source_follower, effect.after_position, priority
                     )
+        if isinstance(reply, m.PositionNotFound) and peer in self._replica_connections:
+            reply = await self._read_from_cold_storage(reply)
         wanted = self._wanted_fetches.pop(peer)
         if reply is not None and wanted.after_position == effect.after_position:
             self._on_chunks_fetched(effect, reply)
         elif wanted is not effect:
             self._fetch_log_chunks_from_follower(wanted)
+
+    async def _read_from_cold_storage(self, missing: m.PositionNotFound) -> WireMessage | None:
+        """Let a replica that was cut off keep its file. It would discard that if the leader got `missing`."""
+        after, base = missing.after_position, missing.log_base_position
+        if not 0 < after.sequence < base.sequence:
+            return missing
+        with suppress(Error):  # the leader asks again
+            chunks = await self._primary.read_compacted_entries(after, base)
+            return m.ReadChunksReply(missing.database_id, after, chunks, base, base) if chunks else missing
+        return None
 
     def _is_lagging(self, peer: str) -> bool:
         leader = self.state_machine.leader
