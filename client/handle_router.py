@@ -157,6 +157,9 @@ class _AttachOnFirstUseTransport:
     ) -> TransferReply | None:
         return await (await self._attach_and_get_transport()).send_transfer_request(actor, request, seconds)
 
+    async def region_of(self, actor: str, seconds: float) -> str:
+        return await (await self._attach_and_get_transport()).region_of(actor, seconds)
+
     async def wait_for_route_change(self, name: str, failed: DatabaseRoute | None, seconds: float) -> None:
         await asyncio.sleep(seconds)
 

@@ -99,7 +99,10 @@ class Forwarder(Struct, frozen=True):
         router = self.target.router
         settings = {name: getattr(router.config, name) for name in x.CLIENT_SETTINGS}
         primary, actors = await self._locate() if message.locate else ("", [])
-        return x.Opened(router.name, self.target.database_id, router.region, settings, primary, actors)
+        region = await router.primary_region() if message.primary_region else ""
+        return x.Opened(
+            router.name, self.target.database_id, router.region, settings, primary, actors, region
+        )
 
     async def _locate(self) -> tuple[str, list[str]]:
         router = self.target.router

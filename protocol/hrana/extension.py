@@ -38,9 +38,10 @@ _encode_arguments: Final = cast("Callable[[Iterable[Value]], list[Argument]]", e
 
 
 class Open(msgspec.Struct, tag="raylite_open"):
-    """Looks up the database. With `locate`, it also wakes the database and lists its actors."""
+    """Looks up the database. `locate` also asks for its actors. Either option wakes the database."""
 
     locate: bool = False
+    primary_region: bool = False
 
 
 class Opened(msgspec.Struct, tag="raylite_open"):
@@ -52,6 +53,7 @@ class Opened(msgspec.Struct, tag="raylite_open"):
     settings: dict[str, Any]
     primary: str = ""
     actors: list[str] = []
+    primary_region: str = ""
 
 
 CLIENT_SETTINGS: Final = (

@@ -104,6 +104,9 @@ class Transport(Protocol):
         Any thread that does not run an event loop may call this method.
         """
 
+    async def region_of(self, actor: str, seconds: float) -> str:
+        """Return the region in which an actor really runs. A gateway stands for the database's primary."""
+
     def cancel_query(self, actors: Sequence[str], number: int) -> None:
         """Ask these primary and replica actors to cancel the query whose id is `number`. Do not wait for them."""
 

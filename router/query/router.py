@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable
+from contextlib import suppress
 from typing import Final
 
+from raylite.protocol import limits
 from raylite.protocol.bookmark import Bookmark
 from raylite.protocol.config import DEFAULT_CONFIG, Config
 from raylite.protocol.features.transfer import TransferReply, TransferRequest
@@ -144,6 +147,17 @@ class Router:
 
     async def get_primary_actor_name(self) -> str:
         return (await self._route_directory.get_route(self.name)).primary
+
+    async def primary_region(self) -> str:
+        """Return where the primary runs now, or "" if that is not known soon. Its route names only its home.
+
+        This wakes the database. With a cached route and an open connection, no message leaves the region.
+        """
+        with suppress(TimeoutError):
+            async with asyncio.timeout(limits.CONNECT_TIMEOUT_SECONDS):
+                route = await self._route_directory.get_route(self.name)
+                return await self._transport.region_of(route.primary, limits.CONNECT_TIMEOUT_SECONDS)
+        return ""
 
     async def send_transfer_request(
         self, actor: str, request: TransferRequest, seconds: float

@@ -255,6 +255,11 @@ class GatewayTransport:
         except Invalid as error:
             raise NoReply(self._gateway.url, "the response is malformed") from error
 
+    async def region_of(self, actor: str, seconds: float) -> str:
+        return (
+            await _call(self._gateway, self.name, x.Open(primary_region=True), x.Opened, seconds)
+        ).primary_region
+
     def cancel_query(self, actors: Sequence[str], number: int) -> None:
         """Ask the gateway to interrupt a query, without waiting."""
         task = asyncio.create_task(self._cancel(number))

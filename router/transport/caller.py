@@ -122,6 +122,9 @@ class ClientTransport:
             connection.flush_to_keep_peer_busy()
         return cast("asyncio.Future[Answer | Failure]", response)
 
+    async def region_of(self, actor: str, seconds: float) -> str:
+        return (await self._connection_pool.acquire(actor, seconds)).peer.region if self._is_direct else ""
+
     async def connection(self, actor: str) -> Connection:
         """Return the connection to an actor, and dial it if necessary."""
         return await self._connection_pool.get_or_dial(actor)
