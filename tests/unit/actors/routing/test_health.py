@@ -78,15 +78,16 @@ def test_silent_host_costs_no_update_per_guest() -> None:
     in_world(case)
 
 
-def test_hosted_replica_gets_reads_only_once_it_serves() -> None:
+def test_hosted_replica_is_tried_at_once_and_avoided_if_it_starts_slowly() -> None:
     async def case(world: World) -> None:
         await world.add(database("shop", HOST, OTHER_HOST))
         world.positions[REPLICA] = ""
-        assert await world.nearest("shop") == PRIMARY
         await asyncio.sleep(0.2)
+        assert await world.nearest("shop") == REPLICA
+        await asyncio.sleep(limits.HEALTH_POLL_SECONDS)
         assert await world.nearest("shop") == PRIMARY
         world.positions[REPLICA] = "0001"
-        await asyncio.sleep(0.3)
+        await asyncio.sleep(limits.HEALTH_POLL_SECONDS)
         assert await world.nearest("shop") == REPLICA
 
     in_world(case)

@@ -311,7 +311,7 @@ def test_client_follows_a_database_out_of_a_host_and_back() -> None:
             dedicated = Echo("primary:a", world)
             for _ in range(2):
                 with pytest.raises(Unreachable):
-                    await world.client.acquire("primary:a", 3600)
+                    await (await world.client.acquire("primary:a", 3600)).call(query())
             assert world.lookups == [HOST]
             world.cache_host_of_actor("primary:a", "")  # as the refreshed route does
             await leave(dedicated)
