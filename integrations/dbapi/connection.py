@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib
 import math
+import sqlite3
 import threading
 import warnings
 import weakref
@@ -39,6 +40,7 @@ from raylite.integrations.dbapi.row import RowFactory, row_factory
 from raylite.integrations.dbapi.savepoints import Savepoints
 from raylite.integrations.dbapi.seen import Seen
 from raylite.integrations.dbapi.uncommitted import UncommittedWriteTracker
+from raylite.integrations.dbapi.user import User
 from raylite.policies.session import FIRST_PRIMARY, initial_session_state
 from raylite.protocol import limits
 from raylite.protocol.config import DEFAULT_CONFIG
@@ -335,6 +337,8 @@ class Connection:
         text_factory: A function that converts the UTF-8 bytes of each `TEXT` value. The default, `str`, decodes them.
             Any other function also receives text that is not valid UTF-8, except from `RETURNING`.
         is_current: Whether the connection was opened with `consistency="first-primary"`.
+        read_only: Set it to True to make writes raise `OperationalError`. Each later transaction then reads one
+            snapshot where the next read would run, which is usually the nearest replica, and blocks no writer.
     """
 
     # _savepoints: the open savepoints, if the first one started the transaction. Releasing that one commits.
@@ -379,7 +383,9 @@ class Connection:
         "_transaction_lock",
         "_transaction_seconds",
         "_uncommitted",
+        "_user",
         "is_current",
+        "read_only",
         "text_factory",
         "timeout",
         "total_changes",
@@ -401,7 +407,8 @@ class Connection:
         self._handled_in_doubt = 0
         self._closed = False
         self._last_commit_error: BaseException | None = None
-        self.is_current = False
+        self.is_current = self.read_only = False
+        self._user: User | None = None
         self._pragma_settings = PragmaSettings()
         self._server_cursors: weakref.WeakSet[ServerCursorReader] = weakref.WeakSet()
         self._latest_request_in_transaction: object = None
@@ -754,6 +761,8 @@ class Connection:
         private = Connection(self._session, self.timeout, self._shared_bookmark)
         private._pragma_settings = self._pragma_settings
         private._transaction_seconds = self._transaction_seconds
+        private.read_only = self.read_only
+        private._user = self._user
         private._reconnect = self._reconnect
         with private:
             private.run_one("BEGIN", ())
@@ -835,6 +844,8 @@ class Connection:
             self._transaction_seconds, self.timeout = before
 
     def _new_transaction(self, *, read_only: bool = False) -> Transaction:
+        if self.read_only:
+            return self._session.transaction(read_only=True, anywhere=True)
         if read_only or self._transaction_seconds is None:
             return self._session.transaction(read_only=read_only)
         executor = LongTransactionExecutor(self._session._inner._executor, self._transaction_seconds)
@@ -900,12 +911,28 @@ class Connection:
         self._pragma_settings.on_transaction_end()
         return transaction
 
+    def serve(self, user: User | None) -> None:
+        """Internal: run later queries for this user, or for the program as a whole.
+
+        The program's queries go to the primary after any write in doubt. A user's do so only after that user's own.
+        """
+        executor = self._session._inner._executor
+        if user is self._user:
+            return
+        self._user = user
+        executor.doubts = user.doubts if user else {}
+        if not (self.is_current or executor.state.always_primary):
+            executor.state = msgspec.structs.replace(executor.state, needs_primary=False)
+
     def see_untrusted(self, bookmark: str) -> None:
         """Internal: make later queries see a bookmark that may be forged or foreign, such as one from a cookie.
 
         A separate session tries it first, because a bad bookmark would break every connection that shares this one's.
         If it is bad, the next query goes to the primary, which is never too old.
         """
+        if bookmark == FIRST_PRIMARY:
+            self._session.see(FIRST_PRIMARY)
+            return
         if bookmark <= max(self.bookmark, self._shared_bookmark.bookmark):
             return
         own = self._session._executor
@@ -942,7 +969,11 @@ class Connection:
         try:
             with errors.translate_to_dbapi_errors():
                 yield
+            if self._user:
+                self._user.record(self.bookmark, may_have_written=False)
         except errors.OutcomeUnknown:
+            if self._user:
+                self._user.record("", may_have_written=True)
             self._shared_bookmark.unsure += 1
             raise
         except errors.Error as error:
@@ -1017,6 +1048,8 @@ class Connection:
                 raise
             with errors.translate_to_dbapi_errors():
                 self._session = self._reconnect()
+            if self._user:
+                self._session._inner._executor.doubts = self._user.doubts
             self._session.see(FIRST_PRIMARY)
             with self._transaction_lock:
                 self._transaction = self._transaction and self._new_transaction()
@@ -1032,6 +1065,10 @@ class Connection:
         self._last_commit_error = None
 
     def _send_statements(self, texts: list[Statement], mode: Mode, word: str) -> Answer:
+        if self.read_only and word in _IMPLICIT_BEGIN_KEYWORDS:  # a test's own transaction would accept it
+            raise errors.OperationalError(
+                "attempt to write, but the connection is read-only", sqlite3.SQLITE_READONLY
+            )
         if self._pragma_settings.is_like_case_sensitive:
             texts = [rewrite_like_to_glob(one) for one in texts]
         texts = [*map(self._pragma_settings.with_sqlite_default, texts)]
@@ -1041,21 +1078,26 @@ class Connection:
             self._clear_commit_error()
             alone = self._transaction is None and not self._should_begin_transaction(word)
         seen = self._shared_bookmark.bookmark
-        unsure = self._shared_bookmark.unsure
+        unsure = max(0, self._handled_in_doubt) if self._user else self._shared_bookmark.unsure
         with self._updating_shared_bookmark():
             if seen > self.bookmark:
                 self._session.see(seen)
             if unsure != self._handled_in_doubt:
                 self._session.see(FIRST_PRIMARY)
-            if alone and (
-                not self._pragma_settings.changed_pragma_sql_by_name or word in ("SELECT", "VACUUM")
-            ):
+            if alone and not self._needs_own_transaction(word):
                 answer = self._session.answer(texts, mode=mode, timeout=self.timeout)
             else:
                 answer = self._run_in_transaction(texts, mode, word)
         self._handled_in_doubt = unsure
         self.total_changes += sum(one.meta.changes for one in answer.results)
+        if self._user and answer.wrote:
+            self._user.record(self.bookmark, may_have_written=True)
         return answer
+
+    def _needs_own_transaction(self, word: str) -> bool:
+        """Only a transaction can apply PRAGMA settings, or refuse every kind of write."""
+        has_settings = bool(self._pragma_settings.changed_pragma_sql_by_name) and word != "VACUUM"
+        return word != "SELECT" and (self.read_only or has_settings)
 
     def _run_in_transaction(self, texts: list[Statement], mode: Mode, word: str) -> Answer:
         """Run statements in the open transaction, or in a new one.

@@ -23,6 +23,7 @@ from django.db.backends.sqlite3.schema import DatabaseSchemaEditor
 from raylite import dbapi
 from raylite.client import api
 from raylite.integrations.dbapi.errors import needs_new_connection
+from raylite.integrations.dbapi.user import User
 from raylite.policies.session import FIRST_PRIMARY
 from raylite.protocol import limits
 from raylite.protocol.config import RANGES_BY_SETTING
@@ -241,7 +242,14 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
     """Django's database connection for one thread. Each connection is one raylite session.
 
     Its first query goes to the primary, so a request sees every write that was acknowledged before it arrived.
+
+    Attributes:
+        user: The current request's, from `BookmarkMiddleware`.
+        is_read_only: Set by `ReadOnlyMiddleware`.
     """
+
+    has_tenants = is_read_only = False
+    user: User | None = None
 
     Database = dbapi
     operators = {  # noqa: RUF012  # Django reads it from the class
@@ -277,7 +285,15 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
 
     def create_cursor(self, name: str | None = None) -> Cursor:
         """Return a cursor that accepts Django's placeholders."""
-        return Cursor(self.connection)
+        return Cursor(self._connection_for_request())
+
+    def _connection_for_request(self) -> dbapi.Connection:
+        connection: dbapi.Connection = self.connection
+        connection.read_only = self.is_read_only
+        connection.serve(self.user)
+        if self.user and not connection.is_current:
+            connection.see_untrusted(self.user.start)
+        return connection
 
     def _close(self) -> None:
         """Close the connection.
@@ -306,6 +322,8 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
 
         Django calls this at the start and end of each request.
         """
+        if self.user and self.user.doubts and not self.in_atomic_block:
+            self.close()  # the test of the connection would wait for the primary
         super().close_if_unusable_or_obsolete()
         if self.connection is not None:
             self.connection.catch_up()

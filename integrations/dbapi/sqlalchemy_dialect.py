@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Executor
 from contextlib import suppress
 from functools import partial
@@ -15,12 +15,13 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 from sqlalchemy import exc, pool, util
 from sqlalchemy.dialects.sqlite.base import SQLiteDialect, SQLiteExecutionContext
-from sqlalchemy.engine import URL, Connection
+from sqlalchemy.engine import URL, Connection, Engine
 
 from raylite import dbapi
 from raylite.client.execution.cursors import RowBatch, ServerCursorReader
 from raylite.client.sync import Transaction
 from raylite.integrations.dbapi.errors import needs_new_connection
+from raylite.integrations.dbapi.user import User
 from raylite.policies.session import FIRST_PRIMARY
 from raylite.protocol import limits
 from raylite.protocol.features.vectors import is_vector_index_object
@@ -41,6 +42,7 @@ _URL_OPTION_PARSERS: Final[dict[str, Callable[[Any], object]]] = {
     "transaction_seconds": float,
 }
 """The options in the URL's query string, which are arguments of `raylite.dbapi.connect`."""
+_USER_OPTION: Final = "_raylite_user"
 _SCHEMES_BY_DRIVER: Final = {"http": "http", "https": "https", "aiohttp": "http", "aiohttps": "https"}
 _THREADS: Final = DaemonThreadPoolExecutor(sys.maxsize, "raylite.dbapi", idle_seconds=1.0)
 """The threads of all async connections. Each uses one at most, so the engines' pools limit their number.
@@ -58,16 +60,35 @@ def get_bookmark(source: Any) -> str:
         source: A SQLAlchemy connection, session or engine, with or without asyncio. It may already be closed.
 
     Returns:
-        The bookmark, or `""` if the engine has run no query.
+        The bookmark, or `""` if the engine has run no query. It is `"first-primary"` while the outcome of a write
+        through an engine with the option `bookmark` is unknown.
     """
-    dialect: RayliteDialect = (source.get_bind() if hasattr(source, "get_bind") else source).dialect
+    engine = (source.get_bind() if hasattr(source, "get_bind") else source).engine
+    user: User | None = engine.get_execution_options().get(_USER_OPTION)
+    if user and FIRST_PRIMARY in (user.start, user.next_bookmark):
+        return FIRST_PRIMARY
+    dialect: RayliteDialect = engine.dialect
     return dialect._shared_bookmark.bookmark
+
+
+def _apply_options(connection: dbapi.Connection, options: Mapping[str, Any]) -> None:
+    connection.serve(options.get(_USER_OPTION))
+    if bookmark := options.get("bookmark"):
+        connection.see_untrusted(str(bookmark))
+    connection.read_only = bool(options.get("raylite_read_only"))
+    if connection.read_only and not (connection.in_transaction or connection.isolation_level is None):
+        connection.execute("BEGIN")  # it sends nothing
+
+
+def _clear_options(pooled: PoolProxiedConnection) -> None:
+    """The next user of a pooled connection may bypass SQLAlchemy's execution, as with `raw_connection`."""
+    if isinstance(connection := getattr(pooled, "dbapi_connection", None), dbapi.Connection):
+        _apply_options(connection, {})
 
 
 class _ExecutionContext(SQLiteExecutionContext):
     def pre_exec(self) -> None:
-        if bookmark := self.execution_options.get("bookmark"):
-            cast("dbapi.Cursor", self.cursor).connection.see_untrusted(str(bookmark))
+        _apply_options(cast("dbapi.Cursor", self.cursor).connection, self.execution_options)
 
 
 class RayliteDialect(SQLiteDialect):
@@ -117,6 +138,12 @@ class RayliteDialect(SQLiteDialect):
             options[name] = _URL_OPTION_PARSERS[name](value)
         return [], options
 
+    def set_engine_execution_options(self, engine: Engine, opts: Mapping[str, Any]) -> None:
+        """Take an engine with a bookmark, even an empty one, for one user's."""
+        super().set_engine_execution_options(engine, opts)
+        if "bookmark" in opts:
+            engine.update_execution_options(**{_USER_OPTION: User(str(opts["bookmark"] or ""))})
+
     def is_disconnect(self, e: Exception, connection: Any, cursor: Any) -> bool:
         """Return whether an error means that the database was recreated or has lost data that was already read.
 
@@ -160,6 +187,12 @@ class RayliteDialect(SQLiteDialect):
         except BaseException:
             dbapi_connection.rollback()
             raise
+        finally:
+            _clear_options(dbapi_connection)
+
+    def do_rollback(self, dbapi_connection: PoolProxiedConnection) -> None:
+        dbapi_connection.rollback()
+        _clear_options(dbapi_connection)
 
     def do_close(self, dbapi_connection: DBAPIConnection) -> None:
         """Close the connection without warning about uncommitted writes.
@@ -176,6 +209,7 @@ class RayliteDialect(SQLiteDialect):
         Otherwise the savepoint would start its own transaction and commit on release. In autocommit mode it still does.
         """
         mine = cast("dbapi.Connection", connection.connection.dbapi_connection)
+        _apply_options(mine, connection.get_execution_options())
         if not (mine.in_transaction or mine.isolation_level is None or mine._imitates_file):
             mine.execute("BEGIN")
         super().do_savepoint(connection, name)  # type: ignore[no-untyped-call]  # SQLAlchemy's

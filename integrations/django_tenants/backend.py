@@ -86,6 +86,7 @@ class DatabaseWrapper(django_backend.DatabaseWrapper):
     Nothing is left to reset when a block ends.
     """
 
+    has_tenants = True
     client_class = _DbshellClient
     creation_class = TestTenantsCreation
 
@@ -150,7 +151,7 @@ class DatabaseWrapper(django_backend.DatabaseWrapper):
                     f"A transaction of the tenant {outer.name!r} cannot include a query of {inner.name!r}. "
                     "Run the query outside that atomic() block, or in transaction.on_commit()."
                 )
-        cursor = _Cursor(self.connection)
+        cursor = _Cursor(self._connection_for_request())
         cursor.tenant = inner.name
         return cursor
 
