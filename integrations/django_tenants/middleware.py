@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final
+from typing import Any
 
 from asgiref.sync import iscoroutinefunction, markcoroutinefunction, sync_to_async
 from django.conf import settings
@@ -22,11 +22,8 @@ from raylite.integrations.django_tenants.current import (
 from raylite.integrations.django_tenants.databases import configured_databases
 from raylite.integrations.django_tenants.deferred import cover_stream
 from raylite.integrations.django_tenants.visit import Visit
+from raylite.integrations.web.cookies import read_bookmark, store_bookmark
 from raylite.protocol.errors import DatabaseNotFound, InvalidName
-
-_COOKIE_PREFIX: Final = "raylite-"
-_COOKIE_SECONDS: Final = 3600
-"""Far longer than a replica in use can lag. A user who visits many tenants must not collect cookies."""
 
 
 class TenantMiddleware:
@@ -56,7 +53,7 @@ class TenantMiddleware:
             name = self._find_tenant(request)
         except Http404:
             return _not_found()
-        with visiting(name, _cookie(request, name)) as visit:
+        with visiting(name, read_bookmark(request, name)) as visit:
             return _finish(request, self._get_response(request), visit)
 
     async def _respond_async(self, request: HttpRequest) -> Any:
@@ -64,7 +61,7 @@ class TenantMiddleware:
             name = await sync_to_async(self._find_tenant)(request)
         except Http404:
             return _not_found()
-        with visiting(name, _cookie(request, name)) as visit:
+        with visiting(name, read_bookmark(request, name)) as visit:
             return _finish(request, await self._get_response(request), visit)
 
     def process_exception(self, request: HttpRequest, error: Exception) -> HttpResponse | None:
@@ -109,17 +106,8 @@ def _not_found() -> HttpResponse:
     return HttpResponseNotFound("Not found", content_type="text/plain")
 
 
-def _cookie(request: HttpRequest, name: str | None) -> str:
-    return request.COOKIES.get(f"{_COOKIE_PREFIX}{name}", "")
-
-
 def _finish(request: HttpRequest, response: Any, visit: Visit) -> Any:
-    # A read sets no cookie. Its page stays cacheable, and a slow one cannot replace the cookie of a later write.
-    if bookmark := visit.written_bookmark:
-        name = f"{_COOKIE_PREFIX}{visit.name}"
-        response.set_cookie(
-            name, bookmark, _COOKIE_SECONDS, secure=request.is_secure(), httponly=True, samesite="Lax"
-        )
+    store_bookmark(request, response, visit.name, visit.written_bookmark)
     if response.streaming:
         cover_stream(response, partial(Block, visit))
     return response

@@ -20,7 +20,9 @@ from tools.reference.scopes import scope_by_url
 
 MODULES = (
     "raylite",
+    "raylite.asgi",
     "raylite.dbapi",
+    "raylite.django.middleware",
     "raylite.django.tenants",
     "raylite.http",
     "raylite.migrations",

@@ -1,0 +1,1 @@
+"""Middleware for a web application that runs in several regions (docs/guides/read-replication.md)."""

@@ -1,0 +1,127 @@
+"""Django middleware that reads from the nearest replica, and writes beside the primary."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, Final, TypeVar
+
+from django.conf import settings
+from django.db import DatabaseError, connections
+from django.http import HttpRequest, HttpResponse, HttpResponseBase
+from django.urls import Resolver404, resolve
+from django.utils.deprecation import MiddlewareMixin
+
+from raylite.integrations.dbapi.django_backend import DatabaseWrapper
+from raylite.integrations.dbapi.user import User
+from raylite.integrations.web import cookies, replay
+from raylite.router.background import background
+
+ViewT = TypeVar("ViewT", bound=Callable[..., Any])
+
+_READ_BYTES: Final = 1 << 16
+
+
+def writes(view: ViewT) -> ViewT:
+    """Mark a view that writes in a GET or HEAD request. The middleware then treats the request like a POST.
+
+    For other packages' views, list the prefixes of their paths in the setting `RAYLITE_WRITING_PATHS`.
+
+    Args:
+        view: A function, or the result of `as_view()`.
+    """
+    view.raylite_writes = True  # type: ignore[attr-defined]
+    return view
+
+
+def _may_write(request: HttpRequest) -> bool:
+    paths = getattr(settings, "RAYLITE_WRITING_PATHS", ())
+    if request.method not in replay.READING_METHODS or request.path_info.startswith(
+        paths if isinstance(paths, str) else tuple(paths)
+    ):
+        return True
+    try:
+        return hasattr(resolve(request.path_info, getattr(request, "urlconf", None)).func, "raylite_writes")
+    except Resolver404:
+        return False
+
+
+def _wrappers() -> list[DatabaseWrapper]:
+    return [one for one in connections.all() if isinstance(one, DatabaseWrapper)]
+
+
+class BookmarkMiddleware(MiddlewareMixin):
+    """Shows users their own writes at any replica, with a cookie for each database of the engine `raylite.django`.
+
+    Put it before every middleware that uses the database. `TenantMiddleware` does the same for tenants.
+    """
+
+    def process_request(self, request: HttpRequest) -> None:
+        """Internal: make the request's queries see its cookies' bookmarks."""
+        for one in _wrappers():
+            if not one.has_tenants:
+                one.user = User(cookies.read_bookmark(request, f"db.{one.alias}"))
+
+    def process_response(self, request: HttpRequest, response: HttpResponseBase) -> HttpResponseBase:
+        """Internal: store the bookmarks of the request's writes."""
+        for one in _wrappers():
+            if one.user is not None:
+                cookies.store_bookmark(request, response, f"db.{one.alias}", one.user.next_bookmark)
+        return response
+
+
+class ReadOnlyMiddleware(MiddlewareMixin):
+    """Makes the database read-only for the views of GET, HEAD and OPTIONS, unless they are marked with `writes`.
+
+    Each `atomic()` block, including that of `ATOMIC_REQUESTS`, then reads one snapshot and blocks no writer. Put this
+    class last, so that other middleware can still save a session.
+    """
+
+    def process_request(self, request: HttpRequest) -> None:
+        """Internal: forbid writes until the response is rendered."""
+        is_read_only = not _may_write(request)
+        for one in _wrappers():
+            one.is_read_only = is_read_only
+
+    def process_exception(self, request: HttpRequest, error: Exception) -> None:
+        """Internal: say how to permit a refused write."""
+        code = getattr(error.__cause__, "sqlite_errorcode", None)
+        if code == sqlite3.SQLITE_READONLY and not _may_write(request):
+            error.add_note(
+                f"ReadOnlyMiddleware forbids writes in a {request.method} request. Mark the view with "
+                "@raylite.django.middleware.writes, or add its path to RAYLITE_WRITING_PATHS."
+            )
+
+    def process_response(self, request: HttpRequest, response: HttpResponseBase) -> HttpResponseBase:
+        """Internal: permit writes again."""
+        for one in _wrappers():
+            one.is_read_only = False
+        return response
+
+
+class ReplayMiddleware(MiddlewareMixin):
+    """Has nginx repeat a writing request in its primary's region, before the view runs.
+
+    The database is the request's tenant, or else the first of raylite's in `DATABASES`. Put this class directly after
+    `TenantMiddleware` or `BookmarkMiddleware`, because earlier middleware runs in both regions.
+    """
+
+    def process_request(self, request: HttpRequest) -> HttpResponse | None:
+        """Internal: respond in place of the view if the proxy has offered the primary's region."""
+        offered = request.headers.get(replay.REGIONS_HEADER)
+        if not (offered and _may_write(request) and (headers := _replay_headers(offered))):
+            return None
+        while request.read(_READ_BYTES):  # a close with unread data would reset the connection
+            pass
+        response = HttpResponse(status=replay.STATUS, headers=headers)
+        response._has_been_logged = True  # type: ignore[attr-defined]  # Django would warn of every 4xx
+        return response
+
+
+def _replay_headers(offered: str) -> dict[str, str]:
+    for one in sorted(_wrappers(), key=lambda one: not one.has_tenants):
+        with suppress(DatabaseError):  # the page has no tenant, or the view will report the error
+            one.ensure_connection()
+            return background.run(replay.replay_headers(one.connection._router, offered))
+    return {}

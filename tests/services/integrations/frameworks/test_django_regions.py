@@ -1,0 +1,81 @@
+"""The middleware for several regions, with and without tenants, under WSGI and ASGI."""
+
+import pytest
+
+pytestmark = pytest.mark.slow
+
+ONE_DATABASE = """
+DATABASES["default"] |= {"ENGINE": "raylite.django", "CONN_MAX_AGE": None}
+DATABASES["default"]["NAME"] = DATABASES["default"]["NAME"].replace("*", "000")
+INSTALLED_APPS, MIDDLEWARE[0] = ["notes"], "raylite.django.middleware.BookmarkMiddleware"
+"""
+PROGRAM = """
+import time, pytest, raylite, os
+from asgiref.sync import async_to_sync
+from django.db import OperationalError, connection
+from django.http import HttpResponse
+from django.test import AsyncClient, Client
+from django.urls import path
+from notes import urls
+from notes.models import Note
+from raylite.django.middleware import writes
+from raylite.router.remote.transport import GatewayTransport
+
+def add(request):
+    return HttpResponse(Note.objects.create(body="x").id)
+
+def twice(request):
+    before = Note.objects.count()
+    other.execute("INSERT INTO notes_note (body) VALUES ('y')", timeout=2)
+    other.execute("SELECT 1")
+    return HttpResponse(Note.objects.count() - before)
+
+urls.urlpatterns += [path("add", add), path("own/add", add)]
+urls.urlpatterns += [path("marked", writes(lambda one: add(one))), path("twice", twice)]
+other = raylite.connect(os.environ["RAYLITE_URL"] + "/db/tenant-000").with_session()
+while (meta := other.prepare("SELECT 1").run().meta).served_by_primary:
+    time.sleep(0.05)
+sent, end = [], GatewayTransport._end_attempt
+
+def record(self, connections, query, answer):
+    if query.mode != "rollback":
+        sent.append((query, answer))
+    return end(self, connections, query, answer)
+
+GatewayTransport._end_attempt = record
+
+for client in Client(), AsyncClient():
+    get, post = (async_to_sync(one) if isinstance(client, AsyncClient) else one for one in (client.get, client.post))
+    assert get("/twice").content == b"0"
+    with pytest.raises(OperationalError, match="(?s)read-only.*RAYLITE_WRITING_PATHS"):
+        get("/add")
+    assert get("/marked").cookies and get("/own/add").cookies
+    (cookie,) = post("/notes", {"body": "mine"}).cookies.values()
+    assert cookie.value == sent[-1][1].bookmark
+
+    other.execute("INSERT INTO notes_note (body) VALUES ('elsewhere')")
+    client.cookies[cookie.key] = other.bookmark
+    sent.clear()
+    page = get("/notes")
+    assert page.json()["notes"][-2:] == ["mine", "elsewhere"] and not page.cookies
+    assert all(query.bookmark == other.bookmark and not answer.primary for query, answer in sent), sent
+    client.cookies[cookie.key] = "forged"
+    assert get("/notes").content == page.content
+
+    offer = {"x-raylite-replay-regions": f"oc {meta.served_by_region}"}
+    for response in post("/notes", {"body": "no"}, headers=offer), get("/marked", headers=offer):
+        assert (response.status_code, response["x-raylite-replay"]) == (409, meta.served_by_region)
+    assert get("/notes", headers=offer).content == page.content
+    assert post("/add", headers={"x-raylite-replay-regions": "oc"}).status_code == 200
+print("done")
+"""
+
+
+@pytest.mark.parametrize("settings", ["", ONE_DATABASE], ids=["tenants", "one database"])
+def test_pages_read_one_snapshot_of_a_replica_and_writes_are_replayed(django_project, settings):
+    django_project.create_tenants(1)
+    (django_project.folder / "own.py").write_text(
+        f"from notes.regions import *\n{settings}\n"
+        "ALLOWED_HOSTS, RAYLITE_TENANT, RAYLITE_WRITING_PATHS = ['*'], lambda _: '000', ['/own/']"
+    )
+    assert "done" in django_project.manage("shell", "--settings=own", "-c", PROGRAM).stdout
