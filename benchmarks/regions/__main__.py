@@ -26,7 +26,7 @@ from tests.operations.machines import ADDRESS, Process
 from tests.operations.regions import NODES, ROUND_TRIP_MS
 
 from benchmarks.record import Recorder
-from benchmarks.regions import clients
+from benchmarks.regions import applications, clients
 from benchmarks.regions.clients import COLUMNS, DISTANT, HOME
 
 HIBERNATE_SECONDS = 45
@@ -43,6 +43,7 @@ MINIMUM_MS = {
     "lag": TRIP_MS / 2,
     "page_with_bookmark": 0,
     "page": TRIP_MS,
+    "snapshot": 0,
     "batch": COMMIT_MS,
     "transaction": COMMIT_MS,
     "first_awake": TRIP_MS,
@@ -95,6 +96,7 @@ def measure(logs: Path, rounds: int) -> tuple[list[Event], dict[str, str]]:
         samples = finish(start("app", "use_from_afar"))
         if at_home.poll() is not None:
             raise RuntimeError(at_home.error_output.read_text())
+        samples += applications.measure(machines, token, rounds)
         acknowledged = {one["row"]: one["time"] for one in events(at_home)}
     for one in samples:
         if one["name"] == "lag":
@@ -152,10 +154,12 @@ def main() -> None:
         samples, lookups = measure(logs, given.rounds)
     figures = summarize(samples)
     show(figures)
+    requests = applications.summarize(samples)
     recorder.save(
         round_trip_ms={"-".join(pair): ms for pair, ms in ROUND_TRIP_MS.items()},
         lookups=lookups,
         figures=figures,
+        requests=requests,
     )
 
 

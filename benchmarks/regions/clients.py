@@ -78,7 +78,7 @@ def await_hibernation(prefix: str, rounds: int) -> None:
         wait_until(lambda db=db: db.info().asleep, f"{db.name} to hibernate", 2)
 
 
-def serving_region(target: raylite.Database | raylite.Session, sql: str = READ) -> str:
+def serving_region(target: raylite.Database | raylite.Session | raylite.Transaction, sql: str = READ) -> str:
     return target.prepare(sql).run().meta.served_by_region
 
 
@@ -105,6 +105,7 @@ class Visitor:
         session = self._session
         for _ in range(SAMPLES):
             yield from [("session_read", partial(serving_region, session))] * 10
+            yield "snapshot", self._snapshot
             yield "read", partial(serving_region, self._db)
             yield "write", self._write
             yield "read_after_write", self._read_last_write
@@ -155,6 +156,10 @@ class Visitor:
         with orm.Session(engine) as session:
             for _ in range(PAGE_QUERIES):
                 session.scalars(sqlalchemy.select(Note).filter_by(id=self._last_row)).one()
+
+    def _snapshot(self) -> str:
+        with self._session.transaction(read_only=True, anywhere=True) as transaction:
+            return [serving_region(transaction) for _ in TRANSACTION][-1]
 
     def _batch(self) -> str:
         return self._session.batch([*map(self._session.prepare, TRANSACTION)])[-1].meta.served_by_region

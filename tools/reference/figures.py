@@ -33,6 +33,7 @@ _REGIONAL_OPERATIONS = {
     "lag": "The replica's lag",
     "page_with_bookmark": "Page of ten ORM queries, with a bookmark",
     "page": "Page of ten ORM queries, with the defaults",
+    "snapshot": "Read-only transaction of five reads, with `anywhere`",
     "batch": "Batch of five reads and writes",
     "transaction": "Interactive transaction of five statements",
     "first_awake": "A tenant's first read in the region",
