@@ -163,6 +163,23 @@ def _regions_in_full(results: Results) -> str:
     return f"{_regions(results, _REGIONAL_OPERATIONS)}\n\n{places}"
 
 
+def _regional_requests(results: Results) -> str:
+    times = results["regions"]["requests"]
+    labels = {
+        "django_page": "A page of ten reads",
+        "django_transaction": "A writing transaction of five statements",
+        "wagtail_page": "Wagtail: view a page",
+        "wagtail_publish": "Wagtail: publish it",
+    }
+    return table(
+        ("Django with `ATOMIC_REQUESTS`", "Defaults", "With the middleware"),
+        (
+            (label, *(f"{times[name][one]:,.0f} ms" for one in ("defaults", "regions")))
+            for name, label in labels.items()
+        ),
+    )
+
+
 def _capacity(results: Results) -> str:
     run = results["tenants"]
     first_step = run["databases"] + (run["total"] - run["databases"]) // 10
@@ -571,6 +588,7 @@ def _wagtail(results: Results) -> str:
 
 _TABLES: dict[str, Callable[[Results], str]] = {
     "regions": _regions_in_full,
+    "regional-requests": _regional_requests,
     "regions-in-brief": lambda results: _regions(results, _REGIONAL_HEADLINES),
     "headline": _headline,
     "capacity": _capacity,
