@@ -22,6 +22,7 @@ from raylite.protocol.features.usage import UsageQuery, UsageRows
 from raylite.protocol.lru import BoundedStringKeyCache
 from raylite.protocol.system import REGION_OF_UNLABELLED_NODES
 from raylite.router.query.router import Router
+from raylite.router.transport.routing_table import HIBERNATING_NAME_SECONDS
 from raylite.runtime.platform.retry import retry
 
 REGISTRY_PATIENCE: Final[Mapping[type[Exception], float]] = dict.fromkeys(
@@ -52,13 +53,15 @@ class GatewayDatabaseManager:
 
     # Databases
 
-    async def find_query_target(self, name: str) -> TargetDatabase:
+    async def find_query_target(
+        self, name: str, max_age_seconds: float = HIBERNATING_NAME_SECONDS
+    ) -> TargetDatabase:
         """Return the router and id of the database with this name or id.
 
         The registry is asked only if the database's route is not cached.
         """
         known = self._runtime.routing_table_watcher.known_database(
-            name
+            name, max_age_seconds
         ) or await self._look_up_and_cache_route(name)
         return TargetDatabase(self._get_router(known.name, known.database_id), known.database_id)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from contextlib import aclosing, closing, suppress
 from typing import Annotated, Final, TypeVar
 
@@ -180,6 +181,11 @@ class HranaRoutes:
                         access, target, first.stmt, _constraint(access)
                     )
                 return _with_bookmark(_last_response([result, _CLOSED]), bookmark)
+            if isinstance(first, Open) and not first.primary_region:
+                # A client keeps this id, or creates the database, so an earlier request's lookup will not do.
+                target = await self._databases.find_query_target(
+                    access.database, time.monotonic() - access.arrived_at
+                )
             if isinstance(first, ExtensionRequest):
                 return _last_response([await _forward(access, target, first), _CLOSED])
         requests = [one for one in body.requests if not isinstance(one, ExtensionRequest)]

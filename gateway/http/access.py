@@ -67,7 +67,7 @@ class Access:
         self.ticket = ticket or ticket_of(request.scope)
         self._authorizer = authorizer
         self._grants: dict[tuple[Scope, str], str] = {}
-        self._checked_at = time.monotonic()
+        self.arrived_at = self._checked_at = time.monotonic()
 
     @property
     def may_write(self) -> bool:

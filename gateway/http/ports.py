@@ -37,7 +37,7 @@ class TargetDatabase(msgspec.Struct, frozen=True):
 class DatabaseFinder(Protocol):
     """Finds the database that a query addresses."""
 
-    async def find_query_target(self, name: str) -> TargetDatabase:
+    async def find_query_target(self, name: str, max_age_seconds: float = ...) -> TargetDatabase:
         """Return the router and id of the database with this name or id.
 
         Raises:

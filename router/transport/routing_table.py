@@ -151,7 +151,9 @@ class RoutingTableWatcher:
             for key in entry.name, entry.database_id:
                 self._hibernating.put(key, entry.route)
 
-    def known_database(self, name: str) -> RouteEntry | None:
+    def known_database(
+        self, name: str, max_age_seconds: float = HIBERNATING_NAME_SECONDS
+    ) -> RouteEntry | None:
         """Return `cached_route`, or the name and id of a hibernating database that has just been looked up.
 
         A connection, its token's check and its first query thus share one lookup. Only the query wakes the database.
@@ -162,7 +164,7 @@ class RoutingTableWatcher:
         record = self.route_records_by_name.get(found.name) if found else None
         if found is None or record is None or record.hibernating_id != found.database_id:
             return None
-        return found if self._loop.time() < record.registry_responded_at + HIBERNATING_NAME_SECONDS else None
+        return found if self._loop.time() < record.registry_responded_at + max_age_seconds else None
 
     def forget_deleted_database(self, name: str) -> None:
         """Drop the route of a database that this client has deleted, before the routing actor reports that."""

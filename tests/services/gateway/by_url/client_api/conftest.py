@@ -36,7 +36,7 @@ def served():
             def __init__(self, region):
                 self.executor = open_directly(region).inner.executor
 
-            async def find_query_target(self, name):
+            async def find_query_target(self, name, max_age_seconds=0):
                 return TargetDatabase(self.executor.router, self.executor.database_id)
 
         def database(region="weur"):
