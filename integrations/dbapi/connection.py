@@ -372,6 +372,7 @@ class Connection:
         "_isolation_level",
         "_last_commit_error",
         "_latest_request_in_transaction",
+        "_own_doubts",
         "_pragma_settings",
         "_reconnect",
         "_row_factory",
@@ -919,8 +920,10 @@ class Connection:
         executor = self._session._inner._executor
         if user is self._user:
             return
+        if self._user is None:
+            self._own_doubts = executor.doubts
         self._user = user
-        executor.doubts = user.doubts if user else {}
+        executor.doubts = user.doubts if user else self._own_doubts
         if not (self.is_current or executor.state.always_primary):
             executor.state = msgspec.structs.replace(executor.state, needs_primary=False)
 
@@ -969,7 +972,8 @@ class Connection:
         try:
             with errors.translate_to_dbapi_errors():
                 yield
-            if self._user:
+            state = self._session._inner._executor.state
+            if self._user and state.needs_primary == state.always_primary:  # an empty commit has asked nobody
                 self._user.record(self.bookmark, may_have_written=False)
         except errors.OutcomeUnknown:
             if self._user:

@@ -26,6 +26,7 @@ from raylite.policies.session import FIRST_PRIMARY
 from raylite.protocol import limits
 from raylite.protocol.features.vectors import is_vector_index_object
 from raylite.protocol.query import Answer, Mode, Statement
+from raylite.protocol.sql.tokens import first_word
 from raylite.runtime.platform.executor import ConcurrencyLimitedExecutor, DaemonThreadPoolExecutor
 
 if TYPE_CHECKING:
@@ -71,12 +72,13 @@ def get_bookmark(source: Any) -> str:
     return dialect._shared_bookmark.bookmark
 
 
-def _apply_options(connection: dbapi.Connection, options: Mapping[str, Any]) -> None:
+def _apply_options(connection: dbapi.Connection, options: Mapping[str, Any], sql: str = "") -> None:
     connection.serve(options.get(_USER_OPTION))
     if bookmark := options.get("bookmark"):
         connection.see_untrusted(str(bookmark))
     connection.read_only = bool(options.get("raylite_read_only"))
-    if connection.read_only and not (connection.in_transaction or connection.isolation_level is None):
+    may_begin = not (connection.in_transaction or connection.isolation_level is None)
+    if connection.read_only and may_begin and first_word(sql) != "BEGIN":
         connection.execute("BEGIN")  # it sends nothing
 
 
@@ -88,7 +90,7 @@ def _clear_options(pooled: PoolProxiedConnection) -> None:
 
 class _ExecutionContext(SQLiteExecutionContext):
     def pre_exec(self) -> None:
-        _apply_options(cast("dbapi.Cursor", self.cursor).connection, self.execution_options)
+        _apply_options(cast("dbapi.Cursor", self.cursor).connection, self.execution_options, self.statement)
 
 
 class RayliteDialect(SQLiteDialect):
@@ -143,6 +145,15 @@ class RayliteDialect(SQLiteDialect):
         super().set_engine_execution_options(engine, opts)
         if "bookmark" in opts:
             engine.update_execution_options(**{_USER_OPTION: User(str(opts["bookmark"] or ""))})
+
+    def do_ping(self, dbapi_connection: DBAPIConnection) -> bool:
+        """Test a pooled connection. Its next user is not known yet, so nobody's write in doubt may fail the test."""
+        mine = cast("dbapi.Connection", dbapi_connection)
+        mine.serve(User())
+        try:
+            return super().do_ping(dbapi_connection)
+        finally:
+            mine.serve(None)
 
     def is_disconnect(self, e: Exception, connection: Any, cursor: Any) -> bool:
         """Return whether an error means that the database was recreated or has lost data that was already read.

@@ -2,17 +2,22 @@
 
 import time
 from contextlib import closing
+from functools import partialmethod
 
 import pytest
 import sqlalchemy
 from sqlalchemy import orm
 from tests.services.gateway.by_url.test_hrana import execute, ids, values
-from tests.services.http_server import call
+from tests.services.http_server import call, serving_gateway
 
 import raylite
 from raylite import dbapi
 from raylite.actors.primary.dispatcher import QueryDispatcher
+from raylite.actors.registry.lifecycle.hibernation import Hibernator
+from raylite.client.process import process
 from raylite.errors import NoReply, StatementError
+from raylite.router.background import background
+from raylite.router.transport.routing_table import RoutingTableWatcher
 from raylite.sqlalchemy import get_bookmark
 
 pytestmark = pytest.mark.slow
@@ -45,7 +50,9 @@ def at_primary(direct, url, tokens, monkeypatch):
 @pytest.fixture
 def engine(url, tokens):
     made = sqlalchemy.create_engine(
-        f"raylite+{url}?consistency=first-unconstrained&timeout=2", connect_args={"token": tokens["write"]}
+        f"raylite+{url}?consistency=first-unconstrained&timeout=2",
+        connect_args={"token": tokens["write"]},
+        pool_pre_ping=True,
     )
     yield made
     made.dispose()
@@ -105,6 +112,9 @@ def test_sqlalchemy(direct, engine, at_primary):
         insert_and_await_replica(direct)
         assert session.scalar(COUNT) == 0
     assert at_primary == [INSERT]
+    with engine.execution_options(raylite_read_only=True).connect() as connection:
+        connection.exec_driver_sql("BEGIN")
+        assert connection.scalar(COUNT) == 1
     with closing(engine.raw_connection()) as pooled:
         assert pooled.cursor().execute(INSERT).rowcount == 1
 
@@ -129,3 +139,42 @@ def test_write_in_doubt_holds_up_only_its_user_and_queries_without_one(engine, a
     at_primary.clear()
     assert count(ada) == count(later) == 0
     assert get_bookmark(ada) == get_bookmark(later) != "first-primary"
+
+
+def test_cut_off_gateway_is_ready_for_reads_only_with_a_replica(direct, tokens, at_primary, monkeypatch):
+    def statuses():
+        return [call(base + path, method="GET")[0] for path in ("/ready", "/ready?reads")]
+
+    monkeypatch.setattr(RoutingTableWatcher, "is_receiving_route_changes", False)
+    with serving_gateway() as base:
+        assert statuses() == [503, 503]
+        ids(raylite.connect(f"{base}/db/{direct.name}", token=tokens["write"]).with_session())
+        assert statuses() == [503, 200]
+
+
+def test_connection_settles_its_own_write_in_doubt_after_it_has_served_a_user(engine, at_primary):
+    at_primary.append("cut")
+    writer = engine.execution_options(isolation_level="AUTOCOMMIT")
+    with writer.connect() as connection, pytest.raises(sqlalchemy.exc.OperationalError):
+        connection.exec_driver_sql(INSERT)
+    at_primary.clear()
+    for bind in engine.execution_options(bookmark=None), engine:
+        with bind.connect() as connection:
+            assert connection.scalar(COUNT) == 0
+    assert at_primary[0] == "", "a SETTLE has no SQL"
+
+
+def test_connection_notices_at_once_that_a_hibernating_database_was_deleted(direct, url, tokens, monkeypatch):
+    monkeypatch.setattr(
+        Hibernator,
+        "hibernate_if_idle",
+        partialmethod(Hibernator.hibernate, idle_seconds=0.01, compacts=False),
+    )
+    deadline = time.monotonic() + 30
+    while not direct.info().asleep:
+        assert time.monotonic() < deadline
+        background.run(process.peers.call("registry", "hibernate_if_idle", direct.inner.executor.database_id))
+    raylite.connect(url, token=tokens["admin"])
+    raylite.delete_database(direct.name)
+    created = raylite.connect(url, token=tokens["admin"], create=True)
+    assert created.execute("SELECT * FROM sqlite_schema").rows == []
