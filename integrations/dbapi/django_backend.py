@@ -9,6 +9,7 @@ import sqlite3
 import sys
 from collections.abc import Generator, Iterable, Mapping
 from contextlib import ExitStack, closing, contextmanager, suppress
+from contextvars import ContextVar
 from typing import Any, Final, Self
 
 from django.core.exceptions import ImproperlyConfigured
@@ -35,6 +36,10 @@ _SUPPORTED_OPTIONS: Final = frozenset(
     ("region", "create", "placement", "consistency", "timeout", "token", "transaction_seconds")
 )
 """The supported keys of OPTIONS, which are arguments of `raylite.dbapi.connect`."""
+
+request_users: Final = ContextVar[dict[str, User]]("raylite.users")
+"""By alias, from `BookmarkMiddleware`. They outlast the response, for its streamed content."""
+is_request_read_only: Final = ContextVar("raylite.read_only", default=False)
 
 _FOREIGN_KEY_CHILD_TABLES_SQL: Final = """
 WITH RECURSIVE found(name) AS (
@@ -242,14 +247,9 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
     """Django's database connection for one thread. Each connection is one raylite session.
 
     Its first query goes to the primary, so a request sees every write that was acknowledged before it arrived.
-
-    Attributes:
-        user: The current request's, from `BookmarkMiddleware`.
-        is_read_only: Set by `ReadOnlyMiddleware`.
     """
 
-    has_tenants = is_read_only = False
-    user: User | None = None
+    has_tenants = False
 
     Database = dbapi
     operators = {  # noqa: RUF012  # Django reads it from the class
@@ -287,9 +287,14 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
         """Return a cursor that accepts Django's placeholders."""
         return Cursor(self._connection_for_request())
 
+    @property
+    def user(self) -> User | None:
+        """The current request's user, if `BookmarkMiddleware` has one for this database."""
+        return request_users.get({}).get(self.alias)
+
     def _connection_for_request(self) -> dbapi.Connection:
         connection: dbapi.Connection = self.connection
-        connection.read_only = self.is_read_only
+        connection.read_only = is_request_read_only.get()
         connection.serve(self.user)
         if self.user and not connection.is_current:
             connection.see_untrusted(self.user.start)

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Generator
+from contextlib import AbstractContextManager, contextmanager, suppress
+from contextvars import ContextVar
 from typing import Any, Final, TypeVar
 
 from django.conf import settings
@@ -13,7 +14,7 @@ from django.http import HttpRequest, HttpResponse, HttpResponseBase
 from django.urls import Resolver404, resolve
 from django.utils.deprecation import MiddlewareMixin
 
-from raylite.integrations.dbapi.django_backend import DatabaseWrapper
+from raylite.integrations.dbapi.django_backend import DatabaseWrapper, is_request_read_only, request_users
 from raylite.integrations.dbapi.user import User
 from raylite.integrations.web import cookies, replay
 from raylite.router.background import background
@@ -21,6 +22,7 @@ from raylite.router.background import background
 ViewT = TypeVar("ViewT", bound=Callable[..., Any])
 
 _READ_BYTES: Final = 1 << 16
+_is_in_request: Final = ContextVar("raylite.in_request", default=False)
 
 
 def writes(view: ViewT) -> ViewT:
@@ -51,38 +53,66 @@ def _wrappers() -> list[DatabaseWrapper]:
     return [one for one in connections.all() if isinstance(one, DatabaseWrapper)]
 
 
-class BookmarkMiddleware(MiddlewareMixin):
+@contextmanager
+def _setting(variable: ContextVar[bool], value: bool) -> Generator[None]:
+    token = variable.set(value)
+    try:
+        yield
+    finally:
+        variable.reset(token)
+
+
+class _ScopedMiddleware(MiddlewareMixin):
+    """Runs the later middleware and the view inside `_scope`, under WSGI and ASGI."""
+
+    get_response: Any
+    _scope: Callable[..., AbstractContextManager[None]]
+
+    def __call__(self, request: HttpRequest) -> Any:
+        if self.async_mode:
+            return self.__acall__(request)
+        with self._scope(request):
+            return self._finish(request, self.get_response(request))
+
+    async def __acall__(self, request: HttpRequest) -> HttpResponseBase:
+        with self._scope(request):
+            return self._finish(request, await self.get_response(request))
+
+    def _finish(self, request: HttpRequest, response: HttpResponseBase) -> HttpResponseBase:
+        return response
+
+
+class BookmarkMiddleware(_ScopedMiddleware):
     """Shows users their own writes at any replica, with a cookie for each database of the engine `raylite.django`.
 
     Put it before every middleware that uses the database. `TenantMiddleware` does the same for tenants.
     """
 
-    def process_request(self, request: HttpRequest) -> None:
-        """Internal: make the request's queries see its cookies' bookmarks."""
-        for one in _wrappers():
-            if not one.has_tenants:
-                one.user = User(cookies.read_bookmark(request, f"db.{one.alias}"))
+    @contextmanager
+    def _scope(self, request: HttpRequest) -> Generator[None]:
+        if not _is_in_request.get():  # a nested request, such as a preview, has the same user
+            aliases = [one.alias for one in _wrappers() if not one.has_tenants]
+            request_users.set({one: User(cookies.read_bookmark(request, f"db.{one}")) for one in aliases})
+        with _setting(_is_in_request, True):
+            yield
 
-    def process_response(self, request: HttpRequest, response: HttpResponseBase) -> HttpResponseBase:
-        """Internal: store the bookmarks of the request's writes."""
-        for one in _wrappers():
-            if one.user is not None:
-                cookies.store_bookmark(request, response, f"db.{one.alias}", one.user.next_bookmark)
+    def _finish(self, request: HttpRequest, response: HttpResponseBase) -> HttpResponseBase:
+        for alias, user in request_users.get().items():
+            cookies.store_bookmark(request, response, f"db.{alias}", user.next_bookmark)
         return response
 
 
-class ReadOnlyMiddleware(MiddlewareMixin):
+class ReadOnlyMiddleware(_ScopedMiddleware):
     """Makes the database read-only for the views of GET, HEAD and OPTIONS, unless they are marked with `writes`.
 
     Each `atomic()` block, including that of `ATOMIC_REQUESTS`, then reads one snapshot and blocks no writer. Put this
     class last, so that other middleware can still save a session.
     """
 
-    def process_request(self, request: HttpRequest) -> None:
-        """Internal: forbid writes until the response is rendered."""
-        is_read_only = not _may_write(request)
-        for one in _wrappers():
-            one.is_read_only = is_read_only
+    @contextmanager
+    def _scope(self, request: HttpRequest) -> Generator[None]:
+        with _setting(is_request_read_only, not _may_write(request)):
+            yield
 
     def process_exception(self, request: HttpRequest, error: Exception) -> None:
         """Internal: say how to permit a refused write."""
@@ -92,12 +122,6 @@ class ReadOnlyMiddleware(MiddlewareMixin):
                 f"ReadOnlyMiddleware forbids writes in a {request.method} request. Mark the view with "
                 "@raylite.django.middleware.writes, or add its path to RAYLITE_WRITING_PATHS."
             )
-
-    def process_response(self, request: HttpRequest, response: HttpResponseBase) -> HttpResponseBase:
-        """Internal: permit writes again."""
-        for one in _wrappers():
-            one.is_read_only = False
-        return response
 
 
 class ReplayMiddleware(MiddlewareMixin):

@@ -126,6 +126,6 @@ def test_python_fragments_compile(page):
 def test_every_environment_variable_is_listed():
     sources = [*source_files(), ROOT / "src/pytest_raylite/__init__.py"]
     used = {name for path in sources for name in re.findall(r'"(RAYLITE_[A-Z_]+)"', path.read_text())}
-    used.remove("RAYLITE_TENANT")  # a setting of Django
+    used -= {"RAYLITE_TENANT", "RAYLITE_WRITING_PATHS"}  # settings of Django
     page = (ROOT / "docs/reference/environment.md").read_text()
     assert set(re.findall(r"^\| `(RAYLITE_\w+)`", page, re.MULTILINE)) == used

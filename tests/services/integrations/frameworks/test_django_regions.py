@@ -11,10 +11,11 @@ INSTALLED_APPS, MIDDLEWARE[0] = ["notes"], "raylite.django.middleware.BookmarkMi
 """
 PROGRAM = """
 import time, pytest, raylite, os
-from asgiref.sync import async_to_sync
-from django.db import OperationalError, connection
+from asgiref.sync import async_to_sync, sync_to_async
+from django.db import OperationalError, connection, transaction
+from django.core.handlers.wsgi import WSGIHandler
 from django.http import HttpResponse
-from django.test import AsyncClient, Client
+from django.test import AsyncClient, Client, RequestFactory
 from django.urls import path
 from notes import urls
 from notes.models import Note
@@ -23,6 +24,17 @@ from raylite.router.remote.transport import GatewayTransport
 
 def add(request):
     return HttpResponse(Note.objects.create(body="x").id)
+
+@transaction.non_atomic_requests
+async def elsewhere(request):
+    return await sync_to_async(add, thread_sensitive=False)(request)
+
+@transaction.non_atomic_requests
+def nested(request):
+    add(request)
+    return HttpResponse(WSGIHandler().get_response(RequestFactory().get("/empty")).status_code)
+
+urls.urlpatterns += [path("elsewhere", elsewhere), path("nested", nested), path("empty", lambda _: HttpResponse())]
 
 def twice(request):
     before = Note.objects.count()
@@ -49,6 +61,9 @@ for client in Client(), AsyncClient():
     assert get("/twice").content == b"0"
     with pytest.raises(OperationalError, match="(?s)read-only.*RAYLITE_WRITING_PATHS"):
         get("/add")
+    with pytest.raises(OperationalError, match="read-only"):
+        get("/elsewhere")
+    assert post("/elsewhere").cookies and post("/nested").cookies
     assert get("/marked").cookies and get("/own/add").cookies
     (cookie,) = post("/notes", {"body": "mine"}).cookies.values()
     assert cookie.value == sent[-1][1].bookmark
@@ -59,6 +74,8 @@ for client in Client(), AsyncClient():
     page = get("/notes")
     assert page.json()["notes"][-2:] == ["mine", "elsewhere"] and not page.cookies
     assert all(query.bookmark == other.bookmark and not answer.primary for query, answer in sent), sent
+    client.cookies[cookie.key] = "first-primary"
+    assert not get("/empty").cookies
     client.cookies[cookie.key] = "forged"
     assert get("/notes").content == page.content
 
