@@ -189,6 +189,8 @@ class Hibernator:
         return True
 
     async def _fetch_idle_seconds(self, actor: str, host: str) -> float:
+        if self._reconciler.is_lost(host or actor):  # the lost region's primaries may be waiting for room
+            return math.inf
         try:
             copy = self._cluster.actor_proxy(
                 ActorService, actor, host=host, seconds=limits.LIVENESS_CHECK_TIMEOUT_SECONDS

@@ -181,6 +181,10 @@ class DatabaseActorReconciler:
             or self._host_pool[entry.primary_host_actor].has_applied_full_assignments
         )
 
+    def is_lost(self, process: str) -> bool:
+        """Return whether the node of a host or dedicated actor is silent, so that a call would only time out."""
+        return self._locations.is_lost(process)
+
     def schedule_reconcile(self, name: str) -> None:
         """Reconcile a database in the background, and retry until that succeeds."""
         self._lane.add(name)

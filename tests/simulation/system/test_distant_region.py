@@ -141,3 +141,16 @@ def test_region_for_a_replay_follows_a_move_and_a_failover(placement):
         assert (await program.start(database.prepare("SELECT 1").run())).meta.served_by_region == "enam"
 
     run(case, [Tenant("shop", "enam", placement, users=["enam"])])
+
+
+def test_eviction_does_not_wait_for_a_replica_that_is_cut_off():
+    async def case(one):
+        one.system.cut_off(one.system.in_region("apac"))
+        await asyncio.sleep(6)
+        registry = one.system.service("registry")
+        entry = registry._databases.find_active_database("shop")
+        assert REPLICA in entry.hosts_by_actor
+        eviction = registry._hibernator.hibernate(entry, 60, compacts=True, is_evicted=True)
+        assert await one.programs["enam"].start(took(eviction)) < 0.5
+
+    run(case, [Tenant("shop", "enam")])
