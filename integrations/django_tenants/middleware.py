@@ -22,7 +22,7 @@ from raylite.integrations.django_tenants.current import (
 from raylite.integrations.django_tenants.databases import configured_databases
 from raylite.integrations.django_tenants.deferred import cover_stream
 from raylite.integrations.django_tenants.visit import Visit
-from raylite.integrations.web.cookies import read_bookmark, store_bookmark
+from raylite.integrations.web.django_cookies import read_bookmark, store_bookmark
 from raylite.protocol.errors import DatabaseNotFound, InvalidName
 
 

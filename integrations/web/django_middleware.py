@@ -16,7 +16,8 @@ from django.utils.deprecation import MiddlewareMixin
 
 from raylite.integrations.dbapi.django_backend import DatabaseWrapper, is_request_read_only, request_users
 from raylite.integrations.dbapi.user import User
-from raylite.integrations.web import cookies, replay
+from raylite.integrations.web import replay
+from raylite.integrations.web.django_cookies import read_bookmark, store_bookmark
 from raylite.router.background import background
 
 ViewT = TypeVar("ViewT", bound=Callable[..., Any])
@@ -92,13 +93,13 @@ class BookmarkMiddleware(_ScopedMiddleware):
     def _scope(self, request: HttpRequest) -> Generator[None]:
         if not _is_in_request.get():  # a nested request, such as a preview, has the same user
             aliases = [one.alias for one in _wrappers() if not one.has_tenants]
-            request_users.set({one: User(cookies.read_bookmark(request, f"db.{one}")) for one in aliases})
+            request_users.set({one: User(read_bookmark(request, f"db.{one}")) for one in aliases})
         with _setting(_is_in_request, True):
             yield
 
     def _finish(self, request: HttpRequest, response: HttpResponseBase) -> HttpResponseBase:
         for alias, user in request_users.get().items():
-            cookies.store_bookmark(request, response, f"db.{alias}", user.next_bookmark)
+            store_bookmark(request, response, f"db.{alias}", user.next_bookmark)
         return response
 
 
