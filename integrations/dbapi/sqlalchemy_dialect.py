@@ -202,7 +202,7 @@ class RayliteDialect(SQLiteDialect):
             _clear_options(dbapi_connection)
 
     def do_rollback(self, dbapi_connection: PoolProxiedConnection) -> None:
-        dbapi_connection.rollback()
+        super().do_rollback(dbapi_connection)  # type: ignore[no-untyped-call]  # SQLAlchemy's
         _clear_options(dbapi_connection)
 
     def do_close(self, dbapi_connection: DBAPIConnection) -> None:
