@@ -1,6 +1,6 @@
 """Web requests from apac, with Django's defaults and with raylite's middleware for regions, in turns.
 
-The site is that of `wagtail start`, with two more views. It runs in enam and apac, behind the supplied nginx file.
+The benchmark creates a site with `wagtail start`, and adds two views. nginx serves the site in enam and apac.
 """
 
 from __future__ import annotations

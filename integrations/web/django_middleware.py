@@ -106,7 +106,7 @@ class BookmarkMiddleware(_ScopedMiddleware):
 class ReadOnlyMiddleware(_ScopedMiddleware):
     """Makes the database read-only for the views of GET, HEAD and OPTIONS, unless they are marked with `writes`.
 
-    Each `atomic()` block, including that of `ATOMIC_REQUESTS`, then reads one snapshot and blocks no writer. Put this
+    Each transaction from `atomic()` or `ATOMIC_REQUESTS` then reads one snapshot and blocks no writer. Put this
     class last, so that other middleware can still save a session.
     """
 
