@@ -328,6 +328,10 @@ SETUPS = {
     },
     "docs/guides/read-replication.md": {
         r"\('first'\)": Setup(until_served("away", "apac")),
+        "ATOMIC_REQUESTS": Setup('DATABASES = {"default": {}}'),
+        "add_middleware": Setup(
+            "import fastapi; app = fastapi.FastAPI()", then="\napp.build_middleware_stack()"
+        ),
         "--region apac": Setup(replace={"8788": "{spare_port}"}),
         r"\('third'\)": Setup(replace={"8788": "{spare_port}"}),
         "^curl": Setup(replace={"8788": "{spare_port}"}, prints=r"(?s)x-d1-bookmark: 0.*replica:news:apac"),
