@@ -184,7 +184,14 @@ class LogStatusRequest(Message, frozen=True):
 
 
 class DeleteDatabaseLogRequest(Message, frozen=True):
-    """Ask a follower to delete this database and never join it again. The catalogue has recorded the deletion."""
+    """Ask a follower to delete this database and never join it again. The catalogue has recorded the deletion.
+
+    Attributes:
+        erase: Reply with `DeleteDatabaseLogReply` only once no file of the follower's node holds the database's data.
+            Until then, any other reply means that the erasure continues, and that the request must be repeated.
+    """
+
+    erase: bool = False
 
 
 class FindMissingLogsRequest(Message, frozen=True):
