@@ -8,20 +8,20 @@ from typing import Final
 
 from raylite.protocol import limits
 from raylite.protocol.sql.fingerprints import SELECT_AND_DML_KEYWORDS, replace_literals_with_placeholders
-from raylite.protocol.sql.tokens import QUOTED_TEXT_OR_COMMENT_PATTERN, TokenKind, first_word, tokens
+from raylite.protocol.sql.redaction import OMISSION_COMMENT, redact
+from raylite.protocol.sql.tokens import QUOTED_TEXT_OR_COMMENT_PATTERN, first_word
 
 _MAX_READ_CHARACTERS: Final = 32_000
 _MAX_NORMALIZED_CHARACTERS: Final = 6000
 """These two limits bound the time that a statement takes from its actor's event loop."""
 _MAX_LISTS: Final = 32
 _MAX_LOGGED_CHARACTERS: Final = 300
-_OMITTED_ITEMS: Final = ", /* ... */"
+_OMITTED_ITEMS: Final = f", {OMISSION_COMMENT}"
 """A comment, so that SQLite can still plan most shortened statements."""
 _OMITTED_TEXT: Final = " ... "
 _LIST_BOUNDARY: Final = re.compile(
     rf"{QUOTED_TEXT_OR_COMMENT_PATTERN}|([(),;]|\b(?ai:SELECT|FROM|WHERE|BY|LIMIT|SET|VALUES|RETURNING|WINDOW)\b)"
 )
-_WORDS_BEFORE_NAME: Final = frozenset((".", "FROM", "JOIN", "INTO", "UPDATE", "SET"))
 
 
 def abbreviate(sql: str, length: int) -> str:
@@ -30,7 +30,7 @@ def abbreviate(sql: str, length: int) -> str:
 
 
 def text_for_statistics(sql: str) -> str:
-    """Return the abbreviated SQL with `?` for each literal."""
+    """Return the abbreviated SQL without its values. The catalogue stores it, and no erasure reaches its history."""
     return _text_for_statistics(_relevant_part(sql, limits.MAX_SQL_CHARACTERS_IN_STATS))
 
 
@@ -39,29 +39,15 @@ def _text_for_statistics(sql: str) -> str:
     length = limits.MAX_SQL_CHARACTERS_IN_STATS
     sql = shorten_lists(sql.strip(), length)[:_MAX_NORMALIZED_CHARACTERS]
     # The middle is cut last, because a cut inside a string would expose the rest of that string.
-    return _cut_middle(replace_literals_with_placeholders(sql), length)
+    return _cut_middle(redact(replace_literals_with_placeholders(sql)), length)
 
 
 def text_for_log(sql: str) -> str:
-    """Return a valid statement on one short line, without anything that could be a value.
-
-    That includes comments, and a word in double quotes where SQLite may take it for a string. Outside SELECT and DML,
-    even a bare word can be a value.
-    """
+    """Return a valid statement on one short line, without anything that could be a value."""
     if (keyword := first_word(sql)) not in SELECT_AND_DML_KEYWORDS:
         return f"{keyword[:_MAX_LOGGED_CHARACTERS]} ..."
-    sql = replace_literals_with_placeholders(_relevant_part(sql, _MAX_LOGGED_CHARACTERS))
-    parts: list[str] = []
-    previous = earlier = ""
-    end = 0
-    for token in tokens(sql):
-        if token.text == ";":
-            break
-        is_name = (previous in _WORDS_BEFORE_NAME and earlier != "DISTINCT") or sql.startswith(".", token.end)
-        is_hidden = token.kind is TokenKind.QUOTED_NAME and token.text[0] == '"' and not is_name
-        parts += " " * (token.start > end), "?" if is_hidden else token.text
-        earlier, previous, end = previous, token.text.upper(), token.end
-    return abbreviate("".join(parts).strip(), _MAX_LOGGED_CHARACTERS)
+    sql = redact(replace_literals_with_placeholders(_relevant_part(sql, _MAX_LOGGED_CHARACTERS)))
+    return abbreviate(" ".join(sql.split()), _MAX_LOGGED_CHARACTERS)
 
 
 def _relevant_part(sql: str, length: int) -> str:

@@ -10,7 +10,7 @@ from raylite.actors.registry.usage import collector
 from raylite.actors.registry.usage.collector import UsageCollector
 from raylite.protocol import limits
 from raylite.protocol.config import Config
-from raylite.protocol.errors import Overloaded
+from raylite.protocol.errors import Error, Overloaded
 from raylite.protocol.features.usage import DAY_SECONDS
 from raylite.protocol.system import REGISTRY_ACTOR_NAME
 
@@ -88,6 +88,24 @@ def test_registry_deletes_expired_usage_by_itself(placement, monkeypatch):
             patch.setattr(UsageCollector, "_current_hour", lambda self: now(self) + 32 * DAY_SECONDS)
             await asyncio.sleep(limits.USAGE_COLLECTION_SECONDS + 5)
         assert not (await database.usage()).hours
+
+    used(use, config=Config(placement=placement))
+
+
+@pytest.mark.slow
+@pytest.mark.release(except_first=True)
+def test_no_value_reaches_the_catalogue(placement):
+    async def use(system, driver):
+        database = await prepared(driver, "shop")
+        await database.execute("CREATE TABLE notes (body DEFAULT secret)")
+        await database.execute("INSERT INTO notes VALUES ('secret'), (\"secret\"), (?) -- secret", ["secret"])
+        for sql in ("secret", "DELETE FROM notes; secret", "SELECT secret FROM notes"):
+            for run in (database.execute, database.exec):
+                with pytest.raises(Error):
+                    await run(sql)
+        stored = [one.sql for one in (await database.usage()).statements]
+        assert "INSERT INTO notes VALUES (?), (?), (?)" in stored
+        assert "secret" not in str(stored)
 
     used(use, config=Config(placement=placement))
 

@@ -50,8 +50,9 @@ def test_insights_leave_out_their_own_queries():
         database = raylite.connect("shop", create=True)
         statements = ["CREATE TABLE t (a)", "SELECT * FROM t"]
         database.batch(statements)
+        stored = ["CREATE TABLE t ...", "SELECT * FROM t"]
         for _ in range(2):
-            assert sorted(one.text for one in fetch_query_insights(raylite.connect("shop"))) == statements
+            assert sorted(one.text for one in fetch_query_insights(raylite.connect("shop"))) == stored
 
 
 SCHEMA = [

@@ -36,7 +36,7 @@ def test_statement_without_a_list_loses_its_middle():
         ("SELECT a\n FROM t /* secret */ WHERE b = 'secret' -- secret", "SELECT a FROM t WHERE b = ?"),
         ('SELECT "t"."a" FROM "t" WHERE b = "secret"', 'SELECT "t"."a" FROM "t" WHERE b = ?'),
         ('SELECT a IS DISTINCT FROM "secret"', "SELECT a IS DISTINCT FROM ?"),
-        ("INSERT INTO t VALUES (7, x'ab'); secret", "INSERT INTO t VALUES (?, ?)"),
+        ("INSERT INTO t VALUES (7, x'ab'); secret", "INSERT INTO t VALUES (?, ?); /* ... */"),
         ("ALTER TABLE t ADD a DEFAULT secret", "ALTER ..."),
     ],
 )
@@ -44,7 +44,40 @@ def test_log_has_no_value(sql, logged):
     assert text_for_log(sql) == logged
 
 
-PIECES = ["(", ")", ",", "FROM", "a" * 90, COLUMNS, "'§, (§'' FROM §'", f"'{'§, ' * 400}'", "/* ' , */"]
+@pytest.mark.parametrize(
+    ("sql", "stored"),
+    [
+        ("-- secret\nSELECT a/* secret */FROM t; -- secret", "SELECT a FROM t"),
+        ('INSERT INTO "t" ("a", "b") VALUES ("secret", x\'ab\')', 'INSERT INTO "t" ("a", "b") VALUES (?, ?)'),
+        ('UPDATE "t" SET "a" = "secret", "b" = f(a, "secret")', 'UPDATE "t" SET "a" = ?, "b" = f(a, ?)'),
+        ('SELECT "secret" AS "a" FROM json_each("secret")', 'SELECT ? AS "a" FROM json_each(?)'),
+        ('SELECT a FROM t JOIN u ON "secret" IN (a, b)', "SELECT a FROM t JOIN u ON ? IN (a, b)"),
+        ('SELECT a FROM t ORDER BY "secret" = a, a = "secret"', "SELECT a FROM t ORDER BY ? = a, a = ?"),
+        ('SELECT conflict, with, "secret" FROM t', "SELECT conflict, with, ? FROM t"),
+        ('WITH "w" ("a") AS (VALUES ("secret")) SELECT 1', 'WITH "w" ("a") AS (VALUES (?)) SELECT ?'),
+        ("; DELETE FROM t; secret isn't SQL", "DELETE FROM t; /* ... */"),
+        ('ALTER TABLE "t" ADD a DEFAULT secret', 'ALTER TABLE "t" ADD a ...'),
+        ('CREATE VIEW v AS SELECT "secret"', "CREATE VIEW v AS SELECT ?"),
+        ("PRAGMA user_version = secret", "PRAGMA user_version ..."),
+    ],
+)
+def test_statistics_have_no_value(sql, stored):
+    assert text_for_statistics(sql) == stored
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        'SELECT "t"."a", "b" FROM "t", "u" "v" WHERE "b" = ? AND "c" IS NULL AND "d" IN (?, ?) ORDER BY "e" DESC, "f"',
+        'INSERT INTO "t" ("a") VALUES (?) ON CONFLICT ("b") DO UPDATE SET "c" = "c" + ? RETURNING "a"',
+        'SELECT count(*) AS "n"\n  FROM "t" JOIN "u" USING ("id") GROUP BY "a" HAVING "n" > :least',
+    ],
+)
+def test_statistics_keep_quoted_names(sql):
+    assert text_for_statistics(sql) == sql
+
+
+PIECES = ["(", ")", ",", "FROM", "a" * 90, COLUMNS, "'§, (§'' FROM §'", f"'{'§, ' * 400}'", "/* ' §, */"]
 
 
 @given(st.sampled_from(["SELECT", "INSERT"]), st.lists(st.sampled_from(PIECES), max_size=60))
