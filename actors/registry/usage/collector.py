@@ -90,6 +90,10 @@ class UsageCollector:
             async with asyncio.timeout(limits.ACTOR_STATUS_TIMEOUT_SECONDS):
                 await self._collect_from(actor)
 
+    async def erase(self, database_id: str) -> None:
+        """Delete a database's usage, also that under its former ids, and ignore later reports. Safe to repeat."""
+        await store.erase_usage(self._catalogue, database_id, self._current_hour())
+
     def _reporter(self, actor: str) -> UsageReporter:
         return self._cluster.actor_proxy(UsageReporter, actor, seconds=limits.LIVENESS_CHECK_TIMEOUT_SECONDS)
 

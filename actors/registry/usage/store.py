@@ -43,8 +43,11 @@ _MERGE: Final = "ON CONFLICT DO UPDATE SET " + ", ".join(
         *map(_MERGE_HISTOGRAM.format, _HISTOGRAM_COLUMNS),
     )
 )
+_NOT_ERASED: Final = "NOT IN (SELECT source FROM usage_sources)"
+"""`erase_usage` enters a database's id among the sources, where it expires along with the hours that it guards."""
 _ADD_HOUR: Final = (
-    f"INSERT INTO usage_hours (hour, {_COLUMNS}) VALUES (?, ?{', ?' * _COLUMNS.count(',')}) {_MERGE}"
+    f"INSERT INTO usage_hours (hour, {_COLUMNS}) SELECT ?, ?{', ?' * _COLUMNS.count(',')}"
+    f" WHERE ?2 {_NOT_ERASED} {_MERGE}"
 )
 _MERGE_INTO_DAY: Final = (
     f"INSERT INTO usage_hours (hour, {_COLUMNS}) SELECT ?1 - ?1 % {DAY_SECONDS}, {_COLUMNS} FROM usage_hours"
@@ -60,7 +63,7 @@ _MERGE_STATEMENT: Final = f"""ON CONFLICT DO UPDATE SET runs = runs + excluded.r
 _ADD_STATEMENTS: Final = f"""INSERT INTO usage_statements
   SELECT ?, ?, ?, ?, key, value ->> 'runs', value ->> 'ms', value ->> 'slowest_ms', value ->> 'rows_read',
     value ->> 'rows_written', value ->> 'returned', value -> 'ms_histogram'
-  FROM json_each(?) WHERE TRUE {_MERGE_STATEMENT}"""
+  FROM json_each(?) WHERE ?2 {_NOT_ERASED} {_MERGE_STATEMENT}"""
 _COPY_UNDER_LABELS: Final = f"""WITH texts AS MATERIALIZED (SELECT key, value FROM json_each(?2))
   INSERT INTO usage_statements
   SELECT hour, id, region, role, key, runs, ms, slowest_ms, rows_read, rows_written, returned, ms_histogram
@@ -69,8 +72,15 @@ _OF_SAMPLE: Final = "FROM usage_statements WHERE hour = ?1 AND id = ?2 AND regio
 _TRIM_STATEMENTS: Final = (
     f"DELETE {_OF_SAMPLE} AND sql IN (SELECT sql {_OF_SAMPLE} ORDER BY ms DESC LIMIT -1 OFFSET ?5)"
 )
-_SET_SIZE: Final = """INSERT INTO usage_sizes VALUES (?1, ?2, ?3, ?4)
+_SET_SIZE: Final = f"""INSERT INTO usage_sizes SELECT ?1, ?2, ?3, ?4 WHERE ?1 {_NOT_ERASED}
   ON CONFLICT DO UPDATE SET size = ?3, resized_us = ?4 WHERE ?4 >= resized_us"""
+_OF_IDS: Final = "id IN (SELECT value FROM json_each(?1))"
+_HOURS_OF_IDS: Final = f"""SELECT hour FROM (WITH RECURSIVE hours (hour) AS (
+    SELECT min(hour) FROM {{0}} UNION ALL
+    SELECT (SELECT min(hour) FROM {{0}} WHERE hour > hours.hour) FROM hours WHERE hour NOTNULL
+  ) SELECT hour FROM hours WHERE EXISTS (SELECT 1 FROM {{0}} WHERE hour = hours.hour AND {_OF_IDS}))"""
+"""The keys begin with the hour, so this seeks each hour instead of scanning the table."""
+_ERASED_HOURS_PER_TRANSACTION: Final = 24
 
 
 async def store_report(catalogue: Catalogue, report: UsageReport, hour: int, now_us: int) -> None:
@@ -138,6 +148,24 @@ async def prune(catalogue: Catalogue, current_hour: int) -> None:
         " AND id NOT IN (SELECT id FROM deleted)",
         oldest * 1_000_000,
     )
+
+
+async def erase_usage(catalogue: Catalogue, database_id: str, current_hour: int) -> None:
+    """Delete the usage of a database and of its former ids, and ignore their later reports. Safe to repeat."""
+    run = catalogue.run_statement
+    former = await run("SELECT id FROM former WHERE became = ?", database_id)
+    ids = to_json([database_id, *(one for (one,) in former)])
+    await catalogue.run_statements(
+        Statement(
+            "INSERT OR IGNORE INTO usage_sources SELECT value, 0, ?2 FROM json_each(?1)", (ids, current_hour)
+        ),
+        Statement(f"DELETE FROM usage_sizes WHERE {_OF_IDS}", (ids,)),
+    )
+    for table in ("usage_statements", "usage_hours"):
+        delete = f"DELETE FROM {table} WHERE {_OF_IDS} AND hour IN (SELECT value FROM json_each(?2))"
+        # `prune` can move a row to another hour meanwhile.
+        while hours := await run(f"{_HOURS_OF_IDS.format(table)} LIMIT {_ERASED_HOURS_PER_TRANSACTION}", ids):
+            await run(delete, ids, to_json([hour for (hour,) in hours]))
 
 
 async def erase_restricted_sql(catalogue: Catalogue) -> None:

@@ -12,7 +12,7 @@ from raylite.actors.features.usage import meter
 from raylite.actors.features.usage.outbox import UsageOutbox
 from raylite.actors.registry.catalogue.schema import MIGRATIONS, migrate
 from raylite.actors.registry.usage.queries import build_statement
-from raylite.actors.registry.usage.store import erase_restricted_sql, prune, store_report
+from raylite.actors.registry.usage.store import erase_restricted_sql, erase_usage, prune, store_report
 from raylite.protocol import limits
 from raylite.protocol.errors import NotAllowed
 from raylite.protocol.features.usage import (
@@ -92,6 +92,29 @@ def test_costliest_statements_are_kept(catalogue, monkeypatch):
     assert read(catalogue, "statements", "sql", "ms") == [("a", 5), ("b", 6), ("d", 9)]
     asyncio.run(prune(catalogue, NOW))
     assert read(catalogue, "statements", "sql") == [("b",), ("d",)]
+
+
+def test_erasure_removes_former_ids_too_and_outlasts_late_reports(catalogue):
+    def report(hours):
+        samples = [
+            UsageSample(one, hour, "enam", "primary", resized_us=1, statements={"a": StatementSample(1)})
+            for one in ("erased", "former", "other")
+            for hour in hours
+        ]
+        asyncio.run(store_report(catalogue, UsageReport(ReportId("source", next(numbers)), samples), NOW, 1))
+
+    former = (
+        "INSERT INTO former (id, name, region, replication, became) VALUES ('former', '', '', '', 'erased')"
+    )
+    asyncio.run(catalogue.run_statement(former))
+    report(range(NOW - 60 * HOUR, NOW, HOUR))
+    for _ in range(2):
+        asyncio.run(erase_usage(catalogue, "erased", NOW))
+        asyncio.run(prune(catalogue, NOW))
+        report([NOW])
+        for table, rows in (("usage_hours", 61), ("usage_statements", 61), ("usage_sizes", 1)):
+            found = asyncio.run(catalogue.run_statement(f"SELECT id, count(*) FROM {table} GROUP BY id"))
+            assert found == [("other", rows)]
 
 
 def run(counter, sql="SELECT 1", ms=1.0):
