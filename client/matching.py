@@ -16,6 +16,7 @@ from raylite.policies.backoff import Backoff
 from raylite.protocol import limits
 from raylite.protocol.catalogue import DatabaseEntry
 from raylite.protocol.errors import OutcomeUnknown, ParameterError, StorageFull, Unauthorized, Unavailable
+from raylite.protocol.patterns import is_glob_pattern as is_glob_pattern  # noqa: PLC0414
 from raylite.router.background import background
 from raylite.router.remote.address import DatabaseUrl, database_name, is_url
 from raylite.runtime.platform import machine
@@ -29,11 +30,6 @@ RETRY_DEADLINE_SECONDS: Final = 60.0
 It is longer than a failover, and than the restart of a host actor that is full of databases.
 """
 RETRY_BACKOFF: Final = Backoff(0.1, 5.0)
-
-
-def is_glob_pattern(text: str) -> bool:
-    """Return whether the text has a GLOB wildcard. A database name never has one."""
-    return any(character in text for character in "*?[")
 
 
 async def count_matching_databases(pattern: str, token: str | None = None) -> int:
