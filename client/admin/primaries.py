@@ -12,6 +12,7 @@ from raylite.protocol import limits
 from raylite.protocol.catalogue import Fork
 from raylite.protocol.errors import Error, NoQuorum, NotPrimary, OutcomeUnknown, Unreachable
 from raylite.protocol.errors.unavailable import is_cold_storage_error
+from raylite.protocol.features.undo import CommitPage, Difference, Undone
 from raylite.protocol.query import IDEMPOTENCY_KEY_BYTES
 from raylite.protocol.status import ActorStatus, Restored, TimeSpan, Verified, with_zero_lag_if_caught_up
 from raylite.runtime.platform import machine
@@ -53,16 +54,45 @@ class PrimaryCaller:
         """Copy a state to cold storage. Return the copy's id and origin."""
         return await self._call(lambda primary: primary.fork(self._id, bookmark))
 
+    async def commits(self, since: str, since_us: int, until: str, limit: int) -> CommitPage:
+        """Return the newest commits in a range of the history."""
+        return await self._call(lambda primary: primary.list_commits(self._id, since, since_us, until, limit))
+
+    async def diff(self, start: str, end: str, rows: int) -> Difference:
+        """Compare the states at two bookmarks."""
+        return await self._call(lambda primary: primary.diff(self._id, start, end, rows), self._long_seconds)
+
+    async def undo(self, start: str, end: str, exclude: tuple[str, ...], rows: int, dry_run: bool) -> Undone:
+        """Reverse the changes between two bookmarks, at most once."""
+
+        def undo(primary: PrimaryMethods, key: bytes, since: str) -> Awaitable[Undone]:
+            return primary.undo(self._id, start, end, exclude, rows, dry_run, key, since)
+
+        if dry_run:
+            return await self._call(lambda primary: undo(primary, b"", ""), self._long_seconds)
+        return await self._write_once("undo", undo)
+
     async def restore(self, bookmark: str) -> Restored:
-        """Restore the database to a bookmark. After a lost response, the restore is repeated under the same key."""
+        """Restore the database to a bookmark, at most once."""
+        return await self._write_once(
+            "restore", lambda primary, key, since: primary.restore(self._id, bookmark, key, since)
+        )
+
+    async def _write_once(
+        self, noun: str, write: Callable[[PrimaryMethods, bytes, str], Awaitable[ResultT]]
+    ) -> ResultT:
+        """Call `write` with an idempotency key, and repeat it under that key after a lost response.
+
+        In a repeat, its last argument is a bookmark from before the first attempt. Otherwise it is "".
+        """
         key = machine.current_machine.secure_random_bytes(IDEMPOTENCY_KEY_BYTES)
         before = (await self.span()).newest  # this also uploads the state to undo
         doubt = ""
 
-        async def restore(primary: PrimaryMethods) -> Restored:
+        async def attempt(primary: PrimaryMethods) -> ResultT:
             nonlocal doubt
             try:
-                return await primary.restore(self._id, bookmark, key, before if doubt else "")
+                return await write(primary, key, before if doubt else "")
             except OutcomeUnknown as error:
                 doubt = error.reason
                 raise NotPrimary(self._name, 0) from error
@@ -73,12 +103,10 @@ class PrimaryCaller:
                 raise
 
         try:
-            return await self._call(restore, self._long_seconds)
+            return await self._call(attempt, self._long_seconds)
         except Error as error:
             if doubt:
-                raise OutcomeUnknown(
-                    self._name, f"raylite could not confirm the restore ({doubt})"
-                ) from error
+                raise OutcomeUnknown(self._name, f"raylite could not confirm the {noun} ({doubt})") from error
             raise
 
     async def _call(
