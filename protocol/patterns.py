@@ -53,9 +53,10 @@ def glob_sql_condition(pattern: str) -> tuple[str, tuple[str, ...]]:
 
 
 def is_token_pattern(text: str) -> bool:
-    """Return whether a token can cover this pattern."""
+    """Return whether a token can cover this pattern. A stray `*` in place of a name must not select every database."""
     return (
         is_glob_pattern(text)
+        and bool(text.strip("*?"))
         and len(text) <= _TOKEN_PATTERN_CHARACTERS
         and not _ELEMENT.sub("", text)
         and all(low <= high for one in _ELEMENT.findall(text) for low, high in re.findall("(.)-(.)", one))
@@ -68,7 +69,7 @@ def checked_token_pattern(text: str) -> str:
         raise ParameterError(
             f"{text!r:.140} is not a valid pattern for a token",
             f"Use up to {_TOKEN_PATTERN_CHARACTERS} letters, digits, '-' and '_', "
-            "with the wildcards *, ? and sets such as [a-z0-9].",
+            "with the wildcards *, ? and sets such as [a-z0-9]. For all databases, give no pattern.",
         )
     return text
 
@@ -77,7 +78,7 @@ def pattern_contains(outer: str, inner: str) -> bool:
     """Return True only if every name that matches `inner` also matches `outer`. Both must be patterns of tokens.
 
     Each `*` of `outer` must stand for whole elements of `inner`, and each other element for one that is no wider.
-    The result is therefore False for a few pairs that do contain each other, such as `?*` and `*?`.
+    The result is therefore False for a few pairs that do contain each other, such as `a?*` and `a*?`.
     """
     elements = [_characters_of(one) for one in _ELEMENT.findall(inner)]
     ends = {0}  # the numbers of elements of `inner` that the elements of `outer` so far can stand for
