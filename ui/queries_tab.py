@@ -11,10 +11,10 @@ from typing import Final
 from raylite.client.monitoring.insights import fetch_query_insights
 from raylite.client.sync import Database
 from raylite.protocol.sql.abbreviation import shorten_lists
+from raylite.protocol.sql.redaction import UI_QUERY_MARKER_COMMENT
 from raylite.ui.grids import Grid, make_number_column_definition, make_text_column_definition
 from raylite.ui.location import Location, Navigator
 from raylite.ui.parts import add_toolbar, add_toolbar_button, run_or_show_error
-from raylite.ui.table_sql import UI_QUERY_MARKER_COMMENT
 
 _VISIBLE_CHARACTERS: Final = 160
 _GRID_COLUMNS: Final = (

@@ -10,6 +10,7 @@ from raylite.client.sync import Database, Past, Statement, Transaction
 from raylite.protocol.errors import StatementError
 from raylite.protocol.features.vectors import EXCLUDE_VECTOR_OBJECTS_SQL
 from raylite.protocol.query import RayliteGeneratedSql, Value
+from raylite.protocol.sql.redaction import UI_QUERY_MARKER_COMMENT
 from raylite.protocol.sql.tokens import quote_identifier
 from raylite.ui.values import MAX_CELL_LENGTH, parse_cell_input
 
@@ -17,8 +18,6 @@ DatabaseOrPastState = Database | Past
 KeyAndCellValues = Sequence[Value]
 """A row of the table browser's page query: the values of the key columns, and then the values to display."""
 
-UI_QUERY_MARKER_COMMENT: Final = "/* raylite ui */ "
-"""The SQL comment that marks the web UI's own queries, so that the Queries tab can leave them out."""
 SQL_TEMPLATE_BY_FILTER_OPERATOR: Final = {
     "=": "{} IS ?",
     "≠": "{} IS NOT ?",

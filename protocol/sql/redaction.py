@@ -16,7 +16,8 @@ from raylite.protocol.sql.fingerprints import SELECT_AND_DML_KEYWORDS
 from raylite.protocol.sql.tokens import Token, TokenKind, first_word, tokens
 
 OMISSION_COMMENT: Final = "/* ... */"
-"""The only comment that is kept."""
+UI_QUERY_MARKER_COMMENT: Final = "/* raylite ui */ "
+"""Marks the web UI's own queries. Only these two comments are kept."""
 
 _QUERY_KEYWORDS: Final = SELECT_AND_DML_KEYWORDS | {"VALUES"}
 _SUSPECT_TEXT: Final = re.compile(r'[";]|--|/\*')
@@ -50,7 +51,7 @@ def redact(sql: str) -> str:
     count = next((index for index, token in enumerate(found) if token.text.upper() in ends), len(found))
     kept = found[:count]
     names = {*_certain_names(sql, kept)}
-    parts: list[str] = []
+    parts = [UI_QUERY_MARKER_COMMENT] if sql.startswith(UI_QUERY_MARKER_COMMENT) else []
     end = kept[0].start if kept else 0
     for token in kept:
         gap = sql[end : token.start]

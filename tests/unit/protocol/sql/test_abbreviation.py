@@ -55,6 +55,7 @@ def test_log_has_no_value(sql, logged):
         ('SELECT a FROM t ORDER BY "secret" = a, a = "secret"', "SELECT a FROM t ORDER BY ? = a, a = ?"),
         ('SELECT conflict, with, "secret" FROM t', "SELECT conflict, with, ? FROM t"),
         ('WITH "w" ("a") AS (VALUES ("secret")) SELECT 1', 'WITH "w" ("a") AS (VALUES (?)) SELECT ?'),
+        ("/* raylite ui */ SELECT a /* secret */", "/* raylite ui */ SELECT a"),
         ("; DELETE FROM t; secret isn't SQL", "DELETE FROM t; /* ... */"),
         ('ALTER TABLE "t" ADD a DEFAULT secret', 'ALTER TABLE "t" ADD a ...'),
         ('CREATE VIEW v AS SELECT "secret"', "CREATE VIEW v AS SELECT ?"),
