@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from datetime import datetime
+from datetime import UTC, datetime
 from hashlib import sha256
 from typing import Any, Final, Literal
 
 import msgspec
 
+from raylite.protocol.errors import ParameterError
 from raylite.protocol.json_encoding import make_json_encodable
 from raylite.protocol.status import StatementTotals
 
@@ -17,6 +18,23 @@ DAY_SECONDS: Final = 86_400
 BUCKETS_PER_DOUBLING: Final = 4
 """Histogram bucket n holds the values nearest to 2 ** (n / 4), so a quantile is accurate to about 9 %."""
 QUANTILES: Final = {"P25": 0.25, "P50": 0.5, "P75": 0.75, "P90": 0.9, "P95": 0.95, "P99": 0.99, "P999": 0.999}
+
+UsageOrder = Literal[
+    "query_seconds",
+    "requests",
+    "mean_ms",
+    "p95_ms",
+    "read_queries",
+    "write_queries",
+    "rows_read",
+    "rows_written",
+    "response_bytes",
+]
+"""The fields of `Usage` and `UsageCounts` by which the registry can rank databases."""
+COUNT_MEASURES: Final = ("read_queries", "write_queries", "rows_read", "rows_written", "response_bytes", "ms")
+"""The stored measures behind the fields of `UsageCounts`."""
+LATENCY_MEASURES: Final = ("requests", "ms_per_request", "ms_P95")
+"""The stored measures behind the last fields of `Usage`."""
 
 _LABEL_PREFIX: Final = "(statement "
 
@@ -121,6 +139,26 @@ class Junction(msgspec.Struct, frozen=True):
         return found
 
 
+def hours_overlapping(since: str, until: str) -> Junction:
+    """Return the filter for the hours that overlap a period. Each end is a time in ISO 8601 format, or "" if it is open.
+
+    Raises:
+        ParameterError: A time is invalid.
+    """
+    start = [Comparison("hour", "gt", _unix_time(since) - HOUR_SECONDS)] if since else []
+    end = [Comparison("hour", "lt", _unix_time(until))] if until else []
+    return Junction((*start, *end))
+
+
+def _unix_time(text: str) -> float:
+    try:
+        time = datetime.fromisoformat(text)
+    except ValueError:
+        advice = "Give a time in ISO 8601 format, such as 2026-01-31T12:00:00Z."
+        raise ParameterError(f"{text!r:.80} is not a valid time", advice) from None
+    return (time if time.tzinfo else time.replace(tzinfo=UTC)).timestamp()
+
+
 Dataset = Literal["hours", "statements", "statements_and_errors", "storage", "sizes"]
 
 
@@ -165,6 +203,12 @@ class UsageCounts(msgspec.Struct, frozen=True):
     rows_written: int = 0
     response_bytes: int = 0
     query_seconds: float = 0.0
+
+
+def counts_from_measures(values: Sequence[Any]) -> UsageCounts:
+    """Convert the values of `COUNT_MEASURES`."""
+    reads, writes, rows_read, rows_written, response_bytes, ms = values
+    return UsageCounts(reads, writes, rows_read, rows_written, response_bytes, ms / 1000)
 
 
 @make_json_encodable
@@ -220,6 +264,9 @@ class Usage(msgspec.Struct, frozen=True):
         size_bytes: The database's latest size, whatever the period is. It is 0 until the database is first opened.
         hours: A `UsageHour` for each hour, region and role with activity, oldest first.
         statements: The costliest statements as `StatementUsage` objects, by descending total time.
+        requests: The number of requests. A batch is one request with several queries.
+        mean_ms: The mean time from a request's arrival to its response, or 0 without requests.
+        p95_ms: The time within which 95 % of the requests got their response. It is accurate to about 9 %.
     """
 
     database: str
@@ -227,3 +274,6 @@ class Usage(msgspec.Struct, frozen=True):
     size_bytes: int
     hours: tuple[UsageHour, ...]
     statements: tuple[StatementUsage, ...]
+    requests: int = 0
+    mean_ms: float = 0.0
+    p95_ms: float = 0.0

@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Mapping
 from datetime import UTC, datetime
-from typing import Final
 
 from raylite.protocol import limits
 from raylite.protocol.features.usage import (
+    COUNT_MEASURES,
     HOUR_SECONDS,
+    LATENCY_MEASURES,
     Comparison,
     Junction,
     StatementUsage,
@@ -18,9 +19,8 @@ from raylite.protocol.features.usage import (
     UsageHour,
     UsageQuery,
     UsageReader,
+    counts_from_measures,
 )
-
-_COUNTS: Final = ("read_queries", "write_queries", "rows_read", "rows_written", "response_bytes", "ms")
 
 
 async def fetch_usage(
@@ -33,9 +33,12 @@ async def fetch_usage(
     period = Junction((*start, *end))
     by_time = (("ms", True),)
     most = limits.MAX_STATEMENTS_IN_STATS
-    hour_rows, size_rows, *statement_rows = await read(
+    hour_rows, latency_rows, size_rows, *statement_rows = await read(
         [
-            UsageQuery("hours", ids, period, ("database_id", "hour", "region", "role", "max_size", *_COUNTS)),
+            UsageQuery(
+                "hours", ids, period, ("database_id", "hour", "region", "role", "max_size", *COUNT_MEASURES)
+            ),
+            UsageQuery("hours", ids, period, ("database_id", *LATENCY_MEASURES)),
             UsageQuery("sizes", ids, Junction(), ("database_id", "latest_size")),
             *(
                 UsageQuery("statements", (one,), period, StatementUsage.__struct_fields__, by_time, most)
@@ -45,10 +48,10 @@ async def fetch_usage(
     )
     hours = defaultdict[str, list[UsageHour]](list)
     sizes = {row[0]: row[1] for row in size_rows}
+    latencies = {row[0]: row[1:] for row in latency_rows}
     for database_id, hour, region, role, size, *counts in hour_rows:
-        counts[-1] /= 1000
         hours[database_id].append(
-            UsageHour(datetime.fromtimestamp(hour, UTC), region, role, UsageCounts(*counts), size)
+            UsageHour(datetime.fromtimestamp(hour, UTC), region, role, counts_from_measures(counts), size)
         )
     return [
         Usage(
@@ -57,6 +60,7 @@ async def fetch_usage(
             sizes.get(one, 0),
             tuple(hours[one]),
             tuple(StatementUsage(*row) for row in rows),
+            *latencies.get(one, ()),
         )
         for (one, name), rows in zip(names_by_id.items(), statement_rows, strict=True)
     ]
