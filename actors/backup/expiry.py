@@ -51,7 +51,9 @@ def delete_expired_backup_history(
         folder = names.archive_folder(database_id)
         if (
             record.modified_at <= now - seconds
-            and not has_objects(source, folder)
+            and not has_objects(
+                source, names.snapshot_folder(database_id)
+            )  # forks can keep other objects for ever
             and all(one.modified_at <= now - seconds for one in iterate_objects(backup, folder))
             and delete_archive(backup, database_id, now)
         ):

@@ -154,7 +154,9 @@ class Archive:
             self.store.put(str(segment.name), segment.data)
             self.segment_reader.verify(segment.name)
 
-    def upload_snapshot(self, source: PageSource, corrupt: Collection[str] = ()) -> Manifest:
+    def upload_snapshot(
+        self, source: PageSource, corrupt: Collection[str] = (), scrubbed_sequence: int = 0
+    ) -> Manifest:
         """Upload a snapshot of the database pages in `source`, and return its manifest.
 
         Unchanged chunks of the previous snapshot are reused, except for those named in `corrupt`. Raises
@@ -165,7 +167,7 @@ class Archive:
         goal = source.snapshot_state.bookmark
         if corrupt or not newest or not self.find_segment_chain(newest.snapshot_state.bookmark, goal):
             self.plan_restore(goal, corrupt)
-        return write_snapshot(self.store, source, newest, corrupt)
+        return write_snapshot(self.store, source, newest, corrupt, scrubbed_sequence)
 
     # Reading
 

@@ -106,6 +106,8 @@ class Manifest(msgspec.Struct, frozen=True, array_like=True):
     ancestor_log_ranges: tuple[AncestorLogRange, ...] = ()
     parent_bookmark: str = ""
     """The parent's bookmark if this is a fork's first snapshot, for operators only."""
+    scrubbed_sequence: int = 0
+    """The snapshot has no bytes of rows that were deleted up to the entry with this sequence number."""
 
     @property
     def end_position_sort_key(self) -> LogPositionSortKey:

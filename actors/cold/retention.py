@@ -16,6 +16,7 @@ pin in every database whose objects it lists, so it outlives any number of ances
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from itertools import takewhile
@@ -125,6 +126,32 @@ class RetentionPass:
         if archive_state is not None and archive_state.problems:
             return RetentionResult(failure_reason="; ".join(archive_state.problems))
         return self._delete_expired_objects(base, snapshots, expired, now)
+
+    def next_deletion_time(self, now: float) -> float:
+        """Return the earliest time at which a pass would delete something, or infinity. No history is deleted.
+
+        `now` and the result are times of `advance_lagging_retention_clock`. While a fork needs an object that this
+        database does not, the result is just after `now`, because the fork can release the object at any time.
+        """
+        if not (snapshots := self._archive.list_snapshots()):
+            return math.inf
+        oldest, expires_at = snapshots[0][0], snapshots[0][1].modified_at + self._retention_seconds
+        due_at = min(
+            (one.modified_at + self._retention_seconds for _, one in snapshots[1:]), default=math.inf
+        )
+        if due_at <= now:
+            return due_at
+        needed = NeededObjects()
+        leftovers = {
+            one.name: one.modified_at + UNREFERENCED_OBJECT_GRACE_SECONDS
+            for one in self._list_unused_chunks([name for name, _ in snapshots], needed, math.inf)
+        }
+        for name, one in self._archive.list_segments(until=oldest.bookmark):
+            if name.end_position_sort_key <= oldest.end_position_sort_key:
+                leftovers[one.name] = expires_at
+        if leftovers and not needed.add_forks(self._store, self._archive.database_id, now):
+            return min(due_at, now + 1)
+        return min([due_at, *(now + 1 if name in needed else at for name, at in leftovers.items())])
 
     def _find_base(
         self, state: ArchiveState, snapshots: list[tuple[SnapshotName, ObjectInfo]], now: float

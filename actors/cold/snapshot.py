@@ -71,6 +71,7 @@ def write_snapshot(
     source: PageSource,
     basis: Manifest | None,
     corrupt: Collection[str] = (),
+    scrubbed_sequence: int = 0,
 ) -> Manifest:
     """Upload a snapshot of `source`, read back each new object, and return the manifest.
 
@@ -103,7 +104,7 @@ def write_snapshot(
             cold_storage_name(store.path_or_url),
             f"uploading a snapshot timed out after {COLD_SNAPSHOT_TIMEOUT_SECONDS:g} s",
         )
-    return write_manifest(store, Manifest(state, tuple(chunks)))
+    return write_manifest(store, Manifest(state, tuple(chunks), scrubbed_sequence=scrubbed_sequence))
 
 
 def read_snapshot_chunk(store: Store, ref: SnapshotChunkRef) -> bytes:

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import math
 import shutil
+from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -15,6 +16,8 @@ import msgspec
 from raylite.actors.cold import merge, pools
 from raylite.actors.cold.access import ArchiveJobRunner, RevocableArchiveAccess, describe_error_for_status
 from raylite.actors.cold.archive import Archive, ArchiveState
+from raylite.actors.cold.expiry import has_pages_after, next_scrub_time
+from raylite.actors.cold.manifest import SnapshotState
 from raylite.actors.cold.names import SegmentName, SnapshotName, is_manifest
 from raylite.actors.cold.restore import restore
 from raylite.actors.cold.retention import RetentionPass
@@ -23,6 +26,7 @@ from raylite.actors.cold.snapshot import FilePageSource
 from raylite.actors.cold.uploader import Uploader
 from raylite.actors.core.idempotency import IdempotencyKeys
 from raylite.actors.primary.history_merge import HistoryMerge
+from raylite.actors.primary.scrubbing import Scrub
 from raylite.actors.storage.directory import new_scratch_folder_path
 from raylite.actors.storage.files import RealFileSystem, translate_disk_full
 from raylite.policies.backoff import Backoff
@@ -35,11 +39,15 @@ from raylite.runtime.platform.machine import boottime, wall_seconds
 _RETENTION_PASS_TIME_FILE_NAME: Final = "swept"
 """The file in the primary's directory that holds the Unix time of the last retention pass."""
 
+ScrubAndUpload = Callable[[], Awaitable[Scrub]]
+"""Scrubs the live database, and returns once the archive has the scrub's log entries."""
+
 
 class ArchiveMaintenance:
     """Inspects a database's archive in cold storage, merges its segments, adds snapshots, and deletes old history.
 
-    It counts the uploads to know when an inspection pays. Without uploads, only the daily retention pass runs.
+    It counts the uploads to know when an inspection pays. Without uploads, only the daily retention pass runs. That
+    pass first scrubs the database and takes a snapshot, if the last scrub is old and something has been written since.
 
     Attributes:
         problem_message: What is wrong with the archive, or "".
@@ -62,6 +70,7 @@ class ArchiveMaintenance:
         self._uploaded_fill = 0.0
         self._job_runner = ArchiveJobRunner(access, pools.create_maintenance_executor())
         self._schedule_changed = asyncio.Event()
+        self._requested_sweep: asyncio.Future[str] | None = None
         self._next_retention_at = boottime() + limits.COLD_RETENTION_CHECK_SECONDS * (
             0.5 + 0.5 * machine.current_machine.random()
         )
@@ -120,12 +129,32 @@ class ArchiveMaintenance:
         self._snapshot_error = None
         self._schedule_archive_state_read(boottime() + limits.COLD_SNAPSHOT_CHECK_SECONDS)
 
-    async def run(self) -> None:
+    async def sweep(self, seconds: float) -> bool:
+        """Run the retention pass now, and return whether it has ended within `seconds`. If not, call this again.
+
+        Raises an `Error` if the pass has failed.
+        """
+        if self._requested_sweep is None:
+            self._requested_sweep = asyncio.get_running_loop().create_future()
+            self._next_retention_at = boottime()
+            self._schedule_changed.set()
+        sweep = self._requested_sweep
+        await asyncio.wait([sweep], timeout=seconds)
+        if sweep.done() and (problem := sweep.result()):
+            raise Error(problem)
+        return sweep.done()
+
+    def _on_sweep_ended(self, problem: str) -> None:
+        if self._requested_sweep is not None:
+            self._requested_sweep.set_result(problem)
+            self._requested_sweep = None
+
+    async def run(self, scrub: ScrubAndUpload | None) -> None:
         """Inspect the archive, merge, take snapshots and delete expired history as each is due, until cancelled."""
         async with asyncio.TaskGroup() as group:
-            await self._maintain(group)
+            await self._maintain(group, scrub)
 
-    async def _maintain(self, group: asyncio.TaskGroup) -> None:
+    async def _maintain(self, group: asyncio.TaskGroup, scrub: ScrubAndUpload | None) -> None:
         backoff = Backoff(limits.COLD_STORAGE_FIRST_RETRY_SECONDS, limits.COLD_STORAGE_MAX_RETRY_SECONDS)
         failures = 0
         while True:
@@ -137,15 +166,19 @@ class ArchiveMaintenance:
             lost_before = self._gap_message
             self._gap_message = ""
             try:
-                is_own = await self._read_state_and_maintain_archive(runs_retention=runs_retention)
+                is_own = await self._read_state_and_maintain_archive(scrub, runs_retention=runs_retention)
             except Error as error:
                 self.problem_message = describe_error_for_status(error)
+                self._on_sweep_ended(self.problem_message)
                 await asyncio.sleep(backoff.delay_seconds(failures, machine.current_machine.random()))
                 failures += 1
                 self._schedule_archive_state_read(boottime())
                 continue
             failures = 0
             if runs_retention:
+                self._on_sweep_ended(
+                    self.problem_message if is_own else self._uploader.state().failure_reason
+                )
                 pause = limits.COLD_RETENTION_CHECK_SECONDS * (0.9 + 0.2 * machine.current_machine.random())
                 if self.problem_message or not is_own:
                     pause = min(pause, limits.COLD_MAINTENANCE_SECONDS)
@@ -187,7 +220,9 @@ class ArchiveMaintenance:
                 async with asyncio.timeout(max(seconds, 1e-6)):
                     await self._schedule_changed.wait()
 
-    async def _read_state_and_maintain_archive(self, *, runs_retention: bool) -> bool:
+    async def _read_state_and_maintain_archive(
+        self, scrub: ScrubAndUpload | None, *, runs_retention: bool
+    ) -> bool:
         """Inspect the archive, then merge, take a snapshot and delete expired history if those are due.
 
         Return False, and change nothing, if the archive's newest entry is not in this primary's log.
@@ -198,9 +233,16 @@ class ArchiveMaintenance:
         if not await self._uploader.archive_matches_own_log(held):
             self.problem_message = ""  # the uploader reports it
             return False
+        scrub_problem = ""
+        if runs_retention and scrub and held and not (held.first_segment_after_gap or self._snapshot_error):
+            try:
+                held = await self._scrub_and_snapshot_if_due(archive, held, scrub)
+            except Error as error:  # a full disk must not stop the deletion of older history
+                scrub_problem = f"deleted rows could not be overwritten: {describe_error_for_status(error)}"
         problem_message = await self._job_runner.run_in_thread(
             partial(self._merge_and_snapshot, archive, held)
         )
+        problem_message = problem_message or scrub_problem
         if runs_retention:
             retention = RetentionPass(
                 archive, wall_seconds, self._retention_seconds, self._last_verified_snapshot_name
@@ -216,6 +258,21 @@ class ArchiveMaintenance:
             problem_message = problem_message or report.failure_reason
         self.problem_message = problem_message
         return True
+
+    async def _scrub_and_snapshot_if_due(
+        self, archive: Archive, held: ArchiveState, scrub: ScrubAndUpload
+    ) -> ArchiveState | None:
+        """Return the archive's state afterwards."""
+        run = self._job_runner.run_in_thread
+        if await run(partial(next_scrub_time, archive, held, self._retention_seconds)) > wall_seconds():
+            return held
+        done = await scrub()
+        scrubbed = await run(archive.read_state)
+        if scrubbed is None or not await self._uploader.archive_matches_own_log(scrubbed):
+            raise Error("cold storage does not have this primary's log")
+        scrubbed.check_no_gap()
+        await run(partial(self._write_snapshot, archive, scrubbed, done))
+        return await run(archive.read_state)
 
     def _merge_and_snapshot(self, archive: Archive, held: ArchiveState | None) -> str:
         """Merge the newest segments, and take a snapshot if one is due. Describe any problem, or return "".
@@ -248,7 +305,7 @@ class ArchiveMaintenance:
             self._write_snapshot(archive, held)
         return "; ".join(problems)
 
-    def _write_snapshot(self, archive: Archive, held: ArchiveState) -> None:
+    def _write_snapshot(self, archive: Archive, held: ArchiveState, scrub: Scrub | None = None) -> None:
         folder = new_scratch_folder_path(self._primary_directory)
         try:
             with translate_disk_full(folder):
@@ -256,14 +313,18 @@ class ArchiveMaintenance:
             state = restore(
                 archive, held.newest_restore_point.bookmark, RealFileSystem(), folder / "database"
             )
-            previous = held.manifest.snapshot_state
-            # Keys that no retry can need would be most of a small database's snapshot.
-            if state.time_us - previous.time_us > self._retry_seconds * 1e6:
-                keys = IdempotencyKeys.decode(state.encoded_idempotency_keys, state.bookmark.sequence)
-                keys.expire_through(previous.bookmark.sequence)
-                state = msgspec.structs.replace(state, encoded_idempotency_keys=keys.encode())
+            keys = self._keys_for_retries(archive, held, state, is_scrubbed=scrub is not None)
+            state = msgspec.structs.replace(state, encoded_idempotency_keys=keys.encode())
+            if scrub is None:
+                scrubbed_sequence = held.manifest.scrubbed_sequence
+            elif (
+                not scrub.was_alone or keys.memory_bytes or has_pages_after(archive, held, scrub.end.sequence)
+            ):
+                scrubbed_sequence = scrub.start.sequence
+            else:
+                scrubbed_sequence = state.bookmark.sequence
             with FilePageSource(folder / "database", state) as pages:
-                archive.upload_snapshot(pages, self._corrupt_object_names)
+                archive.upload_snapshot(pages, self._corrupt_object_names, scrubbed_sequence)
             self._corrupt_object_names = ()
             self._snapshot_error = None
         except (Corrupt, StorageFull) as error:  # the attempt was expensive, so do not repeat it soon
@@ -272,6 +333,24 @@ class ArchiveMaintenance:
             raise
         finally:
             shutil.rmtree(folder, ignore_errors=True)
+
+    def _keys_for_retries(
+        self, archive: Archive, held: ArchiveState, state: SnapshotState, *, is_scrubbed: bool
+    ) -> IdempotencyKeys:
+        """Return the idempotency keys for a snapshot of `state`.
+
+        Keys that no retry can need would be most of a small database's snapshot. After a scrub none of them may stay,
+        because a stored result can hold deleted rows.
+        """
+        keys = IdempotencyKeys.decode(state.encoded_idempotency_keys, state.bookmark.sequence)
+        previous, until_us = held.manifest.snapshot_state, state.time_us - int(self._retry_seconds * 1e6)
+        sequence = previous.bookmark.sequence if previous.time_us < until_us else 0
+        if not is_scrubbed:
+            keys.expire_through(sequence)
+            return keys
+        last = archive.find_last_complete_entry(held.segment_chain.ranges, until_us)
+        keys.expire_through(last.position.sequence if last else sequence, keep=0)
+        return keys
 
 
 def _read_last_retention_pass_time(path: Path) -> float | None:

@@ -36,6 +36,7 @@ from raylite.actors.features.extensions import READ_CONNECTION_EXTENSIONS
 from raylite.actors.features.files.transfers import SnapshotWithLogPosition
 from raylite.actors.primary.archive_maintenance import ArchiveMaintenance
 from raylite.actors.primary.committed_log import CommittedLog
+from raylite.actors.primary.scrubbing import Scrub, scrub
 from raylite.actors.scheduler.cursors import Cursor
 from raylite.actors.scheduler.past_read import run_time_travel_query
 from raylite.actors.sqlite.execution import ExecutionResult
@@ -44,6 +45,7 @@ from raylite.actors.storage.directory import new_scratch_folder_path
 from raylite.actors.storage.files import RealFileSystem
 from raylite.actors.storage.page_set import PageSet
 from raylite.actors.storage.wal_format import PAGE_SIZE
+from raylite.actors.writer.jobs import InternalWriteJobRunner
 from raylite.policies.backoff import Backoff
 from raylite.protocol import limits
 from raylite.protocol.bookmark import Bookmark
@@ -168,15 +170,32 @@ class ArchiveManager:
             position or self._committed_log.newest_position(), _OPTIONAL_UPLOAD_SECONDS
         )
 
-    async def run(self, take_snapshot: Callable[[], Awaitable[SnapshotWithLogPosition]]) -> None:
-        """Upload and maintain the archive until cancelled. `take_snapshot` returns a snapshot of the live database."""
+    async def run(
+        self,
+        take_snapshot: Callable[[], Awaitable[SnapshotWithLogPosition]],
+        jobs: InternalWriteJobRunner | None = None,
+    ) -> None:
+        """Upload and maintain the archive until cancelled.
+
+        `take_snapshot` returns a snapshot of the live database. `jobs` runs the scrubs, and without it there are none.
+        """
         try:
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._uploader.run())
-                group.create_task(self._maintenance.run())
+                group.create_task(self._maintenance.run(partial(self._scrub, jobs) if jobs else None))
                 await self._run_archive_gap_repair_loop(take_snapshot)
         finally:
             self.fence()
+
+    async def sweep(self, seconds: float) -> bool:
+        """Run a retention sweep now. See `ArchiveMaintenance.sweep`."""
+        return await self._maintenance.sweep(seconds)
+
+    async def _scrub(self, jobs: InternalWriteJobRunner) -> Scrub:
+        async with self.temporary_folder() as folder:
+            done = await scrub(jobs, self._database_id, folder)
+        await self.upload_log_through(done.end)
+        return done
 
     def fence(self) -> None:
         """Block all further requests to cold storage, on every thread. Safe to repeat."""

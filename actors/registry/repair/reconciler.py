@@ -196,7 +196,7 @@ class FollowerReconciler:
         idle_seconds = MIN_IDLE_SECONDS_BEFORE_EVICTION if gone else limits.MIN_AWAKE_BEFORE_HIBERNATE_SECONDS
         async with (
             self._repair_slot(),
-            self._awake_primary(entry, idle_seconds, limits.REHIBERNATE_AFTER_REPAIR_SECONDS) as primary,
+            self.awake_primary(entry, idle_seconds, limits.REHIBERNATE_AFTER_REPAIR_SECONDS) as primary,
         ):
             if gone:
                 with contextlib.suppress(TimeoutError):
@@ -330,7 +330,7 @@ class FollowerReconciler:
             async with self._repair_slot():
                 if work.goal != await self._current_goal():
                     return
-                async with self._awake_primary(
+                async with self.awake_primary(
                     entry, MIN_IDLE_SECONDS_BEFORE_EVICTION, _REHIBERNATE_AFTER_REPLACEMENT_SECONDS
                 ) as primary:
                     if swaps[0][0] not in work.goal.replacements:
@@ -374,7 +374,7 @@ class FollowerReconciler:
             self._slot_freed.set()
 
     @contextlib.asynccontextmanager
-    async def _awake_primary(
+    async def awake_primary(
         self, entry: DatabaseEntry | None, idle_seconds: float, rehibernate_seconds: float
     ) -> AsyncGenerator[Primary]:
         """Yield a database's primary.
