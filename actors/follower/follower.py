@@ -15,18 +15,16 @@ from raylite.actors.cold.prefetch import prefetch
 from raylite.actors.cold.recovery import read_archived_history
 from raylite.actors.core.history import LogHistory
 from raylite.actors.follower.disk_space import DiskSpaceMonitor
+from raylite.actors.follower.erasure import JournalEraser
 from raylite.actors.follower.journal import Journal
 from raylite.actors.follower.log_store import LogStore
 from raylite.actors.follower.ownership import JournalOwner
 from raylite.actors.service.service import ActorService
-from raylite.actors.storage.directory import (
-    UnusedDirectoryCleaner,
-    remove_cached_restore_files,
-    remove_database_directories,
-)
+from raylite.actors.storage.directory import UnusedDirectoryCleaner
 from raylite.actors.storage.files import FileSystem, RealFileSystem
 from raylite.actors.storage.fork_clones import ForkClones
 from raylite.actors.storage.mounts import network_file_system_type, network_file_system_warning
+from raylite.actors.storage.node_files import erase_database_files, remove_database_files
 from raylite.protocol import limits
 from raylite.protocol.errors import (
     Corrupt,
@@ -38,6 +36,7 @@ from raylite.protocol.errors import (
     UnsupportedVersion,
 )
 from raylite.protocol.jurisdictions import id_suffix_of
+from raylite.protocol.query import error_to_failure
 from raylite.protocol.replication import messages as m
 from raylite.protocol.status import ActorStatus
 from raylite.protocol.system import Settings, primary_or_replica_directory
@@ -84,6 +83,7 @@ class Follower(ActorService):
         self._file_system = files
         self._disk_space = DiskSpaceMonitor()
         self._log_store: LogStore | None = None
+        self._eraser: JournalEraser | None = None
         self._open_error: Error | None = None
         self._open_attempted = asyncio.Event()
         self._cold_check_lock = asyncio.Lock()
@@ -167,9 +167,7 @@ class Follower(ActorService):
             raise Unreachable(self.name, f"a follower does not accept {type(payload).__name__} requests")
         match payload:
             case m.DeleteDatabaseLogRequest():
-                return self._remove_database_files_then_reply(
-                    payload.database_id, self._log_store.receive(payload)
-                )
+                return self._remove_database_files_then_reply(payload, self._log_store.receive(payload))
             case m.CompactLogRequest() if self._is_cold_check_due(payload.database_id):
                 return self._compact_log(self._log_store, payload)
             case _:
@@ -218,19 +216,24 @@ class Follower(ActorService):
         self._next_cold_checks[suffix] = boottime() + limits.LOG_COMPACTION_DELAY_SECONDS
 
     async def _remove_database_files_then_reply(
-        self, database: str, reply: WireMessage | DeferredReply[WireMessage]
+        self, request: m.DeleteDatabaseLogRequest, reply: WireMessage | DeferredReply[WireMessage]
     ) -> WireMessage:
-        """Delete a dropped database's files on this node, then reply. Reply `NoSuchLog` while they are in use."""
+        """Delete a dropped database's files on this node, then reply. Reply `NoSuchLog` while some data remains."""
         answer = await _await_reply_if_deferred(reply)
-        if isinstance(answer, m.DeleteDatabaseLogReply):
-            try:
-                await threads.run_in_thread(
-                    remove_database_directories, self.data_subdirectory(os.path.join("databases", database))
-                )
-            except Unreachable:
-                return m.NoSuchLog(database, 0, is_database_deleted=True)
-            await threads.run_in_thread(remove_cached_restore_files, self.data_subdirectory("past"), database)
-        return answer
+        if not isinstance(answer, m.DeleteDatabaseLogReply):
+            return answer
+        assert self._eraser is not None, "it is created with the log store"
+        database = request.database_id
+        unfinished = m.NoSuchLog(database, 0, is_database_deleted=True)
+        remove = erase_database_files if request.erase else remove_database_files
+        try:  # first, because it frees space
+            await threads.run_in_thread(remove, self.data_subdirectory(""), database)
+        except Unreachable:
+            answer = unfinished
+        except OSError as error:
+            reason = f"the files of database {database} cannot be deleted: {describe_exception(error)}"
+            answer = error_to_failure(Unreachable(self.name, reason))
+        return unfinished if request.erase and not await self._eraser.erase(database) else answer
 
     # The journal
 
@@ -261,6 +264,9 @@ class Follower(ActorService):
                 await asyncio.sleep(limits.DISK_FULL_RETRY_SECONDS)
         self._open_error = None
         self._open_attempted.set()
+        self._eraser = JournalEraser(self._log_store, self.data_subdirectory(""))
+        self.spawn(self._eraser.serve_requests())
+        self.spawn(self._eraser.expire_periodically())
         self.spawn(self._report_silent_primaries(self._log_store))
         self.spawn(self._remove_unused_database_copies())
         self.spawn(self._remove_unused_fork_clones())
@@ -404,7 +410,15 @@ class Follower(ActorService):
                 self._log_store.diverged_commits_by_database.items() if self._log_store else ()
             )
         ]
-        problems = (*conflicts, *damaged, *unseen, *self._disk_space_problems(), *self.listen_port_errors())
+        unerased = self._eraser.problems if self._eraser else []
+        problems = (
+            *conflicts,
+            *damaged,
+            *unseen,
+            *unerased,
+            *self._disk_space_problems(),
+            *self.listen_port_errors(),
+        )
         state = "storing" if self._log_store is not None else "opening its journal"
         return ActorStatus(
             self.name,

@@ -13,7 +13,7 @@ from __future__ import annotations
 import math
 import zlib
 from collections.abc import Callable, Generator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from itertools import groupby
 from pathlib import Path
 
@@ -83,8 +83,8 @@ class Journal:
     ) -> None:
         self.recovered_logs: dict[str, RecoveredLog] = recovery.recovered_logs
         self.oldest_segment_number = min(recovery.salts_by_segment)
-        self._file_system = files
-        self._directory = directory
+        self.file_system = files
+        self.directory = directory
         self._lock_descriptor = lock
         self._salts_by_segment = recovery.salts_by_segment
         self._current_segment = current
@@ -130,6 +130,7 @@ class Journal:
                 _truncate_previous_segment(files, directory, new_segment)
             if recovery.found_corruption:  # before the new segment records that logs are discarded
                 quarantine.quarantine_journal_files(files, directory)
+            segments.clear_preallocated_segment(files, directory)
             current = _create_segment_after_recovery(
                 files,
                 directory,
@@ -164,6 +165,11 @@ class Journal:
         """
         return self._current_segment.needs_sync_mark
 
+    @property
+    def fsynced_offset(self) -> int:
+        """The offset in the newest segment up to which its records are durable."""
+        return self._current_segment.fsynced_offset
+
     def reserve_space(self, size: int, *, for_compaction: bool = False) -> None:
         """Make sure that records totalling `size` bytes fit, by starting a new segment if necessary.
 
@@ -175,7 +181,7 @@ class Journal:
             StorageFailed: The journal is broken.
         """
         if self._failure_reason:
-            raise StorageFailed(str(self._directory), self._failure_reason)
+            raise StorageFailed(str(self.directory), self._failure_reason)
         kept = (
             self._current_segment.capacity_bytes // SEGMENT_TO_RESERVED_SPACE_RATIO
             if size > MAX_WRITE_BYTES_ON_FULL_DISK and not for_compaction
@@ -183,7 +189,25 @@ class Journal:
         )
         if size and not self._current_segment.has_space_for(size + kept):
             with self._mark_broken_on_error("journal write failed"):
-                self._rotate_segment(size)
+                try:
+                    self._rotate_segment(
+                        max(
+                            self._next_segment_bytes, FIRST_RECORD_OFFSET + size + SYNC_MARK_RECORD.size_bytes
+                        )
+                    )
+                except StorageFull:
+                    self.has_disk_space = False
+                    raise
+
+    def retire_newest_segment(self) -> None:
+        """Continue in a new segment, so that the current one can be deleted although it is not full.
+
+        Does nothing if the segment is empty, if an older one must be deleted first, or if the disk is full.
+        """
+        old = self._current_segment
+        if old.database_count_in_segment and self.oldest_segment_number == self.newest_segment_number:
+            with suppress(StorageFull), self._mark_broken_on_error("journal write failed"):
+                self._rotate_segment(_segment_bytes_after(old.end_offset, self._segment_bytes))
 
     def write(self, records: Sequence[JournalRecord]) -> list[JournalRecordLocation]:
         """Append records and return their locations.
@@ -199,7 +223,7 @@ class Journal:
         if not self._current_segment.has_space_for(size):
             self.reserve_space(size)
         if self._failure_reason:
-            raise StorageFailed(str(self._directory), self._failure_reason)
+            raise StorageFailed(str(self.directory), self._failure_reason)
         try:
             return self._current_segment.append(parts, flush=not self._is_combining) if parts else []
         except OSError as error:
@@ -221,7 +245,7 @@ class Journal:
     def sync(self) -> None:
         """Make everything written durable. A failure raises `StorageFailed` and breaks the journal permanently."""
         if self._failure_reason:
-            raise StorageFailed(str(self._directory), self._failure_reason)
+            raise StorageFailed(str(self.directory), self._failure_reason)
         began = boottime()
         try:
             self._current_segment.sync()
@@ -251,7 +275,7 @@ class Journal:
         if not self._is_next_preallocated and (self._is_segment_nearly_full or not self.has_disk_space):
             with self._mark_broken_on_error("journal preallocation failed"):
                 self._is_next_preallocated = segments.preallocate_next_segment(
-                    self._file_system, self._directory, self._next_segment_bytes
+                    self.file_system, self.directory, self._next_segment_bytes
                 )
             self.has_disk_space = self._is_next_preallocated
 
@@ -296,14 +320,14 @@ class Journal:
         if not old:
             return
         with self._mark_broken_on_error("journal compaction failed"):
-            log_checkpoint.write(self._file_system, self._directory, checkpoint)
+            log_checkpoint.write(self.file_system, self.directory, checkpoint)
             paths = [
-                segments.segment_path(self._directory, number)
+                segments.segment_path(self.directory, number)
                 for number in old
                 if number in self._salts_by_segment
             ]
-            log_checkpoint.remove_segments(self._file_system, self._directory, paths)
-            log_checkpoint.preallocate_next_checkpoint(self._file_system, self._directory)
+            log_checkpoint.remove_segments(self.file_system, self.directory, paths)
+            log_checkpoint.preallocate_next_checkpoint(self.file_system, self.directory)
         self.oldest_segment_number = checkpoint.first_kept_segment_number
 
     def close(self) -> None:
@@ -316,9 +340,9 @@ class Journal:
                 self.write_sync_mark()
         finally:
             self._current_segment.close()
-            self._file_system.close(self._lock_descriptor)
+            self.file_system.close(self._lock_descriptor)
 
-    def _rotate_segment(self, size: int) -> None:
+    def _rotate_segment(self, capacity_bytes: int) -> None:
         """Continue in a new segment. The old one is fsynced first, so it can never have a torn tail."""
         old = self._current_segment
         if old.fsynced_offset < old.end_offset:
@@ -330,21 +354,16 @@ class Journal:
             old.end_offset,
             old.database_count_in_segment,
         )
-        needed = max(self._next_segment_bytes, FIRST_RECORD_OFFSET + size + SYNC_MARK_RECORD.size_bytes)
-        try:
-            descriptor = segments.create(self._file_system, self._directory, header, b"", [needed])
-        except StorageFull:
-            self.has_disk_space = self._is_next_preallocated = False
-            raise
+        self._is_next_preallocated = False
+        descriptor = segments.create(self.file_system, self.directory, header, b"", [capacity_bytes])
         self._salts_by_segment[header.number] = header.salt
-        self._current_segment = WritableSegment(self._file_system, descriptor, header, set())
+        self._current_segment = WritableSegment(self.file_system, descriptor, header, set())
         self.newest_segment_number = header.number
         self.has_disk_space = True
-        self._is_next_preallocated = False
         old.close()
 
     def _read_chunk_record(self, descriptor: int, location: JournalRecordLocation) -> bytes:
-        data = memoryview(self._file_system.pread(descriptor, location.size_bytes, location.offset))
+        data = memoryview(self.file_system.pread(descriptor, location.size_bytes, location.offset))
         head = decode_record_header(data, 0, location.offset, self._salts_by_segment[location.segment_number])
         if head is None or head.kind != RecordKind.CHUNK or head.end_offset - head.start_offset != len(data):
             raise _corrupt_record_error(location, "invalid record header")
@@ -356,7 +375,7 @@ class Journal:
     @contextmanager
     def _open_segment_file(self, segment: int) -> Generator[int]:
         try:
-            descriptor = self._file_system.open(segments.segment_path(self._directory, segment))
+            descriptor = self.file_system.open(segments.segment_path(self.directory, segment))
         except FileNotFoundError as error:
             raise Corrupt("a follower's journal", f"segment {segment}", "segment file is missing") from error
         try:
@@ -366,12 +385,12 @@ class Journal:
                 "a follower's journal", f"segment {segment}", f"read failed: {describe_exception(error)}"
             ) from error
         finally:
-            self._file_system.close(descriptor)
+            self.file_system.close(descriptor)
 
     @contextmanager
     def _mark_broken_on_error(self, what: str) -> Generator[None]:
         if self._failure_reason:
-            raise StorageFailed(str(self._directory), self._failure_reason)
+            raise StorageFailed(str(self.directory), self._failure_reason)
         try:
             yield
         except OSError as error:
@@ -383,7 +402,7 @@ class Journal:
         Only recovery at the next start can tell which writes reached the disk.
         """
         self._failure_reason = f"{what}: {describe_exception(error)}"
-        return StorageFailed(str(self._directory), self._failure_reason)
+        return StorageFailed(str(self.directory), self._failure_reason)
 
 
 def _segment_bytes_after(previous_bytes: int, max_bytes: int) -> int:

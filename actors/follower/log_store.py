@@ -7,7 +7,7 @@ iteration of the event loop. Replies are sent after that fsync.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, KeysView, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import chain, repeat
@@ -149,6 +149,11 @@ class LogStore:
         """The ids of the databases whose logs were discarded as corrupt."""
         return [*self._corrupt_logs]
 
+    @property
+    def deleted_database_ids(self) -> KeysView[str]:
+        """The ids of the databases whose deletion the journal records."""
+        return self._deleted_databases.keys()
+
     def databases_with_silent_primary(self, now: float, seconds: float) -> list[str]:
         """Return the ids of the databases whose primary's lease expired at least `seconds` ago."""
         self._heartbeat_logs = {
@@ -222,11 +227,7 @@ class LogStore:
             raise self._fatal_error
         log = self._logs.get(payload.database_id)
         reply: DeferredReply[WireMessage] = DeferredReply(loop=self._loop)
-        if log is None and (
-            payload.database_id in self._deleted_databases
-            or not isinstance(payload, m.CreateLogRequest)
-            or payload.reserved_incarnation
-        ):
+        if log is None and (payload.database_id in self._deleted_databases or not _adds_database(payload)):
             # The deletion may not be fsynced yet.
             self._queue_reply_until_fsync(reply, self._reply_for_missing_log(payload))
             return reply
@@ -235,6 +236,9 @@ class LogStore:
                 _max_journal_bytes_for_request(payload, log),
                 for_compaction=isinstance(payload, m.CompactLogRequest),
             )
+            if log is None and isinstance(payload, m.DeleteDatabaseLogRequest):
+                self._create_empty_log(payload.database_id, token_hex(8))
+                log = self._logs[payload.database_id]
             if log is None and not self.journal.has_disk_space:
                 return error_to_failure(
                     self.disk_full_error
@@ -363,6 +367,15 @@ class LogStore:
             self._may_delete_segments = False
             self._next_deletion_at = now + limits.JOURNAL_CLEANUP_INTERVAL_SECONDS
             self._delete_unneeded_segments()
+
+    def retire_newest_segment(self) -> None:
+        """Let a later `tick` delete the journal's newest segment once no log needs it, however little it holds.
+
+        Raises `StorageFailed` if an I/O error makes the journal unusable.
+        """
+        if self._fatal_error is None:
+            self.journal.retire_newest_segment()
+            self._may_delete_segments = True
 
     async def wait_until_tick_is_needed(self) -> None:
         """Wait for a write or a deferred promise, but at most until the journal's periodic maintenance is due."""
@@ -547,6 +560,16 @@ class LogStore:
             )
         )
         self._queue_reply_until_fsync(cast("DeferredReply[WireMessage]", effect.reply_to), answer)
+
+
+def _adds_database(payload: m.FollowerRequest) -> bool:
+    """Return whether the journal must record this request even if it has no log of the database.
+
+    An erasure is recorded, so that no late message brings the database's entries to this follower afterwards.
+    """
+    if isinstance(payload, m.DeleteDatabaseLogRequest):
+        return payload.erase
+    return isinstance(payload, m.CreateLogRequest) and not payload.reserved_incarnation
 
 
 def _max_journal_bytes_for_request(payload: m.FollowerRequest, log: core.FollowerLog | None) -> int:

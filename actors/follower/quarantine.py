@@ -55,6 +55,15 @@ def quarantine_journal_files(files: FileSystem, directory: Path) -> None:
     )
 
 
+def list_quarantined_segments(files: FileSystem, directory: Path) -> list[Path]:
+    """Return the segment files in the quarantine of the journal in `directory`."""
+    folder = directory / QUARANTINE_FOLDER_NAME
+    try:
+        return [folder / name for name in files.list_directory(folder) if name.endswith(".segment")]
+    except FileNotFoundError:
+        return []
+
+
 def _evict_oldest_files(files: FileSystem, folder: Path) -> int:
     """Delete the oldest files above the quarantine's limits, and return their number.
 

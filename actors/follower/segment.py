@@ -1,4 +1,4 @@
-"""The segment files of a follower's journal. Each is preallocated and written once, from front to back.
+"""The segment files of a follower's journal. Each is preallocated, and filled once from front to back.
 
 The header is stored twice, in the first two blocks. It is durable before the file gets its name. By then the previous
 segment is fsynced up to the end offset in this header, and data beyond that offset is ignored. Therefore only the
@@ -13,7 +13,7 @@ from __future__ import annotations
 import re
 import struct
 import zlib
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -37,6 +37,8 @@ from raylite.protocol.versions import check_stored_format_version
 _HEADER_VERSION = 1
 _HEADER_MAGIC = b"RLJS"
 DISK_BLOCK_BYTES = 4096
+WINDOW_BYTES = 256 << 10
+"""The size of the reads that search a segment file."""
 _SYNC_MARK_BYTES = SYNC_MARK_RECORD.size_bytes
 FIRST_RECORD_OFFSET = 2 * DISK_BLOCK_BYTES
 """The offset of the first record in a segment, after the two copies of the header."""
@@ -74,6 +76,12 @@ def decode_header(data: bytes, number: int) -> SegmentHeader | None:
         if header is not None and header.number == number:
             return header
     return None
+
+
+def decode_salt(data: bytes) -> bytes | None:
+    """Return the salt in the first two blocks of a segment of any number, or None if both copies are corrupt."""
+    header = _decode_header_copy(data[:DISK_BLOCK_BYTES]) or _decode_header_copy(data[DISK_BLOCK_BYTES:])
+    return header.salt if header else None
 
 
 def _decode_header_copy(block: bytes) -> SegmentHeader | None:
@@ -214,6 +222,31 @@ def preallocate_next_segment(files: FileSystem, directory: Path, size: int) -> b
             files.close(descriptor)
         return True
     return False
+
+
+def clear_preallocated_segment(files: FileSystem, directory: Path) -> None:
+    """Overwrite the records that an interrupted `create` may have left in the next segment's file."""
+    if _PREALLOCATED_FILE_NAME in files.list_directory(directory):
+        descriptor = files.open(directory / _PREALLOCATED_FILE_NAME)
+        try:
+            with translate_disk_full(directory):
+                zero_nonzero_windows(files, descriptor, range(files.size(descriptor)))
+        finally:
+            files.close(descriptor)
+
+
+def find_nonzero_windows(files: FileSystem, descriptor: int, offsets: range) -> Iterator[range]:
+    """Yield the parts of a file's byte range, each of at most `WINDOW_BYTES`, that hold more than zeros."""
+    for start in offsets[::WINDOW_BYTES]:
+        data = files.pread(descriptor, min(WINDOW_BYTES, offsets.stop - start), start)
+        if data != bytes(len(data)):
+            yield range(start, start + len(data))
+
+
+def zero_nonzero_windows(files: FileSystem, descriptor: int, offsets: range) -> None:
+    """Make a file's byte range read as zeros, without writing the parts that already do."""
+    for window in find_nonzero_windows(files, descriptor, offsets):
+        files.pwrite(descriptor, bytes(len(window)), window.start)
 
 
 def _allocate_first_size_that_fits(files: FileSystem, descriptor: int, sizes: Sequence[int]) -> None:

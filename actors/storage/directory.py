@@ -472,10 +472,11 @@ def remove_database_directories(folder: Path) -> None:
         _remove_empty_folder(folder)
 
 
-def remove_cached_restore_files(cache: Path, database_id: str) -> None:
-    """Remove a deleted database's files from a node's cache of point-in-time restores. This blocks."""
-    for path in cache.glob(f"{database_id}.*"):
-        path.unlink(missing_ok=True)
+def remove_unlocked_scratch_folders(folder: Path) -> None:
+    """Delete the temporary database directories in `folder` whose processes have ended. This blocks."""
+    for path in sorted(folder.glob(f"{_SCRATCH_FOLDER_PREFIX}*")):
+        with contextlib.suppress(Unreachable):
+            _lock_and_remove_directory(path)
 
 
 def _lock_and_remove_directory(path: Path) -> None:

@@ -48,5 +48,11 @@ class ForkClones:
                     DatabaseFileGeneration.remove_unused_prepopulated_dir(directory)
                     directory.parent.rmdir()
 
+    def remove_all_unopened(self) -> None:
+        """Remove every complete clone that no primary has opened. The markers stay for `remove_unused`."""
+        for marker in sorted(self._markers.glob("*")):
+            with contextlib.suppress(FileNotFoundError):  # another follower of this node was quicker
+                DatabaseFileGeneration.remove_unused_prepopulated_dir(self._primary_directory(marker.name))
+
     def _primary_directory(self, fork_id: str) -> Path:
         return self._data_directory / primary_or_replica_directory(fork_id, "primary")

@@ -244,7 +244,7 @@ def _scan_whole_files():
         for number in sorted({one.segment_number for one in locations}):
             if number <= journal.newest_segment_number - limits.JOURNAL_SEGMENTS_INDEXED_IN_MEMORY:
                 with journal._open_segment_file(number) as descriptor:
-                    journal._file_system.pread(descriptor, limits.SEGMENT_BYTES, 0)
+                    journal.file_system.pread(descriptor, limits.SEGMENT_BYTES, 0)
         return read(journal, locations, *rest)
 
     Journal.read_chunks = scanning

@@ -40,9 +40,10 @@ from raylite.actors.cold.retention import RetentionPass
 from raylite.actors.cold.snapshot import FilePageSource
 from raylite.actors.cold.timeline import restore_point_at_time
 from raylite.actors.sqlite.connection import connect
-from raylite.actors.storage.directory import DatabaseDirectory, remove_cached_restore_files
+from raylite.actors.storage.directory import DatabaseDirectory
 from raylite.actors.storage.files import RealFileSystem
 from raylite.actors.storage.generation import DatabaseFileGeneration
+from raylite.actors.storage.node_files import remove_database_files
 from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.protocol.bookmark import Bookmark
 from raylite.protocol.errors import BookmarkError, Corrupt, StorageFull, Unreachable
@@ -272,9 +273,9 @@ def test_a_cache_of_pasts_removes_what_was_not_used_for_longest(
     tiny = TimeTravelFileCache(tmp_path / "past", RealFileSystem(), lambda: now[0], 1)
     assert tiny.get_or_restore_file(archive, log.position(5)).exists(), "what was asked for stays"
     assert len(os.listdir(tmp_path / "past")) == 1
-    remove_cached_restore_files(tmp_path / "past", "another")
+    remove_database_files(tmp_path, "another")
     assert len(os.listdir(tmp_path / "past")) == 1
-    remove_cached_restore_files(tmp_path / "past", archive.database_id)
+    remove_database_files(tmp_path, archive.database_id)
     assert os.listdir(tmp_path / "past") == []
 
 
