@@ -5,6 +5,8 @@ from raylite.client.catalogue import (
     delete_database,
     fetch_database_list_page,
     list_databases,
+    list_deleted_databases,
+    rename_database,
     undelete_database,
 )
 from raylite.client.connecting import connect, connect_async, open_database_from_entry
@@ -21,8 +23,10 @@ __all__ = [
     "init",
     "join_running_system",
     "list_databases",
+    "list_deleted_databases",
     "local",
     "open_database_from_entry",
+    "rename_database",
     "settings",
     "shutdown",
     "undelete_database",

@@ -1,8 +1,8 @@
-"""Lists, creates, deletes and undeletes databases, by name or by URL."""
+"""Lists, creates, renames, deletes and undeletes databases, by name or by URL."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 from raylite.client import known_databases
@@ -16,6 +16,7 @@ from raylite.protocol import operations as ops
 from raylite.protocol.catalogue import DatabaseInfo, PageOfDatabaseEntries
 from raylite.protocol.database_limits import DatabaseLimits, limits_of_new_database
 from raylite.protocol.errors import DatabaseNotFound, ParameterError
+from raylite.protocol.features.erasure import DeletedDatabaseInfo, Erasure
 from raylite.protocol.hosting import PlacementMode
 from raylite.protocol.names import checked_database_name
 from raylite.router.background import background
@@ -108,8 +109,42 @@ def create_database(
     return background.run(admin.send(operation))
 
 
-def delete_database(name: str, *, missing_ok: bool = False, token: str | None = None) -> None:
-    """Delete a database and all of its data. Queries on its existing handles then raise `DatabaseNotFound`.
+def rename_database(name: str, new_name: str, *, token: str | None = None) -> DatabaseInfo:
+    """Give a database another name. Its id, history, bookmarks and tokens stay. The call blocks.
+
+    Queries on existing handles then raise `DatabaseNotFound`, even if another database takes the old name.
+
+    Args:
+        name: The database's name or URL.
+        new_name: The new name, without a URL.
+        token: The API token for a URL. The default is the environment variable `RAYLITE_TOKEN`.
+
+    Returns:
+        The renamed database.
+
+    Raises:
+        DatabaseNotFound: The database does not exist.
+        DatabaseExists: The new name is in use.
+        InvalidName: The new name is invalid.
+        Unavailable: The database is failing over, or is busy with a script, import or restore. It keeps its name.
+        OutcomeUnknown: The database has one of the two names.
+
+    Example:
+        ```python
+        before = raylite.create_database("trial")
+        assert raylite.rename_database("trial", "customer").database_id == before.database_id
+        ```
+    """
+    check_is_string(new_name, "the new name")
+    admin, name = _admin_and_name(name, token)
+    known_databases.forget(name)
+    return background.run(admin.send(ops.RenameDatabase(new_name, database=name)))
+
+
+def delete_database(
+    name: str, *, missing_ok: bool = False, erase: bool = False, force: bool = False, token: str | None = None
+) -> Erasure | None:
+    """Delete a database. Queries on its existing handles then raise `DatabaseNotFound`.
 
     With cold storage, `undelete_database` can recover the database until its retention period ends. The call
     blocks. On an event loop, use `await asyncio.to_thread(raylite.delete_database, name)`.
@@ -117,11 +152,19 @@ def delete_database(name: str, *, missing_ok: bool = False, token: str | None = 
     Args:
         name: The database's name or URL. It is never read as a pattern.
         missing_ok: Whether to do nothing if the database does not exist.
+        erase: Whether to [remove its data](../guides/tenants.md#erase-a-tenant) from the nodes and cold storage now,
+            so that it cannot be undeleted. `name` can then also be an id, or the name of deleted databases.
+        force: Whether to delete the database even if its last writes cannot be uploaded to cold storage.
         token: The API token for a URL. The default is the environment variable `RAYLITE_TOKEN`.
+
+    Returns:
+        With `erase`, the report of what remains. Otherwise None.
 
     Raises:
         DatabaseNotFound: The database does not exist, and `missing_ok` is false.
-        Unavailable: raylite's registry of databases is not available. Nothing was deleted.
+        NotAllowed: The database is protected.
+        Unavailable: raylite's registry of databases is not available, or the last writes could not be uploaded.
+            Nothing was deleted.
         OutcomeUnknown: The database may or may not have been deleted.
 
     Example:
@@ -129,15 +172,52 @@ def delete_database(name: str, *, missing_ok: bool = False, token: str | None = 
         raylite.connect("scratch", create=True)
         raylite.delete_database("scratch")
         assert "scratch" not in raylite.list_databases()
+        assert raylite.delete_database("scratch", erase=True).is_complete
         ```
     """
     try:
         admin, name = _admin_and_name(name, token)
         known_databases.forget(name)
-        background.run(admin.send(ops.DeleteDatabase(database=name)))
+        if erase:
+            return background.run(admin.send(ops.EraseDatabase(database=name)))
+        background.run(admin.send(ops.DeleteDatabase(bool(force), database=name)))
     except DatabaseNotFound:
         if not missing_ok:
             raise
+    return None
+
+
+def list_deleted_databases(pattern: str = "*", *, token: str | None = None) -> list[DeletedDatabaseInfo]:
+    """Return the deleted databases whose data is still stored, sorted by name. The call blocks.
+
+    Args:
+        pattern: A GLOB pattern or a URL, as for `list_databases`.
+        token: The API token for a URL. The default is the environment variable `RAYLITE_TOKEN`.
+
+    Returns:
+        The databases that can be undeleted, and those whose erasure is not complete.
+
+    Example:
+        ```python
+        raylite.connect("expired-trial", create=True)
+        raylite.delete_database("expired-trial")
+        assert [one.name for one in raylite.list_deleted_databases("expired-*")] == ["expired-trial"]
+        ```
+    """
+    check_is_string(pattern, "the pattern")
+    admin, selected = choose_admin(pattern, token)
+    return [*iterate_deleted_databases(admin, selected)] if pattern else []
+
+
+def iterate_deleted_databases(admin: Admin, pattern: str, after: str = "") -> Iterator[DeletedDatabaseInfo]:
+    """Yield the deleted databases whose names match a pattern and sort after `after`. This blocks for each page."""
+    listing = ops.ListDeletedDatabases(pattern, after)
+    while True:
+        page = background.run(admin.send(listing)).databases
+        yield from page
+        if len(page) < listing.limit:
+            return
+        listing = ops.ListDeletedDatabases(pattern, page[-1].name, page[-1].database_id)
 
 
 def undelete_database(name: str, new_name: str = "", *, token: str | None = None) -> DatabaseInfo:

@@ -729,7 +729,9 @@ MAX_DBS_WOKEN_FOR_REPAIR_PER_NODE = 4
 PRIMARY_QUIESCE_TIMEOUT_SECONDS = 30.0
 """Time that a quiescing primary has to commit and upload its last writes. Otherwise it resumes serving."""
 LAST_UPLOAD_SECONDS = 30.0
-"""Time that a deleted database has to upload its last writes, which `raylite undelete` restores."""
+"""Time that a deletion waits for the upload of the last writes, which `raylite undelete` needs."""
+ERASE_WAIT_SECONDS = 30.0
+"""Time that an erasure's caller waits for the nodes and cold storage. The erasure then continues in the background."""
 RESTART_AFTER_QUIESCE_SECONDS = 30.0
 """Time after which a primary that has quiesced and released its lease restarts, unless it has been stopped."""
 

@@ -16,7 +16,9 @@ from raylite.protocol import limits
 from raylite.protocol.bookmark import Bookmark
 from raylite.protocol.catalogue import DatabaseInfo, DatabasePage
 from raylite.protocol.database_limits import DatabaseLimits, LimitChanges, change_limits, first_limits
-from raylite.protocol.errors import ParameterError
+from raylite.protocol.errors import InvalidName, ParameterError
+from raylite.protocol.errors.name_rules import is_database_id
+from raylite.protocol.features.erasure import DeletedPage, Erasure
 from raylite.protocol.features.usage import Usage
 from raylite.protocol.hosting import PlacementMode
 from raylite.protocol.names import checked_database_name, checked_region_name
@@ -51,6 +53,7 @@ class Operation(msgspec.Struct, Generic[ResultT_co], frozen=True, kw_only=True):
         route: The HTTP method, and the path below the database's.
         collection: The path that takes the place of the database's if `database` is "".
         is_d1: Whether Cloudflare D1 defines the route's JSON. Such an operation has an adapter at each end.
+        accepts_deleted: Whether the database may be deleted, so that a gateway does not look it up.
         patches: For a PATCH, the record of which the field `changes` has some values. The body is `changes`.
         seconds: The time that the registry gets to respond.
     """
@@ -63,6 +66,7 @@ class Operation(msgspec.Struct, Generic[ResultT_co], frozen=True, kw_only=True):
     effect: ClassVar[Effect]
     collection: ClassVar[str] = "/database"
     is_d1: ClassVar[bool] = False
+    accepts_deleted: ClassVar[bool] = False
     patches: ClassVar[type[msgspec.Struct] | None] = None
     seconds: ClassVar[float] = limits.ACTOR_START_TIMEOUT_SECONDS
 
@@ -147,12 +151,67 @@ class ListDatabases(Operation[DatabasePage], frozen=True):
 
 
 class DeleteDatabase(Operation[None], frozen=True):
-    """Delete a database."""
+    """Delete a database. With `force`, proceed even if its last writes cannot be uploaded to cold storage."""
+
+    force: bool = False
 
     route = "DELETE"
     rule = Rule("deleting a database", _ADMIN, audit="delete")
     effect = Effect.ACTS_ONCE
     is_d1 = True
+
+
+class EraseDatabase(Operation[Erasure], frozen=True):
+    """Remove an existing or deleted database from the nodes and from cold storage. It cannot be undeleted.
+
+    If no database has the name, all deleted databases that had it are erased. The result has the fields of Python's
+    `Erasure`. Unless `is_complete` is true, the erasure continues in the background.
+    """
+
+    route = "POST /erase"
+    rule = Rule("erasing a database", _ADMIN, Scope.ADMIN, "erase")
+    effect = Effect.ACTS_ONCE
+    accepts_deleted = True
+    seconds = limits.ERASE_WAIT_SECONDS + limits.ACTOR_START_TIMEOUT_SECONDS
+
+
+class ListDeletedDatabases(Operation[DeletedPage], frozen=True):
+    """List the deleted databases whose names match a GLOB pattern, and whose data is still stored.
+
+    The list is sorted by name and id, and starts behind `after` and `after_id`. The result has `databases`, each with
+    the fields of Python's `DeletedDatabaseInfo`.
+    """
+
+    pattern: str = ""
+    after: str = ""
+    after_id: str = ""
+    limit: int = limits.HTTP_PAGE
+
+    route = "GET /deleted"
+    collection = ""
+    rule = Rule("listing deleted databases", on_all=Scope.ADMIN)
+    effect = Effect.READS
+
+    def __post_init__(self) -> None:
+        if not 1 <= self.limit <= limits.HTTP_PAGE:
+            raise ParameterError("the limit is out of range", f"Use a limit from 1 to {limits.HTTP_PAGE:,}.")
+
+
+class RenameDatabase(Operation[DatabaseInfo], frozen=True):
+    """Give a database another name. Its id, history, bookmarks and tokens stay.
+
+    The result has the fields of Python's `DatabaseInfo`.
+    """
+
+    new_name: str
+
+    route = "POST /rename"
+    rule = Rule("renaming a database", _ADMIN, Scope.ADMIN, "rename")
+    effect = Effect.ACTS_ONCE
+
+    def __post_init__(self) -> None:
+        if is_database_id(checked_database_name(self.new_name)):
+            raise InvalidName(self.new_name, "a name must not have the form of a database id")
 
 
 class UndeleteDatabase(Operation[DatabaseInfo], frozen=True):

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Sequence
+from collections.abc import AsyncGenerator, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -22,6 +22,8 @@ from raylite.actors.registry.catalogue.primary import CataloguePrimary
 from raylite.actors.registry.catalogue.tokens import TokenStore
 from raylite.actors.registry.draining.draining import DrainCoordinator
 from raylite.actors.registry.draining.evacuation import NodeEvacuator
+from raylite.actors.registry.erasure.eraser import Eraser
+from raylite.actors.registry.erasure.remains import Remains
 from raylite.actors.registry.failover.failover import Failover
 from raylite.actors.registry.failover.own_health import OwnHealth
 from raylite.actors.registry.failover.standby_keeper import StandbyKeeper
@@ -36,6 +38,7 @@ from raylite.actors.registry.lifecycle.hibernation import Hibernator
 from raylite.actors.registry.lifecycle.new_regions import NewRegions
 from raylite.actors.registry.lifecycle.relocation import Relocator
 from raylite.actors.registry.lifecycle.removal import ColdStorageRemover, FollowerDataRemover
+from raylite.actors.registry.lifecycle.renaming import DatabaseRenamer
 from raylite.actors.registry.lifecycle.waking import DatabaseWaker
 from raylite.actors.registry.overview import ClusterOverviewBuilder
 from raylite.actors.registry.placement.balancer import PlacementBalancer
@@ -80,10 +83,12 @@ from raylite.protocol.errors import (
     InvalidName,
     NoQuorum,
     NotAllowed,
+    OutcomeUnknown,
     StorageFull,
     Unreachable,
     UnsupportedVersion,
 )
+from raylite.protocol.features.erasure import Erasure
 from raylite.protocol.features.usage import UsageQuery, UsageRows
 from raylite.protocol.gateways import GatewayOptions
 from raylite.protocol.hosting import PlacementMode, ProcessReport, is_primary_or_replica
@@ -293,6 +298,30 @@ class Registry:
             catalogue_primary.quorum_unix_time_us,
             is_foreign=catalogue_primary.has_conflicting_archive,
         )
+        self._renamer = DatabaseRenamer(
+            databases, reconciler, moves, locations, self._balancer, self._relocator
+        )
+        self._remains = Remains(
+            catalogue,
+            self._cold_remover,
+            surveyor,
+            watch.is_on_silent_node,
+            lambda: catalogue_primary.members,
+            settings,
+        )
+        self._eraser = Eraser(
+            catalogue,
+            self._deleter,
+            self._cold_remover,
+            self._remains,
+            surveyor,
+            followers.send_request,
+            self._usage_collector.erase,
+            catalogue_primary.flush_to_cold_storage,
+            catalogue_primary.quorum_unix_time_us,
+            settings,
+            queue,
+        )
         self._overview_builder = ClusterOverviewBuilder(
             databases, surveyor, followers, self._log_audit, followers.dial
         )
@@ -443,7 +472,7 @@ class Registry:
         self._data_removal = queue.every(
             seconds, self._drop_deleted_logs, "could not remove deleted databases from the followers"
         )
-        for part in (self._cold_remover, self._drain_coordinator, self._usage_collector):
+        for part in (self._cold_remover, self._eraser, self._drain_coordinator, self._usage_collector):
             part.start(queue)
 
     async def _drop_deleted_logs(self) -> None:
@@ -639,6 +668,11 @@ class Registry:
             tuple(entries), await self._catalogue.count_databases(pattern, awake=awake)
         )
 
+    async def list_database_page_by_id(self, after: str, limit: int) -> list[DatabaseEntry]:
+        """Return up to `limit` databases whose ids follow `after`. A rename moves no database to an earlier page."""
+        await self.ready()
+        return await self._catalogue.list_page_by_id(after, limit)
+
     async def locate_host_of_actor(self, actor: str) -> str:
         """Return the name of the host actor that runs a primary or replica, or "" if none does.
 
@@ -672,7 +706,7 @@ class Registry:
         if error := self.catalogue_primary.process_context.successor_watch.error:
             raise error.with_traceback(None)
 
-    async def administer(self, operation: ops.Operation[Any]) -> Any:
+    async def administer(self, operation: ops.Operation[Any]) -> Any:  # noqa: PLR0912 - one case each
         """Perform an operation on the catalogue, and return its result."""
         if not isinstance(operation, ops.RevokeToken):  # a replaced system still serves reads to its tokens
             self._check_not_replaced()
@@ -692,8 +726,15 @@ class Registry:
                     initial_limits=first_limits(operation.limits),
                 )
                 return location.describe_entry(entry, self._settings)
-            case ops.DeleteDatabase():
-                await self.delete(name, database_id)
+            case ops.DeleteDatabase(force):
+                await self.delete(name, database_id, force)
+            case ops.EraseDatabase():
+                return await self.erase(name, database_id)
+            case ops.ListDeletedDatabases():
+                await self.ready()
+                return await self._remains.list_deleted(operation)
+            case ops.RenameDatabase(new_name):
+                return location.describe_entry(await self.rename(name, new_name, database_id), self._settings)
             case ops.UndeleteDatabase(new_name):
                 return location.describe_entry(await self.undelete(name, new_name), self._settings)
             case ops.SetReadReplication(mode):
@@ -808,7 +849,7 @@ class Registry:
         parent = await self.lookup(parent_id)
         if placement == PlacementMode.AUTO and parent.placement_mode == PlacementMode.ISOLATED:
             placement = parent.placement_mode
-        nodes = self._reconciler.node_with_cloned_file
+        nodes = self._reconciler.node_with_file
         where = LocationRequest(parent.durability, parent.allowed_regions)
         primary = parent.route.primary
         with contextlib.suppress(Error):
@@ -995,15 +1036,44 @@ class Registry:
                 ) and region in entry.on_demand_regions:
                     await self._reconciler.start_hosted_replica(entry, region)
 
-    async def delete(self, name: str, database_id: str = "") -> None:
-        """Delete a database. First upload its acknowledged writes, provided that cold storage responds in time.
+    async def rename(self, name: str, new_name: str, database_id: str = "") -> DatabaseEntry:
+        """Give a database another name, and return its catalogue entry.
 
         Raises:
             DatabaseNotFound: No database has this name, or its id is not `database_id`.
+            DatabaseExists: The new name is taken.
+            Unreachable: The primary cannot be stopped now. The name has not changed.
         """
         await self.ready()
+        entry = await self._renamer.rename(name, database_id, new_name)
+        await self._publisher.publish_pending_changes()
+        return entry
+
+    async def delete(self, name: str, database_id: str = "", force: bool = False) -> None:
+        """Upload a database's acknowledged writes, and delete it.
+
+        Raises:
+            DatabaseNotFound: No database has this name, or its id is not `database_id`.
+            Unreachable: The upload did not finish in time, and `force` is false.
+        """
+        async with self._deleting():
+            await self._deleter.delete(name, database_id, force=force)
+
+    async def erase(self, name: str, database_id: str = "") -> Erasure:
+        """Erase an existing or deleted database, given by id or name, and report what remains. See `Eraser.begin`."""
+        async with self._deleting(), self._undelete_lock:
+            erased = await self._eraser.begin(name, database_id)
         try:
-            await self._deleter.delete(name, database_id)
+            return await self._eraser.wait_and_report(erased)
+        except Error as error:  # its text could say that nothing was changed
+            reason = f"the erasure continues, but its progress is not known ({error.summary})"
+            raise OutcomeUnknown(name, reason) from error
+
+    @contextlib.asynccontextmanager
+    async def _deleting(self) -> AsyncGenerator[None]:
+        await self.ready()
+        try:
+            yield
         finally:
             self._data_remover.may_have_databases_to_drop = True
             self._data_removal.run_soon()
@@ -1028,8 +1098,7 @@ class Registry:
                 if new_name not in ("", entry.name):
                     raise NotAllowed(
                         f"using undelete to rename database {entry.name!r}",
-                        "That database has not been deleted. To copy it under a new name, use `raylite fork`. "
-                        "For a remote system, add `--url`.",
+                        "That database has not been deleted. Use `raylite rename`. For a remote system, add `--url`.",
                     )
                 return entry
             name = checked_database_name(new_name or former.name)

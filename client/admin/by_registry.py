@@ -30,6 +30,7 @@ from raylite.protocol.errors import (
     Unavailable,
     Unreachable,
 )
+from raylite.protocol.features.erasure import Erasure
 from raylite.protocol.features.usage import Usage, UsageQuery, UsageRows
 from raylite.protocol.names import format_database_uuid
 from raylite.protocol.status import RunningQueries
@@ -103,10 +104,8 @@ class RegistryAdmin:
                 return await (await _primary(runtime, operation)).restore(bookmark)
             case ops.Fork():
                 return await _fork(runtime, operation)
-            case ops.DeleteDatabase():
-                await _send_to_registry(runtime, operation)
-                runtime.routing_table_watcher.forget_deleted_database(operation.database)
-                return None
+            case ops.DeleteDatabase() | ops.EraseDatabase() | ops.RenameDatabase():
+                return await _take_name_away(runtime, operation)
             case ops.CreateToken():
                 return await _create_token(runtime, operation)
             case ops.ListTokens():
@@ -146,6 +145,15 @@ async def _send_to_registry(runtime: Runtime, operation: ops.Operation[ResultT])
 
     is_repeatable = operation.effect is ops.Effect.SETS
     return await retry(attempt, {OutcomeUnknown: operation.seconds / 2 if is_repeatable else 0.0})
+
+
+async def _take_name_away(runtime: Runtime, operation: ops.Operation[Any]) -> object:
+    """Drop the name's route at once, before the routing actor reports the change."""
+    result = await _send_to_registry(runtime, operation)
+    runtime.routing_table_watcher.forget_deleted_database(
+        result.name if isinstance(result, Erasure) else operation.database
+    )
+    return result
 
 
 def _check_id(operation: ops.Operation[Any], entry: DatabaseEntry) -> None:

@@ -85,7 +85,7 @@ class GatewayAdmin:
                 raise DatabaseNotFound(operation.database, found.database_id)
         return cast("ResultT", await self._perform(operation))
 
-    async def _perform(self, operation: ops.Operation[Any]) -> object:
+    async def _perform(self, operation: ops.Operation[Any]) -> object:  # noqa: PLR0912 - one case each
         """Translate the operations that have their own endpoints. The JSON of all others follows from their classes."""
         call = partial(self._call, operation)
         match operation:
@@ -99,6 +99,9 @@ class GatewayAdmin:
                 return await self._list(operation)
             case ops.ListUsage():
                 return await self._list_usage(operation)
+            case ops.DeleteDatabase(force):
+                await call(object, {"force": "true"} if force else {})
+                return None
             case ops.UndeleteDatabase(new_name):
                 return (await call(_Summary, _DETAILS, {"new_name": new_name})).to_info()
             case ops.SetReadReplication(mode):

@@ -216,10 +216,9 @@ class SessionExecutor:
             self.advance_bookmark((await self.router.run_query(asked)).answer.bookmark)
         except OutcomeUnknown as error:
             match error.__cause__:
-                case KeyForgotten():  # the primary rejects every late attempt at this write too
+                # No late attempt at this write can succeed. A renamed database may get its name back.
+                case KeyForgotten() | DatabaseNotFound():
                     self.require_bookmark(FIRST_PRIMARY)
-                case DatabaseNotFound():  # a deleted database applies no writes
-                    return
                 case NotAllowed() as left:
                     raise left from None
                 case _:

@@ -51,6 +51,9 @@ PerPageParameter = Annotated[
 ResponseFieldsParameter = Annotated[
     str, Query(description="Comma-separated names of the fields to return. Default: all fields.")
 ]
+ForceParameter = Annotated[
+    bool, Query(description="Whether to delete even if the last writes cannot be uploaded to cold storage.")
+]
 DetailsParameter = Annotated[
     bool, Query(description="Whether to add `details`, which has the fields of Python's `DatabaseInfo`.")
 ]
@@ -181,13 +184,13 @@ class DatabaseRoutes:
         return success_response(_summary(info, details))
 
     async def delete_database(
-        self, account: AccountIdParameter, database: DatabaseNameOrIdParameter
+        self, account: AccountIdParameter, database: DatabaseNameOrIdParameter, force: ForceParameter = False
     ) -> Response:
         """Delete a database.
 
         You can undelete the database for as long as cold storage retains its data. Requires the `admin` scope.
         """
-        await send_to_database(self._manager, database, ops.DeleteDatabase())
+        await send_to_database(self._manager, database, ops.DeleteDatabase(force))
         return success_response(None)
 
     async def undelete_database(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 import msgspec
 from pydantic import BaseModel, ConfigDict, create_model
@@ -16,22 +16,34 @@ from raylite.gateway.http.models import AccountIdParameter, DatabaseNameOrIdPara
 from raylite.gateway.http.ports import DatabaseManager
 from raylite.gateway.http.reading import normalize_database_name_or_id
 from raylite.protocol.errors import InvalidName, ParameterError
-from raylite.protocol.operations import CancelQuery, ListQueries, ListSizes, Operation, all_operations
+from raylite.protocol.operations import (
+    CreateToken,
+    GetAccess,
+    ListTokens,
+    Operation,
+    RevokeToken,
+    all_operations,
+)
 from raylite.protocol.tokens import Rule
 
 ResultT = TypeVar("ResultT")
+
+_TOKEN_OPERATIONS: Final = (CreateToken, ListTokens, RevokeToken, GetAccess)
 
 
 def register_operations(endpoints: EndpointRegistry, manager: DatabaseManager) -> None:
     """Register an endpoint for each operation that has a route of raylite's own, except those on tokens."""
     for kind in all_operations():
-        if (kind.rule.on_database or kind in (ListSizes, ListQueries, CancelQuery)) and not kind.is_d1:
+        if kind.route and not kind.is_d1 and kind not in _TOKEN_OPERATIONS:
             endpoints.add_operation(kind, _make_endpoint(kind, manager), Answered[dict[str, Any]])
 
 
 async def send_to_database(manager: DatabaseManager, database: str, operation: Operation[ResultT]) -> ResultT:
     """Send an operation to the database whose name or id the request was admitted for."""
-    entry = await manager.lookup(normalize_database_name_or_id(database))
+    database = normalize_database_name_or_id(database)
+    if operation.accepts_deleted:
+        return await manager.admin.send(msgspec.structs.replace(operation, database=database))
+    entry = await manager.lookup(database)
     return await manager.admin.send(
         msgspec.structs.replace(operation, database=entry.name, database_id=entry.database_id)
     )

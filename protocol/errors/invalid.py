@@ -198,7 +198,7 @@ class ChangeCursorError(Invalid):
 
 
 class DatabaseNotFound(Invalid):
-    """The database does not exist, or was deleted after the client connected.
+    """The database does not exist, or was deleted or renamed after the client connected.
 
     Attributes:
         name: The database's name.
@@ -228,7 +228,7 @@ class DatabaseNotFound(Invalid):
 
     def _format_summary(self) -> str:
         if self.other:
-            return f"the database {self.name!r} was deleted, and a new database now has its name"
+            return f"the database {self.name!r} was deleted or renamed, and another database now has its name"
         return f"there is no database named {self.name!r}"
 
 
@@ -258,7 +258,7 @@ class DatabaseExists(Invalid):
     """
 
     http_status = 409
-    advice = "Choose another name, or connect to the existing database."
+    advice = "Choose another name."
 
     def __init__(self, name: str) -> None:
         super().__init__(name)

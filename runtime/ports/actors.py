@@ -169,6 +169,9 @@ class RegistryMethods(Protocol):
         `offset` skips that many matches, and `awake` leaves out hibernating databases.
         """
 
+    async def list_database_page_by_id(self, after: str, limit: int, /) -> list[DatabaseEntry]:
+        """Return up to `limit` databases whose ids follow `after`."""
+
     async def locate_host_of_actor(self, actor: str, /) -> str:
         """Return the name of the host actor that runs a primary or replica, or "" if none does."""
 

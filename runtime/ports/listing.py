@@ -25,6 +25,17 @@ async def list_databases(
     return [*(await fetch_database_page(call, pattern, awake=awake, seconds=seconds)).entries]
 
 
+async def list_every_database(call: ActorMethodCaller) -> list[DatabaseEntry]:
+    """Return all databases, sorted by name. Unlike `list_databases`, this includes one that is renamed meanwhile."""
+    registry = make_actor_proxy(RegistryMethods, call, REGISTRY_ACTOR_NAME, limits.ACTOR_CALL_TIMEOUT_SECONDS)
+    entries: list[DatabaseEntry] = []
+    while True:
+        after = entries[-1].database_id if entries else ""
+        entries += (page := await registry.list_database_page_by_id(after, DATABASES_PER_LISTING_PAGE))
+        if len(page) < DATABASES_PER_LISTING_PAGE:
+            return sorted(entries, key=lambda one: one.name)
+
+
 async def fetch_database_page(
     call: ActorMethodCaller,
     pattern: str = "",
@@ -37,7 +48,7 @@ async def fetch_database_page(
 ) -> PageOfDatabaseEntries:
     """Return up to `limit` matching databases, sorted by name, in as many calls to the registry as needed.
 
-    Each call may take `seconds`. The result is not a snapshot: a database that is created or deleted meanwhile
+    Each call may take `seconds`. The result is not a snapshot: a database that is created, renamed or deleted meanwhile
     may or may not be in it.
     """
     registry = make_actor_proxy(RegistryMethods, call, REGISTRY_ACTOR_NAME, seconds)

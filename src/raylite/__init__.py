@@ -54,7 +54,9 @@ if TYPE_CHECKING:
         delete_database,
         init,
         list_databases,
+        list_deleted_databases,
         local,
+        rename_database,
         shutdown,
         undelete_database,
     )
@@ -84,6 +86,7 @@ if TYPE_CHECKING:
     from raylite.protocol.catalogue import DatabaseInfo
     from raylite.protocol.config import Config
     from raylite.protocol.database_limits import DatabaseLimits
+    from raylite.protocol.features.erasure import DeletedDatabaseInfo, Erasure
     from raylite.protocol.features.usage import StatementUsage, Usage, UsageCounts, UsageHour
     from raylite.protocol.features.vectors import VectorIndex
     from raylite.protocol.status import DrainStatus, Restored, Survival, TimeSpan, Verified
@@ -95,6 +98,7 @@ _LAZY: Final = {
     "protocol.database_limits": ("DatabaseLimits",),
     "policies.placement.node_report": ("HeldNode", "NodeReport"),
     "protocol.status": ("DrainStatus", "Restored", "Survival", "TimeSpan", "Verified"),
+    "protocol.features.erasure": ("DeletedDatabaseInfo", "Erasure"),
     "protocol.features.vectors": ("VectorIndex",),
     "client.api": (
         "connect",
@@ -103,7 +107,9 @@ _LAZY: Final = {
         "delete_database",
         "init",
         "list_databases",
+        "list_deleted_databases",
         "local",
+        "rename_database",
         "shutdown",
         "undelete_database",
     ),
@@ -160,8 +166,10 @@ __all__ = [
     "DatabaseInfo",
     "DatabaseLimits",
     "DatabaseNotFound",
+    "DeletedDatabaseInfo",
     "DrainIncomplete",
     "DrainStatus",
+    "Erasure",
     "Error",
     "Exported",
     "FeedInfo",
@@ -229,10 +237,12 @@ __all__ = [
     "held_nodes",
     "init",
     "list_databases",
+    "list_deleted_databases",
     "list_tokens",
     "local",
     "query_all",
     "read_sql",
+    "rename_database",
     "revoke_token",
     "set_routing_policy",
     "shutdown",

@@ -32,6 +32,7 @@ _CALLS = {
     "raylite.usage": _scope(operations.ListUsage.rule),
     "move set_durability": _scope(operations.SetLocation.rule),
     "undelete_database": f"{_scope(operations.UndeleteDatabase.rule)}, or {_scope(Rules.RENAME)} with a new name",
+    "delete_database": f"{_scope(operations.DeleteDatabase.rule)}, or {_scope(operations.EraseDatabase.rule)} to erase",
     "query_all": _scope(operations.ListDatabases.rule),
     "apply_alembic": f"{_scope(Rules.WRITE)} for all databases",
     "call read_sql write_dataset": "not available",

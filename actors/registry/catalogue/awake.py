@@ -38,6 +38,8 @@ class AwakeDatabases:
 
     def update_entry(self, name: str, entry: DatabaseEntry | None) -> None:
         """Update the in-memory copy of a database's catalogue entry. None, or a hibernating entry, removes the copy."""
+        if entry is not None and (former_name := self._names_by_id.get(entry.database_id, name)) != name:
+            self.update_entry(former_name, None)
         if (before := self.entries_by_name.pop(name, None)) is not None:
             del self._names_by_id[before.database_id]
             self.databases_with_own_processes.pop(name, None)

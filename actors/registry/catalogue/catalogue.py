@@ -159,6 +159,16 @@ class Catalogue:
             entry.database_id,
         )
 
+    async def rename(self, entry: DatabaseEntry) -> None:
+        """Store a database's name and the hosts of its actors. Raises `DatabaseExists` if the name is taken."""
+        hosts = msgspec.json.encode(entry.hosts_by_actor).decode()
+        try:
+            await self.run_statement(
+                "UPDATE databases SET name = ?, hosts = ? WHERE id = ?", entry.name, hosts, entry.database_id
+            )
+        except ConstraintError:
+            raise DatabaseExists(entry.name) from None
+
     async def record_raft_membership(self, database_id: str, members: Members) -> None:
         """Store which followers hold an active database's log.
 
@@ -221,6 +231,13 @@ class Catalogue:
         ):
             found += part
         return found
+
+    async def list_page_by_id(self, after: str, limit: int) -> list[DatabaseEntry]:
+        """Return the databases whose ids follow `after`. Unlike pages by name, these skip no renamed database."""
+        rows = await self.run_statement(
+            f"{_SELECT_DATABASES_SQL} WHERE id > ? ORDER BY id LIMIT ?", after, limit
+        )
+        return [*map(_decode_database_entry, rows)]
 
     async def list_page(
         self, after: str, limit: int, *, pattern: str = "", offset: int = 0, awake: bool = False
@@ -301,8 +318,8 @@ class Catalogue:
                 )
                 await self.run_statement(update, ",".join(wanted), replication, replicas, allowed)
 
-    async def delete(self, entry: DatabaseEntry, deleted_us: int) -> None:
-        """Replace a database with its tombstone, which frees its name."""
+    async def delete(self, entry: DatabaseEntry, deleted_us: int, then: Sequence[Statement] = ()) -> None:
+        """Replace a database with its tombstone, which frees its name. `then` joins the transaction."""
         members = msgspec.msgpack.encode(entry.members)
         insert = "INSERT OR IGNORE INTO deleted (id, members, deleted_us) VALUES (?, ?, ?)"
         await self.run_statements(
@@ -313,8 +330,8 @@ class Catalogue:
                 (entry.database_id,),
             ),
             Statement("DELETE FROM databases WHERE id = ?", (entry.database_id,)),
-            Statement("DELETE FROM forks WHERE id = ?", (entry.database_id,)),
             Statement("DELETE FROM rebuilt WHERE id = ?", (entry.database_id,)),
+            *then,
         )
 
     async def tombstone_ids(self, until_us: int = (1 << 63) - 1) -> list[str]:
@@ -323,6 +340,13 @@ class Catalogue:
             "SELECT id FROM deleted WHERE deleted_us <= ? ORDER BY deleted_us", until_us
         )
         return [str(row[0]) for row in rows]
+
+    async def find_tombstones(self, database_ids: Collection[str]) -> list[Tombstone]:
+        rows = await self.run_statement(
+            "SELECT id, members, deleted_us FROM deleted WHERE id IN (SELECT value FROM json_each(?))",
+            msgspec.json.encode([*database_ids]).decode(),
+        )
+        return [*map(_decode_tombstone, rows)]
 
     async def tombstones_awaiting_follower_drop(self) -> list[Tombstone]:
         """Return one page of tombstones, oldest first, of deleted databases whose data the followers may still hold."""
@@ -385,6 +409,11 @@ class Catalogue:
                 "DELETE FROM former WHERE id = ?1 AND became = '' AND NOT EXISTS (SELECT 1 FROM deleted WHERE id = ?1)",
                 (database_id,),
             ),
+            Statement(
+                "DELETE FROM forks WHERE id = ?1 AND NOT EXISTS"
+                " (SELECT 1 FROM deleted WHERE id = ?1 UNION ALL SELECT 1 FROM former WHERE id = ?1)",
+                (database_id,),
+            ),
         )
 
     async def has_recorded_system_rebuild(self, system_id: str) -> bool:
@@ -404,6 +433,7 @@ class Catalogue:
             Statement("UPDATE deleted SET members = NULL", ()),
             Statement("DELETE FROM gateways", ()),  # nobody has asked to open ports on these machines
             Statement("DELETE FROM backups", ()),
+            Statement("DELETE FROM erasure_steps WHERE place GLOB 'follower:*'", ()),  # the followers are new
             Statement(insert, (msgspec.json.encode(UNREAD_RECOVERY_POINT).decode(),)),
         )
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import Counter
-from collections.abc import AsyncGenerator, Callable, Generator
+from collections.abc import AsyncGenerator, Callable, Generator, Sequence
 from typing import Final
 
 import msgspec
@@ -15,6 +15,7 @@ from raylite.actors.registry.catalogue.catalogue import Catalogue
 from raylite.protocol import limits
 from raylite.protocol.catalogue import DatabaseEntry, DatabaseState
 from raylite.protocol.errors import DatabaseNotFound, Unreachable
+from raylite.protocol.query import Statement
 from raylite.protocol.quorum import Members
 from raylite.protocol.rebuilt import RecoveryPoint
 from raylite.protocol.system import primary_actor_name
@@ -29,7 +30,7 @@ class DatabaseEntryStore:
     """The catalogue's databases, with a lock for each name and an in-memory copy of the awake ones.
 
     Invariant: a task holds a name's lock while it changes that database or starts or stops its actors, and it holds no
-    other lock of this class.
+    other lock of this class. Only a rename holds two, which it takes in the order of their names.
 
     Args:
         catalogue: The durable state.
@@ -130,10 +131,19 @@ class DatabaseEntryStore:
         self.awake_databases.update_entry(entry.name, entry)
         return entry
 
-    async def delete(self, entry: DatabaseEntry, deleted_us: int) -> None:
-        """Replace a database with its tombstone."""
+    async def rename(self, entry: DatabaseEntry, renamed: DatabaseEntry) -> None:
+        """Store a database's new name, with the hosts of its new actors."""
+        with self._mark_for_reload_on_error(entry.name), self._mark_for_reload_on_error(renamed.name):
+            await self.catalogue.rename(renamed)
+        current = self.awake_databases.find_by_id(entry.database_id) or entry
+        self.awake_databases.update_entry(
+            renamed.name, msgspec.structs.replace(renamed, members=current.members)
+        )
+
+    async def delete(self, entry: DatabaseEntry, deleted_us: int, then: Sequence[Statement] = ()) -> None:
+        """Replace a database with its tombstone, and `then` run further statements in the same transaction."""
         with self._mark_for_reload_on_error(entry.name):
-            await self.catalogue.delete(entry, deleted_us)
+            await self.catalogue.delete(entry, deleted_us, then)
         self.awake_databases.update_entry(entry.name, None)
 
     async def record_database_rebuild(self, entry: DatabaseEntry, rebuilt: RecoveryPoint) -> None:

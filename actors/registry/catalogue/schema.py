@@ -131,6 +131,22 @@ MIGRATIONS: Final[tuple[tuple[str, ...], ...]] = (
         "ALTER TABLE usage_statements ADD COLUMN ms_histogram TEXT NOT NULL DEFAULT '{}'",
         "ALTER TABLE usage_hours ADD COLUMN error_histogram TEXT NOT NULL DEFAULT '{}'",
     ),
+    # 14: erasures, and their remaining steps. An erasure's record ends with its last step and its tombstone.
+    (
+        """CREATE TABLE erasures (
+          id TEXT PRIMARY KEY, head TEXT NOT NULL, name TEXT NOT NULL, erased_us INTEGER NOT NULL
+        ) STRICT""",
+        "CREATE INDEX erased_together ON erasures (head)",
+        """CREATE TABLE erasure_steps (
+          place TEXT, id TEXT, due_us INTEGER NOT NULL, PRIMARY KEY (id, place)
+        ) STRICT, WITHOUT ROWID""",
+        "CREATE INDEX steps_of_place ON erasure_steps (place, due_us)",
+        """CREATE TRIGGER step_removed AFTER DELETE ON erasure_steps BEGIN DELETE FROM erasures WHERE id = old.id
+          AND NOT EXISTS (SELECT 1 FROM erasure_steps WHERE id = old.id)
+          AND NOT EXISTS (SELECT 1 FROM deleted WHERE id = old.id); END""",
+        """CREATE TRIGGER tombstone_removed AFTER DELETE ON deleted BEGIN DELETE FROM erasures WHERE id = old.id
+          AND NOT EXISTS (SELECT 1 FROM erasure_steps WHERE id = old.id); END""",
+    ),
 )
 
 _CREATE_MIGRATIONS_TABLE: Final = "CREATE TABLE IF NOT EXISTS migrations (number INTEGER PRIMARY KEY) STRICT"

@@ -5,15 +5,18 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
+from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
 from raylite.actors.registry.lifecycle.hibernation import quiesce_primary
 from raylite.actors.registry.placement.reconciler import DatabaseActorReconciler
 from raylite.protocol import limits
-from raylite.protocol.catalogue import DatabaseEntry
+from raylite.protocol.catalogue import DatabaseEntry, DatabaseState
 from raylite.protocol.database_limits import check_not_protected
-from raylite.protocol.errors import DatabaseNotFound, Error
+from raylite.protocol.errors import Error, Unreachable
+from raylite.protocol.query import Statement
+from raylite.protocol.system import primary_actor_name
 from raylite.runtime.platform.machine import boottime
 from raylite.runtime.ports.cluster import Cluster
 
@@ -39,54 +42,82 @@ class DatabaseDeleter:
         self._get_unix_time_us = clock_us
         self._has_cold_storage = cold
 
-    async def delete(self, name: str, database_id: str) -> None:
+    async def delete(self, name: str, database_id: str, *, force: bool = False) -> None:
         """Delete a database once its primary has uploaded its last writes. See `Registry.delete`."""
         while True:
             seen = await self._databases.get(name, database_id)
             check_not_protected(name, seen.limits, "deleting")
             database_id = seen.database_id
             instance = self._reconciler.find_tracked_primary_actor(name)
-            until = (
-                await self._quiesce_primary_and_upload_log(seen)
-                if self._has_cold_storage and not seen.is_hibernating
-                else math.inf
-            )
+            until = math.inf
+            if self._has_cold_storage and seen.state is DatabaseState.ACTIVE:
+                until = await self._quiesce_primary_and_upload_log(seen, force=force)
             async with self._databases.lock_and_get_current_entry(seen) as entry:
+                has_woken = entry.state is DatabaseState.ACTIVE and seen.state is not entry.state
                 has_moved = (
                     until < math.inf and self._reconciler.find_tracked_primary_actor(name) is not instance
                 )
-                if (seen.is_hibernating and not entry.is_hibernating) or has_moved or boottime() >= until:
-                    continue  # a primary may have acknowledged writes that are not in cold storage
-                try:
-                    check_not_protected(name, entry.limits, "deleting")
-                    await self._databases.delete(entry, self._get_unix_time_us())
-                except BaseException:  # the database may still exist, and its primary has stopped serving
-                    self._reconciler.restart_database_actors(name)
-                    raise
-                await self._reconciler.reconcile(name)
-                return
+                # Otherwise a primary may have acknowledged writes that are not in cold storage.
+                if not (has_woken or has_moved or boottime() >= until):
+                    return await self._replace_with_tombstone(entry, ())
 
-    async def _quiesce_primary_and_upload_log(self, entry: DatabaseEntry) -> float:
+    async def discard(self, seen: DatabaseEntry, then: Sequence[Statement]) -> None:
+        """Delete a database that will never be undeleted, and `then` run statements in the same transaction."""
+        async with self._databases.lock_and_get_current_entry(seen) as entry:
+            check_not_protected(entry.name, entry.limits, "deleting")  # before anything is restarted
+            await self._replace_with_tombstone(entry, then)
+
+    async def _replace_with_tombstone(self, entry: DatabaseEntry, then: Sequence[Statement]) -> None:
+        try:
+            check_not_protected(entry.name, entry.limits, "deleting")
+            await self._databases.delete(entry, self._get_unix_time_us(), then)
+        except BaseException:  # the database may still exist, and its primary has stopped serving
+            self._reconciler.restart_database_actors(entry.name)
+            raise
+        with contextlib.suppress(Error):  # it goes on in the background
+            await self._reconciler.reconcile(entry.name)
+
+    async def _quiesce_primary_and_upload_log(self, entry: DatabaseEntry, *, force: bool) -> float:
         """Have a database's primary stop serving and upload its last writes to cold storage.
 
         Returns:
             The `boottime` until which the primary is certain to accept no write.
             Infinity if the upload was given up, so that the deletion proceeds without it.
-            Minus infinity if the database has hibernated or been deleted, so that the caller must start over.
+            Minus infinity if the database has hibernated, or has lost its name, so that the caller must start over.
+
+        Raises:
+            Unreachable: The upload did not finish in time, and `force` is false.
         """
+        reason = f"the upload did not finish within {limits.LAST_UPLOAD_SECONDS:g} s"
+        may_have_stopped = False
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(limits.LAST_UPLOAD_SECONDS):
                 while True:
-                    until = boottime() + limits.RESTART_AFTER_QUIESCE_SECONDS / 2
+                    current = self._databases.awake_databases.find_by_id(entry.database_id)
+                    if current is None or current.name != entry.name:
+                        return -math.inf
                     try:
-                        current = self._databases.awake_databases.find_by_id(entry.database_id)
-                        if current is None:  # it has hibernated or been deleted, so the caller looks again
-                            return -math.inf
+                        if not (force or may_have_stopped):  # the database keeps serving while this fails
+                            await self._primary(current).flush_to_cold_storage()
+                        may_have_stopped = True
+                        until = boottime() + limits.RESTART_AFTER_QUIESCE_SECONDS / 2
                         if await quiesce_primary(self._cluster, current, 0.0, compacts=False):
                             return until
-                    except DatabaseNotFound:  # another database has the name by now
-                        break
-                    except Error:
-                        pass
+                    except Error as error:
+                        reason = error.summary
                     await asyncio.sleep(limits.RETRY_DELAY_SECONDS)
-        return math.inf
+        if force:
+            return math.inf
+        if may_have_stopped:
+            async with self._databases.lock_and_get_current_entry(entry):
+                self._reconciler.restart_database_actors(entry.name)
+        raise Unreachable(
+            f"database {entry.name!r} was not deleted, because an undelete would lack its last writes",
+            reason,
+            "Try again when the database and cold storage are available. To give up those writes, "
+            "use `force` or `erase`.",
+        )
+
+    def _primary(self, entry: DatabaseEntry) -> Primary:
+        actor, seconds = primary_actor_name(entry.name), limits.LAST_UPLOAD_SECONDS
+        return self._cluster.actor_proxy(Primary, actor, host=entry.primary_host_actor, seconds=seconds)

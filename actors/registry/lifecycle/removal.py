@@ -154,6 +154,19 @@ class ColdStorageRemover:
 
     async def remove_expired_data(self, jurisdiction: Jurisdiction) -> None:
         """Remove the expired data of deleted databases from one store. Raises an `Error` if any of it has to stay."""
+        store, now = await self.open_for_deletion(jurisdiction)
+        settled_at = await asyncio.to_thread(advance_lagging_retention_clock, store, now)
+        if settled_at is None:
+            return
+        await self._tombstone_abandoned_forks(store, jurisdiction, settled_at)
+        until_us = int((settled_at - self._settings.retention_seconds) * 1e6)
+        due = _ids_in(jurisdiction, await self._catalogue.tombstone_ids(until_us))
+        problems = [await self._remove_expired_objects(store, one, settled_at) for one in due]
+        if any(problems):
+            raise Error("; ".join(filter(None, problems)))
+
+    async def open_for_deletion(self, jurisdiction: Jurisdiction) -> tuple[Store, float]:
+        """Return a store and its time. Raises an `Error` if a clock is wrong, or if this system may be a clone."""
         store = await asyncio.to_thread(self._open_cold_store, jurisdiction)
         now = await asyncio.to_thread(store.now)
         skew = now - self._get_unix_time_us() / 1e6
@@ -162,19 +175,11 @@ class ColdStorageRemover:
                 f"the clock of cold storage differs from the registry's clock by {skew:+.0f} s. "
                 "Deleted databases stay in cold storage until the wrong clock is corrected"
             )
-        settled_at = await asyncio.to_thread(advance_lagging_retention_clock, store, now)
-        if settled_at is None:
-            return
         if self._has_archive_conflict is not None and await self._has_archive_conflict():
             raise Error(
                 "cold storage holds a conflicting history of the catalogue. See docs/operations/conflicts.md"
             )
-        await self._tombstone_abandoned_forks(store, jurisdiction, settled_at)
-        until_us = int((settled_at - self._settings.retention_seconds) * 1e6)
-        due = _ids_in(jurisdiction, await self._catalogue.tombstone_ids(until_us))
-        problems = [await self._remove_expired_objects(store, one, settled_at) for one in due]
-        if any(problems):
-            raise Error("; ".join(filter(None, problems)))
+        return store, now
 
     async def fork_deleted_database(self, former: DeletedDatabase, fork_id: str) -> Fork:
         """Create the archive of a new database, `fork_id`, from a deleted database's last state in cold storage.

@@ -102,7 +102,7 @@ class DatabaseMover:
                     await self._reconciler.start_standby_primary(entry, node)
                 if is_serving and node != source:
                     await self._check_may_leave(entry)
-                if is_serving and not await self._drain(entry, urgency):
+                if is_serving and not await self.drain(entry, urgency):
                     return False
                 entry = await self._databases.commit_entry(self._after_move(entry, actor, to, urgency))
                 if to.host and urgency >= Urgency.FAULT:  # an interrupted promotion has left one too
@@ -194,7 +194,7 @@ class DatabaseMover:
         if trouble and trouble.fault is Fault.BLOCKED:
             raise Unreachable(primary_actor_name(entry.name), f"its node {trouble}. See `raylite status`")
 
-    async def _drain(self, entry: DatabaseEntry, urgency: Urgency) -> bool:
+    async def drain(self, entry: DatabaseEntry, urgency: Urgency) -> bool:
         """Return whether the primary may be stopped. Between two attempts it serves the queries that it turned away."""
         if urgency is Urgency.OPTIONAL:
             return await self._drain_primary_queries(entry)
@@ -210,7 +210,7 @@ class DatabaseMover:
         except Error:  # a primary that does not respond counts as drained
             return True
         raise Unreachable(
-            primary_actor_name(entry.name), "the move waits for a running script, import or restore"
+            primary_actor_name(entry.name), "it cannot stop during a running script, import or restore"
         )
 
     async def _drain_primary_queries(self, entry: DatabaseEntry, *, force: bool = False) -> bool:

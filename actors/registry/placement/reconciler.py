@@ -93,8 +93,8 @@ class DatabaseActorReconciler:
         self._config = config
         self._spawn_task = queue.spawn
         self._tracked_actors: dict[str, list[TrackedDatabaseActor]] = {}
-        self.node_with_cloned_file: dict[str, str] = {}
-        """By database id, the node on which a new fork's primary should start."""
+        self.node_with_file: dict[str, str] = {}
+        """By database id, the node on which the primary of a new fork or of a renamed database should start."""
         limit, backoff = limits.MAX_DATABASES_RECONCILED_AT_ONCE, _RECONCILE_RETRY_BACKOFF
         self._lane = queue.lane("database {!r} could not start", self._lock_and_reconcile, limit, backoff)
         self._abandoned = queue.lane("{} could not be stopped", self._kill_abandoned_actor, limit, backoff)
@@ -209,6 +209,15 @@ class DatabaseActorReconciler:
             instance.database_id = ""
         self.schedule_reconcile(name)
 
+    async def stop_primary(self, name: str) -> None:
+        """Stop a database's primary. The next `reconcile` starts it again, if the catalogue still has it."""
+        instances = self._tracked_actors.get(name, [])
+        for instance in [one for one in instances if one.actor_name == primary_actor_name(name)]:
+            instance.database_id = ""
+            await self._stop_actor(instance, gracefully=True)
+            if not instance.host_actor_name:  # a host's next complete list could start its guest again
+                instances.remove(instance)
+
     def abandon_dedicated_actors(self, name: str) -> None:
         """Kill the dedicated actors of a database that has failed over. That needs Ray's head, so nothing waits."""
         instances = self._tracked_actors.get(name, [])
@@ -311,7 +320,7 @@ class DatabaseActorReconciler:
             is_dedicated and mode is not PlacementMode.ISOLATED and await self._locations.is_in_outage()
         )
         if is_displaced or not is_dedicated:
-            node = self.node_with_cloned_file.get(entry.database_id, "")
+            node = self.node_with_file.get(entry.database_id, "")
             try:
                 host = await self._host_pool.choose_host(actor, self._wish(entry, actor, node=node))
             except Overloaded:
@@ -474,7 +483,7 @@ class DatabaseActorReconciler:
             return False
         try:
             if actor == primary_actor_name(entry.name):
-                wish = self._wish(entry, actor, node=self.node_with_cloned_file.get(entry.database_id, ""))
+                wish = self._wish(entry, actor, node=self.node_with_file.get(entry.database_id, ""))
             else:
                 wish = self._wish(entry, actor, avoid=self._locations.nodes.get(entry.primary_process, ""))
             await self._start_process(entry, actor, wish)
@@ -482,6 +491,8 @@ class DatabaseActorReconciler:
             self._start_queue.remove(actor)
             raise
         self._start_queue.release_slot_when_up(actor)
+        if actor == primary_actor_name(entry.name):
+            self.node_with_file.pop(entry.database_id, None)
         return True
 
     def _wish(self, entry: DatabaseEntry, actor: str, node: str = "", avoid: str = "") -> Wish:

@@ -1,0 +1,1 @@
+"""Erases deleted databases from the nodes, cold storage and the query statistics."""

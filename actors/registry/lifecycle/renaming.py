@@ -1,0 +1,92 @@
+"""Renames databases. Actors are named after their database, so a rename restarts them where they are."""
+
+from __future__ import annotations
+
+import contextlib
+
+import msgspec
+
+from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
+from raylite.actors.registry.lifecycle.relocation import Relocator
+from raylite.actors.registry.placement.balancer import PlacementBalancer
+from raylite.actors.registry.placement.locations import ActorLocations
+from raylite.actors.registry.placement.moves import DatabaseMover
+from raylite.actors.registry.placement.reconciler import DatabaseActorReconciler
+from raylite.policies.failover import Urgency
+from raylite.protocol.catalogue import DatabaseEntry, DatabaseState
+from raylite.protocol.errors import DatabaseExists, Error, Unreachable
+from raylite.protocol.names import checked_database_name
+from raylite.protocol.system import primary_actor_name
+
+
+class DatabaseRenamer:
+    """Changes a name in one transaction of the catalogue. The log and the files have only the id, and stay."""
+
+    def __init__(
+        self,
+        databases: DatabaseEntryStore,
+        reconciler: DatabaseActorReconciler,
+        mover: DatabaseMover,
+        locations: ActorLocations,
+        balancer: PlacementBalancer,
+        relocator: Relocator,
+    ) -> None:
+        self._databases = databases
+        self._reconciler = reconciler
+        self._mover = mover
+        self._locations = locations
+        self._balancer = balancer
+        self._relocator = relocator
+
+    async def rename(self, name: str, database_id: str, new_name: str) -> DatabaseEntry:
+        """Rename a database, and return its new entry. See `Registry.rename`."""
+        if checked_database_name(new_name) == name:
+            return await self._databases.get(name, database_id)
+        first, second = sorted((name, new_name))
+        async with self._databases.lock_database_name(first), self._databases.lock_database_name(second):
+            entry = await self._databases.get(name, database_id)
+            if await self._databases.catalogue.find_by_name(new_name):
+                raise DatabaseExists(new_name)
+            await self._reconciler.reconcile(new_name)  # the actors of a former namesake must be gone
+            renamed = _with_name(entry, new_name)
+            try:
+                await self._stop_primary(entry)
+                await self._databases.rename(entry, renamed)
+            finally:
+                # Whichever name the database has now, its work continues once the locks are free.
+                self._continue_work(entry, name)
+                self._continue_work(entry, new_name)
+            self._locations.displaced.pop(name, None)
+            for one in (name, new_name):
+                with contextlib.suppress(Error):  # it goes on in the background
+                    await self._reconciler.reconcile(one, replicas=False)
+        return renamed
+
+    async def _stop_primary(self, entry: DatabaseEntry) -> None:
+        """Let transactions end, and stop the primary. Stopped before the commit, it never meets its successor."""
+        if entry.state is not DatabaseState.ACTIVE:
+            return
+        actor = primary_actor_name(entry.name)
+        if self._locations.is_lost(entry.primary_process):  # the failover needs the lock
+            raise Unreachable(actor, "its node is lost, and the database has not failed over yet")
+        if not entry.primary_host_actor:  # its file spares the successor a download
+            node = self._locations.node_of(entry, actor) or await self._locations.look_up(actor)
+            self._reconciler.node_with_file[entry.database_id] = node
+        await self._mover.drain(entry, Urgency.PLANNED)
+        await self._reconciler.stop_primary(entry.name)
+
+    def _continue_work(self, entry: DatabaseEntry, name: str) -> None:
+        self._reconciler.schedule_reconcile(name)
+        if entry.name in self._locations.displaced:
+            self._balancer.promote_later(name)
+        self._balancer.schedule_placement_check(name)
+        if entry.moving_to:
+            self._relocator.schedule(name)
+
+
+def _with_name(entry: DatabaseEntry, name: str) -> DatabaseEntry:
+    """Hosted replicas start again on demand."""
+    host = entry.primary_host_actor
+    return msgspec.structs.replace(entry, name=name).with_host_actor_assignments(
+        {primary_actor_name(name): host} if host else {}
+    )
