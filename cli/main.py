@@ -9,7 +9,15 @@ from typing import Final
 import click
 
 from raylite.cli.commands.cold import cold
-from raylite.cli.commands.databases import create, delete, info, list_databases_command, placement, undelete
+from raylite.cli.commands.databases import (
+    create,
+    delete,
+    info,
+    list_databases_command,
+    placement,
+    rename,
+    undelete,
+)
 from raylite.cli.commands.execute import execute
 from raylite.cli.commands.help import Group
 from raylite.cli.commands.http import serve
@@ -48,6 +56,7 @@ COMMANDS_BY_HELP_HEADING: Final = {
         placement,
         durability,
         move,
+        rename,
         delete,
         undelete,
     ),
@@ -81,6 +90,9 @@ _COMMANDS_BY_SYNONYM: Final = {
     "databases": "list",
     "drop": "delete",
     "rm": "delete",
+    "erase": "delete --erase",
+    "purge": "delete --erase",
+    "mv": "rename",
     "load": "import",
     "dump": "export",
     "branch": "fork",

@@ -1,4 +1,4 @@
-"""The commands that create, list, place and delete databases."""
+"""The commands that create, list, place, rename and delete databases."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ from raylite.cli.commands.common import (
 from raylite.cli.commands.help import argument
 from raylite.cli.commands.limits import new_database_limit_options
 from raylite.cli.commands.target import DatabaseCommand, open_target, target_argument
+from raylite.cli.exit_status import EXIT_FAILED
 from raylite.cli.printing import output
 from raylite.client.monitoring.wording import ACTOR_TABLE_COLUMN_HELP, describe_primary_placement
 from raylite.policies.placement.replication import ReplicationSetting
@@ -139,6 +140,7 @@ def create(
         "raylite list",
         "raylite list 'tenant-*' --awake",
         "raylite list --limit 500 --after tenant-0499",
+        "raylite list --deleted",
         "raylite list --json | jq -r '.[].name'",
     ],
 )
@@ -151,10 +153,19 @@ def create(
 )
 @click.option("--after", default="", metavar="NAME", help="Start after this name, to get the next page.")
 @click.option("--awake", is_flag=True, help="Leave out hibernating databases.")
+@click.option(
+    "--deleted", is_flag=True, help="List the databases that can be undeleted or are being erased, instead."
+)
 @data_dir_option
 @json_option
 def list_databases_command(
-    pattern: str, limit: int | None, after: str, awake: bool, data_dir: Path | None, as_json: bool
+    pattern: str,
+    limit: int | None,
+    after: str,
+    awake: bool,
+    deleted: bool,
+    data_dir: Path | None,
+    as_json: bool,
 ) -> None:
     """List databases in the order of their names.
 
@@ -162,13 +173,19 @@ def list_databases_command(
     "on_demand". Use the pattern '*' to get these keys for all databases.
     """
     from raylite.cli.status import reports
-    from raylite.client.catalogue import choose_admin
+    from raylite.cli.status.deleted import print_deleted_databases
+    from raylite.client.catalogue import choose_admin, iterate_deleted_databases
     from raylite.protocol.operations import ListDatabases
     from raylite.router.background import background
 
     shown = limit or (None if as_json else DEFAULT_LIST_LIMIT)
+    if deleted and awake:
+        raise click.UsageError("--deleted and --awake cannot be used together.")
     with open_target(pattern, data_dir):
         admin, pattern = choose_admin(pattern)
+        if deleted:
+            print_deleted_databases(iterate_deleted_databases(admin, pattern, after), shown, as_json=as_json)
+            return
         # The extra database shows that more follow.
         page = background.run(admin.send(ListDatabases(pattern, after, shown and shown + 1, awake=awake)))
         databases = page.databases[:shown]
@@ -247,28 +264,71 @@ def placement(name: str, mode: str | None, data_dir: Path | None, as_json: bool)
         output.print_key_value_pairs(facts, as_json=as_json)
 
 
-@click.command(cls=DatabaseCommand, examples=["raylite delete shop", "raylite delete shop --yes"])
+@click.command(cls=DatabaseCommand, examples=["raylite rename shop store"])
 @database_argument
+@argument("new_name", "The new name.", metavar="NEW")
+@data_dir_option
+@json_option
+def rename(name: str, new_name: str, data_dir: Path | None, as_json: bool) -> None:
+    """Give a database another name.
+
+    Its id, history, bookmarks and tokens stay. Open transactions get 10 seconds to end. Clients must then connect with
+    the new name, and the old one is free for another database.
+    """
+    from raylite.cli.status import reports
+    from raylite.client import api
+
+    with open_target(name, data_dir):
+        reports.print_databases([api.rename_database(name, new_name)], as_json=as_json)
+
+
+@click.command(
+    cls=DatabaseCommand,
+    examples=["raylite delete shop", "raylite delete shop --yes", "raylite delete shop --erase --yes"],
+)
+@database_argument
+@click.option(
+    "--erase",
+    is_flag=True,
+    help="Remove the data from the nodes and cold storage now, so that it cannot be undeleted. NAME can also be an "
+    "id. If no database has the name, all deleted databases that had it are erased.",
+)
+@click.option(
+    "--force", is_flag=True, help="Delete even if the last writes cannot be uploaded to cold storage."
+)
 @yes_option
 @data_dir_option
 @json_option
-def delete(name: str, yes: bool, data_dir: Path | None, as_json: bool) -> None:
-    """Delete a database and all its data.
+def delete(name: str, erase: bool, force: bool, yes: bool, data_dir: Path | None, as_json: bool) -> None:
+    """Delete or erase a database.
 
-    If cold storage is on, `raylite undelete` can bring the database back until the retention period (30 days by
+    If cold storage is on, `raylite undelete` can bring a deleted database back until the retention period (30 days by
     default) has passed.
+
+    An erasure lists the copies that remain, such as forks and backups. If a node or cold storage is unavailable, the
+    command exits with status 1, and the erasure continues in the background.
     """
+    from raylite.cli.status import deleted
     from raylite.client import api
 
     if not yes:
-        click.confirm(f"Delete the database {name!r} and all its data?", abort=True, err=True)
+        question = "Erase the database {!r}? This cannot be undone." if erase else "Delete the database {!r}?"
+        click.confirm(question.format(name), abort=True, err=True)
     with open_target(name, data_dir):
         try:
-            api.delete_database(name)
+            erasure = api.delete_database(name, erase=erase, force=force)
         except DatabaseNotFound as error:
-            error.advice = "See `raylite list` for existing databases. For a remote system, add `--url`."
+            error.advice = (
+                f"See `raylite list` for existing databases{', and `raylite list --deleted`' if erase else ''}. "
+                "For a remote system, add `--url`."
+            )
             raise
-        output.print_key_value_pairs({"deleted": database_name(name)}, as_json=as_json)
+        if erasure is None:
+            output.print_key_value_pairs({"deleted": database_name(name)}, as_json=as_json)
+        else:
+            deleted.print_erasure(erasure, as_json=as_json)
+    if erasure and not erasure.is_complete:
+        raise SystemExit(EXIT_FAILED)
 
 
 @click.command(cls=DatabaseCommand, examples=["raylite undelete shop", "raylite undelete shop --as shop-old"])
