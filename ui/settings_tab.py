@@ -1,4 +1,4 @@
-"""The Settings tab: a database's URL, limits and tokens, and its deletion."""
+"""The Settings tab: a database's URL, limits and tokens, and its renaming and deletion."""
 
 # pyright: reportUnknownMemberType=false, reportUnknownVariableType=false
 # NiceGUI leaves parts of its types open.
@@ -13,9 +13,11 @@ from raylite.client.sync import Database
 from raylite.protocol import operations as ops
 from raylite.protocol.database_limits import DatabaseLimits
 from raylite.protocol.errors import Error, ParameterError
+from raylite.protocol.features.erasure import Erasure
 from raylite.protocol.sizes import parse_size_bytes
 from raylite.protocol.tokens import Scope
 from raylite.router.remote.address import DatabaseUrl
+from raylite.ui.deleted_list import show_erasure
 from raylite.ui.dialogs import FormDialog
 from raylite.ui.location import Location
 from raylite.ui.parts import (
@@ -64,8 +66,11 @@ class SettingsTab:
             self._tokens = TokenList(database, system) if system.has_scope(Scope.ADMIN) else None
             if self._tokens is None:
                 ui.label("Managing tokens needs an admin token.").classes("muted")
-        if system.permits(ops.DeleteDatabase.rule):
-            ui.button("Delete database", color="negative", on_click=self._delete).props("no-caps outline")
+        with ui.row():
+            if system.permits(ops.RenameDatabase.rule):
+                ui.button("Rename database", on_click=self._rename).props("no-caps outline")
+            if system.permits(ops.DeleteDatabase.rule):
+                ui.button("Delete database", color="negative", on_click=self._delete).props("no-caps outline")
 
     async def show(self, location: Location) -> None:
         """Read the settings again."""
@@ -109,22 +114,37 @@ class SettingsTab:
             self._show_limits(limits)
             ui.notify("Saved the limits")
 
+    async def _rename(self) -> None:
+        def rename() -> str:
+            return self._system.send_to(self._database, ops.RenameDatabase((typed.value or "").strip())).name
+
+        form = FormDialog(f"Rename {self._database.name}")
+        with form.fields:
+            add_warning("Clients must connect again with the new name. The history and the tokens stay.")
+            typed = form.add_input("New name")
+        if name := await form.ask("Rename", rename):
+            ui.navigate.to(f"/database/{name}")
+
     async def _delete(self) -> None:
         name = self._database.name
 
-        def delete() -> bool:
+        def delete() -> Erasure | bool:
             if typed.value != name:
                 raise ParameterError("the name does not match", f"Type {name} to delete this database.")
+            if erases.value:
+                return self._system.send_to(self._database, ops.EraseDatabase())
             self._system.send_to(self._database, ops.DeleteDatabase())
             return True
 
         form = FormDialog(f"Delete {name}")
         with form.fields:
-            add_warning(
-                "This deletes all of its data. Only with cold storage can `raylite undelete` recover it."
-            )
+            add_warning("This deletes all of its data. Only with cold storage can an undelete recover it.")
             typed = form.add_input("Name of the database")
-        if await form.ask("Delete", delete, "negative"):
+            erases = ui.checkbox("Also erase it from the nodes and cold storage. This cannot be undone.")
+            erases.visible = self._system.permits(ops.EraseDatabase.rule)
+        if result := await form.ask("Delete", delete, "negative"):
+            if isinstance(result, Erasure):
+                await show_erasure(result)
             ui.navigate.to("/")
 
 
