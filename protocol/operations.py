@@ -19,7 +19,7 @@ from raylite.protocol.database_limits import DatabaseLimits, LimitChanges, chang
 from raylite.protocol.errors import InvalidName, ParameterError
 from raylite.protocol.errors.name_rules import is_database_id
 from raylite.protocol.features.erasure import DeletedPage, Erasure
-from raylite.protocol.features.usage import Usage
+from raylite.protocol.features.usage import Usage, UsageOrder, hours_overlapping
 from raylite.protocol.hosting import PlacementMode
 from raylite.protocol.names import checked_database_name, checked_region_name
 from raylite.protocol.status import QueryInFlight, Restored, RunningQueries, TimeSpan, Verified
@@ -311,17 +311,21 @@ class ListUsage(Operation[list[Usage]], frozen=True):
     effect = Effect.READS
 
 
-SizeOrder = Literal["name", "size_bytes", "max_bytes", "used"]
+SizeOrder = Literal["name", "size_bytes", "max_bytes", "used", UsageOrder]
 
 
 class DatabaseSize(msgspec.Struct, frozen=True):
-    """A database in a list. `size_bytes` is None until its usage is first collected."""
+    """A database in a list. `size_bytes` is None until its usage is first collected.
+
+    `usage` is None unless it was requested, and has no hours or statements.
+    """
 
     name: str
     region: str
     asleep: bool
     size_bytes: int | None
     max_bytes: int | None
+    usage: Usage | None = None
 
 
 class SizePage(msgspec.Struct, frozen=True):
@@ -332,10 +336,11 @@ class SizePage(msgspec.Struct, frozen=True):
 
 
 class ListSizes(Operation[SizePage], frozen=True):
-    """List the sizes and size limits of the databases whose names match a GLOB pattern, without waking any.
+    """List or rank the databases whose names match a GLOB pattern, by size, load or latency, without waking any.
 
-    A size is up to a minute old. The order `used` is by size divided by limit. Missing values sort last. The result
-    has `databases` and their `total` number.
+    With `with_usage`, each database has its `usage` from `since` to `until`, which are times in ISO 8601 format.
+    The figures are up to a minute old, unless `fresh` is set. The order `used` is by size divided by limit. Missing
+    values sort last. The result has `databases` and their `total` number.
     """
 
     pattern: str = ""
@@ -343,6 +348,10 @@ class ListSizes(Operation[SizePage], frozen=True):
     descending: bool = False
     limit: int = 100
     offset: int = 0
+    with_usage: bool = False
+    since: str = ""
+    until: str = ""
+    fresh: bool = False
 
     route = "GET /sizes"
     collection = ""
@@ -350,10 +359,11 @@ class ListSizes(Operation[SizePage], frozen=True):
     effect = Effect.READS
 
     def __post_init__(self) -> None:
-        if not (1 <= self.limit <= limits.HTTP_PAGE and 0 <= self.offset < 1 << 31):
+        hours_overlapping(self.since, self.until)
+        if not (1 <= self.limit <= limits.HTTP_PAGE_MOST and 0 <= self.offset < 1 << 31):
             raise ParameterError(
                 "the page is out of range",
-                f"Use a limit from 1 to {limits.HTTP_PAGE:,}, and an offset from 0.",
+                f"Use a limit from 1 to {limits.HTTP_PAGE_MOST:,}, and an offset from 0.",
             )
 
 
