@@ -18,6 +18,7 @@ from raylite.protocol.catalogue import DatabaseInfo, DatabasePage
 from raylite.protocol.database_limits import DatabaseLimits, LimitChanges, change_limits, first_limits
 from raylite.protocol.errors import InvalidName, ParameterError
 from raylite.protocol.errors.name_rules import is_database_id
+from raylite.protocol.features import undo
 from raylite.protocol.features.erasure import DeletedPage, Erasure
 from raylite.protocol.features.usage import Usage, UsageOrder, hours_overlapping
 from raylite.protocol.hosting import PlacementMode
@@ -261,6 +262,80 @@ class Restore(Operation[Restored], frozen=True):
     rule = Rule("a restore", _ADMIN, audit="restore")
     effect = Effect.ACTS_ONCE
     is_d1 = True
+
+
+def _check_count(name: str, value: int, least: int, most: int) -> None:
+    if type(value) is not int or not least <= value <= most:
+        raise ParameterError(f"{name} must be an integer from {least} to {most:,}, not {value!r}")
+
+
+class ListCommits(Operation[undo.CommitPage], frozen=True):
+    """List up to `limit` commits of a database, newest first.
+
+    They follow the bookmark `since` and the Unix time `since_us`, and end with the bookmark `until`. For the next page,
+    pass the last commit's `previous` as `until`. The result has `commits`, with the fields of Python's `Commit`.
+    """
+
+    since: str = ""
+    since_us: int = 0
+    until: str = ""
+    limit: int = undo.DEFAULT_COMMITS_PER_PAGE
+
+    route = "GET /time_travel/log"
+    rule = Rule("listing commits", _ADMIN)
+    effect = Effect.READS
+
+    def __post_init__(self) -> None:
+        _check_count("limit", self.limit, 1, undo.MAX_COMMITS_PER_PAGE)
+        _check_count("since_us", self.since_us, 0, (1 << 63) - 1)
+        for bookmark in filter(None, (self.since, self.until)):
+            Bookmark.parse(bookmark)
+
+
+class Diff(Operation[undo.Difference], frozen=True):
+    """Compare the schema and all tables of a database at the bookmarks `start` and `end`.
+
+    For each table, up to `rows` inserted, updated and deleted rows are shown. The result has the fields of Python's
+    `Difference`.
+    """
+
+    start: str
+    end: str
+    rows: int = undo.DEFAULT_SAMPLE_ROWS
+
+    route = "GET /time_travel/diff"
+    rule = Rule("comparing past states", _ADMIN)
+    effect = Effect.READS
+
+    def __post_init__(self) -> None:
+        _check_count("rows", self.rows, 0, undo.MAX_SAMPLE_ROWS)
+        Bookmark.parse(self.start)
+        Bookmark.parse(self.end)
+
+
+class Undo(Operation[undo.Undone], frozen=True):
+    """Reverse the changes between the bookmarks `start` and `end` in one transaction, and keep the later writes.
+
+    The tables in `exclude` stay as they are. With `dry_run`, the transaction is rolled back. The result has the fields
+    of Python's `Undone`. A conflict has the status 409.
+    """
+
+    start: str
+    end: str
+    exclude: tuple[str, ...] = ()
+    rows: int = undo.DEFAULT_SAMPLE_ROWS
+    dry_run: bool = False
+
+    route = "POST /time_travel/undo"
+    rule = Rule("an undo", _ADMIN, audit="undo")
+    effect = Effect.ACTS_ONCE
+
+    def __post_init__(self) -> None:
+        _check_count("rows", self.rows, 0, undo.MAX_SAMPLE_ROWS)
+        if Bookmark.parse(self.start) > Bookmark.parse(self.end):
+            raise ParameterError(
+                "the start of the changes to undo is later than their end", "Give the earlier point first."
+            )
 
 
 class GetStatus(Operation[DatabaseInfo], frozen=True):

@@ -12,12 +12,13 @@ import shutil
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
 
 import msgspec
 
 from raylite.actors.cold import pools, timeline
 from raylite.actors.cold.access import ArchiveJobRunner, RevocableArchiveAccess
+from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.catch_up import read_entries
 from raylite.actors.cold.fork import fork
 from raylite.actors.cold.manifest import SnapshotState
@@ -56,6 +57,8 @@ from raylite.protocol.system import Settings
 from raylite.runtime.platform import machine, threads
 from raylite.runtime.platform.machine import boottime, wall_seconds, wall_us
 from raylite.runtime.platform.transfer_files import translate_temp_file_os_errors
+
+ResultT = TypeVar("ResultT")
 
 _LOG_COMPACTION_RETRY_BACKOFF_FACTOR: Final = 4
 """The factor by which the interval between repeats of a compaction request grows, up to an hour."""
@@ -338,6 +341,14 @@ class ArchiveManager:
         oldest = found.oldest_restore_point
         newest = found.newest_restore_point
         return TimeSpan(str(oldest.bookmark), oldest.time_us, str(newest.bookmark), newest.time_us)
+
+    async def read(self, job: Callable[[Archive], ResultT]) -> ResultT:
+        """Call a blocking function with the archive, on a thread for reads of cold storage."""
+        return await self._read_worker.run_in_thread(partial(job, self._access.open_archive()))
+
+    async def run_on_past_states(self, job: Callable[[], ResultT]) -> ResultT:
+        """Call a blocking function that reads the files of past states, on a thread for queries of the past."""
+        return await self._past_state_worker.run_in_thread(job)
 
     async def query_past_state(
         self, query: Query, path: Path, deadline: float, cursor: Cursor | None = None

@@ -77,6 +77,7 @@ from raylite.protocol.database_limits import VersionedLimits, check_not_protecte
 from raylite.protocol.errors import Error, NoQuorum, NotPrimary, Unreachable
 from raylite.protocol.features.calls import Call
 from raylite.protocol.features.transfer import TransferRequest
+from raylite.protocol.features.undo import CommitPage, Difference, Undone
 from raylite.protocol.features.usage import ReportId, UsageReport
 from raylite.protocol.health import Trouble
 from raylite.protocol.hosting import ProcessReport
@@ -555,6 +556,38 @@ class Primary(ActorService):
         text = f"to bookmark {bookmark}. To undo that, restore to {restored.undo}"
         log.write_log_event(log.event_of(self.name, "restored", text))
         return restored
+
+    async def list_commits(
+        self, database_id: str, since: str, since_us: int, until: str, limit: int
+    ) -> CommitPage:
+        """Return the newest commits in a range of the history."""
+        time_travel = self.time_travel.require_matching_database_id(database_id)
+        return await time_travel.list_commits(since, since_us, until, limit)
+
+    async def diff(self, database_id: str, start: str, end: str, rows: int) -> Difference:
+        """Compare the states at two bookmarks."""
+        return await self.time_travel.require_matching_database_id(database_id).diff(start, end, rows)
+
+    async def undo(
+        self,
+        database_id: str,
+        start: str,
+        end: str,
+        exclude: tuple[str, ...],
+        rows: int,
+        dry_run: bool,
+        key: bytes,
+        since: str,
+    ) -> Undone:
+        """Reverse the changes between two bookmarks, as one new log entry. See `TimeTravel.undo`."""
+        self.time_travel.require_matching_database_id(database_id)
+        await self._limits_fetched.wait()
+        check_not_protected(self.config.database, self._limits, "undoing changes of")
+        undone = await self.time_travel.undo(start, end, exclude, rows, dry_run, key, since)
+        if undone.bookmark != undone.previous:
+            text = f"the changes from bookmark {start} to {end}, at {undone.bookmark}"
+            log.write_log_event(log.event_of(self.name, "undid", text))
+        return undone
 
     async def fork(self, database_id: str, bookmark: str) -> tuple[str, Fork]:
         """Create a fork in cold storage, and return its id and its origin. See `TimeTravel.fork`.

@@ -51,6 +51,7 @@ _EFFECTS: Final[Mapping[str, Effect | Callable[[Mapping[str, object]], Effect]]]
         ("export", "info", "insights", "list", "logs", "migrations list", "queries", "status"), Effect.READS
     ),
     **dict.fromkeys(("prometheus", "time-travel info", "token list", "top", "usage", "verify"), Effect.READS),
+    **dict.fromkeys(("time-travel diff", "time-travel log"), Effect.READS),
     **dict.fromkeys(("restore", "up"), Effect.STARTS),
     **dict.fromkeys(
         ("backup", "cancel", "create", "down", "drain", "fork", "move", "upgrade"), Effect.CHANGES

@@ -102,6 +102,12 @@ class RegistryAdmin:
                 return await (await _primary(runtime, operation)).verify()
             case ops.Restore(bookmark):
                 return await (await _primary(runtime, operation)).restore(bookmark)
+            case ops.ListCommits(since, since_us, until, limit):
+                return await (await _primary(runtime, operation)).commits(since, since_us, until, limit)
+            case ops.Diff(start, end, rows):
+                return await (await _primary(runtime, operation)).diff(start, end, rows)
+            case ops.Undo(start, end, exclude, rows, dry_run):
+                return await (await _primary(runtime, operation)).undo(start, end, exclude, rows, dry_run)
             case ops.Fork():
                 return await _fork(runtime, operation)
             case ops.DeleteDatabase() | ops.EraseDatabase() | ops.RenameDatabase():

@@ -24,6 +24,7 @@ from raylite.protocol.errors.invalid import (
     ParameterError,
     QueryNotFound,
     StatementError,
+    UndoConflict,
     UnsupportedVersion,
 )
 from raylite.protocol.errors.outcome import (
@@ -84,6 +85,7 @@ __all__ = [
     "TransactionLost",
     "Unauthorized",
     "Unavailable",
+    "UndoConflict",
     "Unreachable",
     "UnsupportedVersion",
     "decode",

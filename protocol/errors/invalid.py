@@ -328,3 +328,25 @@ class UnsupportedVersion(Invalid):
 
     def _format_summary(self) -> str:
         return f"{self.what} has {self.found}, but {self.supported}"
+
+
+class UndoConflict(Invalid):
+    """`Database.undo` cannot reverse the changes, because of a later write, a changed schema or an unsupported table.
+
+    Attributes:
+        reason: The cause.
+        table: The table that it concerns, or `""`.
+    """
+
+    http_status = 409
+    outcome = NOTHING_APPLIED
+    advice = "Leave the table out of the undo, or fork the earlier state and copy its rows."
+
+    def __init__(self, reason: str, table: str = "", advice: str = "") -> None:
+        super().__init__(reason, table)
+        self.reason = reason
+        self.table = table
+        self._override_default_advice(advice)
+
+    def _format_summary(self) -> str:
+        return f"cannot undo the changes: {self.reason}"

@@ -12,6 +12,7 @@ from typing import Protocol, TypeVar
 from raylite.policies.placement.location import ANYWHERE, LocationRequest
 from raylite.protocol.catalogue import DatabaseEntry, Fork, PageOfDatabaseEntries
 from raylite.protocol.database_limits import LimitChanges, VersionedLimits
+from raylite.protocol.features.undo import CommitPage, Difference, Undone
 from raylite.protocol.features.usage import ReportId, UsageQuery, UsageReport, UsageRows
 from raylite.protocol.gateways import GatewayOptions
 from raylite.protocol.hosting import HostedActorBookmarkChanges
@@ -78,6 +79,28 @@ class PrimaryMethods(CommonActorMethods, Protocol):
 
         Return the bookmarks from just before and just after the restore.
         """
+
+    async def list_commits(
+        self, database_id: str, since: str, since_us: int, until: str, limit: int, /
+    ) -> CommitPage:
+        """Return the newest commits in a range of the history. See `operations.ListCommits`."""
+
+    async def diff(self, database_id: str, start: str, end: str, rows: int, /) -> Difference:
+        """Compare the states at two bookmarks. See `operations.Diff`."""
+
+    async def undo(
+        self,
+        database_id: str,
+        start: str,
+        end: str,
+        exclude: tuple[str, ...],
+        rows: int,
+        dry_run: bool,
+        key: bytes,
+        since: str,
+        /,
+    ) -> Undone:
+        """Reverse the changes between two bookmarks. See `operations.Undo`, and `restore` for `key` and `since`."""
 
     async def fork(self, database_id: str, bookmark: str, /) -> tuple[str, Fork]:
         """Copy the database's state at a bookmark to cold storage, as the first snapshot of a new database.

@@ -87,6 +87,14 @@ if TYPE_CHECKING:
     from raylite.protocol.config import Config
     from raylite.protocol.database_limits import DatabaseLimits
     from raylite.protocol.features.erasure import DeletedDatabaseInfo, Erasure
+    from raylite.protocol.features.undo import (
+        Commit,
+        Difference,
+        RowDifference,
+        SchemaDifference,
+        TableDifference,
+        Undone,
+    )
     from raylite.protocol.features.usage import StatementUsage, Usage, UsageCounts, UsageHour
     from raylite.protocol.features.vectors import VectorIndex
     from raylite.protocol.status import DrainStatus, Restored, Survival, TimeSpan, Verified
@@ -99,6 +107,14 @@ _LAZY: Final = {
     "policies.placement.node_report": ("HeldNode", "NodeReport"),
     "protocol.status": ("DrainStatus", "Restored", "Survival", "TimeSpan", "Verified"),
     "protocol.features.erasure": ("DeletedDatabaseInfo", "Erasure"),
+    "protocol.features.undo": (
+        "Commit",
+        "Difference",
+        "RowDifference",
+        "SchemaDifference",
+        "TableDifference",
+        "Undone",
+    ),
     "protocol.features.vectors": ("VectorIndex",),
     "client.api": (
         "connect",
@@ -157,6 +173,7 @@ __all__ = [
     "Change",
     "ChangeCursorError",
     "Changes",
+    "Commit",
     "Config",
     "ConstraintError",
     "Corrupt",
@@ -167,6 +184,7 @@ __all__ = [
     "DatabaseLimits",
     "DatabaseNotFound",
     "DeletedDatabaseInfo",
+    "Difference",
     "DrainIncomplete",
     "DrainStatus",
     "Erasure",
@@ -203,7 +221,9 @@ __all__ = [
     "Record",
     "Restored",
     "Result",
+    "RowDifference",
     "RowStream",
+    "SchemaDifference",
     "Session",
     "Snapshot",
     "Statement",
@@ -213,6 +233,7 @@ __all__ = [
     "StorageFailed",
     "StorageFull",
     "Survival",
+    "TableDifference",
     "TimeSpan",
     "Timings",
     "TokenInfo",
@@ -220,6 +241,7 @@ __all__ = [
     "TransactionLost",
     "Unauthorized",
     "Unavailable",
+    "Undone",
     "Unreachable",
     "UnsupportedVersion",
     "Usage",

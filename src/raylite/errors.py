@@ -35,6 +35,7 @@ from raylite.protocol.errors import (
     TransactionLost,
     Unauthorized,
     Unavailable,
+    UndoConflict,
     Unreachable,
     UnsupportedVersion,
 )
@@ -74,6 +75,7 @@ __all__ = [
     "TransactionLost",
     "Unauthorized",
     "Unavailable",
+    "UndoConflict",
     "Unreachable",
     "UnsupportedVersion",
 ]

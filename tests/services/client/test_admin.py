@@ -180,6 +180,33 @@ def get_status(send, db):
     assert abs(info.created_us / 1e6 - time.time()) < 100
 
 
+@checks(ops.ListCommits)
+def list_commits(send, db):
+    before = db.span().newest
+    db.execute("DELETE FROM t")
+    (commit,) = send(ops.ListCommits(limit=1, database=db.name)).commits
+    assert (commit.previous, commit.bookmark) == (before, db.span().newest)
+
+
+@checks(ops.Diff)
+def diff(send, db):
+    before = db.span().newest
+    db.execute("DELETE FROM t")
+    (table,) = send(ops.Diff(before, db.span().newest, database=db.name)).tables
+    assert (table.table, table.deleted, table.rows[0].after) == ("t", 1, None)
+
+
+@checks(ops.Undo)
+def undo(send, db):
+    before = db.span().newest
+    db.execute("DELETE FROM t")
+    operation = ops.Undo(before, db.span().newest, database=db.name)
+    assert send(operation).bookmark == db.span().newest
+    with pytest.raises(raylite.errors.UndoConflict, match="'t'"):
+        send(operation)
+    assert rows(db.name) == [(1,)]
+
+
 @checks(ops.GetSpan)
 def get_span(send, db):
     span = send(ops.GetSpan(database=db.name))
@@ -282,6 +309,9 @@ def operations_on(db):
         ops.SetReadReplication("disabled"),
         ops.GetBookmark(time.time_ns() // 1000),
         ops.Restore(bookmark),
+        ops.ListCommits(),
+        ops.Diff(bookmark, bookmark),
+        ops.Undo(bookmark, bookmark),
         ops.Fork(f"{db.name}-fork"),
         ops.SetPlacement(PlacementMode.DEDICATED),
         ops.SetLocation(durability="region"),
