@@ -95,9 +95,7 @@ async def hosted(
     async with AsyncExitStack() as stack:
         stack.push_async_callback(runtime.close)
         if authorizer is None:
-            authorizer = tokens = TokenAuthorizer(
-                runtime.actor_client.registry_proxy, databases.look_up_database_id, root_token
-            )
+            authorizer = tokens = TokenAuthorizer(runtime.actor_client.registry_proxy, databases, root_token)
             stack.push_async_callback(
                 _cancel_and_wait, asyncio.create_task(tokens.refresh_tokens_periodically())
             )

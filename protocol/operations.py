@@ -146,7 +146,7 @@ class ListDatabases(Operation[DatabasePage], frozen=True):
     awake: bool = False
 
     route = "GET"
-    rule = Rule("listing databases", on_all=Scope.READ)
+    rule = Rule("listing databases", on_all=Scope.READ, is_filtered=True)
     effect = Effect.READS
     is_d1 = True
 
@@ -561,7 +561,7 @@ class SetLimits(Operation[DatabaseLimits], frozen=True):
         change_limits(DatabaseLimits(), self.changes)
 
 
-# With `database`, these operations concern that database's tokens, and need their scope only for it.
+# With `database`, these operations concern the tokens of that database or pattern, and need their scope only there.
 
 
 class CreateToken(Operation[NewToken], frozen=True):

@@ -1,7 +1,7 @@
-"""The tokens of the HTTP API, which grant a scope of access to one or all databases. Only their digests are stored.
+"""The tokens of the HTTP API, which grant a scope of access to one database, to a pattern of names or to all.
 
-A token's text is `raylite_`, its id (16 hex digits), `_` and its secret (64 hex digits). The secret is random, so a
-single SHA-256 is as safe as a slow hash.
+Only their digests are stored. A token's text is `raylite_`, its id (16 hex digits), `_` and its secret (64 hex
+digits). The secret is random, so a single SHA-256 is as safe as a slow hash.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ import msgspec
 
 from raylite.protocol.errors import ParameterError, Unauthorized
 from raylite.protocol.json_encoding import make_json_encodable
+from raylite.protocol.patterns import is_glob_pattern, pattern_contains
 
 TOKEN_ID_BYTES: Final = 8
 TOKEN_SECRET_LENGTH_BYTES: Final = 32
@@ -70,9 +71,11 @@ class Token(msgspec.Struct, frozen=True, gc=False):
     Attributes:
         name: The unique name. A derived token's name begins with its creator's name and a slash.
         digest: The SHA-256 of the secret.
-        database_id: The only database for which the token is valid, or "" for all.
+        database_id: The id of the only database for which the token is valid, a pattern of names, or "" for all.
+            Code that knows no patterns takes one for the id of a missing database, and grants nothing.
         created_us: The time of creation, as Unix time in microseconds.
         expires_us: The time of expiry, as Unix time in microseconds, or 0 for never.
+        creator_pattern: The pattern of the nearest token with one from which this token is derived, or "".
     """
 
     token_id: str
@@ -82,6 +85,7 @@ class Token(msgspec.Struct, frozen=True, gc=False):
     database_id: str
     created_us: int
     expires_us: int = 0
+    creator_pattern: str = ""
 
     def accepts_secret(self, secret: str, now_us: int) -> bool:
         """Return whether the secret is correct and the token has not expired. The comparison takes constant time."""
@@ -93,6 +97,16 @@ class Token(msgspec.Struct, frozen=True, gc=False):
         """The name of the first token from which this one is derived, or else its own name."""
         return self.name.partition("/")[0]
 
+    @property
+    def is_for_pattern(self) -> bool:
+        """Whether `database_id` is a pattern."""
+        return is_glob_pattern(self.database_id)
+
+    @property
+    def pattern(self) -> str:
+        """The pattern that a database's current name must match, or "" if its name does not matter."""
+        return self.database_id if self.is_for_pattern else self.creator_pattern
+
     def may_revoke(self, name: str) -> bool:
         """Return False if this token is derived, and the named one is neither itself nor derived from it."""
         return self.name == self.owner or f"{name}/".startswith(f"{self.name}/")
@@ -101,9 +115,16 @@ class Token(msgspec.Struct, frozen=True, gc=False):
         """Return the token to store if this token creates `new`. Raise `Unauthorized` if it would have more rights.
 
         A tenant's tokens get names below its own, so that it can take neither another tenant's name nor a second
-        budget, and so that they are revoked with it.
+        budget, and so that they are revoked with it. They also keep its pattern, so that a rename cannot take them
+        further than their creator.
         """
-        if self.scope is not Scope.ADMIN or self.database_id not in ("", new.database_id):
+        if not self.is_for_pattern:
+            is_covered = self.database_id in ("", new.database_id)
+        elif new.is_for_pattern:
+            is_covered = pattern_contains(self.database_id, new.database_id)
+        else:  # each use checks the database's name against `creator_pattern`
+            is_covered = bool(new.database_id)
+        if self.scope is not Scope.ADMIN or not is_covered:
             reason = "creating a token requires the `admin` scope wherever the new token is valid"
             raise Unauthorized("the gateway", reason, "Use another token.")
         if self.expires_us and not 0 < new.expires_us <= self.expires_us:
@@ -113,7 +134,9 @@ class Token(msgspec.Struct, frozen=True, gc=False):
                 "a new token must not outlive the token that creates it",
                 f"Give it a lifetime of less than {days:g} days, or use a token that never expires.",
             )
-        return msgspec.structs.replace(new, name=f"{self.name}/{new.name}") if self.database_id else new
+        if not self.database_id:
+            return new
+        return msgspec.structs.replace(new, name=f"{self.name}/{new.name}", creator_pattern=self.pattern)
 
 
 TokenCursor = tuple[int, int]
@@ -139,7 +162,8 @@ class TokenInfo(msgspec.Struct, frozen=True):
     Attributes:
         name: The token's unique name.
         scope: `read`, `write` or `admin`.
-        database: The only database for which the token is valid, or "" for all. A deleted database appears as its id.
+        database: The only database for which the token is valid, a pattern of names, or "" for all. A deleted database
+            appears as its id.
         created: The time of creation, in ISO 8601 format.
         expires: The time of expiry, in ISO 8601 format, or None for never.
     """
@@ -170,7 +194,7 @@ class NewToken(TokenInfo, frozen=True):
 
 @make_json_encodable
 class Grant(msgspec.Struct, frozen=True):
-    """A client's own scope, and the name of the only database for which it has that scope, or "" for all."""
+    """A client's own scope, and the name or pattern of the databases for which it has that scope, or "" for all."""
 
     scope: Scope
     database: str
@@ -210,9 +234,11 @@ class Rule(NamedTuple):
         on_database: The scopes of which the client needs one for the request's database, the widest first.
         on_all: The scope that the client needs for all databases.
         audit: The operation's name in the audit log, or "" if it is not audited.
+        is_filtered: Whether a token for a pattern meets `on_all` too. The result then has only its databases.
     """
 
     what: str
     on_database: tuple[Scope, ...] = ()
     on_all: Scope | None = None
     audit: str = ""
+    is_filtered: bool = False

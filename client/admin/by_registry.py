@@ -33,6 +33,7 @@ from raylite.protocol.errors import (
 from raylite.protocol.features.erasure import Erasure
 from raylite.protocol.features.usage import Usage, UsageQuery, UsageRows
 from raylite.protocol.names import format_database_uuid
+from raylite.protocol.patterns import checked_token_pattern, is_glob_pattern
 from raylite.protocol.status import RunningQueries
 from raylite.runtime.platform.machine import boottime, token_hex, wall_us
 from raylite.runtime.platform.retry import retry
@@ -117,7 +118,7 @@ class RegistryAdmin:
             case ops.ListTokens():
                 return await _list_tokens(runtime, operation)
             case ops.RevokeToken() if operation.database:
-                operation = replace(operation, database_id=(await _look_up(runtime, operation)).database_id)
+                operation = replace(operation, database_id=(await _token_target(runtime, operation))[1])
             case ops.ListQueries(pattern):
                 return RunningQueries(await fetch_running_queries(runtime.actor_client.call, pattern))
             case ops.CancelQuery(number, pattern):
@@ -254,9 +255,17 @@ async def _fork(runtime: Runtime, operation: ops.Fork) -> ops.Forked:
     return ops.Forked(name, format_database_uuid(entry.database_id), entry.limits.values)
 
 
+async def _token_target(runtime: Runtime, operation: ops.Operation[Any]) -> tuple[str, str]:
+    """Return the name and the id of the tokens' database. A pattern, or "" for all, takes the place of both."""
+    if is_glob_pattern(operation.database):
+        return operation.database, checked_token_pattern(operation.database)
+    entry = await _look_up(runtime, operation) if operation.database else None
+    return (entry.name, entry.database_id) if entry else ("", "")
+
+
 async def _create_token(runtime: Runtime, operation: ops.CreateToken) -> tokens.NewToken:
     """The secret is made here, so that only its digest crosses the cluster's network."""
-    entry = await _look_up(runtime, operation) if operation.database else None
+    database, database_id = await _token_target(runtime, operation)
     secret = token_hex(tokens.TOKEN_SECRET_LENGTH_BYTES)
     now_us = wall_us()
     token = tokens.Token(
@@ -264,19 +273,19 @@ async def _create_token(runtime: Runtime, operation: ops.CreateToken) -> tokens.
         operation.name,
         tokens.secret_digest(secret),
         tokens.parse_scope(operation.scope),
-        entry.database_id if entry else "",
+        database_id,
         now_us,
         now_us + round(operation.days * tokens.MICROSECONDS_PER_DAY) if operation.days else 0,
     )
     with outcome_unknown_if_unreachable(operation.subject):
         registry = runtime.actor_client.registry_proxy(operation.seconds)
         token = await registry.add_api_token(token, operation.creator_id, operation.replace)
-    details = asdict(_describe_token(token, entry.name if entry else ""))
+    details = asdict(_describe_token(token, database))
     return tokens.NewToken(**details, token=tokens.format_token(token.token_id, secret))
 
 
 async def _list_tokens(runtime: Runtime, operation: ops.ListTokens) -> list[tokens.TokenInfo]:
-    database_id = (await _look_up(runtime, operation)).database_id if operation.database else ""
+    _, database_id = await _token_target(runtime, operation)
     page = await ask_registry(
         runtime, lambda registry: registry.tokens(database_id, operation.after, operation.limit)
     )

@@ -8,7 +8,7 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 from itertools import count
 from typing import Any, Final, Self, TypeVar, cast
-from urllib.parse import urlencode
+from urllib.parse import quote, urlencode
 
 import msgspec
 
@@ -21,7 +21,7 @@ from raylite.protocol.errors import DatabaseNotFound
 from raylite.protocol.errors.name_rules import is_database_id, violated_name_rule
 from raylite.protocol.features.usage import Usage
 from raylite.protocol.names import checked_database_name
-from raylite.protocol.patterns import name_matches_glob
+from raylite.protocol.patterns import checked_token_pattern, is_glob_pattern, name_matches_glob
 from raylite.protocol.status import Restored
 from raylite.protocol.tokens import Grant, NewToken
 from raylite.router.remote.gateway import GatewayClient, retry_read
@@ -76,7 +76,9 @@ class GatewayAdmin:
         return GatewayRouter(self._gateway, name, database_id, self._region, self._config), self
 
     async def send(self, operation: ops.Operation[ResultT]) -> ResultT:
-        if operation.rule.on_database or operation.database:
+        if not operation.rule.on_database and is_glob_pattern(operation.database):  # the tokens of a pattern
+            checked_token_pattern(operation.database)
+        elif operation.rule.on_database or operation.database:
             check_may_name_database(operation.database)
         # The request has the name and not the id, because a custom authorizer may know only names.
         if operation.database_id:
@@ -134,7 +136,7 @@ class GatewayAdmin:
     ) -> ResultT:
         method, _, path = operation.route.partition(" ")
         path = (
-            (f"/database/{operation.database}" if operation.database else operation.collection)
+            (f"/database/{quote(operation.database)}" if operation.database else operation.collection)
             + path.format_map(operation.arguments())
             + (f"?{urlencode(query)}" if query else "")
         )

@@ -183,9 +183,7 @@ class HranaRoutes:
                 return _with_bookmark(_last_response([result, _CLOSED]), bookmark)
             if isinstance(first, Open) and not first.primary_region:
                 # A client keeps this id, or creates the database, so an earlier request's lookup will not do.
-                target = await self._databases.find_query_target(
-                    access.database, time.monotonic() - access.arrived_at
-                )
+                target = await access.find_target(self._databases, time.monotonic() - access.arrived_at)
             if isinstance(first, ExtensionRequest):
                 return _last_response([await _forward(access, target, first), _CLOSED])
         requests = [one for one in body.requests if not isinstance(one, ExtensionRequest)]
@@ -250,7 +248,7 @@ async def authorize_query(access: Access, databases: DatabaseFinder) -> TargetDa
             "the token is missing or invalid, or does not permit access to this database",
             "Use a token from `raylite token create --url URL`. raylite's own client reads it from RAYLITE_TOKEN.",
         )
-    return await databases.find_query_target(access.database)
+    return await access.find_target(databases)
 
 
 def error_body_and_status(request: Request, error: Exception) -> tuple[Json, int]:

@@ -8,14 +8,29 @@ scopes, but a custom authorizer need not follow it.
 from __future__ import annotations
 
 import time
+from typing import Any, TypeVar
 
+from msgspec.structs import replace
 from starlette.requests import Request
 
 from raylite.gateway.http.budget import Ticket, ticket_of
-from raylite.gateway.http.ports import Authorizer, authorize
+from raylite.gateway.http.ports import (
+    Authorizer,
+    DatabaseFinder,
+    Leave,
+    PatternLeave,
+    TargetDatabase,
+    authorize,
+)
+from raylite.gateway.http.reading import bearer_token, normalize_database_name_or_id
+from raylite.gateway.http.tokens import TokenAuthorizer, token_of
 from raylite.protocol import limits
-from raylite.protocol.errors import Unauthorized
+from raylite.protocol.errors import DatabaseNotFound, Unauthorized
+from raylite.protocol.operations import Operation, UndeleteDatabase
+from raylite.protocol.patterns import intersect_globs, name_matches_glob
 from raylite.protocol.tokens import Rule, Scope
+
+OperationT = TypeVar("OperationT", bound=Operation[Any])
 
 _READ = Scope.READ
 _WRITE = Scope.WRITE
@@ -67,6 +82,8 @@ class Access:
         self.ticket = ticket or ticket_of(request.scope)
         self._authorizer = authorizer
         self._grants: dict[tuple[Scope, str], str] = {}
+        self._pattern = ""
+        self._is_query = False
         self.arrived_at = self._checked_at = time.monotonic()
 
     @property
@@ -75,14 +92,37 @@ class Access:
         return (_WRITE, self.name) in self._grants
 
     async def permits(self, rule: Rule) -> bool:
-        """Return whether the client may do this, and remember the grant."""
+        """Return whether the client may do this, and remember the grant.
+
+        Raises:
+            DatabaseNotFound: The token's pattern covers the name, but no database has it.
+        """
+        self._is_query = self._is_query or rule is Rules.QUERY
         for scope in rule.on_database:
-            if await self._check(scope, self.name):
+            if await self._check(scope, self.name, may_be_deleted=rule is UndeleteDatabase.rule):
                 break
         else:
             if rule.on_database:
                 return False
-        return rule.on_all is None or await self._check(rule.on_all, "")
+        if rule.on_all is None:
+            return True
+        token = token_of(self.request, self._authorizer) if rule.is_filtered else None
+        return await self._check(rule.on_all, token.pattern if token else "")
+
+    def restrict(self, operation: OperationT) -> OperationT:
+        """Narrow the `pattern` of an operation whose rule is filtered to the databases that the token covers."""
+        if not operation.rule.is_filtered:
+            return operation
+        return replace(operation, pattern=intersect_globs(self._pattern, operation.arguments()["pattern"]))
+
+    async def find_target(self, databases: DatabaseFinder, *max_age_seconds: float) -> TargetDatabase:
+        """Return the admitted database for a query. Raise `Unauthorized` if it has left the token's pattern since."""
+        target = await databases.find_query_target(
+            normalize_database_name_or_id(self.database), *max_age_seconds
+        )
+        if not name_matches_glob(target.router.name, self._pattern):
+            raise _access_lost()
+        return target
 
     async def require(self, rule: Rule) -> None:
         """Raise `Unauthorized` unless the client may also do this."""
@@ -97,10 +137,9 @@ class Access:
         if (now := time.monotonic()) - self._checked_at < limits.ACCESS_RECHECK_SECONDS:
             return
         for (scope, name), admitted in [*self._grants.items()]:
-            leave = await authorize(self._authorizer, self.request, scope, name)
+            leave = await self._authorize(scope, name)
             if leave is None or leave.database != admitted:
-                reason = "the token was revoked, has expired, or no longer permits this request"
-                raise Unauthorized("the gateway", reason, "Use another token.")
+                raise _access_lost()
         self._checked_at = now
 
     async def before_step(self) -> None:
@@ -113,12 +152,31 @@ class Access:
         await self.ticket.client.pause()
         await self.check_again()
 
-    async def _check(self, scope: Scope, name: str) -> bool:
+    async def _check(self, scope: Scope, name: str, *, may_be_deleted: bool = False) -> bool:
         if (scope, name) not in self._grants:
-            leave = await authorize(self._authorizer, self.request, scope, name)
+            leave = await self._authorize(scope, name)
             if leave is None or (name and self.database not in ("", leave.database)):
                 return False
+            if isinstance(leave, PatternLeave):
+                # Without an id, the request would keep a database that takes the name and then leaves the pattern.
+                if leave.is_free_name and not may_be_deleted:
+                    raise DatabaseNotFound(name)
+                self._pattern = leave.pattern
             self._grants[scope, name] = leave.database
             if name == self.name:
                 self.database = leave.database
         return True
+
+    async def _authorize(self, scope: Scope, name: str) -> Leave | None:
+        """Ask the authorizer. Only a query may rely on a cached name, because it then uses that name's route.
+
+        Any other request finds its database in the registry by id, and so also under a new name.
+        """
+        if not self._is_query and isinstance(self._authorizer, TokenAuthorizer):
+            return await self._authorizer.check(bearer_token(self.request), scope, name, is_cached=False)
+        return await authorize(self._authorizer, self.request, scope, name)
+
+
+def _access_lost() -> Unauthorized:
+    reason = "the token was revoked, has expired, or no longer permits this request"
+    return Unauthorized("the gateway", reason, "Use another token.")

@@ -102,7 +102,7 @@ class D1BindingRoutes:
         try:
             if not await access.permits(Rules.QUERY):
                 raise RejectedRequest(401, _ACCESS_DENIED_MESSAGE)
-            target = await self._database_finder.find_query_target(access.database)
+            target = await access.find_target(self._database_finder)
             body = await read_body(request, limits.HTTP_BODY_BYTES)
             await access.check_again()
             return access, target, body

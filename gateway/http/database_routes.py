@@ -83,6 +83,7 @@ class DatabaseRoutes:
 
     async def list_databases(
         self,
+        request: Request,
         account: AccountIdParameter,
         page: PageNumberParameter = 1,
         per_page: PerPageParameter = limits.HTTP_PAGE,
@@ -92,12 +93,12 @@ class DatabaseRoutes:
         """List databases.
 
         The list is sorted by name. The `name` parameter selects databases whose names contain that string.
-        Requires the `read` scope for all databases.
+        Requires the `read` scope for all databases. A token for a pattern sees only its databases.
         """
         listing = ops.ListDatabases(
             glob_for_names_containing(name), limit=per_page, offset=(page - 1) * per_page
         )
-        found = await self._manager.admin.send(listing)
+        found = await self._manager.admin.send(access_of(request).restrict(listing))
         shown = [_summary(one, details) for one in found.databases]
         info = {"count": len(shown), "page": page, "per_page": per_page, "total_count": found.total}
         return success_response(shown, result_info=info)

@@ -35,7 +35,7 @@ from raylite.gateway.http.guard import access_of
 from raylite.gateway.http.models import AccountIdParameter, DatabaseNameOrIdParameter, Sql
 from raylite.gateway.http.ports import DatabaseFinder
 from raylite.gateway.http.queries import BOOKMARK_HEADER
-from raylite.gateway.http.reading import RejectedRequest, normalize_database_name_or_id
+from raylite.gateway.http.reading import RejectedRequest
 from raylite.gateway.http.request_session import encode_d1_results, open_session, to_json_value
 from raylite.gateway.http.requests import SqlWithParams, StatementGroup, split_into_statement_groups
 from raylite.protocol import limits
@@ -189,7 +189,7 @@ class EventStreamRoutes:
 
     async def _open_session(self, access: Access, session: str | None, dialect: Dialect) -> SessionExecutor:
         """Open a stream's session. If the client may only read, the server runs its SQL in a subprocess."""
-        target = await self._database_finder.find_query_target(normalize_database_name_or_id(access.database))
+        target = await access.find_target(self._database_finder)
         return open_session(target, session, dialect, may_write=access.may_write)
 
 

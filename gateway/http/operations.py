@@ -7,11 +7,13 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 from pydantic import BaseModel, ConfigDict, create_model
+from starlette.requests import Request
 from starlette.responses import Response
 
 from raylite.gateway.http.endpoints import EndpointHandler, EndpointRegistry
 from raylite.gateway.http.envelope import Answered, success_response
 from raylite.gateway.http.error_text import strip_directories_from_paths
+from raylite.gateway.http.guard import access_of
 from raylite.gateway.http.models import AccountIdParameter, DatabaseNameOrIdParameter
 from raylite.gateway.http.ports import DatabaseManager
 from raylite.gateway.http.reading import normalize_database_name_or_id
@@ -51,7 +53,7 @@ async def send_to_database(manager: DatabaseManager, database: str, operation: O
 
 def _make_endpoint(kind: type[Operation[Any]], manager: DatabaseManager) -> EndpointHandler:
     async def endpoint(
-        account: str, database: str = "", body: BaseModel | None = None, **query: Any
+        request: Request, account: str, database: str = "", body: BaseModel | None = None, **query: Any
     ) -> Response:
         arguments = query if body is None else body.model_dump(exclude_unset=True)
         try:
@@ -61,7 +63,7 @@ def _make_endpoint(kind: type[Operation[Any]], manager: DatabaseManager) -> Endp
         result = await (
             send_to_database(manager, database, operation)
             if kind.rule.on_database
-            else manager.admin.send(operation)
+            else manager.admin.send(access_of(request).restrict(operation))
         )
         return success_response(
             _without_paths(msgspec.to_builtins(operation.arguments() if result is None else result))
@@ -85,6 +87,7 @@ def _signature(kind: type[Operation[Any]]) -> inspect.Signature:
         config = ConfigDict(extra="forbid", strict=True) if kind.patches else None
         fields = {"body": (create_model(kind.__name__, __config__=config, **fields), ...)}
     fields = {"account": (AccountIdParameter, ...), "database": (DatabaseNameOrIdParameter, ...), **fields}
+    fields["request"] = (Request, ...)
     if not kind.rule.on_database:
         del fields["database"]
     return inspect.Signature(
@@ -101,6 +104,8 @@ def _signature(kind: type[Operation[Any]]) -> inspect.Signature:
 
 
 def _describe_rule(rule: Rule) -> str:
+    if rule.is_filtered:
+        return f"Requires the `{rule.on_all}` scope for all databases. A token for a pattern sees only its databases."
     if rule.on_all:
         return f"Requires the `{rule.on_all}` scope for all databases."
     return f"Requires the `{rule.on_database[-1]}` scope."

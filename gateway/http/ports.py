@@ -58,6 +58,17 @@ class Leave(msgspec.Struct, frozen=True):
     database: str
 
 
+class PatternLeave(Leave, frozen=True):
+    """A `Leave` that holds only while the database's name matches a token's pattern.
+
+    Attributes:
+        is_free_name: Whether `database` is a name that matches, but that no database has.
+    """
+
+    pattern: str
+    is_free_name: bool = False
+
+
 class Authorizer(Protocol):
     """The interface for custom access control in the HTTP API.
 

@@ -25,7 +25,7 @@ from raylite.gateway.http.models import (
     Sql,
 )
 from raylite.gateway.http.ports import DatabaseFinder
-from raylite.gateway.http.reading import CancelOnDisconnect, bearer_token, normalize_database_name_or_id
+from raylite.gateway.http.reading import CancelOnDisconnect, bearer_token
 from raylite.gateway.http.request_session import (
     ROWS_AND_COLUMNS_FORMAT,
     HttpRequestDatabaseSession,
@@ -73,7 +73,7 @@ class QueryRoutes:
         All statements run in one transaction, and the response has one result for each statement.
         Reads require the `read` scope, and writes require the `write` scope.
         """
-        return await self._run_statements(request, database, body, session, "")
+        return await self._run_statements(request, body, session, "")
 
     async def raw(
         self,
@@ -88,13 +88,13 @@ class QueryRoutes:
         All statements run in one transaction, and the response has one result for each statement.
         Reads require the `read` scope, and writes require the `write` scope.
         """
-        return await self._run_statements(request, database, body, session, ROWS_AND_COLUMNS_FORMAT)
+        return await self._run_statements(request, body, session, ROWS_AND_COLUMNS_FORMAT)
 
     async def _run_statements(
-        self, request: Request, database: str, body: Sql | Batch, session: str | None, results_format: str
+        self, request: Request, body: Sql | Batch, session: str | None, results_format: str
     ) -> Response:
         access = access_of(request)
-        target = await self._database_finder.find_query_target(normalize_database_name_or_id(database))
+        target = await access.find_target(self._database_finder)
         sent = body.batch if isinstance(body, Batch) else [body]
         owner = Owner(target.database_id, (bearer_token(request), access.ticket.who), access.may_write)
         groups = await access.ticket.client.run(

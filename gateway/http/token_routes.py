@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Annotated, Any, Final, TypeVar
 
 from fastapi import Path, Query
+from msgspec.structs import replace
 from pydantic import BaseModel, ConfigDict, Field
 from starlette.requests import Request
 from starlette.responses import Response
@@ -26,6 +27,7 @@ from raylite.gateway.http.tokens import TokenAuthorizer, token_of
 from raylite.protocol import limits
 from raylite.protocol import operations as ops
 from raylite.protocol.errors import NotAllowed, Unauthorized
+from raylite.protocol.patterns import is_glob_pattern
 from raylite.protocol.tokens import Grant, NewToken, Rule, Scope, TokenInfo
 
 ResultT = TypeVar("ResultT")
@@ -100,7 +102,7 @@ class TokenRoutes:
         database: DatabaseNameOrIdParameter,
         body: TokenRequest,
     ) -> Response:
-        """Create a token for one database.
+        """Create a token for one database, or for a pattern of names such as `tenant-*`.
 
         The new token cannot outlive the caller's. Requires the `admin` scope.
         """
@@ -127,7 +129,7 @@ class TokenRoutes:
         after: After = "",
         limit: Limit = limits.TOKENS_PER_PAGE,
     ) -> Response:
-        """List the tokens that are restricted to one database, sorted by name.
+        """List the tokens that are restricted to one database or pattern, sorted by name.
 
         Requires the `admin` scope.
         """
@@ -147,18 +149,20 @@ class TokenRoutes:
     async def revoke_database_token(
         self, request: Request, account: AccountIdParameter, database: DatabaseNameOrIdParameter, name: Name
     ) -> Response:
-        """Revoke a token that is restricted to one database, and the tokens derived from it.
+        """Revoke a token that is restricted to one database or pattern, and the tokens derived from it.
 
         Requires the `admin` scope.
         """
         return await self.revoke_token(request, account, name)
 
     async def get_access(self, request: Request, account: AccountIdParameter, database: str = "") -> Response:
-        """Get the caller's own scope, and the database to which it is restricted.
+        """Get the caller's own scope, and the database or pattern to which it is restricted.
 
         With a custom authorizer, `database` names the database to ask about. Requires any valid token.
         """
         token = token_of(request, self._authorizer)
+        if token and token.is_for_pattern:
+            return success_response(Grant(token.scope, token.pattern))
         own = normalize_database_name_or_id(database) or (token.database_id if token else "")
         for scope in reversed(Scope):
             for name in dict.fromkeys(("", own)):
@@ -184,10 +188,11 @@ class TokenRoutes:
 
     async def _send(self, request: Request, operation: ops.Operation[ResultT]) -> ResultT:
         self._caller_id(request)
-        if "database" in request.path_params:
-            result = await send_to_database(self._manager, access_of(request).database, operation)
+        database = access_of(request).database
+        if "database" in request.path_params and not is_glob_pattern(database):
+            result = await send_to_database(self._manager, database, operation)
         else:
-            result = await self._manager.admin.send(operation)
+            result = await self._manager.admin.send(replace(operation, database=database))
         if operation.effect is not ops.Effect.READS and isinstance(self._authorizer, TokenAuthorizer):
             await self._authorizer.refresh()
         return result

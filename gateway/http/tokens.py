@@ -7,15 +7,18 @@ import contextlib
 import hmac
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable
-from typing import Final
+from collections.abc import Callable
+from typing import Final, Protocol
 
 from starlette.requests import Request
 
-from raylite.gateway.http.ports import Authorizer, Leave
+from raylite.gateway.http.ports import Authorizer, DatabaseFinder, Leave, PatternLeave
 from raylite.gateway.http.reading import bearer_token
 from raylite.protocol import limits
+from raylite.protocol.catalogue import DatabaseEntry
 from raylite.protocol.errors import DatabaseNotFound, Error, InvalidName, Overloaded, Unreachable
+from raylite.protocol.errors.name_rules import is_database_id
+from raylite.protocol.patterns import is_glob_pattern, is_token_pattern, name_matches_glob, pattern_contains
 from raylite.protocol.tokens import Scope, Token, TokenCursor, parse_token
 from raylite.runtime.ports.actors import RegistryMethods
 
@@ -23,6 +26,16 @@ _MIN_TOKEN_FETCH_INTERVAL_SECONDS: Final = 0.02
 _POLL_FRACTION: Final = 0.75
 """The part of `TOKENS_SECONDS` between two fetches. The rest is for the fetch."""
 _ROOT_TOKEN: Final = Token("", "local", b"", Scope.ADMIN, "", 0)
+
+
+class DatabaseLookup(DatabaseFinder, Protocol):
+    """Finds a database by its name, its id or a former id. Each method raises `DatabaseNotFound` if there is none."""
+
+    async def look_up_database_id(self, name: str) -> str:
+        """Return the database's id, from a cache if possible."""
+
+    async def lookup(self, name: str) -> DatabaseEntry:
+        """Return the database's current entry, from the registry."""
 
 
 class TokenAuthorizer:
@@ -33,18 +46,18 @@ class TokenAuthorizer:
 
     Args:
         registry: Returns a proxy of the registry.
-        database_id: Returns the id of the database with a given name or id.
+        databases: Finds the databases that requests and tokens name.
         root_token: Any text that has all rights without being stored, or "".
     """
 
     def __init__(
         self,
         registry: Callable[[], RegistryMethods],
-        database_id: Callable[[str], Awaitable[str]],
+        databases: DatabaseLookup,
         root_token: str = "",
     ) -> None:
         self._registry = registry
-        self._look_up_database_id = database_id
+        self._databases = databases
         self._root_token = root_token.encode()
         self._tokens: dict[str, Token] = {}
         self._verified: dict[str, Token] = {}  # by their text, since the last fetch
@@ -64,11 +77,20 @@ class TokenAuthorizer:
         with contextlib.suppress(Error):
             await self._refresh_token_cache()
 
-    async def check(self, token: str, scope: Scope, database: str) -> Leave | None:
-        """Grant access if the token is valid and has the scope for the database. Return None to deny access."""
+    async def check(self, token: str, scope: Scope, database: str, *, is_cached: bool = True) -> Leave | None:
+        """Grant access if the token is valid and has the scope for the database. Return None to deny access.
+
+        Args:
+            token: The bearer token.
+            scope: The access that the request needs.
+            database: A name, an id, a pattern of names, or "" for all databases.
+            is_cached: Whether a cached route may tell the name that must match the token's pattern.
+        """
         valid = self.find_valid_token(token) or await self._fetch_token(token)
         if valid is None or not valid.scope.includes(scope):
             return None
+        if valid.pattern:
+            return await self._check_pattern(valid, database, is_cached)
         if valid.database_id in ("", database) or await self._resolves_to_database_id(
             database, valid.database_id
         ):
@@ -98,15 +120,44 @@ class TokenAuthorizer:
             return self._verified.setdefault(text, token)
         return None
 
+    async def _check_pattern(self, token: Token, database: str, is_cached: bool) -> PatternLeave | None:
+        """Grant access if the database's name matches the token's pattern. The `Leave` has the database's id."""
+        pattern = token.pattern
+        if is_glob_pattern(database):
+            is_covered = (
+                token.is_for_pattern and is_token_pattern(database) and pattern_contains(pattern, database)
+            )
+            return PatternLeave(database, pattern) if is_covered else None
+        is_id = is_database_id(database)
+        if not database or not (is_id or name_matches_glob(database, pattern)):
+            return None
+        try:
+            name, database_id = await self._name_and_id(database, is_cached)
+        except (DatabaseNotFound, InvalidName):
+            return PatternLeave(database, pattern, True) if token.is_for_pattern and not is_id else None
+        is_covered = name_matches_glob(name, pattern) and (
+            token.is_for_pattern
+            or token.database_id == database_id
+            or await self._resolves_to_database_id(database_id, token.database_id)
+        )
+        return PatternLeave(database_id, pattern) if is_covered else None
+
+    async def _name_and_id(self, database: str, is_cached: bool) -> tuple[str, str]:
+        if is_cached:
+            target = await self._databases.find_query_target(database)
+            return target.router.name, target.database_id
+        entry = await self._databases.lookup(database)
+        return entry.name, entry.database_id
+
     async def _resolves_to_database_id(self, database: str, database_id: str) -> bool:
         """Return whether a name or id refers to the database with `database_id`.
 
         An undeleted database has a new id, and its former id also still works.
         """
         try:
-            found = database and await self._look_up_database_id(database)
+            found = database and await self._databases.look_up_database_id(database)
             return bool(found) and (
-                found == database_id or found == await self._look_up_database_id(database_id)
+                found == database_id or found == await self._databases.look_up_database_id(database_id)
             )
         except (DatabaseNotFound, InvalidName):
             return False

@@ -9,7 +9,7 @@ from raylite.protocol.tokens import Rule
 
 def _scope(rule: Rule) -> str:
     if rule.on_all:
-        return f"`{rule.on_all.value}` for all databases"
+        return f"`{rule.on_all.value}` for {'a pattern or ' if rule.is_filtered else ''}all databases"
     return f"`{rule.on_database[-1].value}`" if rule.on_database else ""
 
 
@@ -27,7 +27,7 @@ _CALLS = {
     "export": f"{_scope(Rules.EXPORT_FILE)}, or {_scope(Rules.QUERY)} for one table in a format such as CSV",
     "import_file apply apply_async": _scope(Rules.IMPORT),
     "create_token list_tokens revoke_token": "`admin`, wherever the tokens concerned are valid",
-    "apply_all apply_all_async": f"{_scope(Rules.IMPORT)} for all databases",
+    "apply_all apply_all_async": f"{_scope(Rules.IMPORT)} for a pattern or all databases",
     "info span Database.usage": _scope(operations.DESCRIBE),
     "commits": _scope(operations.ListCommits.rule),
     "raylite.usage": _scope(operations.ListUsage.rule),
@@ -35,7 +35,7 @@ _CALLS = {
     "undelete_database": f"{_scope(operations.UndeleteDatabase.rule)}, or {_scope(Rules.RENAME)} with a new name",
     "delete_database": f"{_scope(operations.DeleteDatabase.rule)}, or {_scope(operations.EraseDatabase.rule)} to erase",
     "query_all": _scope(operations.ListDatabases.rule),
-    "apply_alembic": f"{_scope(Rules.WRITE)} for all databases",
+    "apply_alembic": f"{_scope(Rules.WRITE)} for a pattern or all databases",
     "call read_sql write_dataset": "not available",
 }
 """A call that has the name of its operation, as `set_limits` has that of `SetLimits`, needs no entry."""

@@ -14,6 +14,7 @@ from raylite.protocol.catalogue import DatabaseEntry, DatabaseState, Fork
 from raylite.protocol.config import DEFAULT_CONFIG
 from raylite.protocol.database_limits import NO_LIMITS, VersionedLimits
 from raylite.protocol.errors import ConstraintError, Corrupt, DatabaseExists, DatabaseNotFound, NotAllowed
+from raylite.protocol.patterns import glob_sql_condition
 from raylite.protocol.query import (
     RESEND_AS_WRITE_RESPONSE,
     Answer,
@@ -466,7 +467,8 @@ class Catalogue:
 
 def _name_filter_sql_condition(pattern: str, awake: bool) -> tuple[str, tuple[Value, ...]]:
     condition = _IS_AWAKE_SQL_CONDITION if awake else "TRUE"
-    return (condition, ()) if pattern in ("", "*") else (f"{condition} AND name GLOB ?", (pattern,))
+    matches, globs = glob_sql_condition(pattern)
+    return f"{condition} AND {matches}", globs
 
 
 def _has_follower_sql_condition(followers: Collection[str]) -> tuple[str, list[bytes]]:

@@ -147,6 +147,8 @@ MIGRATIONS: Final[tuple[tuple[str, ...], ...]] = (
         """CREATE TRIGGER tombstone_removed AFTER DELETE ON deleted BEGIN DELETE FROM erasures WHERE id = old.id
           AND NOT EXISTS (SELECT 1 FROM erasure_steps WHERE id = old.id); END""",
     ),
+    # 15: a token that is derived from a token for a pattern keeps that pattern.
+    ("ALTER TABLE tokens ADD COLUMN creator_pattern TEXT NOT NULL DEFAULT ''",),
 )
 
 _CREATE_MIGRATIONS_TABLE: Final = "CREATE TABLE IF NOT EXISTS migrations (number INTEGER PRIMARY KEY) STRICT"

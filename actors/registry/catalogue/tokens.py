@@ -10,17 +10,31 @@ from msgspec.structs import replace
 from raylite.actors.registry.catalogue.catalogue import Catalogue
 from raylite.protocol import limits
 from raylite.protocol.errors import NotAllowed, Unauthorized
+from raylite.protocol.errors.name_rules import is_database_id
+from raylite.protocol.patterns import is_glob_pattern
 from raylite.protocol.query import Statement, Value
 from raylite.protocol.tokens import Scope, Token, TokenChanges, TokenCursor
 from raylite.runtime.platform import log
 
-_COLUMNS: Final = "tokens.id, tokens.name, digest, scope, database_id, tokens.created_us, expires_us"
+_COLUMNS: Final = (
+    "tokens.id, tokens.name, digest, scope, database_id, tokens.created_us, expires_us, creator_pattern"
+)
 _CURRENT_ID: Final = (
     "coalesce((SELECT nullif(became, '') FROM former WHERE former.id = database_id), database_id)"
 )
 """A token keeps the id that its database had at the time. An undeleted database has a new one."""
 _DATABASE_NAME: Final = f"(SELECT name FROM databases WHERE databases.id = {_CURRENT_ID})"
-_OF_DATABASE: Final = "database_id IN (SELECT ?1 UNION ALL SELECT id FROM former WHERE became = ?1)"
+_HAS_DATABASE_ID: Final = "database_id GLOB '?*' AND database_id NOT GLOB '*[*?[]*'"
+"""The token is for one database, and not for a pattern or for all."""
+
+
+def _selected_by(database_id: str) -> str:
+    """Return the condition for the tokens of `?1`. Those of a pattern include the tokens that they have created."""
+    if is_glob_pattern(database_id):
+        return "?1 IN (database_id, creator_pattern)"
+    if database_id:
+        return "database_id IN (SELECT ?1 UNION ALL SELECT id FROM former WHERE became = ?1)"
+    return "?1 = ''"
 
 
 def _created_by(name: str) -> str:
@@ -33,7 +47,7 @@ _OBSTACLE: Final = f"""CASE
     WHEN ?8 != '' AND NOT EXISTS (SELECT 1 FROM tokens WHERE id = ?8) THEN 'revoked'
     WHEN EXISTS (SELECT 1 FROM tokens WHERE name = ?2) THEN (
         SELECT CASE
-            WHEN database_id != '' AND {_DATABASE_NAME} IS NULL THEN NULL
+            WHEN {_HAS_DATABASE_ID} AND {_DATABASE_NAME} IS NULL THEN NULL
             WHEN {_CURRENT_ID} != ?5 THEN 'taken elsewhere'
             WHEN NOT ?9 THEN 'taken'
         END FROM tokens WHERE name = ?2)
@@ -66,6 +80,7 @@ class TokenStore:
         values = (
             token.token_id, token.name, token.digest, token.scope.value, token.database_id, token.created_us,
             token.expires_us, creator_id, int(replaces), token.owner, limits.DERIVED_TOKENS, limits.TOKENS,
+            token.creator_pattern,
         )  # fmt: skip
         ((outcome,),) = await self._catalogue.run_statements(
             # Expired tokens make room. If they only stopped counting, one tenant could fill the table with them.
@@ -75,16 +90,18 @@ class TokenStore:
                 (token.owner, token.created_us, limits.DERIVED_TOKENS),
             ),
             Statement(
-                f"INSERT INTO tokens SELECT ?1, ?2, ?3, ?4, ?5, ?6, ?7 WHERE {_OBSTACLE} IS NULL"
+                "INSERT INTO tokens (id, name, digest, scope, database_id, created_us, expires_us, creator_pattern)"
+                f" SELECT ?1, ?2, ?3, ?4, ?5, ?6, ?7, ?13 WHERE {_OBSTACLE} IS NULL"
                 " ON CONFLICT (name) DO UPDATE"
-                " SET id = ?1, digest = ?3, scope = ?4, database_id = ?5, created_us = ?6, expires_us = ?7",
+                " SET id = ?1, digest = ?3, scope = ?4, database_id = ?5, created_us = ?6, expires_us = ?7,"
+                " creator_pattern = ?13",
                 values,
             ),
             Statement(
                 f"DELETE FROM tokens WHERE {_created_by('?2')} AND EXISTS (SELECT 1 FROM tokens WHERE id = ?1)",
                 values[:2],
             ),
-            Statement(f"SELECT {_OBSTACLE}", values),
+            Statement(f"SELECT {_OBSTACLE}", values[:-1]),
         )
         second = f"creating a second token named {token.name!r}"
         match outcome:
@@ -115,11 +132,12 @@ class TokenStore:
     async def list_page(self, database_id: str, after: str, limit: int) -> list[tuple[Token, str]]:
         """Return the tokens that sort after a name, each with its database's name, or with "" if it has none.
 
-        `database_id` selects the tokens that are restricted to one database, and "" selects all tokens.
+        `database_id` selects the tokens that are restricted to one database or pattern, and "" selects all tokens.
         """
+        name = "+name" if is_database_id(database_id) else "name"  # the index of the ids finds fewer rows
         rows = await self._catalogue.run_statement(
             f"SELECT {_COLUMNS}, {_DATABASE_NAME} FROM tokens"
-            f" WHERE {f'{_OF_DATABASE} AND +name' if database_id else 'name'} > ?2 ORDER BY name LIMIT ?3",
+            f" WHERE {_selected_by(database_id)} AND {name} > ?2 ORDER BY name LIMIT ?3",
             database_id,
             after,
             limit,
@@ -145,8 +163,8 @@ class TokenStore:
     async def revoke(self, name: str, database_id: str = "") -> None:
         """Delete a token and those derived from it. Raises `NotAllowed` if there is none, or none for `database_id`."""
         deleted = await self._catalogue.run_statement(
-            f"DELETE FROM tokens WHERE (name = ?2 OR {_created_by('?2')}) AND (?1 = '' OR {_OF_DATABASE})"
-            " RETURNING name",
+            f"DELETE FROM tokens WHERE (name = ?2 OR {_created_by('?2')})"
+            f" AND EXISTS (SELECT 1 FROM tokens WHERE name = ?2 AND {_selected_by(database_id)}) RETURNING name",
             database_id,
             name,
         )
@@ -163,10 +181,17 @@ def _creator_revoked() -> Unauthorized:
 
 
 def _decode_token(row: Sequence[Value]) -> Token:
-    token_id, name, digest, scope, database_id, created_us, expires_us = row[:7]
+    token_id, name, digest, scope, database_id, created_us, expires_us, creator_pattern = row[:8]
     assert isinstance(digest, bytes), "the table is STRICT"
     assert isinstance(created_us, int), "the table is STRICT"
     assert isinstance(expires_us, int), "the table is STRICT"
     return Token(
-        str(token_id), str(name), digest, Scope(str(scope)), str(database_id), created_us, expires_us
+        str(token_id),
+        str(name),
+        digest,
+        Scope(str(scope)),
+        str(database_id),
+        created_us,
+        expires_us,
+        str(creator_pattern),
     )

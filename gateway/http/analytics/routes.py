@@ -51,7 +51,7 @@ class GraphqlRoutes:
         """Query usage with Cloudflare's GraphQL Analytics API.
 
         The datasets are `d1AnalyticsAdaptiveGroups`, `d1QueriesAdaptiveGroups` and `d1StorageAdaptiveGroups`. Requires
-        the `read` scope. A token for one database sees only that database.
+        the `read` scope. A token for one database or a pattern sees only its databases.
         """
         loop = asyncio.get_running_loop()
         reads = count(1)
@@ -80,7 +80,7 @@ class GraphqlRoutes:
         )
 
     async def _read_permitted(self, request: Request, query: UsageQuery) -> UsageRows:
-        """Read the databases that the filter names, or else the token's own database, or else all databases."""
+        """Read the databases that the filter names, or else all that the token covers."""
         named = {
             name
             for one in query.where.required("database_id")
@@ -89,18 +89,21 @@ class GraphqlRoutes:
         }
         if len(named) > _MAX_NAMED_DATABASES:
             raise ParameterError(f"a filter can name at most {_MAX_NAMED_DATABASES} databases")
-        ids = {
-            name: await self._permitted_id(request, name) for name in named or [self._own_database(request)]
-        }
-        selected = None if "" in ids.values() else tuple(ids.values())
+        ids = {name: await self._permitted_id(request, name) for name in named}
+        found = [*ids.values()] or await self._covered_ids(request)
+        selected = None if "" in found else tuple(found)
         (rows,) = await self._management.read_usage(
             [replace(query, database_ids=selected, where=_with_ids(query.where, ids))]
         )
         return rows
 
-    def _own_database(self, request: Request) -> str:
+    async def _covered_ids(self, request: Request) -> list[str]:
+        """Return the ids of the token's databases, with "" for all."""
         token = token_of(request, self._authorizer)
-        return token.database_id if token else ""
+        if token and token.is_for_pattern:
+            page = await self._management.admin.send(ops.ListDatabases(token.pattern))
+            return [one.database_id for one in page.databases]
+        return [await self._permitted_id(request, token.database_id if token else "")]
 
     async def _permitted_id(self, request: Request, name: str) -> str:
         """Return the id of a database that the client may read, or "" for all. A deleted database keeps its usage."""

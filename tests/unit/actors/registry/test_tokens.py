@@ -52,7 +52,7 @@ class System:
     def __init__(self, *tokens: Token) -> None:
         self.tokens, self.away, self.fetched = list(tokens), False, 0
         registry = SimpleNamespace(token_changes=self._changes, tokens=self._page)
-        self.authorizer = TokenAuthorizer(lambda: registry, self._database_id)
+        self.authorizer = TokenAuthorizer(lambda: registry, self)
 
     async def _changes(self, cursor):
         self.fetched += 1
@@ -63,7 +63,7 @@ class System:
     async def _page(self, database_id, after, limit):
         return [] if after else [(one, "") for one in self.tokens]
 
-    async def _database_id(self, name: str) -> str:
+    async def look_up_database_id(self, name: str) -> str:
         if name not in ("shop", SHOP, DELETED_SHOP):
             raise DatabaseNotFound(name)
         return SHOP
@@ -245,7 +245,7 @@ def test_names_of_tokens_have_few_characters(name: str) -> None:
 
 FILL = (
     "WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT ?)"
-    " INSERT INTO tokens SELECT format('%016x', i), 'tenant-' || i, ?, 'write', '', 1, 0 FROM n"
+    " INSERT INTO tokens SELECT format('%016x', i), 'tenant-' || i, ?, 'write', '', 1, 0, '' FROM n"
 )
 SECRET = "0" * 64
 
