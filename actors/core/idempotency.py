@@ -101,9 +101,10 @@ class IdempotencyKeys:
             self._mark = (now, sequence)
             self.expire_through(marked_sequence)
 
-    def expire_through(self, sequence: int) -> None:
-        """Evict the keys of the entries up to `sequence`, except for the newest `MIN_REMEMBERED_KEYS`."""
-        for key in [*self._results][: -limits.MIN_REMEMBERED_KEYS]:
+    def expire_through(self, sequence: int, *, keep: int | None = None) -> None:
+        """Evict the keys of the entries up to `sequence`, except for the newest `keep` or `MIN_REMEMBERED_KEYS`."""
+        keep = limits.MIN_REMEMBERED_KEYS if keep is None else keep
+        for key in [*self._results][: -keep or None]:
             if self._results[key][0] > sequence:
                 break
             self.evicted_through_sequence, oldest = self._results.pop(key)

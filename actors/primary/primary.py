@@ -507,6 +507,20 @@ class Primary(ActorService):
         await archive.upload_log_through(position)
         return position
 
+    async def expire_history(self, database_id: str) -> bool:
+        """Run a retention sweep, and return whether it has ended. If not, call this again. Raises if it has failed."""
+        self.time_travel.require_matching_database_id(database_id)
+        async with self._startup_gate.repeatable_request():
+            if self.archive_manager is None:
+                raise self._startup_gate.database_open_error or NotPrimary(
+                    self.config.database, self._current_epoch()
+                )
+            self.idle_timer.adjust_operations_in_progress(1)
+            try:
+                return await self.archive_manager.sweep(limits.ACTOR_CALL_TIMEOUT_SECONDS)
+            finally:
+                self.idle_timer.adjust_operations_in_progress(-1)
+
     async def resolve_follower_conflicts(self, others: Sequence[str]) -> list[str]:
         """Accept the loss of committed entries that this primary's log lacks, and reset conflicting followers.
 
@@ -798,7 +812,7 @@ class Primary(ActorService):
         if not self.runs_in_host_actor:
             self.spawn(self.environment.ensure_idle_ray_worker(self.data_subdirectory("spare")))
         if self.archive_manager is not None:
-            self.spawn(self.archive_manager.run(self.time_travel.take_current_snapshot))
+            self.spawn(self.archive_manager.run(self.time_travel.take_current_snapshot, self._startup_gate))
             self._restore_check = PeriodicRestoreCheck(
                 self.time_travel.verify_restore, directory.path / "drill", wall_seconds
             )

@@ -33,6 +33,7 @@ from raylite.actors.registry.followers.rebuilding import DatabaseRebuilder
 from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
 from raylite.actors.registry.followers.vacancies import Vacancies
 from raylite.actors.registry.lifecycle.deletion import DatabaseDeleter
+from raylite.actors.registry.lifecycle.expiry import HistoryExpirer
 from raylite.actors.registry.lifecycle.gateways import GatewayKeeper
 from raylite.actors.registry.lifecycle.hibernation import Hibernator
 from raylite.actors.registry.lifecycle.new_regions import NewRegions
@@ -322,6 +323,12 @@ class Registry:
             settings,
             queue,
         )
+        self._expirer = HistoryExpirer(
+            catalogue,
+            settings,
+            catalogue_primary.quorum_unix_time_us,
+            self._follower_reconciler.awake_primary,
+        )
         self._overview_builder = ClusterOverviewBuilder(
             databases, surveyor, followers, self._log_audit, followers.dial
         )
@@ -472,7 +479,13 @@ class Registry:
         self._data_removal = queue.every(
             seconds, self._drop_deleted_logs, "could not remove deleted databases from the followers"
         )
-        for part in (self._cold_remover, self._eraser, self._drain_coordinator, self._usage_collector):
+        for part in (
+            self._cold_remover,
+            self._eraser,
+            self._expirer,
+            self._drain_coordinator,
+            self._usage_collector,
+        ):
             part.start(queue)
 
     async def _drop_deleted_logs(self) -> None:

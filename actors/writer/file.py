@@ -274,6 +274,10 @@ class PrimaryDatabaseFile:
         snapshot.wal_position = self._wal_reader.position
         return self._open_snapshots.add(snapshot), result
 
+    def read_checkpointed_page(self, number: int) -> bytes:
+        """Return a page of the main file, or less past its end. The WAL can have a newer version."""
+        return os.pread(self._database_fd, PAGE_SIZE, (number - 1) * PAGE_SIZE)
+
     def wait_for_max_visible_position(self, deadline: float) -> Bookmark:
         """Wait until any commit in progress has become a log entry, and return the newest entry's position.
 

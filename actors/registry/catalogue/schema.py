@@ -149,6 +149,17 @@ MIGRATIONS: Final[tuple[tuple[str, ...], ...]] = (
     ),
     # 15: a token that is derived from a token for a pattern keeps that pattern.
     ("ALTER TABLE tokens ADD COLUMN creator_pattern TEXT NOT NULL DEFAULT ''",),
+    # 16: when the archive of a hibernating database must next be inspected for expired history.
+    (
+        """CREATE TABLE history_expiry (
+          id TEXT PRIMARY KEY, inspected_at REAL NOT NULL, due_at REAL, retention_seconds REAL NOT NULL,
+          has_woken INTEGER NOT NULL
+        ) STRICT, WITHOUT ROWID""",
+        """CREATE TRIGGER woken AFTER UPDATE OF state ON databases WHEN new.state != old.state BEGIN
+          UPDATE history_expiry SET has_woken = 1 WHERE id = old.id AND NOT has_woken; END""",
+        """CREATE TRIGGER expiry_removed AFTER DELETE ON databases BEGIN
+          DELETE FROM history_expiry WHERE id = old.id; END""",
+    ),
 )
 
 _CREATE_MIGRATIONS_TABLE: Final = "CREATE TABLE IF NOT EXISTS migrations (number INTEGER PRIMARY KEY) STRICT"
