@@ -119,23 +119,27 @@ class RayliteDialect(SQLiteDialect):
         return pool.QueuePool
 
     def create_connect_args(self, url: URL) -> ConnectArgsType:
-        """Convert `raylite:///NAME?region=weur` or `raylite+http://HOST/db/NAME` to the arguments of `connect`."""
+        """Convert `raylite:///NAME?region=weur` or `raylite+http://:TOKEN@HOST/db/NAME` to `connect`'s arguments."""
         scheme = _SCHEMES_BY_DRIVER.get(url.drivername.partition("+")[2])
         has_stray_host = not scheme and (url.port or (url.database and url.host))
-        if set(url.query) - set(_URL_OPTION_PARSERS) or url.username or url.password or has_stray_host:
-            # Without any token.
-            shown = URL.create(url.drivername, None, None, url.host, url.port, url.database)
-            raise exc.ArgumentError(
-                f"{str(shown)!r} with these options is not a valid raylite URL. Use raylite:///NAME or "
-                "raylite+http://HOST:PORT/db/NAME, without a user or password. Give a token in RAYLITE_TOKEN or "
-                f"connect_args. The supported query parameters are {', '.join(_URL_OPTION_PARSERS)}."
+        # SQLAlchemy hides only the password when it prints a URL, so a token must not be the user.
+        has_stray_login = (url.username and not url.password) or (url.password and not scheme)
+        if set(url.query) - set(_URL_OPTION_PARSERS) or has_stray_login or has_stray_host:
+            raise exc.ArgumentError(  # it does not quote the URL, because a malformed one can have a token anywhere
+                "This is not a valid raylite URL. Use raylite:///NAME, or raylite+http://:TOKEN@HOST:PORT/db/NAME with "
+                f"an optional token. The supported query parameters are {', '.join(_URL_OPTION_PARSERS)}."
             )
-        target = str(url.set(drivername=scheme, query={})) if scheme else url.database or url.host or None
+        if scheme:
+            target: str | None = str(URL.create(scheme, None, None, url.host, url.port, url.database))
+        else:
+            target = url.database or url.host or None
         options: dict[str, Any] = {
             "name": target,
             "seen": self._shared_bookmark,
             "consistency": FIRST_PRIMARY,
         }
+        if url.password:
+            options["token"] = str(url.password)
         for name, value in url.query.items():
             options[name] = _URL_OPTION_PARSERS[name](value)
         return [], options
