@@ -17,6 +17,7 @@ from raylite.client.sync import Database
 from raylite.protocol import limits
 from raylite.protocol.errors import DatabaseNotFound, Error
 from raylite.protocol.operations import ListDatabases
+from raylite.protocol.patterns import is_glob_pattern
 from raylite.router.background import background
 from raylite.router.remote.address import beside, database_name, is_url
 
@@ -55,7 +56,11 @@ def suggest_database_name_if_not_found(target: str = "") -> Generator[None]:
     try:
         yield
     except DatabaseNotFound as error:
-        if not error.other and (suggestion := _suggest_similar_name(error.name, target)):
+        if is_glob_pattern(error.name):
+            error.advice = (
+                "This command takes one database. `execute`, `list`, `migrations` and `usage` take a pattern."
+            )
+        elif not error.other and (suggestion := _suggest_similar_name(error.name, target)):
             error.advice = f"{suggestion} {error.advice}"
         raise
 

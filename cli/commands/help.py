@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 
 import click
 
+from raylite.cli.advice import record_command
 from raylite.cli.commands.effects import Effect, effect_of, refuse_change_meant_for_another_system
 from raylite.protocol.errors import Error
 from raylite.protocol.errors.base import omit_write_outcome
@@ -58,6 +59,7 @@ class Command(click.Command):
         """Run the command, unless it would change another system than the user means."""
         if isinstance(self, click.Group):
             return super().invoke(ctx)
+        record_command(ctx)
         try:
             refuse_change_meant_for_another_system(ctx)
             return super().invoke(ctx)

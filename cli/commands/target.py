@@ -10,6 +10,7 @@ from typing import Any, Final
 
 import click
 
+from raylite.cli.advice import record_url
 from raylite.cli.commands.common import open_cli_session
 from raylite.cli.commands.effects import has_local_system
 from raylite.cli.commands.help import Command, argument
@@ -18,6 +19,12 @@ from raylite.protocol.errors.name_rules import violated_name_rule
 from raylite.router.remote.address import TOKEN_VARIABLE, URL_VARIABLE, DatabaseUrl, is_url
 
 target_argument = argument("name", "The name of the database. Omit it if --url has the name.", required=False)
+database_or_pattern_argument = argument(
+    "name",
+    "The name of a database, or a pattern with *, ? or [...] that selects several. Quote a pattern in the shell. "
+    "Omit it if --url has the name.",
+    required=False,
+)
 _URL_HELP: Final = (
     "Connect through a gateway, as in http://HOST:8787/db/NAME, or http://HOST:8787 together with NAME. "
     f"The token comes from ${TOKEN_VARIABLE}."
@@ -68,6 +75,7 @@ def open_target(target: str, data_dir: Path | None) -> Generator[None]:
     from raylite.cli.connecting import suggest_database_name_if_not_found
 
     if is_url(target):
+        record_url(target)
         with reserve_stdout_for_results(), suggest_database_name_if_not_found(target):
             yield
     else:

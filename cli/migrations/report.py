@@ -13,6 +13,7 @@ from typing import Any
 import msgspec
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
+from raylite.cli.advice import fit_advice
 from raylite.cli.printing import output
 from raylite.cli.printing.progress import console, stderr_console
 from raylite.client.matching import count_matching_databases, iterate_async_generator_blocking
@@ -109,7 +110,7 @@ def _describe_outcome(outcome: MigrationOutcome) -> str:
         return "skipped, because the database was deleted"
     if outcome.error is not None:
         failed = f"{outcome.pending_migrations[0]} failed" if outcome.pending_migrations else "failed"
-        return f"{failed}: {': '.join(outcome.error)}"
+        return f"{failed}: {fit_advice(': '.join(outcome.error))}"
     if outcome.pending_migrations:
         return f"pending {', '.join(outcome.pending_migrations)}"
     return f"applied {', '.join(outcome.applied_migrations)}" if outcome.applied_migrations else "up to date"

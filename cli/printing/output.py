@@ -11,6 +11,7 @@ from typing import Final, cast
 import msgspec
 from rich.text import Text
 
+from raylite.cli.advice import fit_advice
 from raylite.cli.printing.escaping import (
     escape_control_characters,
     escape_json_for_terminal,
@@ -52,7 +53,8 @@ def is_at_terminal() -> bool:
 def print_error(error: Error) -> None:
     """Print an error on standard error."""
     stderr_console.print(
-        Text(type(error).__name__, "bold red") + Text(f": {escape_keeping_newlines(str(error))}", ""),
+        Text(type(error).__name__, "bold red")
+        + Text(f": {escape_keeping_newlines(fit_advice(str(error)))}", ""),
         soft_wrap=True,
     )
 

@@ -12,6 +12,7 @@ from typing import IO, cast
 
 import click
 
+from raylite.cli.advice import fit_advice
 from raylite.cli.printing.escaping import escape_keeping_newlines
 from raylite.cli.printing.rendering import Row, print_query_result
 from raylite.cli.shell.pager import PagedOutput, PagerClosed, default_pager_command
@@ -108,7 +109,7 @@ def print_warning(text: str) -> None:
 
 def print_error(text: str, excerpt: str = "") -> None:
     """Print an error message with its first word highlighted. The lines of `excerpt` follow without wrapping."""
-    first, space, rest = _wrap_message(text).partition(" ")
+    first, space, rest = _wrap_message(fit_advice(text)).partition(" ")
     click.echo(
         click.style(first, fg="red", bold=True) + space + rest + _escape_for_terminal(excerpt), err=True
     )
