@@ -16,15 +16,17 @@ from raylite.cli.commands.common import (
 )
 from raylite.cli.commands.help import Command, argument
 from raylite.cli.commands.target import (
+    database_or_pattern_argument,
     is_name_omitted,
     open_target,
     resolve_target,
-    target_argument,
     url_option,
 )
 from raylite.cli.files import INPUT_FILE_PARAM_TYPE
 from raylite.cli.printing import output
 from raylite.cli.printing.rendering import OUTPUT_MODES
+from raylite.protocol.patterns import is_glob_pattern
+from raylite.router.remote.address import database_name
 
 
 @click.command(
@@ -43,6 +45,8 @@ from raylite.cli.printing.rendering import OUTPUT_MODES
         "raylite execute shop --file schema.sql",
         'raylite execute shop "SELECT * FROM orders" --mode csv > orders.csv',
         'raylite execute --url http://127.0.0.1:8787/db/shop "SELECT * FROM orders"',
+        "# Read many databases",
+        "raylite execute 'sh*' \"SELECT count(*) FROM orders\"",
         "# Read from the replica in weur",
         "raylite execute shop --region weur --session first-unconstrained \\",
         '    --command "SELECT * FROM orders"',
@@ -50,7 +54,7 @@ from raylite.cli.printing.rendering import OUTPUT_MODES
         'raylite execute shop --at 2026-01-31T12:00Z --command "SELECT * FROM orders"',
     ],
 )
-@target_argument
+@database_or_pattern_argument
 @argument("text", "The SQL to run, instead of --command.", required=False, metavar="[SQL]")
 @click.option("-c", "--command", "sql", metavar="SQL", help="The SQL to run.")
 @click.option(
@@ -117,8 +121,11 @@ def execute(
     Rows are printed as they arrive, in any number, if the SQL is one statement or has only queries. --json instead
     prints one document in D1's format, within the size limit of a result. If columns share a name, each object in
     "results" keeps only the last one, so the document adds the keys "columns" and "rows" with the complete result.
+
+    With a pattern, the SQL must only read. It runs on every matching database, and the first column names each row's
+    database. A database that fails does not stop the others. The command then reports it, and the exit status is not 0.
     """
-    if text is None and is_name_omitted(name, url, data_dir):
+    if text is None and sql is None and path is None and is_name_omitted(name, url, data_dir):
         name, text = None, name
     target = resolve_target(name, url, data_dir)
     if sum(one is not None for one in (text, sql, path)) != 1:
@@ -127,6 +134,11 @@ def execute(
         raise click.UsageError("--session and --at cannot be used together.")
     if as_json and (mode or no_header):
         raise click.UsageError("--json cannot be used together with --mode or --no-header.")
+    is_pattern = is_glob_pattern(database_name(target))
+    if is_pattern and (create_it or any(one is not None for one in (constraint, moment, region))):
+        raise click.UsageError(
+            "A pattern cannot be used together with --session, --at, --region or --create."
+        )
     output.print_time_argument_as_utc(moment)
 
     from raylite.cli.execute.execution import ExecuteCommand
@@ -135,6 +147,11 @@ def execute(
 
     printer = ResultPrinter(None if as_json else mode or "table", headers=not no_header)
     with open_target(target, data_dir):
+        if is_pattern:
+            from raylite.cli.execute.across_databases import run_across_databases
+
+            run_across_databases(printer, target, read_sql(path) if path else text or sql or "", timeout)
+            return
         execution = ExecuteCommand(printer, target, region, create_it, timeout)
         if path is not None and constraint is None and moment is None:
             execution.run_file(path)

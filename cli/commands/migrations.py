@@ -12,17 +12,11 @@ import click
 
 from raylite.cli.commands.common import data_dir_option, json_option
 from raylite.cli.commands.help import Group, argument
-from raylite.cli.commands.target import open_target, resolve_target, url_option
+from raylite.cli.commands.target import database_or_pattern_argument, open_target, resolve_target, url_option
 from raylite.cli.printing import output
 from raylite.protocol import limits
 from raylite.protocol.errors.extras import require_extra
 
-database_or_pattern_argument = argument(
-    "name",
-    "The name of a database, or a pattern with *, ? or [...] that selects several. Quote a pattern in the shell. "
-    "Omit it if --url has the name.",
-    required=False,
-)
 parallel_databases_option = click.option(
     "--parallel",
     type=click.IntRange(1, limits.MAX_MULTI_DATABASE_CONCURRENCY),
@@ -211,7 +205,7 @@ def _migrate(
     target: str, folder: Path, parallel: int, data_dir: Path | None, *, apply: bool, as_json: bool
 ) -> None:
     from raylite.cli.migrations import report, single
-    from raylite.client.matching import is_glob_pattern
+    from raylite.protocol.patterns import is_glob_pattern
     from raylite.router.remote.address import database_name
 
     with open_target(target, data_dir):

@@ -29,7 +29,7 @@ from raylite.protocol.sql.splitting import split_sql_statements as split
 from raylite.protocol.sql.tokens import first_word, statement_type_keyword
 from raylite.router.background import background
 
-_READ_ONLY_KEYWORDS: Final = frozenset({"SELECT", "VALUES", "EXPLAIN"})
+READ_ONLY_KEYWORDS: Final = frozenset({"SELECT", "VALUES", "EXPLAIN"})
 _SQL_ERRORS_PREVENTING_AUTO_CREATE: Final = (
     "no such table",
     "syntax error",
@@ -124,7 +124,7 @@ class ExecuteCommand(msgspec.Struct, frozen=True):
 
 
 def _are_all_reads(statements: Sequence[str]) -> bool:
-    return bool(statements) and all(statement_type_keyword(one) in _READ_ONLY_KEYWORDS for one in statements)
+    return bool(statements) and all(statement_type_keyword(one) in READ_ONLY_KEYWORDS for one in statements)
 
 
 def _read_small_sql_file(path: Path) -> str:

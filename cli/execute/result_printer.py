@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 
 import msgspec
 
@@ -50,10 +51,18 @@ class ResultPrinter:
                 result.columns, result.rows, console.file, self.output_mode, headers=self._shows_headers
             )
 
-    def finish(self, bookmark: str = "") -> None:
+    def add_merged_result(self, result: Result, errors: Mapping[str, str]) -> None:
+        """Add the rows of many databases. The JSON output also gets the error of each database that failed."""
+        if self.output_mode is None:
+            self._json_results.append(_result_as_json(result) | {"success": not errors, "errors": errors})
+        elif len(result.columns) > 1:  # some database has answered
+            self.add_result(result)
+
+    def finish(self, bookmark: str = "", summary: str = "") -> None:
         """Print the collected results in JSON mode, or the counts of statements and changed rows in other modes.
 
-        `bookmark`, the log position that the statements saw, is also printed unless it is "".
+        `bookmark`, the log position that the statements saw, is also printed unless it is "". `summary` replaces the
+        counts.
         """
         if self.output_mode is None:
             output.print_json(
@@ -62,7 +71,9 @@ class ResultPrinter:
             return
         # In the other modes, standard output is data for a program.
         target = console if self.output_mode == "table" and self._shows_headers else stderr_console
-        if (meta := self._last_meta) is not None:
+        if summary:
+            target.print(summary)
+        elif (meta := self._last_meta) is not None:
             done = (
                 f"{count_with_noun(self.statement_count, 'statement')}, "
                 f"{count_with_noun(self.changed_row_count, 'row')} changed"

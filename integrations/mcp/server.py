@@ -14,14 +14,13 @@ from mcp.types import ToolAnnotations
 from raylite.client import api
 from raylite.client.execution.results import Result
 from raylite.client.execution.session_order import SessionExecutor
-from raylite.client.matching import is_glob_pattern
 from raylite.client.sessions import AsyncSession
 from raylite.client.sync import Database, Session
 from raylite.policies.session import ALWAYS_PRIMARY_SESSION_STATE
 from raylite.protocol.errors import DatabaseNotFound, Error, NotAllowed
 from raylite.protocol.features.vectors import EXCLUDE_VECTOR_OBJECTS_SQL
 from raylite.protocol.names import checked_database_name
-from raylite.protocol.patterns import name_matches_glob
+from raylite.protocol.patterns import is_glob_pattern, name_matches_glob
 from raylite.protocol.query import Value
 from raylite.protocol.sql.splitting import split_sql_statements
 from raylite.protocol.versions import RELEASE

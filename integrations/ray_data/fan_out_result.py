@@ -1,4 +1,4 @@
-"""Runs one read-only query on many databases through a gateway, and collects the rows in this process."""
+"""Runs one read-only query on many databases, and collects the rows in this process."""
 
 from __future__ import annotations
 
@@ -15,7 +15,9 @@ from raylite.protocol.config import DEFAULT_CONFIG
 from raylite.protocol.errors import DatabaseNotFound, Error, LimitExceeded
 from raylite.protocol.query import Answer, Rows, StatementMeta, Value
 
-_TOO_LARGE_ADVICE = "Aggregate in SQL, use a narrower pattern, or connect by name to get a Ray Dataset."
+_TOO_LARGE_ADVICE = (
+    "Aggregate in SQL, or use a narrower pattern. In the cluster, `raylite.query_all` has no such limit."
+)
 
 
 async def collect(

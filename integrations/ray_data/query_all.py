@@ -75,7 +75,8 @@ def query_all(
             the call still raises an error.
         timeout: The time limit for one attempt on one database, in seconds. The default is 30. Transient errors are
             retried for up to a minute.
-        token: For a URL, an API token for all databases. The default is the environment variable `RAYLITE_TOKEN`.
+        token: For a URL, an API token for a pattern or for all databases. Only its databases match. The default is the
+            environment variable `RAYLITE_TOKEN`.
         **options: Keyword arguments for `ray.data.read_datasource`, such as `num_cpus`.
 
     Raises:
