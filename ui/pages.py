@@ -20,9 +20,12 @@ from raylite.client.monitoring.load import (
 from raylite.client.monitoring.wording import describe_primary_placement, fault_tolerance_summary
 from raylite.protocol import limits
 from raylite.protocol.errors import Error
+from raylite.protocol.operations import ListDeletedDatabases
+from raylite.protocol.tokens import Scope
 from raylite.ui.charts import Chart
 from raylite.ui.database_list import DATABASE_NAME_COLUMN, DatabaseList
 from raylite.ui.database_page import DatabasePage
+from raylite.ui.deleted_list import DeletedList
 from raylite.ui.downloads import PendingDownloads
 from raylite.ui.grids import Grid, make_number_column_definition, make_text_column_definition
 from raylite.ui.location import Location
@@ -37,6 +40,7 @@ from raylite.ui.parts import (
 )
 from raylite.ui.system import System
 from raylite.ui.theme import STYLE_SHEET
+from raylite.ui.token_list import TokenList
 
 _MAX_BUSIEST_DATABASES: Final = 200
 
@@ -49,20 +53,30 @@ class WebPages:
         self._pending_downloads = downloads
         ui.add_css(STYLE_SHEET, shared=True)
         ui.page("/")(self.build_home_page)
+        ui.page("/deleted")(self.build_deleted_page)
+        ui.page("/tokens")(self.build_tokens_page)
         ui.page("/database/{name}", response_timeout=limits.ACTOR_START_TIMEOUT_SECONDS)(
             self.build_database_page
         )
 
     def build_home_page(self) -> RedirectResponse | None:
         """Build the page that lists all databases. A token for one database leads to that database instead."""
-        if own := self._system.grant.database:
+        if own := self._system.only_database:
             return RedirectResponse(f"/database/{own}")
-        add_page_header_and_layout("", self._system.caption)
+        header = add_page_header_and_layout("", self._system.caption)
+        if self._system.has_scope(Scope.ADMIN):
+            with header:
+                ui.link("Tokens", "/tokens").classes("text-white")
         if self._system.monitor:
             self._add_list_with_status(self._system.monitor)
         else:
-            DatabaseList(self._system)
+            self._add_database_list()
         return None
+
+    def _add_database_list(self) -> None:
+        DatabaseList(self._system)
+        if self._system.permits(ListDeletedDatabases.rule):
+            ui.link("Deleted databases", "/deleted")
 
     def _add_list_with_status(self, monitor: SystemMonitor) -> None:
         problems = ui.column().classes("w-full gap-1 empty:hidden")
@@ -76,7 +90,7 @@ class WebPages:
         with ui.element().classes("w-full grid grid-cols-2 md:grid-cols-4 gap-3"):
             figures = [*map(Statistic, ("Databases", "In hosts", "Hibernating", "Queries per second"))]
         with ui.column().classes("w-full min-h-[28rem] gap-2"):
-            DatabaseList(self._system)
+            self._add_database_list()
         add_heading("Busiest databases")
         busiest = Grid(_LOAD_GRID_COLUMNS, "No database is running", **{":getRowId": "p => p.data.name"})
         chart = Chart("Queries per second, by region")
@@ -102,6 +116,17 @@ class WebPages:
             chart.show_lines(series, LOADING_TEXT if series else "No database is running")
 
         ui.timer(PAGE_REFRESH_INTERVAL_SECONDS, show)
+
+    def build_deleted_page(self) -> None:
+        """Build the page that lists the deleted databases."""
+        add_page_header_and_layout("", self._system.caption)
+        DeletedList(self._system)
+
+    def build_tokens_page(self) -> None:
+        """Build the page that manages the tokens of all databases, or of the user's pattern."""
+        add_page_header_and_layout("Tokens", self._system.caption)
+        with ui.column().classes("w-full max-w-3xl gap-2"):
+            ui.timer(0, TokenList(None, self._system).refresh, once=True)
 
     async def build_database_page(self, name: str, request: Request) -> None:
         """Build the page of one database, at the location that the URL names."""

@@ -14,6 +14,7 @@ from raylite.client.catalogue import choose_admin
 from raylite.client.sync import Database
 from raylite.protocol.names import checked_database_name
 from raylite.protocol.operations import GetAccess, Operation
+from raylite.protocol.patterns import is_glob_pattern
 from raylite.protocol.regions import Regions
 from raylite.protocol.tokens import Grant, Rule, Scope
 from raylite.router.background import background
@@ -53,9 +54,15 @@ class System:
         return cls(admin, background.run(admin.send(GetAccess(database=name))), lambda: [gateway], gateway)
 
     @property
+    def only_database(self) -> str:
+        """The name of the user's only database, or "" if the user has a pattern or all databases."""
+        return "" if is_glob_pattern(self.grant.database) else self.grant.database
+
+    @property
     def caption(self) -> str:
-        """The gateway and the token's scope, or "" in the cluster."""
-        return self.url and f"{self.url} · {self.grant.scope} token"
+        """The gateway, the token's scope and any pattern, or "" in the cluster."""
+        pattern = f" for {self.grant.database}" if is_glob_pattern(self.grant.database) else ""
+        return self.url and f"{self.url} · {self.grant.scope} token{pattern}"
 
     @property
     def regions(self) -> Regions:
@@ -75,7 +82,8 @@ class System:
 
     def permits(self, rule: Rule) -> bool:
         """Return whether the user may send an operation with this rule."""
-        if rule.on_all and (self.grant.database or not self.has_scope(rule.on_all)):
+        is_on_all = not self.grant.database or (rule.is_filtered and not self.only_database)
+        if rule.on_all and not (is_on_all and self.has_scope(rule.on_all)):
             return False
         return not rule.on_database or any(map(self.has_scope, rule.on_database))
 

@@ -1,4 +1,4 @@
-"""Lists, creates and revokes the tokens of one database."""
+"""Lists, creates and revokes API tokens."""
 
 # pyright: reportUnknownMemberType=false, reportUnknownVariableType=false
 # NiceGUI leaves parts of its types open.
@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import asyncio
 from functools import partial
-from typing import Final
+from typing import Final, TypeVar
 
+from msgspec.structs import replace
 from nicegui import ui
 
 from raylite.client.sync import Database
@@ -29,13 +30,15 @@ from raylite.ui.parts import (
 )
 from raylite.ui.system import System
 
+ResultT = TypeVar("ResultT")
+
 _MAX_LISTED_TOKENS: Final = 200
 
 
 class TokenList:
-    """The tokens that are valid only for one database."""
+    """The tokens that are valid only for one database. Without a database, all that the user's own token manages."""
 
-    def __init__(self, database: Database, system: System) -> None:
+    def __init__(self, database: Database | None, system: System) -> None:
         self._database = database
         self._system = system
         self._list = ui.column().props("role=list").classes("w-full gap-2")
@@ -44,13 +47,24 @@ class TokenList:
         with add_toolbar():
             add_toolbar_button("Create token", "add", self._create)
             ui.space()
-            ui.label("Tokens for all databases also work here, and are not listed.").classes("muted text-xs")
+            if database:
+                note = (
+                    "Tokens for a matching pattern or for all databases also work here, and are not listed."
+                )
+                ui.label(note).classes("muted text-xs")
+
+    def _send(self, operation: ops.Operation[ResultT]) -> ResultT:
+        if self._database:
+            return self._system.send_to(self._database, operation)
+        return self._system.send(
+            replace(operation, database=operation.database or self._system.grant.database)
+        )
 
     async def refresh(self) -> None:
         """Read the tokens again."""
         listing = ops.ListTokens(limit=_MAX_LISTED_TOKENS + 1)
         try:
-            tokens = await asyncio.to_thread(self._system.send_to, self._database, listing)
+            tokens = await asyncio.to_thread(self._send, listing)
         except Error as error:
             show_error_messages(self._list, [str(error)])
             return
@@ -66,10 +80,11 @@ class TokenList:
         expiry = (
             f"valid until {token.expires[:16].replace('T', ' ')} UTC" if token.expires else "never expires"
         )
+        scope = token.scope if self._database else f"{token.scope} for {token.database or 'all databases'}"
         with add_toolbar().props("role=listitem"):
             with ui.column().classes("flex-1 gap-0 [overflow-wrap:anywhere]"):
                 ui.label(token.name).classes("font-medium")
-                ui.label(f"{token.scope} · created {token.created[:10]} · {expiry}").classes("muted text-xs")
+                ui.label(f"{scope} · created {token.created[:10]} · {expiry}").classes("muted text-xs")
             ui.button("Revoke", color="negative", on_click=partial(self._revoke, token.name)).props(
                 "flat no-caps"
             )
@@ -80,12 +95,19 @@ class TokenList:
                 lifetime = float(days.value or 0)
             except ValueError:
                 raise ParameterError(f"{days.value!r} is not a number of days") from None
-            operation = ops.CreateToken((name.value or "").strip(), Scope(scope.value), lifetime)
-            return self._system.send_to(self._database, operation)
+            covered = (databases.value or "").strip() if databases else ""
+            return self._send(
+                ops.CreateToken((name.value or "").strip(), Scope(scope.value), lifetime, database=covered)
+            )
 
-        form = FormDialog(f"Create a token for {self._database.name}")
+        form = FormDialog(f"Create a token for {self._database.name}" if self._database else "Create a token")
         with form.fields:
             name = form.add_input("Name")
+            databases = None
+            if not self._database:
+                databases = form.add_input(
+                    "Database or pattern", self._system.grant.database or "All databases"
+                )
             scope = ui.select([one.value for one in Scope], label="Scope", value=Scope.READ.value)
             scope.props(INPUT_FIELD_STYLE_PROPS).classes("w-full")
             days = form.add_input("Days until it expires", "Never")
@@ -100,5 +122,5 @@ class TokenList:
 
     async def _revoke(self, name: str) -> None:
         if await confirm(f"Revoke {name}, and the tokens derived from it? You cannot undo this.", "Revoke"):
-            await run_or_show_error(lambda: self._system.send_to(self._database, ops.RevokeToken(name)))
+            await run_or_show_error(lambda: self._send(ops.RevokeToken(name)))
             await self.refresh()
