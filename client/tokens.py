@@ -24,11 +24,11 @@ def create_token(
     By URL, the caller needs the `admin` scope wherever the new token is valid, and must not expire before it.
 
     Args:
-        name: A name that is unique in the system. If the caller's token is restricted to one database, the new name
-            begins with the caller's and a slash.
+        name: A name that is unique in the system. If the caller's token is restricted to one database or a pattern,
+            the new name begins with the caller's and a slash.
         scope: `"read"`, `"write"` or `"admin"`.
-        database: The name or URL of the only database for which the token is valid. With None or a gateway's URL, the
-            token is valid for all databases.
+        database: The name or URL of the only database for which the token is valid, or a pattern of names such as
+            `tenant-*`. With None or a gateway's URL, the token is valid for all databases.
         days: The time until the token expires, or 0 for never.
         replace: Whether to revoke an existing token of this name and database in the same transaction. This makes the
             call safe to repeat.
@@ -38,7 +38,7 @@ def create_token(
         The token's details, and its secret text in `token`.
 
     Raises:
-        ParameterError: The name, the scope or the lifetime is invalid.
+        ParameterError: The name, the scope, the pattern or the lifetime is invalid.
         NotAllowed: The name is in use, or there are too many tokens.
         DatabaseNotFound: The database does not exist.
         Unauthorized: The new token would have more rights than the caller's.
@@ -59,8 +59,9 @@ def list_tokens(database: str | None = None, *, token: str | None = None) -> lis
     """Return API tokens without their secrets, sorted by name. The call blocks. By URL, it needs the `admin` scope.
 
     Args:
-        database: A database's name or URL, for the tokens that are restricted to it. With None or a gateway's URL, the
-            list has all tokens.
+        database: A database's name or URL, for the tokens that are restricted to it. A pattern selects the tokens
+            for that same pattern, and those that they have created. With None or a gateway's URL, the list has all
+            tokens.
         token: The caller's API token for a URL. The default is the environment variable `RAYLITE_TOKEN`.
 
     Returns:
@@ -89,8 +90,8 @@ def revoke_token(name: str, database: str | None = None, *, token: str | None = 
 
     Args:
         name: The token's full name, as `list_tokens` returns it.
-        database: The name or URL of the database to which the token must be restricted. With None or a gateway's URL,
-            it can be any token.
+        database: The name or URL of the database or pattern among whose tokens `list_tokens` must show it. With None or
+            a gateway's URL, it can be any token.
         token: The caller's API token for a URL. The default is the environment variable `RAYLITE_TOKEN`.
 
     Raises:

@@ -35,7 +35,10 @@ def token() -> None:
             "its file, and manage its tokens. For all databases, also create, fork, move and limit them.",
         }
     },
-    examples=["raylite token create app --scope write --database shop --days 90"],
+    examples=[
+        "raylite token create app --scope write --database shop --days 90",
+        "raylite token create analyst --scope read --database 'tenant-*'",
+    ],
 )
 @argument("name", "A unique name for the token, such as the name of its user.")
 @click.option(
@@ -49,7 +52,8 @@ def token() -> None:
     default="",
     metavar="NAME",
     callback=refuse_empty,
-    help="Restrict the token to this database.  [default: the database in the URL, or else all databases]",
+    help="Restrict the token to this database, or to the names that match a pattern with *, ? or [...].  "
+    "[default: the database in the URL, or else all databases]",
 )
 @click.option(
     "--days",
@@ -86,7 +90,7 @@ def create(
     default="",
     metavar="NAME",
     callback=refuse_empty,
-    help="List only this database's tokens.  [default: the database in the URL, or else all tokens]",
+    help="List only the tokens of this database or pattern.  [default: the database in the URL, or else all tokens]",
 )
 @data_dir_option
 @json_option
@@ -106,7 +110,8 @@ def list_tokens_command(database: str, data_dir: Path | None, as_json: bool) -> 
     default="",
     metavar="NAME",
     callback=refuse_empty,
-    help="Look only among this database's tokens.  [default: the database in the URL, or else all tokens]",
+    help="Look only among the tokens of this database or pattern.  "
+    "[default: the database in the URL, or else all tokens]",
 )
 @data_dir_option
 @json_option
