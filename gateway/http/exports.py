@@ -6,6 +6,7 @@ use, unless the gateway's budget evicts it.
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -162,13 +163,16 @@ class ExportRoutes:
             raise RejectedRequest(
                 404, "the export is still running or has failed. Poll the export for its status."
             )
-
+        if not await asyncio.to_thread(export.path.exists):
+            raise RejectedRequest(
+                404, "the export's file was deleted, for example because the database was erased."
+            )
         return _Download(export, access)
 
     async def _start_export(self, access: Access, entry: DatabaseEntry, options: DumpOptions) -> str:
         database = await self._database_manager.open(entry.database_id)
         spool = self._directory
-        path = await spool.allocate_file_path()
+        path = await spool.allocate_file_path(entry.database_id)
         ticket = access.ticket
 
         async def work(disk: Hold, watch: ProgressCallback) -> Exported:

@@ -198,7 +198,7 @@ class ImportRoutes:
     async def _create_upload(self, request: Request, entry: DatabaseEntry, body: Init) -> dict[str, str]:
         spool = self._directory
         base = external_base_url(request)
-        path = await spool.allocate_file_path()
+        path = await spool.allocate_file_path(entry.database_id)
         key = self._uploads.add(
             access_of(request), partial(TrackedImportUpload, entry, body.etag.lower(), path, spool)
         )

@@ -49,13 +49,15 @@ class ImportExportDirectory:
         self._job_tasks: set[asyncio.Task[object]] = set()
         self._removals: set[asyncio.Task[None]] = set()
 
-    async def allocate_file_path(self) -> Path:
+    async def allocate_file_path(self, database_id: str) -> Path:
         """Return an unused path in this directory for a new import or export file.
+
+        The name has the database's id, by which the node's followers find the file when the database is erased.
 
         Raises `StorageFull` if the disk is full.
         """
         async with self._folder_lock:
-            return await threads.run_in_thread(self._allocate_path)
+            return await threads.run_in_thread(self._allocate_path, database_id)
 
     def start_job(
         self, work: Callable[[ProgressCallback], Coroutine[object, object, JobResultT]]
@@ -84,12 +86,12 @@ class ImportExportDirectory:
                 self._is_folder_created = False
                 await threads.run_in_thread(lambda: shutil.rmtree(self._folder, ignore_errors=True))
 
-    def _allocate_path(self) -> Path:
+    def _allocate_path(self, database_id: str) -> Path:
         with translate_temp_file_os_errors(self._folder):
             if not self._is_folder_created:
                 self._folder.mkdir(mode=0o700, parents=True)
                 self._is_folder_created = True
-        return self._folder / secrets.token_hex(8)
+        return self._folder / f"{database_id}-{secrets.token_hex(8)}"
 
 
 def _unlink_ignoring_errors(path: Path) -> None:

@@ -45,7 +45,7 @@ def test_transfer_waits_for_its_thread_when_cancelled_repeatedly():
 def test_spool_waits_for_the_thread_that_creates_its_folder(tmp_path):
     spool = ImportExportDirectory(tmp_path / "spool")
     spool._allocate_path = work = Blocked()
-    assert asyncio.run(work.outlasts_cancellation(spool.allocate_file_path()))
+    assert asyncio.run(work.outlasts_cancellation(spool.allocate_file_path("shop")))
 
 
 @pytest.mark.parametrize("step", ["open", "write"])
