@@ -44,6 +44,13 @@ from raylite.protocol.database_limits import DatabaseLimits, limits_of_new_datab
 from raylite.protocol.errors import OutcomeUnknown, ParameterError, Unavailable
 from raylite.protocol.features.feed import FeedSettingsChange
 from raylite.protocol.features.transfer import ImportCommittedReply, TransferFormat
+from raylite.protocol.features.undo import (
+    DEFAULT_COMMITS_PER_PAGE,
+    DEFAULT_SAMPLE_ROWS,
+    Commit,
+    Difference,
+    Undone,
+)
 from raylite.protocol.features.usage import Usage
 from raylite.protocol.features.vectors import VectorIndex
 from raylite.protocol.hosting import PlacementMode
@@ -183,6 +190,42 @@ class AsyncDatabase(AsyncDatabaseOrSession):
     async def restore(self, moment: Moment) -> Restored:
         """Restore the database to its state at an earlier bookmark or time. See `Database.restore`."""
         return await self._send(ops.Restore(await self._resolve_to_bookmark(moment)))
+
+    async def commits(
+        self,
+        since: Moment | None = None,
+        until: Moment | None = None,
+        *,
+        limit: int = DEFAULT_COMMITS_PER_PAGE,
+    ) -> list[Commit]:
+        """Return the database's latest commits, newest first. See `Database.commits`."""
+        first = "" if since is None else parse_bookmark_or_none(since) or ""
+        since_us = 0 if since is None or first else max(0, parse_past_time_us(since))
+        last = "" if until is None else await self._resolve_to_bookmark(until)
+        return list((await self._send(ops.ListCommits(first, since_us, last, limit))).commits)
+
+    async def diff(
+        self, start: Moment, end: Moment | None = None, *, rows: int = DEFAULT_SAMPLE_ROWS
+    ) -> Difference:
+        """Compare the schema and all tables at two points. See `Database.diff`."""
+        first = await self._resolve_to_bookmark(start)
+        last = (await self.span()).newest if end is None else await self._resolve_to_bookmark(end)
+        return await self._send(ops.Diff(first, last, rows))
+
+    async def undo(
+        self,
+        start: Moment,
+        end: Moment,
+        *,
+        exclude: Sequence[str] = (),
+        dry_run: bool = False,
+        rows: int = DEFAULT_SAMPLE_ROWS,
+    ) -> Undone:
+        """Reverse the changes between two points, and keep the later writes. See `Database.undo`."""
+        if isinstance(exclude, str) or not all(isinstance(name, str) for name in exclude):
+            raise ParameterError(f"exclude must be a list of table names, not {exclude!r}")
+        first, last = await self._resolve_to_bookmark(start), await self._resolve_to_bookmark(end)
+        return await self._send(ops.Undo(first, last, tuple(exclude), rows, bool(dry_run)))
 
     async def fork(
         self,

@@ -1,10 +1,11 @@
-"""A primary's time travel: reads, restores and forks of earlier states, and verification of cold storage."""
+"""A primary's time travel: reads, restores, undos and forks of earlier states, and verification of cold storage."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable
+import os
+from collections.abc import AsyncGenerator, Callable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -13,6 +14,9 @@ from raylite.actors.cold.fork import fork_start_position
 from raylite.actors.cold.past import copy_live_database
 from raylite.actors.features.files.imports import take_snapshot
 from raylite.actors.features.files.transfers import SnapshotWithLogPosition
+from raylite.actors.features.undo.apply import UndoJob
+from raylite.actors.features.undo.log import find_commit_after, list_commits
+from raylite.actors.features.undo.plan import PastStates, compare_states, plan_undo
 from raylite.actors.primary.archiving import ArchiveManager
 from raylite.actors.primary.opening import StartupRequestGate
 from raylite.actors.primary.restore_job import RestoreJob
@@ -22,11 +26,22 @@ from raylite.actors.storage.fork_clones import ForkClones
 from raylite.protocol import limits
 from raylite.protocol.bookmark import Bookmark
 from raylite.protocol.catalogue import Fork
-from raylite.protocol.errors import Corrupt, DatabaseNotFound, Error, NotAllowed, NotPrimary, Unreachable
+from raylite.protocol.errors import (
+    Corrupt,
+    DatabaseNotFound,
+    Error,
+    Interrupted,
+    LimitExceeded,
+    NotAllowed,
+    NotPrimary,
+    Unreachable,
+)
+from raylite.protocol.features.undo import CommitPage, Difference, Undone
 from raylite.protocol.query import Query
 from raylite.protocol.status import Restored, TimeSpan, Verified
 from raylite.runtime.platform import threads
 from raylite.runtime.platform.machine import boottime
+from raylite.runtime.platform.transfer_files import translate_temp_file_os_errors
 
 _SNAPSHOT_WAIT_SECONDS: Final = 1.0
 """Time that a read of the past waits for the writer, which the reader's own transaction may hold."""
@@ -85,15 +100,20 @@ class TimeTravel:
                 goal = Bookmark.parse(query.at)
                 deadline = boottime() + query.seconds
                 archive = self._require_archive_manager()
-                path = await self._rewind_live_copy(
-                    goal, deadline
-                ) or await archive.get_time_travel_database_file(goal)
+                path = await self._get_past_file(goal, deadline)
                 execution = await archive.query_past_state(query, path, deadline, cursor)
                 # The copy may have inherited a fault of the live file.
                 if isinstance(execution.error, Corrupt):
                     await threads.run_in_thread(partial(path.unlink, missing_ok=True))
                     await archive.get_time_travel_database_file(goal)
                 return execution, goal
+
+    async def _get_past_file(self, goal: Bookmark, deadline: float) -> Path:
+        """Return the cached file of a past state. A later request may evict it."""
+        archive = self._require_archive_manager()
+        return await self._rewind_live_copy(goal, deadline) or await archive.get_time_travel_database_file(
+            goal
+        )
 
     async def _rewind_live_copy(self, goal: Bookmark, deadline: float) -> Path | None:
         """Return a cached file of a past state, built from a copy of the live file, or None if that does not work.
@@ -164,7 +184,89 @@ class TimeTravel:
                     pages = await archive.rewind(path, goal, taken.bookmark, pages)
             job = RestoreJob(path, pages, taken.snapshot, bookmark, key, since)
             _, position = await self._startup_gate.run(self._database_id, job)
-        return Restored(str(position), job.bookmark_before_restore)
+        return Restored(str(position), job.previous_bookmark)
+
+    async def list_commits(self, since: str, since_us: int, until: str, limit: int) -> CommitPage:
+        """Return the newest commits in a range of the history. See `operations.ListCommits`."""
+        async with self._startup_gate.repeatable_request():
+            archive = self._require_archive_manager()
+            with self._startup_gate.track_as_query_in_flight(self._database_id, max(since, until)):
+                last = Bookmark.parse(until or (await archive.restorable_range()).newest)
+                await archive.upload_log_through(last)
+                first = Bookmark.parse(since) if since else None
+                return await archive.read(lambda one: list_commits(one, first, since_us, last, limit))
+
+    async def diff(self, start: str, end: str, rows: int) -> Difference:
+        """Compare the states at two bookmarks, with a sample of `rows` rows for each kind of change to a table."""
+        async with self._startup_gate.repeatable_request():
+            archive = self._require_archive_manager()
+            async with archive.temporary_folder() as folder, self._hold_states(start, end, folder) as states:
+                return await archive.run_on_past_states(partial(compare_states, states, rows))
+
+    async def undo(
+        self, start: str, end: str, exclude: Sequence[str], rows: int, dry_run: bool, key: bytes, since: str
+    ) -> Undone:
+        """Reverse the changes between two bookmarks, as one new log entry. See `operations.Undo` and `HistoryJob`.
+
+        Other writes wait only while the changed rows are written. Raises `UndoConflict`, and the errors of any write.
+        """
+        async with contextlib.AsyncExitStack() as stack:
+            async with self._startup_gate.repeatable_request():
+                archive = self._require_archive_manager()
+                folder = await stack.enter_async_context(archive.temporary_folder())
+                async with self._hold_states(start, end, folder) as states:
+                    plan = await archive.run_on_past_states(
+                        partial(plan_undo, states, exclude, rows, folder / "plan")
+                    )
+            job = UndoJob(plan, dry_run, key, since)
+            result, position = await self._startup_gate.run(self._database_id, job)
+        if result.execution_result.error is not None:
+            raise result.execution_result.error
+        bookmark = str(result.newest_seen_log_position)
+        if job.is_repeat:  # later writes may have followed, which a reversal of this undo must not include
+            async with self._startup_gate.repeatable_request():
+                await archive.upload_log_through(position)
+                bookmark = await archive.read(
+                    lambda one: find_commit_after(one, job.previous_bookmark, position)
+                )
+        return Undone(bookmark, job.previous_bookmark, plan.changes)
+
+    @contextlib.asynccontextmanager
+    async def _hold_states(self, start: str, end: str, folder: Path) -> AsyncGenerator[PastStates]:
+        """Yield the files of two past states, linked into `folder` so that the cache cannot evict them.
+
+        A thread that still works on them stops when the block ends.
+        """
+        began = boottime()
+        limit = limits.IMPORT_EXPORT_TIMEOUT_SECONDS
+        has_ended = False
+
+        def poll() -> None:
+            if has_ended:
+                raise Interrupted("the comparison")
+            if (took := round(boottime() - began)) > limit:
+                raise LimitExceeded(
+                    "the comparison's run time", took, limit, "seconds", "Fork the earlier state."
+                )
+
+        def hold(cached: Path, link: Path) -> Path:
+            with translate_temp_file_os_errors(folder):
+                folder.mkdir(exist_ok=True)
+            try:
+                os.link(cached, link)
+            except OSError:  # the cache may be on another disk
+                return cached
+            return link
+
+        with self._startup_gate.track_as_query_in_flight(self._database_id, max(start, end)):
+            files = []
+            for name, bookmark in (("start", start), ("end", end)):
+                cached = await self._get_past_file(Bookmark.parse(bookmark), began + limit)
+                files.append(await threads.run_in_thread(hold, cached, folder / name))
+            try:
+                yield PastStates(self._database_id, start, end, files[0], files[1], poll)
+            finally:
+                has_ended = True
 
     async def fork(self, fork_id: str, bookmark: str) -> Fork:
         """Create a fork's first snapshot in cold storage, at a bookmark or, for "", at the current state.

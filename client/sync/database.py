@@ -30,6 +30,13 @@ from raylite.protocol.config import DEFAULT_CONFIG
 from raylite.protocol.database_limits import DatabaseLimits
 from raylite.protocol.errors import TransactionLost
 from raylite.protocol.features.feed import FeedSettingsChange
+from raylite.protocol.features.undo import (
+    DEFAULT_COMMITS_PER_PAGE,
+    DEFAULT_SAMPLE_ROWS,
+    Commit,
+    Difference,
+    Undone,
+)
 from raylite.protocol.features.usage import Usage
 from raylite.protocol.features.vectors import VectorIndex
 from raylite.protocol.limits import LONG_OPERATION_SECONDS
@@ -328,6 +335,94 @@ class Database(DatabaseOrSession):
             ```
         """
         return background.run(self._inner.restore(moment), LONG_OPERATION_SECONDS)
+
+    def commits(
+        self,
+        since: Moment | None = None,
+        until: Moment | None = None,
+        *,
+        limit: int = DEFAULT_COMMITS_PER_PAGE,
+    ) -> list[Commit]:
+        """Return the database's latest commits, newest first, as far back as time travel reaches.
+
+        Args:
+            since: List only commits after this bookmark or time.
+            until: List only commits up to this bookmark or time. For the next page, pass the last commit's `previous`.
+            limit: The most commits to return, up to 1,000.
+
+        Raises:
+            BookmarkError: A bookmark is not in the retained history.
+            NotAllowed: Cold storage is disabled.
+
+        Example:
+            ```python
+            for commit in db.commits(since="1 hour ago", limit=3):
+                print(commit.bookmark, commit.size_bytes)
+            ```
+        """
+        return run_read_only_coroutine(self._inner.commits(since, until, limit=limit), LONG_OPERATION_SECONDS)
+
+    def diff(
+        self, start: Moment, end: Moment | None = None, *, rows: int = DEFAULT_SAMPLE_ROWS
+    ) -> Difference:
+        """Compare the schema and all tables at two points. The comparison does not block writes.
+
+        Args:
+            start: A bookmark or a time, as for `Database.at`.
+            end: Another one, which can also be the earlier. The default is the current state.
+            rows: How many of each table's inserted, updated and deleted rows to show, up to 1,000. All are counted.
+
+        Returns:
+            The changes that lead from `start` to `end`.
+
+        Raises:
+            Error: A past state could not be read. See `Database.at`.
+
+        Example:
+            ```python
+            before = db.span().newest
+            db.execute("DELETE FROM orders")
+            for table in db.diff(before).tables:
+                print(table.table, table.inserted, table.updated, table.deleted)
+            ```
+        """
+        return run_read_only_coroutine(self._inner.diff(start, end, rows=rows), LONG_OPERATION_SECONDS)
+
+    def undo(
+        self,
+        start: Moment,
+        end: Moment,
+        *,
+        exclude: Sequence[str] = (),
+        dry_run: bool = False,
+        rows: int = DEFAULT_SAMPLE_ROWS,
+    ) -> Undone:
+        """Reverse the changes of rows between two points in one transaction, and keep the later writes.
+
+        The changes include what triggers and foreign key actions did, so these do not run again.
+
+        Args:
+            start: The bookmark or time just before the mistake.
+            end: The bookmark or time just after it.
+            exclude: The tables to leave as they are.
+            dry_run: Roll the transaction back. The call still returns the changes, and raises for a conflict.
+            rows: The size of the result's samples, as for `Database.diff`.
+
+        Raises:
+            UndoConflict: A later write conflicts, the schema has changed, or a changed table is not supported.
+            NotAllowed: The database is protected.
+            OutcomeUnknown: The undo may or may not have been committed.
+            Error: A past state could not be read, or the write failed, for example at the size limit.
+
+        Example:
+            ```python
+            db.execute("DELETE FROM orders")
+            (mistake,) = db.commits(limit=1)
+            db.undo(mistake.previous, mistake.bookmark)
+            ```
+        """
+        undoing = self._inner.undo(start, end, exclude=exclude, dry_run=dry_run, rows=rows)
+        return background.run(undoing, LONG_OPERATION_SECONDS)
 
     def fork(
         self,

@@ -1,0 +1,1 @@
+"""Lists commits, compares past states, and undoes the changes between two of them."""
