@@ -23,7 +23,7 @@ from raylite.protocol.rebuilt import UNREAD_RECOVERY_POINT
 from raylite.protocol.replication import messages as m
 from raylite.protocol.system import REGISTRY_ACTOR_NAME, REGISTRY_DATABASE_NAME, primary_actor_name
 from raylite.runtime.platform.retry import retry
-from raylite.runtime.ports.listing import list_databases
+from raylite.runtime.ports.listing import list_every_database
 from raylite.runtime.ports.rpc import ActorMethodCaller, make_actor_proxy, route_calls_through_host
 from raylite.runtime.stream.codec import decode_wire_message, encode_wire_message
 
@@ -86,11 +86,16 @@ async def wake_and_read_positions(call: ActorMethodCaller, databases: Positions)
 
     async def upload(database_id: str) -> Bookmark | None:
         try:
-            entry: DatabaseEntry = await call(REGISTRY_ACTOR_NAME, "wake", databases[database_id].name)
+            entry: DatabaseEntry = await call(REGISTRY_ACTOR_NAME, "lookup", database_id)
         except DatabaseNotFound:
             return None
         if entry.database_id != database_id:
             return None
+        entry = await call(REGISTRY_ACTOR_NAME, "wake", entry.name)
+        if (
+            entry.database_id != database_id
+        ):  # it was renamed or deleted in between, which the retry finds out
+            raise DatabaseNotFound(entry.name)
         located = route_calls_through_host(call, entry.primary_host_actor)
         primary = make_actor_proxy(Primary, located, primary_actor_name(entry.name), _UPLOAD_SECONDS)
         return await primary.upload_commit_position(database_id)
@@ -115,13 +120,13 @@ async def _position(name: str, upload: Awaitable[Bookmark | None]) -> CommitPosi
 
 
 async def _list_entries(call: ActorMethodCaller) -> list[DatabaseEntry]:
-    entries = await list_databases(call)
+    entries = await list_every_database(call)
     if all(one.last_cold_storage_recovery != UNREAD_RECOVERY_POINT for one in entries):
         return entries
     name = ""
     while name := await call(REGISTRY_ACTOR_NAME, "read_recovery_points", name, seconds=_UPLOAD_SECONDS):
         pass
-    return await list_databases(call)
+    return await list_every_database(call)
 
 
 async def _ask_followers(call: ActorMethodCaller, hibernating: Sequence[DatabaseEntry]) -> Positions:
