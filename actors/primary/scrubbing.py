@@ -100,7 +100,8 @@ class _ScrubStep(InternalWriteJob):
         self.is_last = False
 
     def run(self, file: PrimaryDatabaseFile, seconds: float, refusal: Error | None) -> JobResult:
-        if refusal is not None:
+        # A scrub changes no row, and a read-only database has deleted rows too.
+        if refusal is not None and refusal is not file.engine.query_tracer.read_only_error:
             return file.build_unexecuted_query_result(refusal)
         self.start = file.newest_entry_position
         with closing(file.snapshot()[0]) as snapshot:

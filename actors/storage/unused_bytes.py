@@ -1,8 +1,7 @@
 """Finds the bytes of a SQLite file that hold no data, and so can hold deleted rows (https://sqlite.org/fileformat2.html).
 
 They are the free pages, the gap and the freeblocks of each b-tree page, and the end of each last overflow page.
-`PRAGMA secure_delete` would leave many of them: the copies of cells that a balancing has moved, and all that was freed
-without it. Fragments between cells, which have up to three bytes, are not found.
+Fragments between cells, which have up to three bytes, are not found.
 """
 
 from __future__ import annotations

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import math
 from collections.abc import Awaitable, Callable
-from contextlib import AbstractAsyncContextManager
 from typing import Final
 
 from raylite.actors.cold.archive import Archive
@@ -19,7 +19,7 @@ from raylite.actors.registry.lifecycle.hibernation import MIN_IDLE_SECONDS_BEFOR
 from raylite.actors.registry.work_queue import WorkQueue
 from raylite.protocol import limits
 from raylite.protocol.catalogue import DatabaseEntry
-from raylite.protocol.errors import DatabaseNotFound, Error, Unreachable
+from raylite.protocol.errors import DatabaseNotFound, Error, Unavailable, Unreachable
 from raylite.protocol.jurisdictions import id_suffix_of
 from raylite.protocol.system import Settings
 from raylite.runtime.platform.machine import boottime
@@ -27,10 +27,12 @@ from raylite.runtime.platform.machine import boottime
 MAX_CONCURRENT_EXPIRIES: Final = 4
 """Maximum number of hibernating databases that are inspected or awake for a sweep at a time."""
 _DATABASES_PER_PAGE: Final = 200
+_RETRY_SECONDS: Final = 23 * 3600.0
+"""Time after which a failed or unfinished expiry continues. With the job's interval, that is within a day."""
 _REHIBERNATE_SECONDS: Final = 10.0
 """Time for which the registry tries to hibernate a database again after its sweep."""
 
-AwakePrimary = Callable[[DatabaseEntry, float, float], AbstractAsyncContextManager[Primary]]
+AwakePrimary = Callable[[DatabaseEntry, float, float], contextlib.AbstractAsyncContextManager[Primary]]
 """Wakes a database for a block. See `FollowerReconciler.awake_primary`."""
 
 
@@ -95,7 +97,7 @@ class HistoryExpirer:
 
     def _begin_inspection(self, *database_ids: str) -> Awaitable[None]:
         now = self._now()
-        return self._schedule.begin_inspection(database_ids, now, now + _pause_seconds())
+        return self._schedule.begin_inspection(database_ids, now, now + limits.COLD_MAINTENANCE_SECONDS)
 
     async def _attempt(self, database_id: str, settled_at: float) -> None:
         async with self._slots:
@@ -109,7 +111,12 @@ class HistoryExpirer:
             except DatabaseNotFound:
                 pass
             except Error as error:
-                until = self._now() + _pause_seconds() + 2 * limits.COLD_MAINTENANCE_SECONDS
+                # After an outage, the due time of `_begin_inspection` stays.
+                retry_at = self._now() + (0.0 if isinstance(error, Unavailable) else _RETRY_SECONDS)
+                if not isinstance(error, Unavailable):
+                    with contextlib.suppress(Error):
+                        await self._schedule.set_due(database_id, retry_at)
+                until = retry_at + 2 * limits.COLD_MAINTENANCE_SECONDS
                 self._failures[database_id] = f"database {name!r}: {error.summary}", until
 
     async def _expire(self, entry: DatabaseEntry, settled_at: float) -> None:
@@ -119,7 +126,7 @@ class HistoryExpirer:
             await self._sweep(entry)
             await self._begin_inspection(database_id)
             due_at = await asyncio.to_thread(self._find_due_time, database_id, settled_at)
-            due_at = max(due_at, self._now() + _pause_seconds())
+            due_at = max(due_at, self._now() + _RETRY_SECONDS)
         await self._schedule.set_due(database_id, due_at if math.isfinite(due_at) else None)
 
     async def _sweep(self, entry: DatabaseEntry) -> None:
@@ -156,11 +163,6 @@ class HistoryExpirer:
         expires_at = RetentionPass(archive, self._now, seconds).next_deletion_time(settled_at)
         if expires_at <= settled_at:
             return expires_at
-        # The retention clock lags by one to two days.
+        # The retention clock lags by at least a day.
         lagging_at = expires_at + limits.UNREFERENCED_OBJECT_GRACE_SECONDS
-        return min(scrub_at, max(lagging_at, self._now() + _pause_seconds()))
-
-
-def _pause_seconds() -> float:
-    """Return the time after which a failed or unfinished expiry continues. The job's interval is part of the day."""
-    return limits.COLD_RETENTION_CHECK_SECONDS - limits.COLD_MAINTENANCE_SECONDS
+        return min(scrub_at, max(lagging_at, self._now() + _RETRY_SECONDS))
