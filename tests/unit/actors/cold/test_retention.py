@@ -28,7 +28,7 @@ from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.fork import fork
 from raylite.actors.cold.manifest import SnapshotState, read_manifest
 from raylite.actors.cold.names import fork_retention_pin_name
-from raylite.actors.cold.retention import RetentionPass, RetentionResult
+from raylite.actors.cold.retention import RetentionPass, RetentionResult, delete_archive
 from raylite.actors.cold.snapshot import write_snapshot
 from raylite.actors.cold.timeline import restorable_range, restore_point_at_time
 from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT, PAGE_SIZE
@@ -437,6 +437,35 @@ def test_backup_keeps_a_quiet_database_for_its_retention_after_the_deletion(stor
     is_gone = is_purged and days > 30
     assert store.list("databases") == ([] if is_gone else lived.list("databases"))
     assert bool(store.list("deleted")) != is_gone
+
+
+def test_backup_drops_a_deleted_database_of_which_cold_storage_keeps_only_what_forks_need(store, lived):
+    source = lived.copy()
+    for name, _ in Archive(source, DATABASE).list_snapshots():
+        source.delete(str(name))
+    for _ in range(2):
+        store.time += 40 * DAY
+        expire_backup(source, store, [])
+    assert store.list("databases") == []
+
+
+@pytest.mark.parametrize("is_pinned", [False, True])
+def test_next_deletion_time_predicts_each_pass(store, log, is_pinned):
+    archive = Archive(store, DATABASE)
+    if is_pinned:
+        fork(archive, FORK, log.position(25), lambda: 0.0)
+    sweeper, deletions = RetentionPass(archive, store.now), 0
+    for _ in range(40):
+        store.time += DAY
+        due_at, before = sweeper.next_deletion_time(store.time), set(store.objects)
+        sweeper.delete_history_expired_at(store.time)
+        assert (due_at <= store.time) == (set(store.objects) != before)
+        deletions += due_at <= store.time
+    assert deletions > 1
+    assert sweeper.next_deletion_time(store.time) == (store.time + 1 if is_pinned else float("inf"))
+    if is_pinned:
+        delete_archive(store, FORK, store.time)
+        assert sweeper.next_deletion_time(store.time) <= store.time
 
 
 def test_database_that_one_backup_did_not_list_yet_does_not_count_as_deleted(store):
