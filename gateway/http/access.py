@@ -98,16 +98,14 @@ class Access:
             DatabaseNotFound: The token's pattern covers the name, but no database has it.
         """
         self._is_query = self._is_query or rule is Rules.QUERY
+        if rule.on_all:
+            token = token_of(self.request, self._authorizer) if rule.is_filtered else None
+            if not await self._check(rule.on_all, token.pattern if token else ""):
+                return False
         for scope in rule.on_database:
             if await self._check(scope, self.name, may_be_deleted=rule is UndeleteDatabase.rule):
-                break
-        else:
-            if rule.on_database:
-                return False
-        if rule.on_all is None:
-            return True
-        token = token_of(self.request, self._authorizer) if rule.is_filtered else None
-        return await self._check(rule.on_all, token.pattern if token else "")
+                return True
+        return not rule.on_database
 
     def restrict(self, operation: OperationT) -> OperationT:
         """Narrow the `pattern` of an operation whose rule is filtered to the databases that the token covers."""
