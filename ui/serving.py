@@ -21,6 +21,7 @@ from starlette.responses import PlainTextResponse, RedirectResponse
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from raylite.protocol.errors import Unreachable
+from raylite.protocol.patterns import is_glob_pattern
 from raylite.runtime.platform.machine import describe_exception
 from raylite.ui.downloads import DOWNLOAD_ROUTE, PendingDownloads
 from raylite.ui.pages import WebPages
@@ -84,7 +85,9 @@ def build_asgi_app(system: System, key: str) -> FastAPI:
 
 def serve(system: System, host: str, port: int, name: str, ready: Callable[[str], None]) -> None:
     """Serve the web pages until Ctrl-C. `ready` is called with the URL of the database `name`, or of the list."""
-    if name:
+    if is_glob_pattern(name):
+        name = ""
+    elif name:
         system.connect(name)
     key = secrets.token_urlsafe(16)
     try:
