@@ -11,6 +11,7 @@ from types import SimpleNamespace
 import pytest
 from tests.unit.catalogue_database import CatalogueDatabase
 
+from raylite.actors.registry.catalogue import schema
 from raylite.actors.registry.catalogue.tokens import TokenStore
 from raylite.gateway.http.ports import Leave
 from raylite.gateway.http.tokens import TokenAuthorizer
@@ -22,6 +23,7 @@ from raylite.protocol.errors import (
     ParameterError,
     Unauthorized,
     Unreachable,
+    UnsupportedVersion,
 )
 from raylite.protocol.tokens import (
     Scope,
@@ -207,6 +209,20 @@ def book(catalogue):
 
 async def stored(book):
     return [one for one, _ in await book.list_page("", "", 100)]
+
+
+def test_earlier_reader_takes_no_token_of_a_pattern_for_one_of_all_databases(catalogue, book) -> None:
+    async def case() -> None:
+        creator = await book.add(made("service", Scope.ADMIN, "tenant-*")[0])
+        await book.add(made("app", Scope.READ, SHOP)[0], creator.token_id)
+        with pytest.raises(Unauthorized):
+            await book.add(made("everything", Scope.READ)[0], creator.token_id)
+        rows = await catalogue.run_statement("SELECT database_id, creator_pattern FROM tokens ORDER BY name")
+        assert rows == [("tenant-*", ""), (SHOP, "tenant-*")]  # only "" means all databases
+        with pytest.raises(UnsupportedVersion):  # raylite 0.5 would ignore `creator_pattern`
+            await schema.migrate(catalogue.run_statements, schema.MIGRATIONS[:13])
+
+    run(case)
 
 
 def test_tokens_are_stored_listed_and_revoked(book: TokenStore) -> None:
