@@ -1055,7 +1055,7 @@ class Registry:
         Raises:
             DatabaseNotFound: No database has this name, or its id is not `database_id`.
             DatabaseExists: The new name is taken.
-            Unreachable: The primary cannot be stopped now. The name has not changed.
+            NotChanged: The primary cannot be stopped now.
         """
         await self.ready()
         entry = await self._renamer.rename(name, database_id, new_name)
@@ -1067,7 +1067,7 @@ class Registry:
 
         Raises:
             DatabaseNotFound: No database has this name, or its id is not `database_id`.
-            Unreachable: The upload did not finish in time, and `force` is false.
+            NotChanged: The upload did not finish in time, and `force` is false.
         """
         async with self._deleting():
             await self._deleter.delete(name, database_id, force=force)

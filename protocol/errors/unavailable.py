@@ -116,6 +116,26 @@ class DrainIncomplete(Unavailable):
         return f"node {self.node} is not drained: {self.reason}"
 
 
+class NotChanged(Unavailable):
+    """A database was not deleted or renamed, because its primary or cold storage is not ready for that.
+
+    Attributes:
+        what: The change that was not made.
+        reason: What stood in its way.
+    """
+
+    advice = "Try again, and run `raylite status` on a cluster node if the error persists."
+
+    def __init__(self, what: str, reason: str, advice: str = "") -> None:
+        super().__init__(what, reason)
+        self.what = what
+        self.reason = reason
+        self._override_default_advice(advice)
+
+    def _format_summary(self) -> str:
+        return f"{self.what}: {self.reason}"
+
+
 class KeyForgotten(Unavailable):
     """The primary did not run a write, because it can no longer tell whether the same write was already applied.
 

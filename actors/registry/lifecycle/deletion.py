@@ -14,7 +14,7 @@ from raylite.actors.registry.placement.reconciler import DatabaseActorReconciler
 from raylite.protocol import limits
 from raylite.protocol.catalogue import DatabaseEntry, DatabaseState
 from raylite.protocol.database_limits import check_not_protected
-from raylite.protocol.errors import Error, Unreachable
+from raylite.protocol.errors import Error, NotChanged
 from raylite.protocol.query import Statement
 from raylite.protocol.system import primary_actor_name
 from raylite.runtime.platform.machine import boottime
@@ -86,7 +86,7 @@ class DatabaseDeleter:
             Minus infinity if the database has hibernated, or has lost its name, so that the caller must start over.
 
         Raises:
-            Unreachable: The upload did not finish in time, and `force` is false.
+            NotChanged: The upload did not finish in time, and `force` is false.
         """
         reason = f"the upload did not finish within {limits.LAST_UPLOAD_SECONDS:g} s"
         may_have_stopped = False
@@ -111,11 +111,11 @@ class DatabaseDeleter:
         if may_have_stopped:
             async with self._databases.lock_and_get_current_entry(entry):
                 self._reconciler.restart_database_actors(entry.name)
-        raise Unreachable(
+        raise NotChanged(
             f"database {entry.name!r} was not deleted, because an undelete would lack its last writes",
             reason,
             "Try again when the database and cold storage are available. To give up those writes, "
-            "use `force` or `erase`.",
+            "delete it with the option `force` or `erase`.",
         )
 
     def _primary(self, entry: DatabaseEntry) -> Primary:

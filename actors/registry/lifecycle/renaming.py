@@ -14,7 +14,7 @@ from raylite.actors.registry.placement.moves import DatabaseMover
 from raylite.actors.registry.placement.reconciler import DatabaseActorReconciler
 from raylite.policies.failover import Urgency
 from raylite.protocol.catalogue import DatabaseEntry, DatabaseState
-from raylite.protocol.errors import DatabaseExists, Error, Unreachable
+from raylite.protocol.errors import DatabaseExists, Error, NotChanged, Unreachable
 from raylite.protocol.names import checked_database_name
 from raylite.protocol.system import primary_actor_name
 
@@ -67,13 +67,17 @@ class DatabaseRenamer:
         if entry.state is not DatabaseState.ACTIVE:
             return
         actor = primary_actor_name(entry.name)
+        refusal = f"database {entry.name!r} was not renamed"
         if self._locations.is_lost(entry.primary_process):  # the failover needs the lock
-            raise Unreachable(actor, "its node is lost, and the database has not failed over yet")
-        if not entry.primary_host_actor:  # its file spares the successor a download
-            node = self._locations.node_of(entry, actor) or await self._locations.look_up(actor)
-            self._reconciler.node_with_file[entry.database_id] = node
-        await self._mover.drain(entry, Urgency.PLANNED)
-        await self._reconciler.stop_primary(entry.name)
+            raise NotChanged(refusal, "its primary's node is lost, and it has not failed over yet")
+        try:
+            if not entry.primary_host_actor:  # its file spares the successor a download
+                node = self._locations.node_of(entry, actor) or await self._locations.look_up(actor)
+                self._reconciler.node_with_file[entry.database_id] = node
+            await self._mover.drain(entry, Urgency.PLANNED)
+            await self._reconciler.stop_primary(entry.name)
+        except Unreachable as error:
+            raise NotChanged(refusal, error.summary) from error
 
     def _continue_work(self, entry: DatabaseEntry, name: str) -> None:
         self._reconciler.schedule_reconcile(name)
