@@ -6,6 +6,8 @@ import asyncio
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Final
 
+import msgspec
+
 from raylite.actors.cold.erasure import list_fork_ids
 from raylite.actors.registry.catalogue.catalogue import Catalogue
 from raylite.actors.registry.erasure.store import COLD_STORAGE, ErasureStore, to_json
@@ -26,9 +28,10 @@ _LIST_DELETED: Final = """SELECT * FROM (
   SELECT name, id, deleted_us, FALSE FROM former JOIN deleted USING (id) WHERE became = ''
   UNION ALL
   SELECT name, id, erased_us, TRUE FROM erasures WHERE id = head AND head IN (
-    SELECT head FROM erasure_steps JOIN erasures USING (id)
-    WHERE NOT due_us AND place NOT IN (SELECT value FROM json_each(?1)))
+    SELECT head FROM erasure_steps JOIN erasures USING (id) LEFT JOIN deleted USING (id) WHERE NOT due_us
+    AND place NOT IN (SELECT key FROM json_each(?1) WHERE NOT instr(coalesce(members, x''), unhex(value))))
 ) WHERE name GLOB ?2 AND (name, id) > (?3, ?4) ORDER BY name, id LIMIT ?5"""
+"""`?1` has the retired followers, each with its name as `members` encodes it. One counts only where it was a member."""
 
 
 class Remains:
@@ -76,7 +79,7 @@ class Remains:
         retired = await self._find_retired({str(one) for (one,) in waiting} - await self.present_followers())
         rows = await self._run(
             _LIST_DELETED,
-            to_json(retired),
+            msgspec.json.encode({one: msgspec.msgpack.encode(one).hex() for one in sorted(retired)}).decode(),
             listing.pattern or "*",
             listing.after,
             listing.after_id or "~",
