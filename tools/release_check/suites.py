@@ -97,6 +97,7 @@ def discover(commit: str) -> list[Suite]:
         Suite("seeds/system", ("simulate-system", *seeds, f"--seeds={SYSTEM_SEEDS}")),
         Suite("seeds/history", ("simulate-system", "--history", *seeds, f"--seeds={SYSTEM_SEEDS}")),
         Suite("seeds/backups", ("simulate-system", "--backups", *seeds, f"--seeds={BACKUP_SEEDS}")),
+        Suite("seeds/chores", ("simulate-system", "--chores", *seeds, f"--seeds={BACKUP_SEEDS}")),
         Suite("seeds/liveness", ("simulate-system", "--liveness", *seeds, f"--seeds={SYSTEM_SEEDS}")),
         Suite("seeds/regions", ("simulate-regions", *seeds, f"--seeds={SYSTEM_SEEDS}")),
         *(Suite(name, (name,)) for name in whole),

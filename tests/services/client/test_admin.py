@@ -136,6 +136,33 @@ def delete(send, db):
     assert db.name not in raylite.list_databases()
 
 
+@checks(ops.RenameDatabase)
+def rename(send, db):
+    assert send(ops.RenameDatabase(f"{db.name}-new", database=db.name)).name == f"{db.name}-new"
+    assert rows(f"{db.name}-new") == [(1,)]
+
+
+@checks(ops.EraseDatabase)
+def erase(send, db):
+    database_id = db.info().database_id
+    assert send(ops.EraseDatabase(database=db.name)) == raylite.Erasure(
+        db.name, database_id, is_complete=True
+    )
+    assert raylite.list_databases(db.name) == raylite.list_deleted_databases(db.name) == []
+
+
+@checks(ops.ListDeletedDatabases)
+def list_deleted(send, db):
+    ids = []
+    for _ in range(2):
+        ids.append(raylite.connect(db.name, create=True).info().database_id)
+        raylite.delete_database(db.name)
+    (first,) = send(ops.ListDeletedDatabases(db.name, limit=1)).databases
+    (second,) = send(ops.ListDeletedDatabases(db.name, first.name, first.database_id)).databases
+    assert [first.database_id, second.database_id] == sorted(ids)
+    assert send(ops.ListDeletedDatabases(db.name, db.name)).databases == ()
+
+
 @checks(ops.UndeleteDatabase)
 def undelete(send, db):
     former = db.info().database_id

@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from tests.simulation.system import backups, history, liveness, regions
+from tests.simulation.system import backups, chores, history, liveness, regions
 from tests.simulation.system.room import Played, Scenario, play
 from tests.simulation.system.run import HOSTED, Report, everything
 
@@ -52,6 +52,9 @@ def main() -> int:
     parser.add_argument(
         "--regions", action="store_true", help="lose a region or a node, and require service and convergence"
     )
+    parser.add_argument(
+        "--chores", action="store_true", help="rename, fork, undelete and erase tenants while history expires"
+    )
     given = parser.parse_args()
     scenario, options = partial(everything, hosted_share=given.hosted), {"resident": given.resident}
     if given.liveness:
@@ -60,6 +63,8 @@ def main() -> int:
         scenario = history.merged_history
     elif given.backups:
         scenario, options = backups.backups, backups.OPTIONS
+    elif given.chores:
+        scenario, options = chores.chores, chores.options
     elif given.regions:
         scenario, options = regions.lose_and_return, regions.options
     number: int | None = given.defect
