@@ -17,15 +17,35 @@ from raylite.ui.location import Location, Navigator
 from raylite.ui.parts import add_toolbar, add_toolbar_button, run_or_show_error
 
 _VISIBLE_CHARACTERS: Final = 160
+# The text is selected, because the clipboard API is missing on a page without TLS, unless its host is loopback.
+_QUERY_CELL_JS: Final = """p => {
+    const add = (parent, tag, values) => parent.appendChild(Object.assign(document.createElement(tag), values));
+    const cell = document.createElement('div');
+    add(cell, 'div', {textContent: p.value, className: 'line-clamp-5'});
+    if (p.data.scans) add(cell, 'div', {textContent: 'Full scans: ' + p.data.scans, className: 'muted'});
+    if (p.data.index) {
+        const row = add(cell, 'div', {className: 'flex no-wrap items-center gap-2 my-1'});
+        add(row, 'span', {textContent: 'Suggested index:', className: 'muted whitespace-nowrap'});
+        const sql = add(row, 'span', {textContent: p.data.index, className: 'code min-w-0'});
+        add(row, 'button', {
+            textContent: 'content_copy', className: 'material-icons text-primary text-lg cursor-pointer',
+            ariaLabel: 'Copy the suggested index', title: 'Copy the suggested index',
+            onclick: () => {
+                getSelection().selectAllChildren(sql);
+                if (document.execCommand('copy')) Quasar.Notify.create('Copied');
+            },
+        });
+    }
+    return cell;
+}"""
 _GRID_COLUMNS: Final = (
-    make_text_column_definition("query", "query", flex=4, minWidth=280, tooltipField="sql"),
+    make_text_column_definition("query", "query", flex=4, minWidth=280, tooltipField="sql")
+    | {":cellRenderer": _QUERY_CELL_JS, "cellClass": "cell-wrapped cell-whole"},
     make_number_column_definition("runs", "runs"),
     make_number_column_definition("mean", "mean (ms)"),
     make_number_column_definition("slowest", "slowest (ms)"),
     make_number_column_definition("read", "rows read"),
     make_number_column_definition("written", "rows written"),
-    make_text_column_definition("scans", "full scans"),
-    make_text_column_definition("index", "suggested index", flex=2, minWidth=200),
 )
 
 
@@ -45,7 +65,7 @@ class QueriesTab:
             [
                 {
                     "query": shorten_lists(one.text, _VISIBLE_CHARACTERS), "sql": one.text,
-                    "runs": one.runs, "mean": round(one.ms / one.runs, 2),
+                    "runs": one.runs, "mean": round(one.mean_ms, 2),
                     "slowest": round(one.slowest_ms, 2), "read": one.rows_read, "written": one.rows_written,
                     "scans": ", ".join(one.scans), "index": one.index,
                 }

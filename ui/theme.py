@@ -54,6 +54,7 @@ body, .bg-primary, .q-header { --q-primary: #1a5599 !important; --q-negative: #b
 }
 .ag-cell.cell-wrapped { line-height: 20px; padding-block: 4px; word-break: normal; overflow-wrap: anywhere }
 .ag-cell.cell-wrapped .ag-cell-value { max-height: 110px; overflow-y: auto }
+.ag-cell.cell-wrapped.cell-whole .ag-cell-value { max-height: none }
 .ag-cell a.reference { padding: 4px 6px; text-decoration: none; font-size: 16px; vertical-align: middle }
 .column-header .ag-header-cell-text { white-space: pre; font-size: 11px; font-weight: 400; color: var(--muted) }
 .column-header .ag-header-cell-text::first-line { font-size: 14px; font-weight: 500; color: var(--ag-text-color) }
