@@ -12,7 +12,10 @@ from msgspec.structs import replace
 from nicegui import ui
 from rich.filesize import decimal
 
+from raylite.client.moments import format_period
 from raylite.protocol.errors import Error
+from raylite.protocol.features.usage import Usage
+from raylite.protocol.limits import USAGE_DAYS
 from raylite.protocol.operations import CreateDatabase, DatabaseSize, ListSizes, SizeOrder, SizePage
 from raylite.protocol.patterns import glob_for_names_containing
 from raylite.ui.dialogs import ask_for_database_and_create
@@ -27,6 +30,13 @@ from raylite.ui.parts import INPUT_FIELD_STYLE_PROPS, add_toolbar, show_error_me
 from raylite.ui.system import System
 
 _REFRESH_INTERVAL_SECONDS: Final = 30.0
+_PERIODS: Final = {
+    1: "Last hour",
+    24: "Last 24 hours",
+    7 * 24: "Last 7 days",
+    24 * USAGE_DAYS: f"Last {USAGE_DAYS} days",
+}
+"""The labels of the periods that the usage can cover, by their hours."""
 _NEARLY_FULL: Final = 0.9
 _LINK_JS: Final = """p => Object.assign(
     document.createElement('a'), {href: '/database/' + encodeURIComponent(p.value), textContent: p.value})"""
@@ -36,6 +46,10 @@ DATABASE_NAME_COLUMN: Final = make_text_column_definition(
 _LARGEST_FIRST: Final = {"sortingOrder": ["desc", "asc", None], "flex": 1, "minWidth": 100}
 _GRID_COLUMNS: Final = (
     DATABASE_NAME_COLUMN,
+    make_number_column_definition("requests", "requests") | _LARGEST_FIRST,
+    make_number_column_definition("query_seconds", "time (s)") | _LARGEST_FIRST,
+    make_number_column_definition("mean_ms", "mean (ms)") | _LARGEST_FIRST,
+    make_number_column_definition("p95_ms", "p95 (ms)") | _LARGEST_FIRST,
     make_number_column_definition("size_bytes", "size") | _LARGEST_FIRST,
     make_number_column_definition("max_bytes", "limit") | _LARGEST_FIRST,
     make_number_column_definition("used", "used")
@@ -47,16 +61,20 @@ _GRID_COLUMNS: Final = (
 
 
 class DatabaseList:
-    """Shows one page of databases with their sizes and limits."""
+    """Shows one page of databases with their load, latency, sizes and limits."""
 
     def __init__(self, system: System) -> None:
         self._system = system
-        self._listing = ListSizes(limit=ROWS_PER_PAGE)
+        self._listing = ListSizes(limit=ROWS_PER_PAGE, with_usage=True)
         with add_toolbar():
             search = ui.input("Find a database", on_change=lambda event: self._search(event.value or ""))
             search.props(f"{INPUT_FIELD_STYLE_PROPS} clearable debounce=300 maxlength=64").classes(
                 "flex-1 min-w-36 max-w-64"
             )
+            self._period = ui.select(
+                _PERIODS, label="Load and latency", value=24, on_change=self._show_from_top
+            )
+            self._period.props(INPUT_FIELD_STYLE_PROPS).classes("w-44")
             if system.permits(CreateDatabase.rule):
                 ui.button("Create database", icon="add", on_click=self._create).props("no-caps unelevated")
         self._error_panel = ui.column().classes("w-full empty:hidden")
@@ -71,7 +89,7 @@ class DatabaseList:
         with add_toolbar():
             self._pager = Pager(self._show_from_top)
             ui.space()
-            ui.label("Sizes are measured once a minute.").classes("muted text-xs")
+            ui.label("Figures are collected once a minute.").classes("muted text-xs")
         ui.timer(_REFRESH_INTERVAL_SECONDS, self._show)
 
     async def _create(self) -> None:
@@ -95,7 +113,8 @@ class DatabaseList:
         self._grid.scroll_to_top()
 
     async def _show(self) -> None:
-        listing = self._listing = replace(self._listing, offset=self._pager.offset)
+        since, _ = format_period(f"{self._period.value} hours ago", None)
+        listing = self._listing = replace(self._listing, offset=self._pager.offset, since=since)
         page = SizePage((), 0)
         problems = []
         try:
@@ -112,10 +131,19 @@ class DatabaseList:
         )
 
 
+def _usage_cells(used: Usage) -> dict[str, object]:
+    times = {"query_seconds": used.total.query_seconds, "mean_ms": used.mean_ms, "p95_ms": used.p95_ms}
+    return {
+        "requests": used.requests,
+        **{name: f"{one:,.2f}" for name, one in times.items() if used.requests},
+    }
+
+
 def _grid_row(one: DatabaseSize) -> dict[str, object]:
     used = one.size_bytes / one.max_bytes if one.size_bytes and one.max_bytes else 0
     return {
         "name": one.name,
+        **(_usage_cells(one.usage) if one.usage else {}),
         "size_bytes": decimal(one.size_bytes) if one.size_bytes else "unknown",
         "max_bytes": decimal(one.max_bytes) if one.max_bytes else "none",
         "used": f"{used:.0%}" if used else "",

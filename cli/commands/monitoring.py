@@ -289,13 +289,18 @@ def cancel(query: str, pattern: str, data_dir: Path | None, as_json: bool) -> No
         "Measures": {
             "ms": "The total time that SQLite spent on all runs of the query.",
             "runs": "The number of runs.",
+            "mean_ms": "The mean time of a run.",
             "slowest_ms": "The time of the slowest run.",
             "rows_read": "The estimated number of rows that all runs read.",
             "rows_written": "The number of rows that all runs wrote.",
             "returned": "The number of rows that all runs returned.",
         }
     },
-    examples=["raylite insights shop", "raylite insights shop --sort-by runs --count 5"],
+    examples=[
+        "raylite insights shop",
+        "raylite insights shop --sort-by runs --count 5",
+        "raylite insights 'tenant-*' --sort-by mean_ms",
+    ],
 )
 @target_argument
 @click.option(
@@ -322,12 +327,24 @@ def insights(name: str, sort_by: str, count: int, data_dir: Path | None, as_json
     Queries that differ only in their literal values are grouped. If a query scans a whole table, the output shows the
     scan from the query plan. The output suggests an index only if SQLite would use that index.
 
+    NAME can be a pattern such as 'tenant-*'. The command then adds up the queries of the 20 matching databases that
+    rank highest in `raylite usage`. It names the database in which each query ranks highest, and plans it there.
+
     The statistics cover the stored usage of the last 31 days. For a database in a jurisdiction, a statement can appear
     as a label. See docs/guides/usage.md.
     """
+    from raylite.cli.printing.output import print_note
     from raylite.cli.status import reports
     from raylite.client import api
-    from raylite.client.monitoring.insights import fetch_query_insights
+    from raylite.client.monitoring.insights import fetch_insights_across_databases, fetch_query_insights
+    from raylite.protocol.patterns import is_glob_pattern
+    from raylite.protocol.wording import count_with_noun
+    from raylite.router.remote.address import database_name
 
     with open_target(name, data_dir):
-        reports.print_query_insights(fetch_query_insights(api.connect(name), sort_by, count), as_json=as_json)
+        if is_glob_pattern(database_name(name)):
+            found, databases = fetch_insights_across_databases(name, sort_by, count)
+            print_note(f"The figures cover the top {count_with_noun(databases, 'database')} with queries.")
+        else:
+            found = fetch_query_insights(api.connect(name), sort_by, count)
+        reports.print_query_insights(found, as_json=as_json)

@@ -163,6 +163,7 @@ def print_query_insights(found: Sequence[QueryInsight], *, as_json: bool) -> Non
         text = Text("\n").join(
             [
                 Text(_format_sql_on_one_line(one.text)),
+                *([Text(f"Ranks highest in: {one.database}", "cyan")] if one.database else []),
                 *[Text(f"Query plan: {escape_control_characters(scan)}", "yellow") for scan in one.scans],
                 *(
                     [Text(f"Suggested index: {escape_control_characters(one.index)}", "green")]
@@ -171,7 +172,7 @@ def print_query_insights(found: Sequence[QueryInsight], *, as_json: bool) -> Non
                 ),
             ]
         )
-        figures = (f"{one.runs:,}", f"{one.ms / one.runs:.2f}", f"{one.slowest_ms:.2f}")
+        figures = (f"{one.runs:,}", f"{one.mean_ms:.2f}", f"{one.slowest_ms:.2f}")
         shown.add_row(text, *figures, f"{one.rows_read:,}", f"{one.rows_written:,}")
     console.print(shown)
 

@@ -21,7 +21,15 @@ ACTOR_TABLE_COLUMN_HELP: Final = {
     "followers up/needed": "The number of followers that respond to a primary, and the number that a commit needs.",
 }
 """The `--help` text for the columns of the status table of actors, by column name."""
-QUERY_RANKING_MEASURES: Final = ("ms", "runs", "slowest_ms", "rows_read", "rows_written", "returned")
+QUERY_RANKING_MEASURES: Final = (
+    "ms",
+    "runs",
+    "mean_ms",
+    "slowest_ms",
+    "rows_read",
+    "rows_written",
+    "returned",
+)
 """The statistics by which `raylite insights` can rank queries."""
 _MAX_LISTED_ACTORS: Final = 10
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from datetime import UTC, datetime
 from hashlib import sha256
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, get_args
 
 import msgspec
 
@@ -31,6 +31,8 @@ UsageOrder = Literal[
     "response_bytes",
 ]
 """The fields of `Usage` and `UsageCounts` by which the registry can rank databases."""
+USAGE_ORDERS: Final[tuple[str, ...]] = (*get_args(UsageOrder), "size_bytes", "name")
+"""The values of `sort_by` in `raylite.usage`."""
 COUNT_MEASURES: Final = ("read_queries", "write_queries", "rows_read", "rows_written", "response_bytes", "ms")
 """The stored measures behind the fields of `UsageCounts`."""
 LATENCY_MEASURES: Final = ("requests", "ms_per_request", "ms_P95")
@@ -140,7 +142,7 @@ class Junction(msgspec.Struct, frozen=True):
 
 
 def hours_overlapping(since: str, until: str) -> Junction:
-    """Return the filter for the hours that overlap a period. Each end is a time in ISO 8601 format, or "" if it is open.
+    """Return the filter for the hours that overlap a period. Each end is in ISO 8601 format, or "" if it is open.
 
     Raises:
         ParameterError: A time is invalid.

@@ -125,8 +125,14 @@ class UsageCollector:
         return await self._in_turn(collect_and_read)
 
     async def list_sizes(self, listing: ListSizes) -> SizePage:
-        """List the sizes as they were last collected."""
-        return await self._in_turn(lambda: list_sizes(self._catalogue, listing))
+        """List or rank databases by their stored usage."""
+
+        async def collect_and_list() -> SizePage:
+            if listing.fresh:
+                await self.collect()
+            return await list_sizes(self._catalogue, listing, self._current_hour())
+
+        return await self._in_turn(collect_and_list)
 
     async def _in_turn(self, read: Callable[[], Awaitable[ResultT]]) -> ResultT:
         """Readers take turns, so that they cannot occupy the catalogue's read connections."""

@@ -12,6 +12,7 @@ from raylite.protocol.features.usage import (
     HOUR_SECONDS,
     QUANTILES,
     Comparison,
+    Dataset,
     Junction,
     UsageQuery,
 )
@@ -114,6 +115,7 @@ def build_statement(query: UsageQuery, current_hour: int) -> Statement:
         f", {expressions[name]} AS {name}" for name in query.columns if name not in _QUANTILE_MEASURES
     )
     histograms = sorted({_QUANTILE_MEASURES[name] for name in query.columns if name in _QUANTILE_MEASURES})
+    joins = " ".join(_join_quantiles(query.dataset, name) for name in histograms)
     order = [
         f"{query.columns.index(name) + 1} {'DESC' if descends else 'ASC'}"
         for name, descends in query.order_by
@@ -125,7 +127,7 @@ def build_statement(query: UsageQuery, current_hour: int) -> Statement:
         ) WHERE {_condition(query.where, bind)}
       )
       SELECT {", ".join(f"coalesce({name}, 0)" for name in query.columns)}
-      FROM (SELECT label{aggregated} FROM selected GROUP BY label) {" ".join(map(_join_quantiles, histograms))}
+      FROM (SELECT label{aggregated} FROM selected GROUP BY label) {joins}
       ORDER BY {", ".join([*order, "label"])} LIMIT {bind(query.limit)}"""
     return Statement(sql, tuple(params))
 
@@ -137,13 +139,22 @@ def _condition(where: Comparison | Junction, bind: Callable[[Value], str]) -> st
     return f"({joiner.join(_condition(part, bind) for part in where.parts) or 'TRUE'})"
 
 
-def _join_quantiles(name: str) -> str:
+def _join_quantiles(dataset: Dataset, name: str) -> str:
     quantiles = ", ".join(
         f"pow(2, min(bucket) FILTER (WHERE below >= {share} * total) / {BUCKETS_PER_DOUBLING}.0) AS {name}_{label}"
         for label, share in QUANTILES.items()
     )
+    # Merging each series first replaces one huge sort with many small ones. A series has at most one row for each
+    # hour, so its entries fit in one value. JSON allows their keys to repeat.
+    series = "id, region, role" if dataset == "hours" else "id, region, role, sql, error"
+    merged = f"""SELECT label, (
+      SELECT json_group_object(key, n) FROM (SELECT key, sum(value) AS n FROM json_each(entries) GROUP BY key)
+    ) AS histogram FROM (
+      SELECT label, '{{' || group_concat(nullif(trim({name}_histogram, '{{}}'), '')) || '}}' AS entries
+      FROM selected GROUP BY label, {series}
+    )"""
     return f"""LEFT JOIN (SELECT label, {quantiles} FROM (
       SELECT label, key + 0 AS bucket, sum(sum(value)) OVER (PARTITION BY label ORDER BY key + 0) AS below,
         sum(sum(value)) OVER (PARTITION BY label) AS total
-      FROM selected, json_each({name}_histogram) GROUP BY label, key
+      FROM ({merged}), json_each(histogram) GROUP BY label, key
     ) GROUP BY label) USING (label)"""

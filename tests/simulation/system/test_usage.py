@@ -12,6 +12,7 @@ from raylite.protocol import limits
 from raylite.protocol.config import Config
 from raylite.protocol.errors import Error, Overloaded
 from raylite.protocol.features.usage import DAY_SECONDS
+from raylite.protocol.operations import ListSizes
 from raylite.protocol.system import REGISTRY_ACTOR_NAME
 
 PRIMARY = "primary:shop"
@@ -31,6 +32,8 @@ def test_planned_event_loses_nothing(event, placement):
         await insert_many(database, range(5))
         database = await replace_primary(system, driver, database, event)
         assert await inserts(database) == 5
+        (ranked,) = (await database._admin.send(ListSizes(order="p95_ms", with_usage=True))).databases
+        assert ranked.usage.total.write_queries == 7
         assert (await database.info()).asleep == (event == "hibernation")
         await insert_many(database, range(5, 8))
         assert await inserts(database) == 8

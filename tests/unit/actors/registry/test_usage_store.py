@@ -11,6 +11,7 @@ from tests.unit.catalogue_database import CatalogueDatabase
 from raylite.actors.features.usage import meter
 from raylite.actors.features.usage.outbox import UsageOutbox
 from raylite.actors.registry.catalogue.schema import MIGRATIONS, migrate
+from raylite.actors.registry.usage import sizes
 from raylite.actors.registry.usage.queries import build_statement
 from raylite.actors.registry.usage.store import erase_restricted_sql, erase_usage, prune, store_report
 from raylite.protocol import limits
@@ -25,6 +26,7 @@ from raylite.protocol.features.usage import (
     statement_label,
 )
 from raylite.protocol.jurisdictions import Jurisdiction
+from raylite.protocol.operations import ListSizes
 from raylite.protocol.query import Rows, Statement, StatementMeta
 
 HOUR, DAY = 3600, 86400
@@ -115,6 +117,34 @@ def test_erasure_removes_former_ids_too_and_outlasts_late_reports(catalogue):
         for table, rows in (("usage_hours", 61), ("usage_statements", 61), ("usage_sizes", 1)):
             found = asyncio.run(catalogue.run_statement(f"SELECT id, count(*) FROM {table} GROUP BY id"))
             assert found == [("other", rows)]
+
+
+@pytest.mark.parametrize("most_ids_to_seek", [0, 1000])
+def test_databases_are_ranked_by_their_usage_in_a_period(catalogue, monkeypatch, most_ids_to_seek):
+    def ranked(order, **options):
+        listing = ListSizes(order=order, descending=True, with_usage=True, **options)
+        found = asyncio.run(sizes.list_sizes(catalogue, listing, NOW)).databases
+        return [(one.name, one.usage.requests, one.usage.mean_ms, one.usage.p95_ms) for one in found]
+
+    monkeypatch.setattr(sizes, "_MAX_IDS_TO_SEEK", most_ids_to_seek)
+    columns = "id, name, region, replicas, replication, created_us"
+    for name in ("idle", "spiky", "steady"):
+        asyncio.run(
+            catalogue.run_statement(f"INSERT INTO databases ({columns}) VALUES (?1, ?1, '', '', '', 0)", name)
+        )
+    samples = [
+        UsageSample("steady", NOW, "enam", "primary", requests=100, ms=800, ms_histogram={12: 100}),
+        UsageSample("spiky", NOW, "enam", "primary", requests=9, ms=9, ms_histogram={0: 9}),
+        UsageSample("spiky", NOW - DAY, "weur", "replica", requests=1, ms=32, ms_histogram={20: 1}),
+        UsageSample("deleted", NOW, "enam", "primary", requests=999, ms=9999, ms_histogram={40: 999}),
+    ]
+    asyncio.run(store_report(catalogue, UsageReport(ReportId("source", 1), samples), NOW, 0))
+    steady, spiky, idle = ("steady", 100, 8, 8), ("spiky", 10, 4.1, 32), ("idle", 0, 0, 0)
+    assert ranked("mean_ms") == ranked("query_seconds") == ranked("name") == [steady, spiky, idle]
+    assert ranked("p95_ms") == [spiky, steady, idle]
+    assert ranked("p95_ms", limit=1, offset=1) == [steady]
+    assert ranked("requests", pattern="*i*") == [spiky, idle]
+    assert ranked("p95_ms", since="1970-04-11T05:30:00Z") == [steady, ("spiky", 9, 1, 1), idle]
 
 
 def run(counter, sql="SELECT 1", ms=1.0):
