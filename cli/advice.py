@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import re
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
@@ -33,27 +34,25 @@ def record_command(context: click.Context) -> None:
     context.meta[_COMMAND_KEY] = context
 
 
-def record_url(url: str) -> None:
-    """Remember that the running command uses a gateway."""
+def record_url(url: str, has_local_system: Callable[[], bool]) -> None:
+    """Remember that the running command uses a gateway. `has_local_system` is slow, so only an error calls it."""
     if context := click.get_current_context(silent=True):
-        context.meta[_GATEWAY_KEY] = DatabaseUrl.parse(url).gateway
+        context.meta[_GATEWAY_KEY] = (DatabaseUrl.parse(url).gateway, has_local_system)
 
 
 def fit_advice(message: str) -> str:
     """Return an error message whose advice suits the command's URL, or else mentions a RAYLITE_URL that it ignored."""
     current = click.get_current_context(silent=True)
     meta = current.meta if current else {}
-    if gateway := meta.get(_GATEWAY_KEY):
-        return _fit_to_gateway(message, gateway)
+    if _GATEWAY_KEY in meta:
+        return _fit_to_gateway(message, *meta[_GATEWAY_KEY])
     command = meta.get(_COMMAND_KEY)
     if command and os.environ.get(URL_VARIABLE) and not command.params.get("data_dir"):
         return _mention_variable(message, command)
     return message
 
 
-def _fit_to_gateway(message: str, gateway: str) -> str:
-    from raylite.cli.commands.effects import has_local_system  # noqa: PLC0415 - the commands import this module
-
+def _fit_to_gateway(message: str, gateway: str, has_local_system: Callable[[], bool]) -> str:
     if not (_ADD_URL.search(message) or _URL_IN_PASSING.search(message)):
         return message
     if (

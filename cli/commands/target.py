@@ -75,7 +75,7 @@ def open_target(target: str, data_dir: Path | None) -> Generator[None]:
     from raylite.cli.connecting import suggest_database_name_if_not_found
 
     if is_url(target):
-        record_url(target)
+        record_url(target, has_local_system)
         with reserve_stdout_for_results(), suggest_database_name_if_not_found(target):
             yield
     else:
