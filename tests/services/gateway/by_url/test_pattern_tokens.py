@@ -352,6 +352,14 @@ def test_query_that_was_admitted_before_the_rename_does_not_run(tenants, monkeyp
     assert raylite.connect(tenants.outside).execute("SELECT v FROM t").rows == [(tenants.inside,)]
 
 
+def test_request_is_not_admitted_for_a_later_database(tenants):
+    """It would have no id, and so would not notice that database's rename."""
+    headers = {"content-length": "2", "expect": "100-continue"}
+    url = f"{tenants.rest(f'{tenants.prefix}later')}/export"
+    with closing(send(url, tenants.token, b"", headers=headers)) as connection:
+        assert connection.sock.recv(100).startswith(b"HTTP/1.1 404")
+
+
 @pytest.mark.parametrize("by_id", [False, True])
 def test_open_handle_transaction_and_live_query_end(tenants, transport, by_id):
     database = raylite.connect(tenants.url(tenants.id if by_id else tenants.inside), token=tenants.token)
