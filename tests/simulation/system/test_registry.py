@@ -84,7 +84,7 @@ def test_repeated_deletion_spares_a_new_database_with_the_same_name() -> None:
     async def use(system: System, driver: Driver) -> None:
         async def delete() -> None:
             with contextlib.suppress(DatabaseNotFound):
-                await driver.peers.call(REGISTRY_ACTOR_NAME, "delete", "shop", seconds=60.0)
+                await driver.peers.call(REGISTRY_ACTOR_NAME, "delete", "shop", "", True, seconds=60.0)
 
         await insert(await prepared(driver, "shop"), 1)
         system.bucket.error = Unreachable("the bucket", "it is away")  # so that its last upload takes long

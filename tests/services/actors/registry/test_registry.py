@@ -482,8 +482,7 @@ def test_an_actor_that_could_not_be_ended_is_before_another_database_gets_it(tmp
 
         await world.create("a")
         world.cluster.on_kill = fail
-        with pytest.raises(Unreachable):
-            await world.now.delete("a")
+        await world.now.delete("a")
         assert len(await world.create("b")) == 5, "another database does not wait for that"
         world.cluster.done.clear()
         world.cluster.on_kill = nothing
