@@ -100,7 +100,8 @@ class DeletedList:
 async def show_erasure(erasure: Erasure) -> None:
     """Show what remains of an erased database, until the user closes the dialog."""
     with ui.dialog() as dialog, ui.card().classes("w-[32rem] gap-3 [overflow-wrap:anywhere]"):
-        (add_heading if erasure.is_complete else add_warning)(describe_outcome(erasure))
+        add_heading("Erased" if erasure.is_complete else "Not yet erased")
+        (ui.label if erasure.is_complete else add_warning)(describe_outcome(erasure))
         for line in describe_remains(erasure):
             ui.label(line)
         ui.button("Close", on_click=dialog.close).props("no-caps unelevated").classes("self-end")
