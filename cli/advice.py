@@ -55,12 +55,11 @@ def fit_advice(message: str) -> str:
 def _fit_to_gateway(message: str, gateway: str, has_local_system: Callable[[], bool]) -> str:
     if not (_ADD_URL.search(message) or _URL_IN_PASSING.search(message)):
         return message
-    if (
-        gateway == _gateway_in_variable() and not has_local_system()
-    ):  # every command then follows the variable
+    # Without a local system, every command follows the variable.
+    if gateway == _gateway_in_variable() and not has_local_system():
         return _URL_IN_PASSING.sub("", _ADD_URL.sub("", message))
-    message = _ADD_URL.sub(" Give that command the same URL.", message)
-    return message.replace("(remotely, with `--url`)", "with the same URL").replace(
+    message = message.replace("(remotely, with `--url`)", "with the same URL")
+    return _ADD_URL.sub(" Give that command the same URL.", message).replace(
         "--url URL`", f"--url {gateway}`"
     )
 
