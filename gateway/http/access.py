@@ -26,6 +26,7 @@ from raylite.gateway.http.reading import bearer_token, normalize_database_name_o
 from raylite.gateway.http.tokens import TokenAuthorizer, token_of
 from raylite.protocol import limits
 from raylite.protocol.errors import DatabaseNotFound, Unauthorized
+from raylite.protocol.errors.name_rules import is_database_id
 from raylite.protocol.operations import Operation, UndeleteDatabase
 from raylite.protocol.patterns import intersect_globs, name_matches_glob
 from raylite.protocol.tokens import Rule, Scope
@@ -121,6 +122,14 @@ class Access:
         if not name_matches_glob(target.router.name, self._pattern):
             raise _access_lost()
         return target
+
+    async def find_renamed(self, databases: DatabaseFinder, target: TargetDatabase) -> TargetDatabase | None:
+        """Return a missing database under its new name, if the request has its id. A router knows only one name."""
+        if not is_database_id(self.name):
+            return None
+        found = await self.find_target(databases)
+        is_renamed = found.database_id == target.database_id and found.router.name != target.router.name
+        return found if is_renamed else None
 
     async def require(self, rule: Rule) -> None:
         """Raise `Unauthorized` unless the client may also do this."""

@@ -121,7 +121,10 @@ class D1BindingRoutes:
                 partial(decode_query_request_body, body), len(body)
             )
             request_session = HttpRequestDatabaseSession(
-                target, call.session_bookmark, may_write=access.may_write
+                target,
+                call.session_bookmark,
+                may_write=access.may_write,
+                find_renamed=partial(access.find_renamed, self._database_finder),
             )
         except InvalidQueryRequest as refused:
             return _json_response(d1_error_response_body(str(refused)))

@@ -102,7 +102,12 @@ class QueryRoutes:
         )
         statements = self._leftover_pragmas.carry(owner, tuple([one.statements[0] for one in groups]))
         groups = [StatementGroup((one,)) for one in statements]
-        request_session = HttpRequestDatabaseSession(target, session, may_write=access.may_write)
+        request_session = HttpRequestDatabaseSession(
+            target,
+            session,
+            may_write=access.may_write,
+            find_renamed=partial(access.find_renamed, self._database_finder),
+        )
         try:
             with CancelOnDisconnect(request):
                 asked = await request_session.run(groups)

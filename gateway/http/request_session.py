@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from itertools import accumulate, pairwise
 from typing import Final
 
@@ -22,8 +23,10 @@ from raylite.policies.session import (
     initial_session_state,
 )
 from raylite.protocol import limits
-from raylite.protocol.errors import LimitExceeded
+from raylite.protocol.errors import DatabaseNotFound, LimitExceeded
 from raylite.protocol.query import Answer, Dialect, Mode, Rows, Value
+
+_MAX_RENAMES_PER_REQUEST: Final = 5
 
 
 class HttpRequestDatabaseSession:
@@ -34,19 +37,38 @@ class HttpRequestDatabaseSession:
         constraint: Where reads may start: at a bookmark or later, on the primary (`first-primary`), or
             on any replica (`first-unconstrained`). With None, all queries run on the primary.
         may_write: Whether the client is allowed to write.
+        find_renamed: Returns the database under its new name if it has been renamed, and otherwise None.
 
     Raises:
         BookmarkError: The constraint is invalid.
     """
 
-    def __init__(self, target: TargetDatabase, constraint: str | None, *, may_write: bool = True) -> None:
+    def __init__(
+        self,
+        target: TargetDatabase,
+        constraint: str | None,
+        *,
+        may_write: bool = True,
+        find_renamed: Callable[[TargetDatabase], Awaitable[TargetDatabase | None]] | None = None,
+    ) -> None:
         self._has_session_header = constraint is not None
-        self._session_executor = open_session(target, constraint, Dialect.D1, may_write=may_write)
+        self._target = target
+        self._find_renamed = find_renamed
+        self._open = partial(open_session, constraint=constraint, dialect=Dialect.D1, may_write=may_write)
+        self._session_executor = self._open(target)
 
     async def run(self, groups: Sequence[StatementGroup]) -> TimedQueryResponse:
         """Run the request's statements atomically, and return the response. If one fails, raise its error."""
         statements = tuple([statement for group in groups for statement in group.statements])
         mode = Mode.RUN if len(statements) == 1 else Mode.BATCH
+        for _ in range(_MAX_RENAMES_PER_REQUEST):
+            try:
+                return await self._session_executor.run_query(mode, statements, None)
+            except DatabaseNotFound:  # nothing has run, because a write in doubt raises `OutcomeUnknown`
+                if not self._find_renamed or (renamed := await self._find_renamed(self._target)) is None:
+                    raise
+            self._target = renamed
+            self._session_executor = self._open(renamed)
         return await self._session_executor.run_query(mode, statements, None)
 
     @property
