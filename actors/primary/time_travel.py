@@ -108,12 +108,6 @@ class TimeTravel:
                     await archive.get_time_travel_database_file(goal)
                 return execution, goal
 
-    async def past_state_file(self, bookmark: str, seconds: float) -> Path:
-        """Return the cached file of the state at a bookmark. Open it soon, because a later request may evict it."""
-        async with self._startup_gate.repeatable_request():
-            with self._startup_gate.track_as_query_in_flight(self._database_id, bookmark):
-                return await self._get_past_file(Bookmark.parse(bookmark), boottime() + seconds)
-
     async def _get_past_file(self, goal: Bookmark, deadline: float) -> Path:
         """Return the cached file of a past state. A later request may evict it."""
         archive = self._require_archive_manager()

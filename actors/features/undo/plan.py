@@ -20,7 +20,7 @@ from raylite.actors.features.undo.schema import (
     select,
     table_kind,
 )
-from raylite.actors.features.undo.triggers import parse_trigger
+from raylite.actors.features.undo.triggers import Trigger, parse_trigger
 from raylite.actors.sqlite.apsw_types import Row
 from raylite.actors.sqlite.result_limits import estimate_row_bytes
 from raylite.protocol.errors import ParameterError, UndoConflict
@@ -180,41 +180,57 @@ def _plan_index_maintenance(
         for one in plan.schema.values()
         if one.kind == "table" and table_kind(one.sql) is TableKind.INDEX
     }
-    written = {fold(one.table) for one in plan.changes.tables}
-    triggered, maintained = set[str](), set[str]()
-    for one in plan.schema.values():
-        if one.kind != "trigger" or not (trigger := parse_trigger(one.sql).keeping(indexes)).steps:
-            continue
-        triggered.update(step.target for step in trigger.steps)
-        if fold(one.table) in excluded:  # the index must keep those changes too
-            maintained.update(step.target for step in trigger.steps)
-        if fold(one.table) not in written:
-            continue
-        plan.index_triggers.append(trigger.definition)
-        for step in trigger.steps:
-            maintained.add(step.target)
-            index = indexes[step.target]
-            if not step.reads_tables or step.target in excluded or index in plan.indexes_to_verify:
-                continue
-            if not read_options(index.sql)["content"]:
-                reason = (
-                    f"the trigger {one.name!r} fills the contentless index {index.name!r} from other rows"
-                )
-                raise UndoConflict(reason, index.name, REBUILD_INDEX_ADVICE)
+    written = {fold(one.table): one for one in plan.changes.tables}
+    triggers = {
+        one: trigger
+        for one in plan.schema.values()
+        if one.kind == "trigger" and (trigger := parse_trigger(one.sql).keeping(indexes)).steps
+    }
+    running = {one: trigger for one, trigger in triggers.items() if fold(one.table) in written}
+    plan.index_triggers = [trigger.definition for trigger in running.values()]
+    for name, index in indexes.items():
+        if name not in excluded and _depends_on_order_of_writes(index, running, written):
             plan.indexes_to_verify.append(index)
-    for one in changed:
-        if table_kind(one.sql) is TableKind.UNSUPPORTED:
-            raise UndoConflict(
-                f"the virtual table {one.name!r} has changed, and its kind is not supported", one.name
-            )
-        if fold(one.name) in maintained:
-            plan.changes = msgspec.structs.replace(plan.changes, indexes=(*plan.changes.indexes, one.name))
+    for index in changed:
+        if table_kind(index.sql) is TableKind.UNSUPPORTED:
+            reason = f"the virtual table {index.name!r} has changed, and its kind is not supported"
+            raise UndoConflict(reason, index.name)
+        sources = {
+            fold(one.table) for one, trigger in triggers.items() if trigger.keeping({fold(index.name)}).steps
+        }
+        if not sources.isdisjoint(written):
+            plan.changes = msgspec.structs.replace(plan.changes, indexes=(*plan.changes.indexes, index.name))
         # An update that changes no value, or an `optimize`, rewrites the index but keeps its list of documents.
-        elif fold(one.name) not in triggered or comparison.has_index_changed(one, "_docsize"):
+        elif sources.isdisjoint(excluded) and (
+            not sources or comparison.has_index_changed(index, "_docsize")
+        ):
+            reason = f"the full-text index {index.name!r} has changed, but not through a trigger of a changed table"
+            raise UndoConflict(reason, index.name, REBUILD_INDEX_ADVICE)
+
+
+def _depends_on_order_of_writes(
+    index: Definition, triggers: Mapping[Definition, Trigger], written: Mapping[str, TableDifference]
+) -> bool:
+    """Return whether an index must be verified after the undo. Raise if the triggers cannot be trusted with it."""
+    first_triggers: dict[object, str] = {}
+    reads_tables = False
+    for one, trigger in triggers.items():
+        table = written[fold(one.table)]
+        counts = {"INSERT": table.inserted, "UPDATE": table.updated, "DELETE": table.deleted}
+        steps = trigger.keeping({fold(index.name)}).steps
+        if not (steps and counts[trigger.moment[1]]):
+            continue
+        # The undo runs temporary copies of the triggers, which SQLite may fire in another order.
+        if (first := first_triggers.setdefault((table.table, trigger.moment), one.name)) != one.name:
             reason = (
-                f"the full-text index {one.name!r} has changed, but not through a trigger of a changed table"
+                f"the triggers {first!r} and {one.name!r} write the index {index.name!r} in no defined order"
             )
-            raise UndoConflict(reason, one.name, REBUILD_INDEX_ADVICE)
+            raise UndoConflict(reason, index.name, REBUILD_INDEX_ADVICE)
+        reads_tables |= any(step.reads_tables for step in steps)
+        if reads_tables and not read_options(index.sql)["content"]:
+            reason = f"the trigger {one.name!r} fills the contentless index {index.name!r} from other rows"
+            raise UndoConflict(reason, index.name, REBUILD_INDEX_ADVICE)
+    return reads_tables
 
 
 class _BatchWriter:

@@ -7,7 +7,7 @@ rows is the exception: its changes cannot be compared, so the statements that ma
 from __future__ import annotations
 
 from collections.abc import Container
-from itertools import pairwise
+from itertools import islice, pairwise
 from typing import Final, NamedTuple
 
 from raylite.actors.features.undo.schema import fold
@@ -40,6 +40,12 @@ class Trigger(NamedTuple):
     def keeping(self, targets: Container[str]) -> Trigger:
         """Return the trigger with only the statements that write these tables."""
         return Trigger(self.event, tuple(one for one in self.steps if one.target in targets))
+
+    @property
+    def moment(self) -> tuple[bool, str]:
+        """Whether the trigger runs after the write, and the write's keyword, such as UPDATE."""
+        first, second = (one.text.upper() for one in islice(tokens(self.event), 2))
+        return first == "AFTER", second if first in ("BEFORE", "AFTER") else first
 
     @property
     def definition(self) -> str:
