@@ -142,6 +142,9 @@ def until_served(handle, region, role="replica"):
 
 UP = "raylite up --no-dashboard --placement shared"
 FILL = sql(ORDERS)
+MISTAKE = (
+    f"{sql('DELETE FROM orders')}; BOOKMARK=$(raylite time-travel log shop --json | jq -r '.[0].bookmark')"
+)
 START_OVER = "raylite down; RAYLITE_DATA=$(mktemp -d -p $PWD)"
 RAY_TOKEN = "RAY_AUTH_MODE=token; ray get-auth-token --generate"
 NEW_HEAD = f"{RAY_TOKEN}; start-ray-node --head"
@@ -239,6 +242,15 @@ SETUPS = {
         "--type": Setup(r"printf 'customer,zip\nlinus,1234\n' > orders.csv"),
     },
     "raylite export": {"gzip": Setup(then="zgrep grace shop.sql.gz")},
+    "raylite time-travel log": {"shop$": Setup(prints="bookmark")},
+    "raylite time-travel diff": {
+        "--from": Setup(MISTAKE, prints="2 rows deleted"),
+        "--commit": Setup(prints="2 rows deleted"),
+    },
+    "raylite time-travel undo": {
+        "--dry-run": Setup(MISTAKE, prints="2 rows inserted", then=f"! {has_orders()}"),
+        "--commit": Setup(then=has_orders()),
+    },
     "raylite time-travel restore": {
         "--timestamp": Setup(
             f"{sql('DELETE FROM orders')}; UNDO=$(raylite time-travel info shop --json | jq -r .bookmark)",

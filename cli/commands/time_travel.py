@@ -8,6 +8,7 @@ from pathlib import Path
 import click
 import msgspec
 
+from raylite.cli.commands import undo
 from raylite.cli.commands.common import (
     TIME_FORMAT_HELP,
     data_dir_option,
@@ -55,15 +56,20 @@ up_to_gap_option = click.option(
     cls=Group,
     examples=[
         "raylite time-travel info shop",
+        "raylite time-travel log shop",
         "raylite time-travel restore shop --timestamp 2026-01-31T12:00:00Z",
     ],
 )
 def time_travel() -> None:
-    """Find or restore an earlier state of a database.
+    """Undo a mistake, or restore an earlier state of a database.
 
     Cold storage keeps every state of a database for the retention period, which is 30 days unless you set `raylite
     up --retention`. To read an earlier state without restoring it, use `raylite execute --at`.
     """
+
+
+for _command in (undo.log, undo.diff, undo.undo):
+    time_travel.add_command(_command)
 
 
 @time_travel.command(
@@ -124,6 +130,9 @@ def time_travel_restore(
     Give either --timestamp or --bookmark. The restore replaces the database's contents in a single new write, so open
     sessions keep working. The command prints the bookmark of the state just before the restore. To undo the restore,
     run the command again with that bookmark.
+
+    A restore discards all later writes. `raylite time-travel diff` shows them, and `raylite time-travel undo` keeps
+    them.
 
     At a terminal, the command asks for confirmation. It does not ask in a script or a pipe.
     """

@@ -1,0 +1,1 @@
+"""The client side of comparing past states and undoing changes."""
