@@ -59,7 +59,7 @@ class DatabasePage:
             "schema": lambda: SchemaTab(database, system, downloads, self),
             "sql": lambda: SqlTab(database, downloads, self),
             "queries": lambda: QueriesTab(database, self),
-            "time-travel": lambda: TimeTravelTab(database, system, downloads, self),
+            "time-travel": lambda: TimeTravelTab(database, system, self),
             "settings": lambda: SettingsTab(database, system),
         }
         if not system.has_scope(Scope.ADMIN):

@@ -1,75 +1,152 @@
-"""Compares the rows of a table at two points in time."""
+"""Shows the difference between two states of a database, on a page or in a dialog that asks for confirmation."""
+
+# pyright: reportUnknownMemberType=false, reportUnknownVariableType=false
+# NiceGUI leaves parts of its types open.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import asyncio
+from collections.abc import Callable
 from typing import Final
 
-from raylite.protocol.errors import NotAllowed
-from raylite.protocol.query import Value
-from raylite.ui.table_sql import DatabaseOrPastState, describe_table, fetch_rows
-from raylite.ui.values import format_value_for_grid
+from nicegui import ui
 
-MAX_COMPARED_ROWS: Final = 50_000
+from raylite.client.features.undo.wording import (
+    describe_counts,
+    describe_omitted_rows,
+    describe_schema_change,
+)
+from raylite.protocol.errors import Error, UndoConflict
+from raylite.protocol.features.undo import Difference, RowDifference, TableDifference
+from raylite.ui.dialogs import await_answer
+from raylite.ui.parts import add_heading, add_warning, show_error_messages
+from raylite.ui.values import format_value_for_grid, mark_line_breaks
 
-_RowsByKey = dict[tuple[Value, ...], dict[str, Value]]
+SAMPLE_ROWS: Final = 50
+_ROWS_PER_PAGE: Final = 10
+_OPEN_TABLES: Final = 5
+"""The number of changed tables up to which their rows are shown at once."""
 
 
-@dataclass(frozen=True)
-class TableDifference:
-    """The rows of a table that differ between two points in time.
+class DifferenceView:
+    """Lists the changes of the schema and of every table. A table opens to a sample of its rows."""
 
-    Attributes:
-        columns: The names of the table's columns, at either time.
-        rows: Each row starts with `deleted`, `added` or `changed`. A changed value reads `old → new`.
-        is_partial: Whether only the first `MAX_COMPARED_ROWS` rows were compared.
+    def __init__(self) -> None:
+        self._column = (
+            ui.column(wrap=False).classes("w-full gap-2").props('role=region aria-label="Differences"')
+        )
+
+    def show_note(self, text: str) -> None:
+        """Replace the content with a text."""
+        with self._column.clear():
+            ui.label(text).classes("muted empty:hidden")
+
+    def show(self, difference: Difference) -> None:
+        """Replace the content with a difference."""
+        self.show_note("" if difference else "No differences")
+        with self._column:
+            if len(tables := difference.tables) > 1:
+                ui.label(f"{describe_counts(*tables)}, in {len(tables):,} tables").classes("font-medium")
+            for change in difference.schema:
+                with _add_section(describe_schema_change(change), is_open=False):
+                    for title, sql in (("Before", change.before), ("After", change.after)):
+                        if sql is not None:
+                            ui.label(f"{title}: {sql}").classes("code w-full text-xs whitespace-pre-wrap")
+            for table in difference.tables:
+                title = f"{table.table}: {describe_counts(table)}"
+                with _add_section(title, is_open=len(difference.tables) <= _OPEN_TABLES):
+                    _add_sample(table)
+            for name in difference.indexes:
+                ui.label(f"{name}: index changed").classes("card w-full")
+
+
+def _add_section(title: str, *, is_open: bool) -> ui.expansion:
+    section = ui.expansion(title, value=is_open).props('dense header-class="font-medium"')
+    return section.classes("card w-full shrink-0 !p-0 [overflow-wrap:anywhere]")
+
+
+def _add_sample(table: TableDifference) -> None:
+    if table.rows:
+        columns = [
+            {"name": str(number), "field": str(number), "label": name, "align": "left"}
+            for number, name in enumerate(("change", *table.columns))
+        ]
+        rows = [
+            {"id": number, **{str(n): text for n, text in enumerate(format_row(table, row))}}
+            for number, row in enumerate(table.rows)
+        ]
+        pagination = _ROWS_PER_PAGE if len(rows) > _ROWS_PER_PAGE else None
+        ui.table(columns=columns, rows=rows, pagination=pagination).props("dense flat").classes("w-full")
+    ui.label(describe_omitted_rows(table)).classes("muted text-xs empty:hidden")
+
+
+def format_row(table: TableDifference, row: RowDifference) -> list[str]:
+    """Return the kind of change, and the text of each column. An updated value reads `old → new`."""
+    cells: list[str] = [row.change]
+    for number, name in enumerate(table.columns):
+        values = [format_value_for_grid(one[number]) for one in (row.before, row.after) if one is not None]
+        cells.append(mark_line_breaks(" → ".join(values) if name in row.changed else values[0]))
+    return cells
+
+
+async def confirm_with_preview(
+    question: str, verb: str, preview: Callable[[], Difference], excluded: list[str] | None = None
+) -> bool:
+    """Show the changes that `preview` finds on another thread, and return whether the user confirms them.
+
+    Args:
+        question: The dialog's heading.
+        verb: The text of the button that confirms.
+        preview: Returns the changes.
+        excluded: For an undo, the list to which the user can add the table of a conflict. `preview` is then called
+            again. Without it, the user can confirm even if the preview fails, as it does for a corrupt database.
     """
 
-    columns: list[str]
-    rows: list[list[Value]]
-    is_partial: bool
+    async def load() -> None:
+        button.disable()
+        problems.clear()
+        lead.visible = True
+        view.show_note("Comparing…")
+        try:
+            found = await asyncio.to_thread(preview)
+        except Error as error:
+            if not dialog.is_deleted:
+                show_failure(error)
+            return
+        if not dialog.is_deleted:
+            view.show(found)
+            button.enabled = bool(found) or excluded is None
 
+    def show_failure(error: Error) -> None:
+        view.show_note("")
+        lead.visible = False
+        if excluded is None:
+            with problems:
+                add_warning(f"The changes could not be listed: {error.summary}")
+            button.enable()
+            return
+        show_error_messages(problems, [str(error)])
+        if isinstance(error, UndoConflict) and (table := error.table) and table not in excluded:
 
-def diff_table_versions(
-    before: DatabaseOrPastState, after: DatabaseOrPastState, table: str
-) -> TableDifference:
-    """Return what has changed in a table. Rows are matched by rowid, or by primary key if they have no rowid."""
-    (old_names, old) = _read_rows_by_primary_key(before, table)
-    (new_names, new) = _read_rows_by_primary_key(after, table)
-    names = [*dict.fromkeys((*new_names, *old_names))]
-    is_old_cut = len(old) == MAX_COMPARED_ROWS
-    is_new_cut = len(new) == MAX_COMPARED_ROWS
-    # A row after the last common one may lie just beyond the part that was read from the other side.
-    if is_new_cut:
-        _drop_trailing_unmatched_rows(old, new)
-    if is_old_cut:
-        _drop_trailing_unmatched_rows(new, old)
-    rows: list[list[Value]] = [
-        ["deleted", *map(row.get, names)] for key, row in old.items() if key not in new
-    ]
-    rows += [["added", *map(row.get, names)] for key, row in new.items() if key not in old]
-    rows += [
-        ["changed", *(_format_old_and_new_value(row.get(name), new[key].get(name)) for name in names)]
-        for key, row in old.items()
-        if key in new and any(row.get(name) != new[key].get(name) for name in names)
-    ]
-    return TableDifference(names, rows, is_old_cut or is_new_cut)
+            async def leave_out() -> None:
+                excluded.append(table)
+                remark.text = f"These tables stay as they are: {', '.join(excluded)}"
+                with dialog:  # `load` deletes this handler's button
+                    await load()
 
+            with problems:
+                ui.button(f"Leave out {table}", on_click=leave_out).props("flat dense no-caps")
 
-def _read_rows_by_primary_key(source: DatabaseOrPastState, name: str) -> tuple[list[str], _RowsByKey]:
-    table = describe_table(source, name)
-    if not table.key_columns:
-        raise NotAllowed(f"comparing {name!r}, whose rows have no key,", "Choose a different table.")
-    names = [one.name for one in table.columns]
-    split = len(table.key_columns)
-    rows = fetch_rows(source, table.select_keys_and_values_sql(MAX_COMPARED_ROWS))
-    return names, {tuple(row[:split]): dict(zip(names, row[split:], strict=True)) for row in rows}
-
-
-def _drop_trailing_unmatched_rows(rows: _RowsByKey, other: _RowsByKey) -> None:
-    while rows and next(reversed(rows)) not in other:
-        rows.popitem()
-
-
-def _format_old_and_new_value(old: Value, new: Value) -> Value:
-    return new if old == new else f"{format_value_for_grid(old)} → {format_value_for_grid(new)}"
+    with ui.dialog() as dialog, ui.card().classes("w-[60rem] !max-w-[95vw] gap-3 flex-nowrap"):
+        add_heading(question).classes("shrink-0 [overflow-wrap:anywhere]", remove="truncate")
+        lead = ui.label(f"The {verb.lower()} makes these changes to the current database:").classes("muted")
+        remark = add_warning("")
+        problems = ui.column().classes("w-full empty:hidden")
+        with ui.element().classes("w-full overflow-y-auto"):
+            view = DifferenceView()
+        with ui.row().classes("w-full justify-end shrink-0"):
+            ui.button("Cancel", on_click=lambda: dialog.submit(None)).props("flat no-caps")
+            button = ui.button(verb, on_click=lambda: dialog.submit(True), color="negative").props("no-caps")
+        button.disable()
+        ui.timer(0, load, once=True)
+    return bool(await await_answer(dialog))

@@ -17,7 +17,7 @@ TAB_TITLES: Final = {
     "time-travel": "Time travel",
     "settings": "Settings",
 }
-TABS_WITH_A_TABLE: Final = ("tables", "schema", "time-travel")
+TABS_WITH_A_TABLE: Final = ("tables", "schema")
 
 
 class Condition(NamedTuple):

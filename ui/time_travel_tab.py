@@ -1,23 +1,25 @@
-"""The Time travel tab: compares, forks or restores an earlier state."""
+"""The Time travel tab: lists commits, compares two states, and undoes, restores or forks."""
 
 # pyright: reportUnknownMemberType=false, reportUnknownVariableType=false
 # NiceGUI leaves parts of its types open.
 
 from __future__ import annotations
 
-from collections import Counter
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
 
 from nicegui import ui
+from rich.filesize import decimal
 
+from raylite.client.features.undo.wording import format_commit_time
 from raylite.client.moments import describe_point_in_time, format_time_us
 from raylite.client.sync import Database
+from raylite.protocol.errors import ParameterError
+from raylite.protocol.features.undo import Commit
 from raylite.protocol.operations import Fork
-from raylite.protocol.wording import count_with_noun
-from raylite.ui.dialogs import ask_for_text, confirm
-from raylite.ui.difference import MAX_COMPARED_ROWS, diff_table_versions
-from raylite.ui.downloads import PendingDownloads
+from raylite.ui.dialogs import ask_for_text
+from raylite.ui.difference import SAMPLE_ROWS, DifferenceView, confirm_with_preview
 from raylite.ui.location import Location, Navigator
 from raylite.ui.parts import (
     INPUT_FIELD_STYLE_PROPS,
@@ -26,132 +28,195 @@ from raylite.ui.parts import (
     add_toolbar_button,
     run_or_show_error,
 )
-from raylite.ui.result_view import ResultView
 from raylite.ui.system import System
 
-_INSTRUCTION: Final = "Choose a table and a time, then compare."
+_INSTRUCTION: Final = "Click a commit to see what it changed, or type a time and compare."
+_COMMITS_PER_PAGE: Final = 15
+
+
+class CommitList:
+    """One page of a database's commits. Those in the compared range are marked."""
+
+    def __init__(self, database: Database, on_click: Callable[[Commit], Awaitable[None]]) -> None:
+        self._database = database
+        self._on_click = on_click
+        self._commits: list[Commit] = []
+        self._range = ("", "")
+        add_heading("Commits")
+        self._until = ui.input("Up to (UTC time or bookmark)", placeholder="Now")
+        self._until.props(f"{INPUT_FIELD_STYLE_PROPS} stack-label").classes("w-full").on(
+            "keydown.enter", self.load
+        )
+        self._list = ui.column().classes("w-full gap-0").props('role=group aria-label="Commits"')
+        with add_toolbar():
+            add_toolbar_button("Newest", "first_page", partial(self.go_to, ""))
+            self._older = add_toolbar_button(
+                "Older", "chevron_right", lambda: self.go_to(self._commits[-1].previous)
+            )
+        self._older.disable()
+
+    async def go_to(self, until: str) -> None:
+        """Show the commits up to a time or bookmark, or the newest for ""."""
+        self._until.value = until
+        await self.load()
+
+    async def load(self) -> None:
+        """Read the page again."""
+        until = _text_of(self._until)
+        found = await run_or_show_error(
+            lambda: self._database.commits(until=until or None, limit=_COMMITS_PER_PAGE + 1)
+        )
+        if found is not None and until == _text_of(self._until):
+            self._commits = found[:_COMMITS_PER_PAGE]
+            self._older.enabled = len(found) > _COMMITS_PER_PAGE
+            self._draw()
+
+    def mark(self, start: str, end: str) -> None:
+        """Mark the commits between two bookmarks."""
+        self._range = (min(start, end), max(start, end))
+        for button, commit in zip(self._list, self._commits, strict=False):
+            is_marked = self._range[0] < commit.bookmark <= self._range[1]
+            button.props(**{"add" if is_marked else "remove": "aria-current=true"})
+
+    def _draw(self) -> None:
+        with self._list.clear():
+            for commit in self._commits:
+                with ui.element("button").classes("table-link w-full tabular-nums cursor-pointer") as button:
+                    ui.label(format_commit_time(commit).replace("T", " ").removesuffix("Z"))
+                    ui.label(decimal(commit.size_bytes)).classes("muted ml-auto")
+                button.props["title"] = commit.bookmark
+                button.on("click", partial(self._on_click, commit))
+            if not self._commits:
+                ui.label("No commits").classes("muted")
+        self.mark(*self._range)
 
 
 class TimeTravelTab:
-    """The web UI tab that compares, forks or restores an earlier state of a database.
+    """The web UI tab for a database's history.
 
-    The user enters a time or bookmark in a text field. The time slider only fills that field.
+    Every action uses the two fields "From" and "To". A click on a commit fills them.
     """
 
-    def __init__(
-        self, database: Database, system: System, downloads: PendingDownloads, navigator: Navigator
-    ) -> None:
+    def __init__(self, database: Database, system: System, navigator: Navigator) -> None:
         self._database = database
-        self._undo_bookmark = ""
         self._navigator = navigator
-        self._table_name: str | None = None
-        with add_toolbar():
-            self._point_input = (
-                ui.input("Time (UTC) or bookmark")
-                .props(INPUT_FIELD_STYLE_PROPS)
-                .classes("w-[34rem] max-w-full")
-            )
-            self._slider = ui.slider(min=0, max=1, step=1).classes("flex-1 min-w-[12rem] mx-3")
-            self._slider.on("update:model-value", lambda event: self._set_restore_time(1000 * event.args))
-        self._range_label = ui.label().classes("muted text-xs")
-        with add_toolbar():
-            self._heading = add_heading()
-            self._compare_button = add_toolbar_button(
-                "Compare with now", "difference", self._compare_with_present
-            )
-            ui.space()
-            if system.permits(Fork.rule):
-                add_toolbar_button("Fork from this point", "fork_right", self._fork_from_entered_point)
-            add_toolbar_button("Restore to this point", "history", self._restore_to_entered_point).props(
-                "color=negative"
-            )
-        with add_toolbar() as self._undo_toolbar:
-            self._undo_label = ui.label().classes("text-sm [overflow-wrap:anywhere]")
-            add_toolbar_button("Undo the restore", "undo", self._undo_restore)
-        self._undo_toolbar.visible = False
-        self._difference_label = ui.label().classes("text-sm empty:hidden")
-        self._table_diff_view = ResultView(downloads, "changes", _INSTRUCTION)
-        self._compare_button.disable()
+        self._reverse_last_change: Callable[[], Awaitable[None]] | None = None
+        with ui.row().classes("w-full gap-6 items-start lg:flex-nowrap"):
+            with ui.column().classes("w-80 max-w-full shrink-0 gap-2"):
+                self._commits = CommitList(database, self._show_commit)
+                self._range_label = ui.label().classes("muted text-xs whitespace-pre-line")
+            with ui.column().classes("w-full min-w-0 gap-2"):
+                add_heading("Changes")
+                with add_toolbar():
+                    self._start = self._add_point_input("From (UTC time or bookmark)", "10 minutes ago")
+                    self._end = self._add_point_input("To (UTC time or bookmark)", "Now")
+                    add_toolbar_button("Compare", "difference", self._compare)
+                with add_toolbar():
+                    add_toolbar_button("Undo these changes", "undo", lambda: self._undo(*self._points))
+                    ui.space()
+                    if system.permits(Fork.rule):
+                        add_toolbar_button("Fork from before them", "fork_right", self._fork)
+                    add_toolbar_button(
+                        "Restore to before them", "history", lambda: self._restore(self._points[0])
+                    ).props("color=negative")
+                with add_toolbar().classes("card") as self._notice:
+                    self._notice_label = ui.label().classes("flex-1 text-sm [overflow-wrap:anywhere]")
+                    self._reverse_button = add_toolbar_button("", "undo", self._reverse)
+                self._notice.visible = False
+                self._caption = ui.label().classes("muted text-xs empty:hidden [overflow-wrap:anywhere]")
+                self._view = DifferenceView()
+        self._view.show_note(_INSTRUCTION)
+
+    def _add_point_input(self, label: str, placeholder: str) -> ui.input:
+        field = ui.input(label, placeholder=placeholder).props(f"{INPUT_FIELD_STYLE_PROPS} stack-label")
+        return field.classes("flex-1 min-w-[14rem]").on("keydown.enter", self._compare)
 
     async def show(self, location: Location) -> None:
-        """Choose the table to compare, and read the range of restore points again."""
-        if location.table != self._table_name:
-            self._table_name = location.table
-            self._heading.text = location.table or ""
-            self._compare_button.enabled = location.table is not None
-            self._difference_label.text = ""
-            self._table_diff_view.show_note(_INSTRUCTION)
-        if (span := await run_or_show_error(self._database.span)) is None:
-            return
-        self._range_label.text = (
-            f"Restore points range from {format_time_us(span.oldest_us)} to {format_time_us(span.newest_us)}."
-        )
-        # Rounding up keeps the first and the last entry within the slider's milliseconds.
-        oldest_ms = span.oldest_us // 1000 + 1
-        newest_ms = span.newest_us // 1000 + 1
-        self._slider.props.update(min=oldest_ms, max=max(newest_ms, oldest_ms + 1))
-        if not self._point_input.value:
-            self._slider.value = newest_ms
-            self._set_restore_time(1000 * newest_ms)
-
-    def _set_restore_time(self, time_us: int) -> None:
-        self._point_input.value = format_time_us(time_us)
+        """Read the commits and the range of restore points again."""
+        if (span := await run_or_show_error(self._database.span)) is not None:
+            self._range_label.text = f"The earliest restore point is\n{format_time_us(span.oldest_us)}."
+            await self._commits.load()
 
     @property
-    def _entered_restore_point(self) -> str:
-        return str(self._point_input.value or "").strip()
+    def _points(self) -> tuple[str, str]:
+        return _text_of(self._start), _text_of(self._end)
 
-    async def _compare_with_present(self) -> None:
-        name = self._table_name
-        point = self._entered_restore_point
+    def _resolve(self, start: str, end: str = "") -> tuple[str, str]:
+        """Return two bookmarks, because "10 minutes ago" must not move while a question waits. Blocks."""
+        if not start:
+            raise ParameterError("the field From is empty", "Click a commit, or type a time or a bookmark.")
         database = self._database
-        if name is None:
-            return
-        self._difference_label.text = ""
-        self._table_diff_view.show_note("Comparing…")
-        found = await run_or_show_error(lambda: diff_table_versions(database.at(point), database, name))
-        if name != self._table_name:
+        return database.at(start).bookmark, database.at(end).bookmark if end else database.span().newest
+
+    async def _show_commit(self, commit: Commit) -> None:
+        self._start.value, self._end.value = commit.previous, commit.bookmark
+        await self._compare(f"The commit of {format_commit_time(commit)}")
+
+    async def _compare(self, caption: str = "") -> None:
+        start, end = points = self._points
+        self._caption.text = ""
+        self._view.show_note("Comparing…")
+        found = await run_or_show_error(
+            lambda: self._database.diff(*self._resolve(*points), rows=SAMPLE_ROWS)
+        )
+        if points != self._points:
             return
         if found is None:
-            self._table_diff_view.show_note(_INSTRUCTION)
+            self._view.show_note(_INSTRUCTION)
             return
-        counts = Counter(row[0] for row in found.rows)
-        limit = f" Only the first {MAX_COMPARED_ROWS:,} rows were compared." if found.is_partial else ""
-        self._difference_label.text = (
-            f"Since {describe_point_in_time(point)}: {count_with_noun(counts['deleted'], 'row')} "
-            f"deleted, {counts['added']:,} added, "
-            f"{counts['changed']:,} changed.{limit}"
-        )
-        if found.rows:
-            self._table_diff_view.show(["change", *found.columns], found.rows)
-        else:
-            self._table_diff_view.show_note("No differences")
+        period = f"From {describe_point_in_time(start)} to {describe_point_in_time(end) if end else 'now'}"
+        self._caption.text = caption or period
+        self._commits.mark(found.start, found.end)
+        self._view.show(found)
+        if not caption:
+            await self._commits.go_to(end)
 
-    async def _fork_from_entered_point(self) -> None:
+    async def _fork(self) -> None:
+        if not (points := await run_or_show_error(partial(self._resolve, self._points[0]))):
+            return
         name = await ask_for_text("Name of the new database", "Fork")
-        if name and (
-            fork := await run_or_show_error(partial(self._database.fork, name, self._entered_restore_point))
-        ):
+        if name and (fork := await run_or_show_error(partial(self._database.fork, name, points[0]))):
             ui.navigate.to(f"/database/{fork.name}")
 
-    async def _restore_to_entered_point(self) -> None:
-        await self._confirm_and_restore(self._entered_restore_point)
-
-    async def _undo_restore(self) -> None:
-        await self._confirm_and_restore(self._undo_bookmark)
-
-    async def _confirm_and_restore(self, point: str) -> None:
-        if (understood := await run_or_show_error(partial(describe_point_in_time, point))) is None:
+    async def _undo(self, start: str, end: str) -> None:
+        if not (points := await run_or_show_error(partial(self._resolve, start, end))):
             return
-        question = f"Restore all tables of {self._database.name} to {understood}? You can undo the restore."
-        if await confirm(question, "Restore") and (
-            done := await run_or_show_error(partial(self._database.restore, point))
+        excluded: list[str] = []
+        undo = partial(self._database.undo, *points, exclude=excluded, rows=SAMPLE_ROWS)
+        question = f"Undo the changes in {self._database.name}, and keep the later writes?"
+        if await confirm_with_preview(question, "Undo", lambda: undo(dry_run=True).changes, excluded) and (
+            done := await run_or_show_error(undo)
         ):
-            self._undo_bookmark = done.undo
-            self._undo_toolbar.visible = True
-            self._difference_label.text = ""
-            self._undo_label.text = (
-                f"The database was restored. Its previous state has the bookmark {done.undo}."
+            reverse = partial(self._undo, done.previous, done.bookmark)
+            await self._report(
+                "The changes were undone. Later writes were kept.", "Reverse the undo", reverse
             )
-            self._table_diff_view.show_note(_INSTRUCTION)
-            await self._navigator.reload()
+
+    async def _restore(self, point: str) -> None:
+        if not (points := await run_or_show_error(partial(self._resolve, point))):
+            return
+        goal, now = points
+        question = f"Restore all tables of {self._database.name} to {describe_point_in_time(point)}?"
+        preview = partial(self._database.diff, now, goal, rows=SAMPLE_ROWS)
+        if await confirm_with_preview(question, "Restore", preview) and (
+            done := await run_or_show_error(partial(self._database.restore, goal))
+        ):
+            text = f"The database was restored. Its previous state has the bookmark {done.undo}."
+            await self._report(text, "Undo the restore", partial(self._restore, done.undo))
+
+    async def _report(self, text: str, title: str, reverse: Callable[[], Awaitable[None]]) -> None:
+        self._notice_label.text, self._reverse_button.text = text, title
+        self._reverse_last_change = reverse
+        self._notice.visible = True
+        self._caption.text = ""
+        self._view.show_note(_INSTRUCTION)
+        await self._commits.go_to("")
+        await self._navigator.reload()
+
+    async def _reverse(self) -> None:
+        if self._reverse_last_change is not None:
+            await self._reverse_last_change()
+
+
+def _text_of(field: ui.input) -> str:
+    return str(field.value or "").strip()

@@ -35,6 +35,7 @@ from tests.compat.ui.steps import (
 )
 
 import raylite
+from raylite.client.features.undo.wording import format_commit_time
 from raylite.client.monitoring.system import SystemStatus
 from raylite.ui.monitor import SystemMonitor
 from raylite.ui.serving import build_asgi_app
@@ -351,6 +352,74 @@ def test_sql_schema_and_queries(page, shop, screenshot):
     page.wait_for_url("**/database/shop")
 
 
+def test_mistake_is_found_previewed_and_undone(page, shop, address, screenshot):
+    db = raylite.connect("tenant-acme", create=True)
+    db.exec(
+        """CREATE TABLE alembic_version (version_num TEXT PRIMARY KEY);
+        CREATE TABLE customers (id INTEGER PRIMARY KEY AUTOINCREMENT, name, plan);
+        CREATE TABLE invoices (id INTEGER PRIMARY KEY, customer REFERENCES customers ON DELETE CASCADE, total);
+        CREATE TABLE notes (text); CREATE TABLE stats (id INTEGER PRIMARY KEY, writes); INSERT INTO stats VALUES (1, 0);
+        CREATE TRIGGER counted AFTER DELETE ON customers BEGIN UPDATE stats SET writes = writes + 1; END;
+        INSERT INTO customers VALUES (1, 'Ada', 'pro'), (2, '<b id=mark>Grace</b>', 'free'), (3, 'Alan', NULL);
+        INSERT INTO invoices VALUES (1, 1, 120.5), (2, 1, 80), (3, 2, 15)"""
+    )
+    (before,) = db.commits(limit=1)
+    db.execute("DELETE FROM customers WHERE id < 3")
+    db.exec("INSERT INTO notes VALUES ('a newer note'); UPDATE stats SET writes = 10")
+    page.set_viewport_size({"width": 1366, "height": 768})
+    page.goto(f"{address}/database/tenant-acme?tab=time-travel")
+    commits, dialog = (
+        page.get_by_role("group", name="Commits").get_by_role("button"),
+        page.get_by_role("dialog"),
+    )
+
+    page.get_by_label("From (UTC time or bookmark)").fill(format_commit_time(before))
+    page.keyboard.press("Enter")
+    expect(shown(page, "notes: 1 row inserted")).to_be_visible()
+    expect(page.locator("button[aria-current]")).to_have_count(3)
+    screenshot("undo-typed-time")
+    click(page, "Restore to before them")
+    expect(dialog).to_contain_text("notes: 1 row deleted")
+    screenshot("undo-restore-preview")
+    click(page, "Cancel")
+
+    commits.nth(2).click()
+    expect(page.locator("button[aria-current]")).to_have_count(1)
+    expect(shown(page, "invoices: 3 rows deleted")).to_be_visible()
+    expect(page.get_by_role("cell", name="<b id=mark>Grace</b>")).to_be_visible()
+    screenshot("undo-commit")
+    click(page, "Undo these changes")
+    expect(dialog).to_contain_text("the row of 'stats' with id = 1 was changed by a later write")
+    expect(dialog.get_by_role("button", name="Undo", exact=True)).to_be_disabled()
+    screenshot("undo-conflict")
+    click(page, "Leave out stats")
+    expect(dialog).to_contain_text("customers: 2 rows inserted")
+    assert db.execute("SELECT * FROM invoices").rows == []
+    screenshot("undo-preview")
+    click(page, "Undo")
+    expect(shown(page, "The changes were undone")).to_be_visible()
+    expect(table_link(page, "invoices")).to_contain_text("3")
+    counts = "SELECT (SELECT count(*) FROM invoices), (SELECT count(*) FROM notes), writes FROM stats"
+    assert db.execute(counts).rows == [(3, 1, 10)]
+    screenshot("undo-done")
+    click(page, "Reverse the undo")
+    click(page, "Undo")
+    expect(table_link(page, "invoices")).to_contain_text("0")
+    assert db.execute(counts).rows == [(0, 1, 10)]
+
+    for _ in range(5):
+        db.execute("INSERT INTO notes VALUES ('more')")
+    click(page, "Newest")
+    expect(commits).to_have_count(15)
+    click(page, "Older")
+    expect(commits).to_have_count(len(db.commits()) - 15)
+    page.set_viewport_size({"width": 360, "height": 740})
+    commits.first.click()
+    expect(shown(page, "The commit of")).to_be_visible()
+    assert page.evaluate("document.documentElement.scrollWidth") <= 360
+    raylite.delete_database(db.name)
+
+
 def test_bookmark_can_be_browsed_compared_restored_and_undone(page, shop, screenshot):
     session = shop.with_session("first-primary")
     session.execute("SELECT 1")
@@ -364,19 +433,11 @@ def test_bookmark_can_be_browsed_compared_restored_and_undone(page, shop, screen
     expect(cell(page, "first")).to_be_visible()
     expect(page.get_by_role("button", name="Add row")).to_be_disabled()
     page.get_by_role("tab", name="Time travel").click()
-    point = page.get_by_label("Time (UTC) or bookmark")
-    expect(point).not_to_be_empty()
-    open_table(page, "notes")
-    click(page, "Compare with now")
-    expect(page.get_by_text("0 rows deleted, 0 added, 0 changed")).to_be_visible()
-    newest = point.input_value()
-    page.get_by_role("slider").click(position={"x": 30, "y": 10})
-    expect(point).not_to_have_value(newest)
-    point.fill(session.bookmark)
-    click(page, "Compare with now")
-    expect(cell(page, "first → changed")).to_be_visible()
+    page.get_by_label("From (UTC time or bookmark)").fill(session.bookmark)
+    click(page, "Compare")
+    expect(page.get_by_role("cell", name="first → changed")).to_be_visible()
     screenshot("time-travel")
-    click(page, "Restore to this point")
+    click(page, "Restore to before them")
     click(page, "Restore")
     restored = page.get_by_text("The database was restored")
     expect(restored).to_be_visible()
@@ -386,7 +447,7 @@ def test_bookmark_can_be_browsed_compared_restored_and_undone(page, shop, screen
     click(page, "Restore")
     expect(restored).not_to_have_text(first_notice)
     assert shop.prepare("SELECT text FROM notes").raw() == [["changed"], ["second"], ["third"]]
-    click(page, "Fork from this point")
+    click(page, "Fork from before them")
     page.get_by_label("Name of the new database").fill("earlier")
     click(page, "Fork")
     page.wait_for_url("**/database/earlier")
@@ -491,11 +552,12 @@ def test_loading_differs_from_no_data(page, shop, screenshot):
             expect(grid).to_have_text("Loading…")
         expect(grid.get_by_text("Loading…")).to_be_hidden()
     open_tab(page, "Time travel")
-    expect(page.get_by_label("Time (UTC) or bookmark")).not_to_be_empty()
-    with held("raylite.ui.time_travel_tab.diff_table_versions"):
-        click(page, "Compare with now")
-        expect(grid).to_have_text("Comparing…")
-    expect(grid).to_have_text("No differences")
+    page.get_by_label("From (UTC time or bookmark)").fill(shop.span().newest)
+    differences = page.get_by_role("region", name="Differences")
+    with held("raylite.client.sync.database.Database.diff"):
+        click(page, "Compare")
+        expect(differences).to_have_text("Comparing…")
+    expect(differences).to_have_text("No differences")
 
 
 def test_database_is_created_and_its_replication_switched(page, shop):
@@ -617,7 +679,7 @@ def test_every_view_is_readable_and_fits_the_window(request, page, shop, screens
     open_tab(page, "Queries")
     check("queries", page.get_by_role("gridcell", name="customers").first)
     open_tab(page, "Time travel")
-    check("time-travel", shown(page, "Restore points range"))
+    check("time-travel", shown(page, "The earliest restore point"))
     open_tab(page, "Settings")
     check("settings", shown(page, "No gateway responds"))
     page.get_by_role("link", name="raylite").click()

@@ -104,15 +104,17 @@ def test_all_that_the_page_does(request: pytest.FixtureRequest, page: Page, addr
     page.get_by_role("button", name="Run").click()
     expect(page.get_by_text("1 statement on primary:world: 5 rows returned")).to_be_visible()
     page.get_by_role("tab", name="Time travel").click()
-    expect(page.get_by_label("Time (UTC) or bookmark")).not_to_be_empty()
-    page.get_by_role("button", name="Compare with now").click()
-    expect(page.get_by_text("0 rows deleted, 0 added, 1 changed")).to_be_visible()
+    page.get_by_label("From (UTC time or bookmark)").fill(
+        raylite.connect("world").commits(limit=1)[0].previous
+    )
+    page.get_by_role("button", name="Compare").click()
+    expect(page.get_by_text("cities: 1 row updated")).to_be_visible()
     fork = f"copy-{request.node.callspec.id}"
-    page.get_by_role("button", name="Fork from this point").click()
+    page.get_by_role("button", name="Fork from before them").click()
     page.get_by_label("Name of the new database").fill("dismissed")
     page.keyboard.press("Escape")
     expect(page.get_by_label("Name of the new database")).to_be_hidden()
-    page.get_by_role("button", name="Fork from this point").click()
+    page.get_by_role("button", name="Fork from before them").click()
     page.get_by_label("Name of the new database").fill(fork)
     page.get_by_role("button", name="Fork", exact=True).click()
     page.wait_for_url(f"**/database/{fork}", timeout=60_000)

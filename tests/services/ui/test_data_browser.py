@@ -167,17 +167,13 @@ def test_sql_tab_runs_several_statements_and_keeps_duplicate_columns(db):
     assert db.prepare("SELECT id FROM s").raw() == [[";"]]
 
 
-def test_comparison_survives_a_new_column_and_invents_no_change_at_its_limit(db, monkeypatch):
+def test_comparison_survives_a_new_column(db):
     _, bookmark = run_sql(db, "CREATE TABLE c (a); INSERT INTO c VALUES ('w'), ('x'), ('y'), ('z')")
-    db.exec("DELETE FROM c WHERE a = 'w'; ALTER TABLE c ADD b; UPDATE c SET b = 1 WHERE a = 'x'")
+    db.exec("DELETE FROM c WHERE a = 'w'; ALTER TABLE c ADD b; UPDATE c SET a = NULL WHERE a = 'x'")
     db.exec("INSERT INTO c VALUES (5, 6)")
-    deleted, changed = ["deleted", "w", None], ["changed", "x", "NULL → 1"]
-    assert difference.diff_table_versions(db.at(bookmark), db, "c").rows == [
-        deleted,
-        ["added", 5, 6],
-        changed,
+    (table,) = db.diff(bookmark).tables
+    assert [difference.format_row(table, row) for row in table.rows] == [
+        ["deleted", "1", "w"],
+        ["updated", "2", "x → NULL"],
+        ["inserted", "5", "5"],
     ]
-    monkeypatch.setattr(difference, "MAX_COMPARED_ROWS", 3)
-    assert difference.diff_table_versions(db.at(bookmark), db, "c") == difference.TableDifference(
-        ["a", "b"], [deleted, changed], True
-    )
