@@ -21,6 +21,7 @@ from raylite.actors.sqlite.errors import translate_error
 from raylite.actors.sqlite.integrity import check_btrees, check_virtual_tables
 from raylite.actors.sqlite.snapshot import Snapshot
 from raylite.actors.storage.files import FileSystem, RealFileSystem, translate_disk_full
+from raylite.actors.storage.node_files import PAST_FILE_PERIOD_SECONDS
 from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.protocol import limits
 from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
@@ -41,7 +42,8 @@ class TimeTravelFileCache:
     """A directory of restored database files, which processes can share. `clock` returns seconds since 1970.
 
     A cached file is a complete database that never changes, so open it read-only and as immutable. Any later
-    request can evict it, but a process that has it open can keep reading.
+    request can evict it, but a process that has it open can keep reading. A file is served only on the day on which it
+    was made, because its state may have expired since.
     """
 
     def __init__(
@@ -61,7 +63,7 @@ class TimeTravelFileCache:
         if goal.history != empty_log_bookmark(archive.database_id).history:
             raise BookmarkError(str(goal), "belongs to another database", "Use a bookmark of this database.")
         path = self._path(archive.database_id, goal)
-        if not self._mark_recently_used(path):
+        if not self._use_if_current(path):
             try:
                 self._restore_file(archive, goal, path)
             except StorageFull:
@@ -75,7 +77,7 @@ class TimeTravelFileCache:
     def find(self, database_id: str, goal: Bookmark) -> Path | None:
         """Return the cached file of a state, or None."""
         path = self._path(database_id, goal)
-        return path if self._mark_recently_used(path) else None
+        return path if self._use_if_current(path) else None
 
     def make_room(self, size_bytes: int) -> None:
         """Evict idle files, so that another of this size does not take the cache far over its limit."""
@@ -97,12 +99,20 @@ class TimeTravelFileCache:
     def _path(self, database_id: str, goal: Bookmark) -> Path:
         return self._directory / f"{database_id}.{goal}{_CACHED_FILE_SUFFIX}"
 
-    def _mark_recently_used(self, path: Path) -> bool:
+    def _use_if_current(self, path: Path) -> bool:
+        """Return whether the file was last used today, and so also made today. If so, record this use."""
+        now = self._clock()
         try:
-            os.utime(path, (self._clock(), self._clock()))
+            if path.stat().st_mtime // PAST_FILE_PERIOD_SECONDS != now // PAST_FILE_PERIOD_SECONDS:
+                return False
+            os.utime(path, (now, now))
         except FileNotFoundError:
             return False
         return True
+
+    def _mark_recently_used(self, path: Path) -> None:
+        with contextlib.suppress(FileNotFoundError):
+            os.utime(path, (self._clock(), self._clock()))
 
     def _restore_file(self, archive: Archive, goal: Bookmark, path: Path) -> None:
         partial_path = path.with_name(f"{path.stem}.{token_hex(4)}{_PARTIAL_FILE_SUFFIX}")

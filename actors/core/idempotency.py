@@ -7,7 +7,7 @@ outcomes of its writes.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import pairwise
 from typing import Final
 
@@ -109,6 +109,16 @@ class IdempotencyKeys:
                 break
             self.evicted_through_sequence, oldest = self._results.pop(key)
             self._total_bytes -= len(oldest)
+
+    def replace_results_through(self, sequence: int, replace: Callable[[bytes], bytes]) -> bool:
+        """Pass the encoded results of the entries up to `sequence` through `replace`. Return whether any changed."""
+        has_changed = False
+        for key, (at, before) in [*self._results.items()]:
+            if at <= sequence and (after := key + replace(before[IDEMPOTENCY_KEY_BYTES:])) != before:
+                self._results[key] = at, after
+                self._total_bytes += len(after) - len(before)
+                has_changed = True
+        return has_changed
 
     def extend(self, sequence: int, later: IdempotencyKeys) -> None:
         """Add the keys of the entries after `sequence`, at which this table ends."""

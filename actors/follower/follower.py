@@ -20,11 +20,14 @@ from raylite.actors.follower.journal import Journal
 from raylite.actors.follower.log_store import LogStore
 from raylite.actors.follower.ownership import JournalOwner
 from raylite.actors.service.service import ActorService
-from raylite.actors.storage.directory import UnusedDirectoryCleaner
 from raylite.actors.storage.files import FileSystem, RealFileSystem
 from raylite.actors.storage.fork_clones import ForkClones
 from raylite.actors.storage.mounts import network_file_system_type, network_file_system_warning
-from raylite.actors.storage.node_files import erase_database_files, remove_database_files
+from raylite.actors.storage.node_files import (
+    erase_database_files,
+    remove_database_files,
+    remove_expired_files,
+)
 from raylite.protocol import limits
 from raylite.protocol.errors import (
     Corrupt,
@@ -56,6 +59,7 @@ It keeps many such databases from overloading the registry.
 """
 _COLD_CHECK_PAUSE_SECONDS = 5.0
 """The pause before each of a new follower's checks of cold storage. A recovery takes the store over meanwhile."""
+_EXPIRED_FILE_CHECK_SECONDS = 3600.0
 TICK_INTERVAL_SECONDS = m.MIN_LEASE_SECONDS / 20
 
 
@@ -361,13 +365,10 @@ class Follower(ActorService):
         return read_archived_history(open_archive(self.settings, database))
 
     async def _remove_unused_database_copies(self) -> None:
-        """Periodically delete the unused files of former primaries and replicas, so that they do not fill the disk."""
-        leftovers = UnusedDirectoryCleaner(self.data_subdirectory("databases"))
+        """Periodically delete the files that nothing uses. The first pass lets restarted actors take theirs first."""
         while True:
-            await threads.run_in_thread(
-                leftovers.remove_unused_directories, boottime(), limits.UNUSED_COPY_SECONDS
-            )
-            await asyncio.sleep(limits.UNUSED_COPY_SECONDS / 24)
+            await asyncio.sleep(_EXPIRED_FILE_CHECK_SECONDS)
+            await threads.run_in_thread(remove_expired_files, self.data_subdirectory(""))
 
     async def _remove_unused_fork_clones(self) -> None:
         clones = ForkClones(self.data_subdirectory(""))

@@ -26,6 +26,7 @@ from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.snapshot import OpenSnapshots, Snapshot, check_file_integrity_and_digest
 from raylite.actors.storage.directory import DatabaseDirectory
 from raylite.actors.storage.generation import DatabaseFileGeneration, read_current_metadata
+from raylite.actors.writer.result_expiry import old_data_delay_seconds
 from raylite.protocol import limits
 from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
 from raylite.protocol.errors import Error, StorageFull, Unreachable
@@ -334,6 +335,18 @@ class ReplicaDatabase:
             await asyncio.sleep(limits.LOG_COMPACTION_DELAY_SECONDS / 3)
             if file.stored_file_metadata.applied_position == applied and not self.is_closing:
                 await self.checkpoint(force=True)
+
+    async def remove_old_data(self) -> None:
+        """Call `ReplicaFile.remove_old_data` at intervals, and return once that has covered every visible entry."""
+        while (file := self._file) is not None:
+            position = file.reader_visible_position
+            await asyncio.sleep(old_data_delay_seconds(self._settings.config))
+            if self.is_closing:
+                return
+            with contextlib.suppress(StorageFull):
+                is_done = await self._queue.run(partial(file.remove_old_data, position.sequence))
+                if is_done and position == file.reader_visible_position:
+                    return
 
     async def checkpoint(self, *, force: bool = False) -> None:
         """Checkpoint the WAL. If the disk is full, the WAL keeps growing and the checkpoint is retried later."""

@@ -40,6 +40,7 @@ from raylite.actors.storage.generation import DatabaseFileGeneration
 from raylite.actors.storage.wal_appender import AppendedFrames, WalAppender, WalPosition
 from raylite.actors.storage.wal_format import FRAME_BYTES, PAGE_SIZE, write_page_into_frame_buffer
 from raylite.actors.storage.wal_index import WalIndex
+from raylite.actors.writer.result_expiry import without_rows
 from raylite.protocol import limits
 from raylite.protocol.bookmark import Bookmark
 from raylite.protocol.errors import Corrupt, Error, StorageFull
@@ -269,6 +270,19 @@ class ReplicaFile:
                 if done
                 else self.wal_bytes + _WAL_GROWTH_BEFORE_CHECKPOINT_RETRY_BYTES
             )
+
+    def remove_old_data(self, sequence: int) -> bool:
+        """Empty the WAL, and drop the rows from the stored results of the entries up to `sequence`.
+
+        Return whether no entry is left in the WAL. Raises `StorageFull` if the disk is full.
+        """
+        is_wal_empty = self.checkpoint()
+        directory, applied = self._generation.directory, self._generation.applied_position
+        keys = directory.read_idempotency_keys(applied)
+        keys.replace_results_through(sequence, without_rows)
+        directory.write_idempotency_keys(applied, keys)
+        directory.remove_added_idempotency_keys()
+        return is_wal_empty
 
     @property
     def wal_growth_since_checkpoint_blocked(self) -> int:

@@ -50,6 +50,7 @@ class LogSubscription:
         self._last_primary_message_at: float | None = None
         self._primary_skips_idle_heartbeats = False
         self._timed_checkpoints: asyncio.Task[None] | None = None
+        self._old_data_removal = service.spawn(local.remove_old_data())
         self._primary_link = ReconnectingActorLink(
             service,
             primary_actor_name(database),
@@ -173,6 +174,8 @@ class LogSubscription:
                 self._visible_position.advance(change)
                 if self._timed_checkpoints is None or self._timed_checkpoints.done():
                     self._timed_checkpoints = self._actor.spawn(self._database.keep_file_recent())
+                if self._old_data_removal.done():
+                    self._old_data_removal = self._actor.spawn(self._database.remove_old_data())
         if self._database.is_wal_over_limit:
             self._discard_file_and_restart(
                 "a long-running read blocked checkpoints until the WAL reached its size limit"

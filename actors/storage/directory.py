@@ -10,7 +10,6 @@ import contextlib
 import errno
 import os
 import shutil
-from collections.abc import Iterator
 from hashlib import blake2b
 from pathlib import Path
 from typing import Final, Self
@@ -134,6 +133,7 @@ class DatabaseDirectory:
         self._lock_descriptor = lock
         self._added_keys_bytes = 0
         self.random_directory_id = self._read_or_create_id()
+        os.utime(lock, (machine.wall_seconds(),) * 2)  # for `remove_unused_directories`
 
     @classmethod
     def create_and_lock(cls, path: Path, seconds: float) -> Self:
@@ -304,6 +304,11 @@ class DatabaseDirectory:
                 file.truncate()
         except OSError as error:
             raise to_storage_full_if_no_space(error, str(self.path)) from error
+
+    def remove_added_idempotency_keys(self) -> None:
+        """Delete the keys that `add_idempotency_keys` has saved, once `write_idempotency_keys` has replaced them."""
+        (self.path / _ADDED_KEYS_FILE).unlink(missing_ok=True)
+        self._added_keys_bytes = 0
 
     def move_idempotency_keys(self, target: DatabaseDirectory) -> None:
         """Move the saved idempotency keys to another directory of the same database."""
@@ -484,43 +489,26 @@ def _lock_and_remove_directory(path: Path) -> None:
     DatabaseDirectory.create_and_lock(path, 0).remove()
 
 
-class UnusedDirectoryCleaner:
-    """Deletes a node's unused database directories, such as one left by a primary that moved to another node.
+def remove_unused_directories(databases: Path, seconds: float) -> None:
+    """Delete a node's database directories that no process has used for `seconds`. This blocks.
 
-    Each process that takes over a directory creates a numbered folder in it. A directory therefore counts
-    as unused if it is unlocked, and its newest such folder was first seen long ago.
+    An example is the directory of a primary that has moved to another node. The time of the last use is that of the
+    `lock` file, so it survives restarts. The paths are strings, because `Path` is too costly for 50,000 databases.
     """
-
-    def __init__(self, databases: Path) -> None:
-        self._databases_root = databases
-        self._first_seen_at: dict[str, float] = {}
-
-    def remove_unused_directories(self, now: float, seconds: float) -> None:
-        """Delete the unlocked database directories that no process has taken over for `seconds`. This blocks."""
-        self._first_seen_at = {
-            one: self._first_seen_at.get(one, now) for one in self._newest_generation_folder_paths()
-        }
-        for generation in [one for one, since in self._first_seen_at.items() if now - since >= seconds]:
-            # If it is still in use, wait a full period before the next attempt.
-            self._first_seen_at[generation] = now
-            copy = (self._databases_root / generation).parent
+    now = machine.wall_seconds()
+    for database in _list_directory_or_empty(str(databases)):
+        for copy in _list_directory_or_empty(f"{databases}/{database}"):
+            lock = f"{databases}/{database}/{copy}/{_LOCK_FILE}"
+            with contextlib.suppress(OSError):
+                if abs(now - os.stat(lock).st_mtime) < seconds:  # the clock may have been set back
+                    continue
             with contextlib.suppress(Error, OSError):
-                _lock_and_remove_directory(copy)
-                copy.parent.rmdir()
-
-    def _newest_generation_folder_paths(self) -> Iterator[str]:
-        """Yield, for each database directory, the relative path of the newest numbered folder for its database file.
-
-        The paths are strings, because `Path` objects are too costly for 50,000 databases.
-        """
-        for database in _list_directory_or_empty(str(self._databases_root)):
-            for copy in _list_directory_or_empty(f"{self._databases_root}/{database}"):
-                names = _list_directory_or_empty(f"{self._databases_root}/{database}/{copy}")
-                newest = max(
-                    (one for one in names if one.startswith(_GENERATION_FOLDER_PREFIX)),
-                    default=_GENERATION_FOLDER_PREFIX,
-                )
-                yield f"{database}/{copy}/{newest}"
+                try:
+                    _lock_and_remove_directory(databases / database / copy)
+                except Unreachable:
+                    os.utime(lock, (now, now))
+                else:
+                    (databases / database).rmdir()
 
 
 def _list_directory_or_empty(folder: str) -> list[str]:

@@ -1,4 +1,4 @@
-"""Removes a deleted database's files, other than journals, from a node's data directory. All functions block."""
+"""Removes expired files and the files of deleted databases, except journals, from a node. All functions block."""
 
 from __future__ import annotations
 
@@ -9,12 +9,20 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from raylite.actors.storage.directory import remove_database_directories, remove_unlocked_scratch_folders
+from raylite.actors.storage.directory import (
+    remove_database_directories,
+    remove_unlocked_scratch_folders,
+    remove_unused_directories,
+)
 from raylite.actors.storage.files import RealFileSystem
 from raylite.actors.storage.fork_clones import ForkClones
+from raylite.protocol import limits
 from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
-from raylite.protocol.errors import BookmarkError
+from raylite.protocol.errors import BookmarkError, Error
+from raylite.runtime.platform.machine import wall_seconds
 
+PAST_FILE_PERIOD_SECONDS: Final = 86_400.0
+"""The cache of past states starts afresh in each such period, so that it does not outlive the history."""
 _BOOKMARK_CHARACTERS: Final = len(str(empty_log_bookmark("")))
 _UNLABELLED_TRANSFER_FILE_PATTERN: Final = re.compile(r"\.?[0-9a-f]{16}(\..*)?")
 """The name of a gateway's temporary file before format 7, which does not say whose data the file holds."""
@@ -50,6 +58,23 @@ def erase_database_files(data_directory: Path, database_id: str) -> None:
     for folder in (*(root / "databases" for root in roots), data_directory / "past", lost, *gateways):
         with suppress(FileNotFoundError):
             RealFileSystem().sync_directory(folder)
+
+
+def remove_expired_files(data_directory: Path) -> None:
+    """Delete the unused copies of databases, which can hold rows that have been deleted since. Errors are ignored."""
+    remove_unused_directories(data_directory / "databases", limits.UNUSED_COPY_SECONDS)
+    now = wall_seconds()
+    settled = now - limits.COLD_TEMP_FILE_EXPIRY_SECONDS  # a file of the previous period may still be in use
+    for pattern, before in (
+        ("past/*", settled - settled % PAST_FILE_PERIOD_SECONDS),
+        ("gateways/*/*", now - limits.UNUSED_COPY_SECONDS),  # left by a gateway that was killed
+    ):
+        for path in sorted(data_directory.glob(pattern)):
+            with suppress(OSError):
+                if path.stat().st_mtime < before:
+                    _remove_all([path])
+    with suppress(Error, OSError):
+        remove_unlocked_scratch_folders(data_directory / "lost")
 
 
 def list_discarded_journals(data_directory: Path) -> list[Path]:

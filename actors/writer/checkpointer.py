@@ -18,6 +18,9 @@ from raylite.protocol.errors import Overloaded, StorageFull, Unreachable
 class Checkpointer:
     """Checkpoints a primary's WAL, but only while a quorum has committed every transaction in it.
 
+    SQLite reuses the WAL from its start, so old frames could stay at its end for ever. Some minutes after a commit, a
+    checkpoint therefore also truncates the WAL.
+
     Attributes:
         disk_full_error: The error of the last checkpoint if it ran out of disk space, or None.
     """
@@ -39,6 +42,8 @@ class Checkpointer:
         self._leader_state = leader
         self._spawn_task = spawn
         self._is_running = self._is_requested = False
+        self._old_data_sequence: int | None = None
+        self._old_data_task = spawn(self._remove_old_data())
 
     def wal_limit_error(self) -> StorageFull | Overloaded | None:
         """Return the error for writes while the WAL is too large and awaits a checkpoint, or None."""
@@ -61,6 +66,8 @@ class Checkpointer:
 
     def start_if_due(self) -> None:
         """Make a checkpoint the writer's next job, if the WAL is large and no entry waits for a quorum."""
+        if self._old_data_task.done():
+            self._old_data_task = self._spawn_task(self._remove_old_data())
         if (
             self._file.wal_bytes < limits.WAL_CHECKPOINT_BYTES and not self._is_requested
         ) or self._is_running:
@@ -72,11 +79,25 @@ class Checkpointer:
             self._is_running = True
             self._is_requested = False
             committed = self._leader_state.commit_position
-            self._spawn_task(
-                self._await_checkpoint(
-                    self._writer.run_maintenance(partial(self._file.checkpoint, committed)), committed
-                )
+            sequence, self._old_data_sequence = self._old_data_sequence, None
+            job = (
+                partial(self._file.checkpoint, committed)
+                if sequence is None
+                else partial(self._file.remove_old_data, committed, sequence)
             )
+            self._spawn_task(self._await_checkpoint(self._writer.run_maintenance(job), committed))
+
+    async def _remove_old_data(self) -> None:
+        """Request `remove_old_data` at intervals, and return once nothing is left for it."""
+        file = self._file
+        while True:
+            sequence = file.newest_entry_position.sequence
+            await asyncio.sleep(file.old_data_seconds)
+            # The job would reopen a closed file, whose WAL is empty.
+            if self._writer.state is WriterState.CLOSED or not file.has_old_data:
+                return
+            self._old_data_sequence = sequence
+            self.request()
 
     async def _await_checkpoint(self, checkpoint: asyncio.Future[int], committed: Bookmark) -> None:
         """Wait for the checkpoint, and retry after a pause if the disk was full or a reader held the WAL."""

@@ -27,6 +27,7 @@ from raylite.actors.storage.generation import DatabaseFileGeneration
 from raylite.actors.storage.page_set import PageSet
 from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.actors.writer.idempotency import decode_write_outcome, encode_write_outcome, must_store_outcome
+from raylite.actors.writer.result_expiry import old_data_delay_seconds, without_rows
 from raylite.actors.writer.wal_reader import WalReader
 from raylite.protocol import limits
 from raylite.protocol.bookmark import Bookmark
@@ -66,6 +67,7 @@ class PrimaryDatabaseFile:
 
     Attributes:
         memory_budget: The memory budget of the process.
+        old_data_seconds: The time after a write at which `remove_old_data` is due.
         is_open: Whether `engine` has its connection. A closed engine still has the last size and counters.
     """
 
@@ -86,6 +88,7 @@ class PrimaryDatabaseFile:
         self._on_new_chunks = deliver
         self._idempotency_keys = generation.idempotency_keys
         self._retry_seconds = config.max_query_seconds
+        self.old_data_seconds = old_data_delay_seconds(config)
         self._running_queries: Sequence[Query] = ()
         self._outcomes_to_store: Sequence[ExecutionResult] = ()
         self._open_snapshots = OpenSnapshots()
@@ -336,6 +339,25 @@ class PrimaryDatabaseFile:
         """Checkpoint the WAL and truncate it, unless it has entries after `committed` or a reader uses it."""
         if not self.checkpoint(committed):
             self.engine.truncate_wal()
+
+    def remove_old_data(self, committed: Bookmark, sequence: int) -> int:
+        """Do what `empty_wal` does, and drop the rows from the stored results of the entries up to `sequence`.
+
+        Return the bytes of the WAL that are still in use.
+        """
+        self._idempotency_keys.replace_results_through(sequence, without_rows)
+        if not self.checkpoint(committed):
+            self._generation.directory.remove_added_idempotency_keys()
+            self.engine.truncate_wal()
+        return self.wal_bytes
+
+    @property
+    def has_old_data(self) -> bool:
+        """Whether the WAL has frames, or the stored result of a write has rows. Any thread may read it."""
+        if self.is_open and not self.is_wal_empty:
+            return True
+        keys = self._idempotency_keys.copy()
+        return keys.replace_results_through(self.newest_entry_position.sequence, without_rows)
 
     @property
     def is_wal_empty(self) -> bool:

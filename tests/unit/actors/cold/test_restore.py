@@ -258,6 +258,20 @@ def test_a_past_is_built_once_and_then_found(archive: Archive, log: Log, tmp_pat
         past.get_or_restore_file(archive, log.position(7))
 
 
+def test_cached_state_is_not_served_on_a_later_day_however_often_it_was_used(
+    archive: Archive, log: Log, tmp_path: Path
+) -> None:
+    now = [1000.0]
+    past = TimeTravelFileCache(tmp_path / "past", RealFileSystem(), lambda: now[0])
+    path = past.get_or_restore_file(archive, log.position(6))
+    now[0] = 86_399.0
+    assert past.find(archive.database_id, log.position(6)) == path
+    now[0] += 2
+    assert past.find(archive.database_id, log.position(6)) is None
+    assert past.get_or_restore_file(archive, log.position(6)).read_bytes() == log.entries[5].image
+    assert past.find(archive.database_id, log.position(6)) == path
+
+
 def test_a_cache_of_pasts_removes_what_was_not_used_for_longest(
     archive: Archive, log: Log, tmp_path: Path
 ) -> None:

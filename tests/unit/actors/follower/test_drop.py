@@ -21,8 +21,8 @@ from raylite.actors.registry.catalogue.catalogue import Catalogue
 from raylite.actors.registry.lifecycle.removal import FollowerDataRemover
 from raylite.actors.storage.directory import (
     DatabaseDirectory,
-    UnusedDirectoryCleaner,
     remove_database_directories,
+    remove_unused_directories,
 )
 from raylite.actors.storage.files import RealFileSystem
 from raylite.protocol import limits
@@ -31,6 +31,7 @@ from raylite.protocol.errors import Unreachable
 from raylite.protocol.query import Answer, Failure, Query, Rows, StatementMeta, Value
 from raylite.protocol.quorum import Member, Members
 from raylite.protocol.replication import messages as m
+from raylite.runtime.platform import machine
 
 MEMBERS = Members(tuple(Member(f"follower:{n}", f"i{n}") for n in range(5)))
 ORIGIN = empty_log_bookmark("db")
@@ -166,28 +167,24 @@ def test_copies_go_only_when_no_process_uses_them(tmp_path: Path) -> None:
     remove_database_directories(folder)
 
 
-def test_copies_that_nobody_uses_any_more_go_in_time(tmp_path: Path) -> None:
+def test_copies_that_nobody_uses_any_more_go_in_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Databases sleep and wake elsewhere: each node had them all in the end."""
+
+    def left_at(now: float) -> list[str]:
+        monkeypatch.setattr(machine, "wall_seconds", lambda: now)
+        remove_unused_directories(tmp_path, 10.0)
+        return sorted(os.listdir(tmp_path))
+
+    left_at(0.0)
     used = DatabaseDirectory.create_and_lock(tmp_path / "used" / "primary", 0)
-    used.create_generation_folder()
     for name in ("left", "woken"):
-        left = DatabaseDirectory.create_and_lock(tmp_path / name / "replica-weur", 0)
-        left.create_generation_folder()
-        left.unlock()
-    leftovers = UnusedDirectoryCleaner(tmp_path)
-    leftovers.remove_unused_directories(0.0, 10.0)
-    leftovers.remove_unused_directories(9.0, 10.0)
-    woken = DatabaseDirectory.create_and_lock(tmp_path / "woken" / "replica-weur", 0)
-    woken.create_generation_folder()
-    woken.unlock()
-    assert sorted(os.listdir(tmp_path)) == ["left", "used", "woken"]
-    leftovers.remove_unused_directories(10.0, 10.0)
-    assert sorted(os.listdir(tmp_path)) == ["used", "woken"]
+        DatabaseDirectory.create_and_lock(tmp_path / name / "replica-weur", 0).unlock()
+    assert left_at(9.0) == ["left", "used", "woken"]
+    DatabaseDirectory.create_and_lock(tmp_path / "woken" / "replica-weur", 0).unlock()
+    assert left_at(10.0) == ["used", "woken"]
     used.unlock()
-    leftovers.remove_unused_directories(19.0, 10.0)
-    assert sorted(os.listdir(tmp_path)) == ["used", "woken"]
-    leftovers.remove_unused_directories(20.0, 10.0)
-    assert os.listdir(tmp_path) == []
+    assert left_at(18.0) == ["used", "woken"]
+    assert left_at(20.0) == []
 
 
 def test_of_two_followers_of_a_node_that_remove_copies_at_once_none_falls_over(

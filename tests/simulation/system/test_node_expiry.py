@@ -1,0 +1,90 @@
+"""A deleted row leaves the journals, WALs and stored results of a running system that writes nothing more."""
+
+import asyncio
+
+import pytest
+from tests.marker_search import files_with
+from tests.simulation.system.helpers import insert, rows, until, used
+from tests.simulation.system.workload import prepared
+
+from raylite.actors.follower import erasure, follower
+from raylite.actors.scheduler import connection_budget, resources
+from raylite.actors.writer import result_expiry
+from raylite.protocol.config import Config
+
+pytestmark = pytest.mark.slow
+
+MARKER = "the-deleted-row"
+CONFIG = {"query_seconds": 10.0, "max_query_seconds": 10.0}
+
+
+@pytest.fixture(autouse=True)
+def short_periods(monkeypatch):
+    monkeypatch.setattr(erasure, "JOURNAL_EXPIRY_SECONDS", 20.0)
+    monkeypatch.setattr(follower, "_EXPIRED_FILE_CHECK_SECONDS", 5.0)
+    monkeypatch.setattr(result_expiry, "OLD_DATA_SECONDS", 20.0)
+
+
+def places_with_marker(system):
+    """Return the kinds of file that hold the marker."""
+    found = {one.name for one in files_with(MARKER, system.directory)}
+    for disk in system.disks.values():
+        found |= {path.suffix for path, inode in disk._names.items() if MARKER.encode() in inode.cache}
+    return found
+
+
+async def with_overwritten_marker(system, driver):
+    """Return a database with a replica, in which a row with the marker was returned and then overwritten in place."""
+    database = await prepared(driver, "shop")
+    reader = system.driver("reader", "weur")
+
+    async def read_until_a_replica_serves():
+        remote = await reader.connect("shop")
+        while not system.service("replica:shop:weur"):
+            await remote.with_session().prepare("SELECT 1").run()
+            await asyncio.sleep(0.5)
+
+    await reader.start(read_until_a_replica_serves())
+    await asyncio.sleep(2)
+    await database.exec("CREATE TABLE notes (body)")
+    await database.prepare("INSERT INTO notes VALUES (?) RETURNING body").bind(MARKER).run()
+    await database.prepare("UPDATE notes SET body = ?").bind("x" * len(MARKER)).run()
+    return database
+
+
+async def marker_leaves(system, seconds):
+    for _ in range(seconds // 5):
+        await asyncio.sleep(5)
+        if not places_with_marker(system):
+            return
+    raise AssertionError(f"the marker is still in {places_with_marker(system)}")
+
+
+@pytest.mark.parametrize("placement", ["dedicated", "shared", "closed"])
+def test_old_row_leaves_the_nodes_of_an_awake_database(placement):
+    async def use(system, driver):
+        if placement == "closed":
+            connection_budget.MIN_IDLE_SECONDS, resources.HEAP_TO_IDLE_CONNECTIONS_RATIO = 0.1, 1 << 40
+        database = await with_overwritten_marker(system, driver)
+        assert {".journal", "database-wal"} <= places_with_marker(system)
+        await marker_leaves(system, 70)
+        await insert(database, 1)
+        assert await rows(database) == [1]
+        assert not (await database.verify()).problems
+
+    used(use, config=Config(placement=placement.replace("closed", "shared"), **CONFIG))
+
+
+def test_old_row_leaves_a_hibernating_database_although_the_followers_restart():
+    async def use(system, driver):
+        await with_overwritten_marker(system, driver)
+        await until(lambda: not system.service("primary:shop"))
+        assert "keys" in places_with_marker(system)
+        for _ in range(3):
+            await asyncio.sleep(12)
+            for number in range(5):
+                system.kill(f"follower:{number}")
+        assert "keys" not in places_with_marker(system)
+        await marker_leaves(system, 60)
+
+    used(use, rest_seconds=8.0, config=Config(placement="shared", **CONFIG), limits={"UNUSED_COPY_SECONDS": 25.0})
