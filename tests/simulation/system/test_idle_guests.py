@@ -150,7 +150,8 @@ def hosted(use: Callable[[World], Awaitable[None]], *, cold: bool = False) -> No
         await use(world)
         assert not system.crashes
 
-    played(scenario, cold=cold)
+    # The registry does not know these databases, so followers that asked it would drop their logs.
+    played(scenario, cold=cold, limits={"IDLE_LOG_MEMBERSHIP_CHECK_SECONDS": 600.0})
 
 
 @pytest.mark.slow
