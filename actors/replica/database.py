@@ -26,7 +26,7 @@ from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.snapshot import OpenSnapshots, Snapshot, check_file_integrity_and_digest
 from raylite.actors.storage.directory import DatabaseDirectory
 from raylite.actors.storage.generation import DatabaseFileGeneration, read_current_metadata
-from raylite.actors.writer.result_expiry import old_data_delay_seconds
+from raylite.actors.writer import result_expiry
 from raylite.protocol import limits
 from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
 from raylite.protocol.errors import Error, StorageFull, Unreachable
@@ -340,7 +340,7 @@ class ReplicaDatabase:
         """Call `ReplicaFile.remove_old_data` at intervals, and return once that has covered every visible entry."""
         while (file := self._file) is not None:
             position = file.reader_visible_position
-            await asyncio.sleep(old_data_delay_seconds(self._settings.config))
+            await asyncio.sleep(result_expiry.OLD_DATA_SECONDS)
             if self.is_closing:
                 return
             with contextlib.suppress(StorageFull):

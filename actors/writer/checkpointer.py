@@ -8,6 +8,7 @@ from functools import partial
 
 from raylite.actors.core.leader import Leader
 from raylite.actors.service.service import SpawnTaskCallback
+from raylite.actors.writer import result_expiry
 from raylite.actors.writer.file import PrimaryDatabaseFile
 from raylite.actors.writer.writer import Writer, WriterState
 from raylite.protocol import limits
@@ -92,7 +93,7 @@ class Checkpointer:
         file = self._file
         while True:
             sequence = file.newest_entry_position.sequence
-            await asyncio.sleep(file.old_data_seconds)
+            await asyncio.sleep(result_expiry.OLD_DATA_SECONDS)
             # The job would reopen a closed file, whose WAL is empty.
             if self._writer.state is WriterState.CLOSED or not file.has_old_data:
                 return

@@ -27,7 +27,7 @@ from raylite.actors.storage.generation import DatabaseFileGeneration
 from raylite.actors.storage.page_set import PageSet
 from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.actors.writer.idempotency import decode_write_outcome, encode_write_outcome, must_store_outcome
-from raylite.actors.writer.result_expiry import old_data_delay_seconds, without_rows
+from raylite.actors.writer.result_expiry import without_rows
 from raylite.actors.writer.wal_reader import WalReader
 from raylite.protocol import limits
 from raylite.protocol.bookmark import Bookmark
@@ -67,7 +67,6 @@ class PrimaryDatabaseFile:
 
     Attributes:
         memory_budget: The memory budget of the process.
-        old_data_seconds: The time after a write at which `remove_old_data` is due.
         is_open: Whether `engine` has its connection. A closed engine still has the last size and counters.
     """
 
@@ -88,7 +87,6 @@ class PrimaryDatabaseFile:
         self._on_new_chunks = deliver
         self._idempotency_keys = generation.idempotency_keys
         self._retry_seconds = config.max_query_seconds
-        self.old_data_seconds = old_data_delay_seconds(config)
         self._running_queries: Sequence[Query] = ()
         self._outcomes_to_store: Sequence[ExecutionResult] = ()
         self._open_snapshots = OpenSnapshots()

@@ -7,20 +7,15 @@ from __future__ import annotations
 
 from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.writer.idempotency import decode_write_outcome, encode_write_outcome
-from raylite.protocol.config import Config
 from raylite.protocol.errors import Corrupt, OutcomeNotKept
 from raylite.protocol.limits import OUTCOME_BYTES
 
 OLD_DATA_SECONDS = 300.0
 """Time after which a primary or replica empties its WAL, and drops the rows that its writes returned.
 
-It is shorter than `HIBERNATE_SECONDS`, so that this also happens in a database that is never awake for long.
+It is shorter than `HIBERNATE_SECONDS`, so that this also happens in a database that is never awake for long. A new
+primary counts from its start, so a retry that has waited for a failover still gets its rows.
 """
-
-
-def old_data_delay_seconds(config: Config) -> float:
-    """Return `OLD_DATA_SECONDS`, or more if a client can retry a write for that long."""
-    return max(OLD_DATA_SECONDS, 2 * config.max_query_seconds)
 
 
 def without_rows(outcome: bytes) -> bytes:

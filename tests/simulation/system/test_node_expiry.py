@@ -4,7 +4,8 @@ import asyncio
 
 import pytest
 from tests.marker_search import files_with
-from tests.simulation.system.helpers import insert, rows, until, used
+from tests.simulation.system.helpers import insert, played, rows, until, used
+from tests.simulation.system.run import everything
 from tests.simulation.system.workload import prepared
 
 from raylite.actors.follower import erasure, follower
@@ -15,7 +16,6 @@ from raylite.protocol.config import Config
 pytestmark = pytest.mark.slow
 
 MARKER = "the-deleted-row"
-CONFIG = {"query_seconds": 10.0, "max_query_seconds": 10.0}
 
 
 @pytest.fixture(autouse=True)
@@ -72,7 +72,7 @@ def test_old_row_leaves_the_nodes_of_an_awake_database(placement):
         assert await rows(database) == [1]
         assert not (await database.verify()).problems
 
-    used(use, config=Config(placement=placement.replace("closed", "shared"), **CONFIG))
+    used(use, config=Config(placement=placement.replace("closed", "shared")))
 
 
 def test_old_row_leaves_a_hibernating_database_although_the_followers_restart():
@@ -87,4 +87,12 @@ def test_old_row_leaves_a_hibernating_database_although_the_followers_restart():
         assert "keys" not in places_with_marker(system)
         await marker_leaves(system, 60)
 
-    used(use, rest_seconds=8.0, config=Config(placement="shared", **CONFIG), limits={"UNUSED_COPY_SECONDS": 25.0})
+    used(use, rest_seconds=8.0, config=Config(placement="shared"), limits={"UNUSED_COPY_SECONDS": 25.0})
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("seed", [0, 1])
+def test_frequent_expiry_breaks_no_promise_under_faults(seed, monkeypatch):
+    monkeypatch.setattr(erasure, "JOURNAL_EXPIRY_SECONDS", 1.5)
+    monkeypatch.setattr(result_expiry, "OLD_DATA_SECONDS", 2.0)
+    played(everything, seed)
