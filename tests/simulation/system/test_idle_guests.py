@@ -150,8 +150,8 @@ def hosted(use: Callable[[World], Awaitable[None]], *, cold: bool = False) -> No
         await use(world)
         assert not system.crashes
 
-    # The registry does not know these databases, so followers that asked it would drop their logs.
-    played(scenario, cold=cold, limits={"IDLE_LOG_MEMBERSHIP_CHECK_SECONDS": 600.0})
+    # The registry does not know these databases, so a follower would drop their logs from an older segment.
+    played(scenario, cold=cold, limits={"SEGMENT_BYTES": 2 << 20})
 
 
 @pytest.mark.slow

@@ -18,7 +18,7 @@ from raylite.runtime.stream.codec import decode_wire_message, encode_wire_messag
 
 pytestmark = pytest.mark.slow
 
-NEXT = "host:weur:7"
+NEXT = "unlisted:2"
 
 
 class Failover:
