@@ -5,6 +5,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from os import PathLike
 from typing import overload
 
 from raylite.client.execution.conversion import Bindable, type_name
@@ -28,8 +29,11 @@ from raylite.client.execution.results import (
     results_from_response,
     rows_as_lists,
 )
+from raylite.client.features.files.exporting import export
 from raylite.client.features.live.queries import AsyncLiveQuery
 from raylite.client.features.vectors.search import build_search_statement, translate_vector_search_errors
+from raylite.files.dumps.formats import DumpSelection
+from raylite.files.transfers import Exported, ProgressCallback
 from raylite.protocol.errors import ParameterError
 from raylite.protocol.query import Mode, RayliteGeneratedSql, Value
 from raylite.protocol.query import Statement as SqlStatement
@@ -205,6 +209,23 @@ class AsyncPast(AsyncQueryMethods):
     ) -> list[Result]:
         """Run several read-only statements on the past state. See `Past.batch`."""
         return await run_batch(self._executor, statements, timeout)
+
+    async def export(
+        self,
+        path: str | PathLike[str],
+        *,
+        kind: str | None = None,
+        tables: Sequence[str] = (),
+        schema: bool = True,
+        data: bool = True,
+        table: str | None = None,
+        escape_formulas: bool = False,
+        progress: ProgressCallback | None = None,
+        timeout: float | None = None,
+    ) -> Exported:
+        """Export the past state, or one of its tables, to a file. See `Past.export`."""
+        selection = DumpSelection((*tables,) if table is None else (*tables, table), schema, data)
+        return await export(self._executor, path, kind, selection, escape_formulas, progress, timeout)
 
 
 async def run_batch(

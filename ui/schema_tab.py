@@ -13,15 +13,22 @@ from typing import Final
 
 from nicegui import ui
 
-from raylite.client.sync import Database
+from raylite.client.sync import Database, Past
 from raylite.protocol.errors import Error
 from raylite.protocol.features.vectors import EXCLUDE_VECTOR_OBJECTS_SQL
 from raylite.protocol.tokens import Scope
 from raylite.ui.constraints import read_foreign_keys, read_unique_keys
+from raylite.ui.dialogs import FormDialog
 from raylite.ui.downloads import PendingDownloads, add_download_button
 from raylite.ui.grids import Grid, make_text_column_definition
 from raylite.ui.location import Location, Navigator
-from raylite.ui.parts import add_heading, add_toolbar, add_toolbar_button, show_error_messages
+from raylite.ui.parts import (
+    INPUT_FIELD_STYLE_PROPS,
+    add_heading,
+    add_toolbar,
+    add_toolbar_button,
+    show_error_messages,
+)
 from raylite.ui.schema_editor import CREATE_TABLE, SCHEMA_CHANGES, change_schema
 from raylite.ui.system import System
 from raylite.ui.table_sql import BoundSql, Column, DatabaseOrPastState, describe_table, fetch_rows
@@ -35,6 +42,7 @@ _EXPORT_OPTIONS_BY_MENU_LABEL: Final = {
     "Database as SQLite file": (".sqlite", True),
 }
 """For each entry of the download menu, the suffix of the file name and whether the export includes the rows."""
+_PAST_EXPORT_LABEL: Final = "An earlier state\N{HORIZONTAL ELLIPSIS}"
 
 
 @dataclass(frozen=True)
@@ -98,7 +106,9 @@ class SchemaTab:
                 }
             menu.visible = system.has_scope(Scope.WRITE)
             if system.has_scope(Scope.ADMIN):
-                add_download_button(_EXPORT_OPTIONS_BY_MENU_LABEL, self._download_database_export)
+                add_download_button(
+                    [*_EXPORT_OPTIONS_BY_MENU_LABEL, _PAST_EXPORT_LABEL], self._download_database_export
+                )
         self._error_panel = ui.column().classes("w-full empty:hidden")
         self._grid = Grid(
             [make_text_column_definition(name, name) for name in _GRID_COLUMNS], "No table to show"
@@ -134,7 +144,22 @@ class SchemaTab:
             await self._navigator.reload()  # for the row counts
 
     async def _download_database_export(self, choice: str) -> None:
+        name = self._database.name
+        source: DatabaseOrPastState = self._database
+        if choice == _PAST_EXPORT_LABEL:
+            if (answer := await self._ask_for_past_export()) is None:
+                return
+            source, choice = answer
+            name += f"-{source.bookmark}"
         ending, has_rows = _EXPORT_OPTIONS_BY_MENU_LABEL[choice]
-        await self._pending_downloads.start_download(
-            self._database.name + ending, partial(self._database.export, data=has_rows)
-        )
+        await self._pending_downloads.start_download(name + ending, partial(source.export, data=has_rows))
+
+    async def _ask_for_past_export(self) -> tuple[Past, str] | None:
+        """Ask for a past state and an entry of the download menu. Return None on cancel."""
+        form = FormDialog("Download an earlier state")
+        with form.fields:
+            moment = form.add_input("Time or bookmark", "10 minutes ago, or 2026-01-31T12:00:00Z")
+            labels = [*_EXPORT_OPTIONS_BY_MENU_LABEL]
+            choice = ui.select(labels, label="Format", value=labels[-1])
+            choice.props(INPUT_FIELD_STYLE_PROPS).classes("w-full")
+        return await form.ask("Download", lambda: (self._database.at(moment.value or ""), str(choice.value)))

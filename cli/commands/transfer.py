@@ -12,6 +12,7 @@ import msgspec
 from rich.filesize import decimal as format_size
 
 from raylite.cli.commands.common import (
+    TIME_FORMAT_HELP,
     client_region_option,
     create_if_missing_option,
     data_dir_option,
@@ -64,6 +65,7 @@ def _resolve_target_and_file(
         "raylite export shop shop.db",
         "raylite export shop orders.sql --table orders --no-schema",
         "raylite export shop orders.csv --table orders",
+        "raylite export shop january.db --at 2026-01-31T12:00:00Z",
         "raylite export shop - | gzip > shop.sql.gz",
     ],
 )
@@ -109,6 +111,12 @@ def _resolve_target_and_file(
     help="Prefix CSV and TSV text that begins with =, +, - or @ with an apostrophe, "
     "so that spreadsheets do not run it.",
 )
+@click.option(
+    "--at",
+    "moment",
+    metavar="BOOKMARK|TIME",
+    help=f"Export an earlier state of the database. {TIME_FORMAT_HELP}",
+)
 @client_region_option
 @url_option
 @data_dir_option
@@ -122,6 +130,7 @@ def export(
     no_schema: bool,
     no_data: bool,
     escape_formulas: bool,
+    moment: str | None,
     region: str | None,
     url: str | None,
     data_dir: Path | None,
@@ -130,7 +139,8 @@ def export(
     """Export a database, or one table as CSV, JSON or Parquet.
 
     The export is a consistent snapshot that includes every write acknowledged before the command started. Writes
-    continue during the export. A SQL export has the same form as a Cloudflare D1 export.
+    continue during the export. A SQL export has the same form as a Cloudflare D1 export. An export has no remains of
+    deleted rows.
 
     Without --format, the extension of the output file selects the format. The extensions .db, .db3, .s3db, .sl3,
     .sqlite and .sqlite3 produce a SQLite file. The extensions .csv, .tsv, .json, .jsonl and .parquet produce a table
@@ -145,7 +155,7 @@ def export(
     with open_target(target, data_dir):
         database = connect_to_target(target, create=False, region=region)
         with transfer_progress_bar(f"Exporting {database.name}") as progress:
-            found = database.export(
+            found = (database if moment is None else database.at(moment)).export(
                 path,
                 kind=kind,
                 tables=tables,

@@ -105,8 +105,7 @@ def extract_database(
                 f"SQLite's integrity check failed: {damage[0]}",
                 "Try an earlier --timestamp.",
             )
-        sqlite_files.drop_change_feed(temporary)
-        sqlite_files.replace_vector_indexes_with_definitions(temporary, stop)
+        sqlite_files.prepare_exported_file(temporary, stop)
         size = destination.move_into_place(temporary)
     return Extracted(
         database_id, str(state.bookmark), format_time_us(state.time_us), size, (*notes, *warnings)

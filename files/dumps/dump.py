@@ -25,6 +25,7 @@ from raylite.actors.sqlite.errors import translate_error
 from raylite.actors.sqlite.schema import ROWID_ALIASES, can_open_virtual_table, virtual_table_module
 from raylite.files.dumps.formats import DumpSelection
 from raylite.files.dumps.literals import format_sql_literal, format_sql_text_literal
+from raylite.files.dumps.purge import purge_deleted_rows
 from raylite.protocol.errors import Interrupted, NotAllowed, ParameterError
 from raylite.protocol.features.vectors import (
     INDEX_DDL_REQUESTS_SCHEMA_SQL,
@@ -74,7 +75,7 @@ def dump_database(
     This blocks the calling thread, and holds one row in memory at a time.
 
     Args:
-        database: A disposable copy of the database file. This function drops its vector indexes.
+        database: A disposable copy of the database file. This function changes it.
         selection: The tables to dump, and whether to include their schema and their rows.
         should_stop: Polled during long scans.
 
@@ -90,6 +91,8 @@ def dump_database(
         register_functions_used_in_schemas(opened)
         connection.set_progress_handler(should_stop, _VM_STEPS_PER_PROGRESS_CALLBACK)
         indexes = remove_vector_indexes(connection) or []
+        if selection.includes_rows:  # the dump has the shadow tables
+            purge_deleted_rows(connection, selection.includes_table)
         yield from _dump_schema_and_rows(connection, selection)
         yield from _vector_index_statements(indexes, selection)
     except apsw.InterruptError as error:

@@ -1,7 +1,7 @@
 """Prepares SQLite files for import and export.
 
-An import copies the user's database into a file whose pages the primary can use unchanged. An export removes the change
-feed from the exported file, and replaces its vector indexes with their definitions.
+An import copies the user's database into a file whose pages the primary can use unchanged. An export rewrites its copy
+of the database without deleted data.
 """
 
 from __future__ import annotations
@@ -22,12 +22,14 @@ from raylite.actors.sqlite.apsw_types import cast_to_typed_connection
 from raylite.actors.sqlite.errors import translate_error
 from raylite.actors.sqlite.snapshot import Snapshot
 from raylite.actors.storage.wal_format import PAGE_SIZE
+from raylite.files.dumps.purge import purge_deleted_rows
 from raylite.files.local_files import temporary_path_beside
 from raylite.protocol.errors import Corrupt, Interrupted, ParameterError, StatementError
 from raylite.runtime.platform.stop import CancellationToken
 from raylite.runtime.platform.transfer_files import translate_temp_file_os_errors
 
 _VM_STEPS_PER_PROGRESS_CALLBACK: Final = 100_000
+_READ_WRITE_WITH_URIS: Final = apsw.SQLITE_OPEN_READWRITE | apsw.SQLITE_OPEN_URI
 _PAGE_SIZE_HEADER_SLICE: Final = slice(16, 18)
 _RESERVED_BYTES_HEADER_SLICE: Final = slice(20, 21)
 _MISSING_FUNCTION_PATTERN: Final = re.compile(r"no such function: (.+)")
@@ -65,47 +67,38 @@ def copy_database_for_import(path: Path, name: str, target: Path, stop: Cancella
         ) from error
 
 
-def drop_change_feed(path: Path) -> None:
-    """Remove the change feed (raylite's log of row changes) from an exported SQLite file. Blocks.
+def prepare_exported_file(path: Path, stop: CancellationToken) -> None:
+    """Rewrite a private copy of a database, so that it has no deleted data and any SQLite can use it. Blocks.
 
-    The feed would reveal deleted rows. An SQL dump omits it too.
+    The change feed goes, because it has deleted rows. Vector indexes become their definitions.
     """
     try:
-        with contextlib.closing(apsw.Connection(str(path))) as connection:
-            connection.pragma("journal_mode", "OFF")
-            drop_change_feed_tables(cast_to_typed_connection(connection))
-    except apsw.Error as error:
-        raise translate_error(error, str(path)) from error
-
-
-def replace_vector_indexes_with_definitions(path: Path, stop: CancellationToken) -> None:
-    """Replace the vector indexes of an exported file with their definitions, so that any SQLite can use it. Blocks."""
-    opened = apsw.Connection(str(path), flags=apsw.SQLITE_OPEN_READWRITE)
-    connection = cast_to_typed_connection(opened)
-    try:
-        connection.set_progress_handler(lambda: stop.is_cancelled_or_expired, _VM_STEPS_PER_PROGRESS_CALLBACK)
-        register_functions_used_in_schemas(opened)
-        if replace_indexes_with_rebuild_requests(connection):
-            # The indexes took about half of the file. Unlike VACUUM, this keeps all rowids.
-            with temporary_path_beside(path) as compact:
-                connection.execute("VACUUM INTO ?", (str(compact.absolute()),))
-                connection.close()
-                with translate_temp_file_os_errors(path):
-                    compact.replace(path)
+        with temporary_path_beside(path) as compact:
+            with contextlib.closing(
+                apsw.Connection(str(path.absolute()), flags=_READ_WRITE_WITH_URIS)
+            ) as opened:
+                connection = cast_to_typed_connection(opened)
+                opened.set_progress_handler(
+                    lambda: stop.is_cancelled_or_expired, _VM_STEPS_PER_PROGRESS_CALLBACK
+                )
+                opened.pragma("journal_mode", "OFF")
+                register_functions_used_in_schemas(opened)
+                drop_change_feed_tables(connection)
+                replace_indexes_with_rebuild_requests(connection)
+                purge_deleted_rows(connection)
+                _vacuum_with_placeholders(opened, compact)  # unlike VACUUM, VACUUM INTO keeps all rowids
+            with translate_temp_file_os_errors(path):
+                compact.replace(path)
     except apsw.InterruptError as error:
         raise Interrupted("the export") from error
     except apsw.Error as error:
         raise translate_error(error, str(path)) from error
-    finally:
-        connection.close(True)
 
 
 def _vacuum_into_raylite_page_format(path: Path, target: Path, stop: CancellationToken) -> None:
     """Copy a database to `target` with VACUUM INTO, using raylite's page size and no reserved page bytes."""
     try:
-        source = apsw.Connection(
-            str(path.absolute()), flags=apsw.SQLITE_OPEN_READWRITE | apsw.SQLITE_OPEN_URI
-        )
+        source = apsw.Connection(str(path.absolute()), flags=_READ_WRITE_WITH_URIS)
     except apsw.Error as error:
         raise translate_error(error, str(path)) from error
     try:

@@ -145,7 +145,7 @@ class ExportRoutes:
         entry = await self._database_manager.lookup(normalize_database_name_or_id(database))
         self._database_manager.check_may_spool(entry)
         key = body.current_bookmark or await self._start_export(
-            access_of(request), entry, body.dump_options or DumpOptions()
+            access_of(request), entry, body.dump_options or DumpOptions(), body.at
         )
         export = self._get_export_of_database(entry, key)
         await export.job.wait_briefly_for_completion()
@@ -169,8 +169,13 @@ class ExportRoutes:
             )
         return _Download(export, access)
 
-    async def _start_export(self, access: Access, entry: DatabaseEntry, options: DumpOptions) -> str:
-        database = await self._database_manager.open(entry.database_id)
+    async def _start_export(
+        self, access: Access, entry: DatabaseEntry, options: DumpOptions, at: str | None
+    ) -> str:
+        if at is not None:
+            await access.require(Rules.READ_PAST)
+        current = await self._database_manager.open(entry.database_id)
+        database = current if at is None else await current.at(at)
         spool = self._directory
         path = await spool.allocate_file_path(entry.database_id)
         ticket = access.ticket

@@ -190,11 +190,15 @@ class DumpOptions(BaseModel):
 
 
 class ExportBody(BaseModel):
-    """A request to start an export. To poll instead, set `current_bookmark` to the export's `at_bookmark`."""
+    """A request to start an export. To poll instead, set `current_bookmark` to the export's `at_bookmark`.
+
+    `at` is a bookmark or a time. It selects an earlier state, and needs the `admin` scope. D1 does not have it.
+    """
 
     output_format: Literal["polling"]
     dump_options: DumpOptions | None = None
     current_bookmark: str | None = None
+    at: str | None = None
 
 
 class ExportedFile(BaseModel):

@@ -35,12 +35,14 @@ class _TransferMessageBase(msgspec.Struct, frozen=True, array_like=True, tag=Tru
 class StartExportRequest(_TransferMessageBase, frozen=True):
     """A request to start an export by copying a snapshot of the database within `seconds`.
 
-    The snapshot includes the write at `min_bookmark`, if that is set. The response is `TransferOpenedReply`.
+    The snapshot includes the write at `min_bookmark`, if that is set. With `at`, the primary copies its state at that
+    bookmark instead. The response is `TransferOpenedReply`.
     """
 
     database_id: str
     min_bookmark: str
     seconds: float
+    at: str = ""
 
 
 class ReadExportPartRequest(_TransferMessageBase, frozen=True):

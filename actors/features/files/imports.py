@@ -8,18 +8,21 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
+from pathlib import Path
 
 from raylite.actors.features.files.load import apply_uploaded_file
 from raylite.actors.features.files.load_state import FileLoadState
 from raylite.actors.features.files.transfers import (
     ActiveImportsOrExports,
     ExportRequestHandler,
+    PastFile,
     SnapshotWithLogPosition,
 )
 from raylite.actors.storage.spool import ImportExportTempFile, ImportExportTempFolder
 from raylite.actors.writer.file import JobResult, PrimaryDatabaseFile
 from raylite.actors.writer.jobs import InternalWriteJob, InternalWriteJobRunner
 from raylite.protocol import limits
+from raylite.protocol.bookmark import Bookmark
 from raylite.protocol.errors import Error, LimitExceeded, OutcomeUnknown, ParameterError, Unreachable
 from raylite.protocol.features.transfer import (
     CloseTransferRequest,
@@ -273,6 +276,7 @@ class PrimaryImportExportHandler:
     Args:
         name: The primary's name.
         region: The primary's region.
+        get_past_file: Returns the cached file of a past state.
     """
 
     def __init__(
@@ -282,8 +286,10 @@ class PrimaryImportExportHandler:
         spool: ImportExportTempFolder,
         runner: InternalWriteJobRunner,
         count: ImportCounter,
+        get_past_file: Callable[[Bookmark], Awaitable[Path]] | None = None,
     ) -> None:
         self._actor_name = name
+        self._get_past_file = get_past_file
         self._job_runner = runner
         self._exports = ExportRequestHandler(name, spool, self._take_export_snapshot)
         self._imports = ImportRequestHandler(name, region, spool, runner, count)
@@ -307,8 +313,13 @@ class PrimaryImportExportHandler:
         await self._exports.stop()
         await self._imports.stop()
 
-    async def _take_export_snapshot(self, request: StartExportRequest) -> SnapshotWithLogPosition:
+    async def _take_export_snapshot(self, request: StartExportRequest) -> SnapshotWithLogPosition | PastFile:
         await self._job_runner.wait_until_primary_is_open(limits.TRANSFER_PART_TIMEOUT_SECONDS)
+        if request.at and self._get_past_file:
+            goal = Bookmark.parse(request.at)
+            return await threads.run_in_thread(
+                PastFile, await self._get_past_file(goal), goal, discard=PastFile.close
+            )
         return await take_snapshot(self._job_runner, request.database_id, request.min_bookmark)
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
+from pathlib import Path
 from typing import Generic, Protocol, TypeVar
 
 import msgspec
@@ -27,6 +28,7 @@ from raylite.protocol.features.transfer import (
 from raylite.runtime.platform import threads
 from raylite.runtime.platform.machine import token_hex
 from raylite.runtime.platform.stop import CancellationToken
+from raylite.runtime.platform.transfer_files import translate_temp_file_os_errors
 
 
 class ImportOrExport(Protocol):
@@ -146,10 +148,32 @@ class SnapshotWithLogPosition(msgspec.Struct, frozen=True):
     bookmark: Bookmark
 
 
+class PastFile:
+    """A cached file of a past state. It is held open, so the cache can evict it meanwhile. The methods block."""
+
+    def __init__(self, path: Path, bookmark: Bookmark) -> None:
+        self.bookmark = bookmark
+        with translate_temp_file_os_errors(path):
+            self.size_bytes = path.stat().st_size
+            self._file = path.open("rb")
+
+    def copy_to_file_and_close(self, target: Path, on_progress: Callable[[int], None]) -> None:
+        """Copy the file. `on_progress` receives the number of bytes copied so far, and may raise to abort."""
+        with self._file, translate_temp_file_os_errors(target), target.open("r+b") as copy:
+            while block := self._file.read(limits.TRANSFER_PART_BYTES):
+                copy.write(block)
+                on_progress(copy.tell())
+
+    def close(self) -> None:
+        self._file.close()
+
+
 class FileExport:
     """One export: a file to which a snapshot is being copied, or has been copied."""
 
-    def __init__(self, snapshot: Snapshot, temp_file: ImportExportTempFile, stop: CancellationToken) -> None:
+    def __init__(
+        self, snapshot: Snapshot | PastFile, temp_file: ImportExportTempFile, stop: CancellationToken
+    ) -> None:
         self.temp_file = temp_file
         self.size_bytes = snapshot.size_bytes
         self._cancellation_token = stop
@@ -185,7 +209,7 @@ class FileExport:
         self._cancellation_token.cancel()
         await asyncio.wait((self._copy_task,))
 
-    async def _copy_snapshot(self, snapshot: Snapshot) -> None:
+    async def _copy_snapshot(self, snapshot: Snapshot | PastFile) -> None:
         """Copy the snapshot to the export file in a thread. Only `_cancellation_token` can end the copy early."""
         try:
             await threads.run_in_thread(
@@ -212,7 +236,7 @@ class ExportRequestHandler:
         self,
         owner: str,
         spool: ImportExportTempFolder,
-        take: Callable[[StartExportRequest], Awaitable[SnapshotWithLogPosition]],
+        take: Callable[[StartExportRequest], Awaitable[SnapshotWithLogPosition | PastFile]],
     ) -> None:
         self._spool = spool
         self._take_snapshot = take
@@ -239,17 +263,18 @@ class ExportRequestHandler:
         self._open_exports.reserve_slot()
         try:
             taken = await self._take_snapshot(request)
+            source = taken if isinstance(taken, PastFile) else taken.snapshot
             try:
                 file = await threads.run_in_thread(
-                    self._spool.create_file, taken.snapshot.size_bytes, discard=ImportExportTempFile.remove
+                    self._spool.create_file, source.size_bytes, discard=ImportExportTempFile.remove
                 )
             except BaseException:  # including a cancellation
-                taken.snapshot.close()
+                source.close()
                 raise
         except BaseException:  # including a cancellation
             self._open_exports.release_slot()
             raise
-        export = FileExport(taken.snapshot, file, stop)
+        export = FileExport(source, file, stop)
         return TransferOpenedReply(self._open_exports.add(export), export.size_bytes, str(taken.bookmark))
 
     async def _close_export(self, transfer: str) -> None:

@@ -8,20 +8,25 @@ from __future__ import annotations
 
 from functools import partial
 from itertools import chain
+from os import PathLike, fspath
 from pathlib import Path
 from typing import Final
 
+from raylite.client.execution.executors import PrimaryExecutor
+from raylite.client.execution.parameters import resolve_timeout_seconds
+from raylite.client.features.files.loading import export_table, reach_exported_state
 from raylite.client.features.files.requests import (
     TransferRequestSender,
     close_transfer_on_exit,
     run_transfer_with_restarts,
     run_with_bounded_concurrency,
 )
-from raylite.files.dumps.formats import DumpSelection, has_gzip_suffix
+from raylite.files.dumps.formats import DumpSelection, choose_database_export_format, has_gzip_suffix
 from raylite.files.local_files import ExportDestination, open_gzip_writer
+from raylite.files.tables.formats import choose_export_format
 from raylite.files.transfers import Exported, ProgressCallback, Step, run_on_thread
 from raylite.protocol import limits
-from raylite.protocol.errors import Error, Unavailable, Unreachable
+from raylite.protocol.errors import Error, NotAllowed, ParameterError, Unavailable, Unreachable
 from raylite.protocol.features.transfer import (
     ExportedFilePart,
     ReadExportPartRequest,
@@ -38,6 +43,45 @@ _BYTES_PER_PROGRESS_REPORT: Final = 1 << 20
 _FILE_BUFFER_BYTES: Final = 1 << 20
 
 
+async def export(
+    executor: PrimaryExecutor,
+    path: str | PathLike[str],
+    kind: str | None,
+    selection: DumpSelection,
+    escape_formulas: bool,
+    progress: ProgressCallback | None,
+    seconds: float | None,
+) -> Exported:
+    """Export the current state, or the past state that `executor` reads. See `Database.export`."""
+    target = Path(fspath(path))
+    table_format = choose_export_format(
+        target,
+        kind,
+        schema=selection.includes_schema,
+        data=selection.includes_rows,
+        escape_formulas=escape_formulas,
+    )
+    if table_format is not None:
+        return await export_table(
+            executor, target, selection.tables, table_format, escape_formulas, progress, seconds
+        )
+    form = choose_database_export_format(target, kind)
+    if form is TransferFormat.SQLITE and selection != DumpSelection():
+        raise ParameterError(
+            "the `tables`, `schema` and `data` options apply only to SQL exports",
+            "Omit these options, or export to a .sql file.",
+        )
+    stop = CancellationToken(
+        resolve_timeout_seconds(seconds, executor.config.max_query_seconds, executor.config)
+    )
+    bookmark = await reach_exported_state(executor, stop)
+    report = progress or (lambda step: None)
+    exporter = Exporter(
+        executor.router, executor.database_id, bookmark, stop, report, is_past=bool(executor.at)
+    )
+    return await exporter.run(target, form, selection)
+
+
 class Exporter:
     """Exports one database to an SQL dump or a SQLite file.
 
@@ -47,6 +91,7 @@ class Exporter:
         bookmark: The oldest state that the export may have.
         stop: The export's deadline and cancellation.
         progress: Receives progress reports.
+        is_past: Whether to export exactly the state at `bookmark`.
     """
 
     def __init__(
@@ -56,7 +101,10 @@ class Exporter:
         bookmark: str,
         stop: CancellationToken,
         progress: ProgressCallback,
+        *,
+        is_past: bool = False,
     ) -> None:
+        self._at = bookmark if is_past else ""
         self._router = router
         self._database_id = database_id
         self._min_bookmark = bookmark
@@ -90,7 +138,10 @@ class Exporter:
         last: Error = Unreachable(
             f"database {self._router.name!r}", "no primary or replica is available for the export"
         )
-        for actor in await self._router.get_actors_nearest_first():
+        router = self._router
+        for actor in (
+            [await router.get_primary_actor_name()] if self._at else await router.get_actors_nearest_first()
+        ):
             try:
                 return actor, await self._download_and_verify_snapshot(
                     TransferRequestSender(self._router, actor, self._stop), image
@@ -100,9 +151,13 @@ class Exporter:
         raise last
 
     async def _download_and_verify_snapshot(self, peer: TransferRequestSender, image: Path) -> str:
-        request = StartExportRequest(self._database_id, self._min_bookmark, self._stop.seconds_left)
+        request = StartExportRequest(self._database_id, self._min_bookmark, self._stop.seconds_left, self._at)
         opened = await peer.send_read_only_request(request, TransferOpenedReply)
         async with close_transfer_on_exit(peer, opened.transfer_id):
+            if self._at not in ("", opened.bookmark):
+                raise NotAllowed(
+                    "exporting a past state through a gateway of an earlier release", "Upgrade raylite there."
+                )
             digest = await self._wait_for_server_snapshot_file(peer, opened)
             await self._download_snapshot_parts(peer, opened, image)
         await run_on_thread(
@@ -168,8 +223,7 @@ class Exporter:
     def _make_sqlite_file_portable(self, image: Path) -> None:
         from raylite.files.dumps import sqlite_files  # noqa: PLC0415 - it imports SQLite
 
-        sqlite_files.drop_change_feed(image)
-        sqlite_files.replace_vector_indexes_with_definitions(image, self._stop)
+        sqlite_files.prepare_exported_file(image, self._stop)
 
     def _compress_file_with_gzip(self, source: Path, target: Path) -> None:
         with (

@@ -29,7 +29,7 @@ from raylite.protocol.errors import ParameterError
 from raylite.protocol.errors.extras import require_extra
 from raylite.protocol.features.table_load import BulkLoadTarget, ColumnType
 from raylite.protocol.features.transfer import ImportCommittedReply, TransferFormat
-from raylite.protocol.query import Mode, RayliteGeneratedSql
+from raylite.protocol.query import Mode, RayliteGeneratedSql, Statement
 from raylite.protocol.sql.tokens import quote_identifier
 from raylite.runtime.platform.stop import CancellationToken
 
@@ -116,6 +116,8 @@ async def export_table(
     if table_format is Format.PARQUET:
         require_extra("writing Parquet", "files", "pyarrow", "numpy")
     stop = _cancellation_token_for_timeout(executor, timeout)
+    if executor.at:
+        await reach_exported_state(executor, stop)
     target = await describe_table(executor, tables[0], stop.seconds_left)
     if not target.columns:
         raise ParameterError(f"there is no table {target.table_name!r} to export")
@@ -127,7 +129,9 @@ async def export_table(
     async def write_rows() -> tuple[TableExportFile, str]:
         files.close()  # discards an earlier attempt
         output = files.enter_context(TableExportFile(path, table_format, stop))
-        async with await open_row_stream(session, statement, max(stop.seconds_left, 0.001)) as rows:
+        async with await open_row_stream(
+            executor if executor.at else session, statement, max(stop.seconds_left, 0.001)
+        ) as rows:
             await run_on_thread(partial(output.start, target, rows.columns, escape_formulas), stop)
             async for batch in rows:
                 size = await run_on_thread(partial(output.write, batch), stop)
@@ -139,7 +143,19 @@ async def export_table(
             executor.router, executor.database_id, stop, write_rows
         )
         size = await run_on_thread(output.finish, stop)
-    return Exported(str(path), size, session.bookmark, served_by)
+    return Exported(str(path), size, executor.at or session.bookmark, served_by)
+
+
+async def reach_exported_state(executor: PrimaryExecutor, stop: CancellationToken) -> str:
+    """Return the bookmark that an export must include.
+
+    For a past state, this query also makes the primary build that state's file, which can take as long as the export.
+    """
+    seconds = max(stop.seconds_left, 0.001)
+    asked = await executor.run_query(
+        Mode.RUN, (Statement("SELECT 1"),), seconds if executor.at else min(seconds, executor.seconds)
+    )
+    return executor.at or asked.answer.bookmark
 
 
 def _encode_source_to_upload_file(
