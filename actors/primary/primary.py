@@ -10,6 +10,7 @@ import contextlib
 import math
 from collections.abc import Awaitable, Collection, Sequence
 from functools import partial
+from pathlib import Path
 from typing import Final
 
 import msgspec
@@ -348,6 +349,12 @@ class Primary(ActorService):
         """Return whether a move to another node would abandon an `AdoptionCheck` or its finding."""
         return self._adoption_check is not None and not self._adoption_check.is_over
 
+    async def _get_past_file(self, goal: Bookmark) -> Path:
+        """Return the file of a past state for an export. The client's query at that bookmark has usually cached it."""
+        if self.archive_manager is None:
+            raise NotPrimary(self.config.database, self._current_epoch())
+        return await self.archive_manager.get_time_travel_database_file(goal)
+
     def _database_bytes(self) -> int:
         return self._file.engine.last_known_database_bytes if self._file else 0
 
@@ -642,7 +649,12 @@ class Primary(ActorService):
             self._read_failed_at = boottime()
         spool = ImportExportTempFolder(self._directory.temp_file_folder, clear=False)
         self._transfers = PrimaryImportExportHandler(
-            self.name, self.region, spool, self._startup_gate, self._usage_meter.record_import
+            self.name,
+            self.region,
+            spool,
+            self._startup_gate,
+            self._usage_meter.record_import,
+            self._get_past_file,
         )
         self._cursors = CursorManager(
             config.database,

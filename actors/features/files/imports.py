@@ -286,7 +286,7 @@ class PrimaryImportExportHandler:
         spool: ImportExportTempFolder,
         runner: InternalWriteJobRunner,
         count: ImportCounter,
-        get_past_file: Callable[[Bookmark], Awaitable[Path]] | None = None,
+        get_past_file: Callable[[Bookmark], Awaitable[Path]],
     ) -> None:
         self._actor_name = name
         self._get_past_file = get_past_file
@@ -315,7 +315,7 @@ class PrimaryImportExportHandler:
 
     async def _take_export_snapshot(self, request: StartExportRequest) -> SnapshotWithLogPosition | PastFile:
         await self._job_runner.wait_until_primary_is_open(limits.TRANSFER_PART_TIMEOUT_SECONDS)
-        if request.at and self._get_past_file:
+        if request.at:
             goal = Bookmark.parse(request.at)
             return await threads.run_in_thread(
                 PastFile, await self._get_past_file(goal), goal, discard=PastFile.close
