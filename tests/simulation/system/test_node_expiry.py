@@ -1,6 +1,7 @@
-"""A deleted row leaves the journals, WALs and stored results of a running system that writes nothing more."""
+"""Deleted rows and erased databases leave the journals, WALs and stored results of a running system."""
 
 import asyncio
+from contextlib import suppress
 
 import pytest
 from tests.marker_search import files_with
@@ -12,6 +13,9 @@ from raylite.actors.follower import erasure, follower
 from raylite.actors.scheduler import connection_budget, resources
 from raylite.actors.writer import result_expiry
 from raylite.protocol.config import Config
+from raylite.protocol.errors import Error
+from raylite.protocol.replication import messages as m
+from raylite.protocol.system import REGISTRY_ACTOR_NAME
 
 pytestmark = pytest.mark.slow
 
@@ -88,6 +92,43 @@ def test_old_row_leaves_a_hibernating_database_although_the_followers_restart():
         await marker_leaves(system, 60)
 
     used(use, rest_seconds=8.0, config=Config(placement="shared"), limits={"UNUSED_COPY_SECONDS": 25.0})
+
+
+@pytest.mark.parametrize("cold", ["off", "hanging"])
+def test_earlier_deletion_is_erased_through_power_losses_while_another_tenant_writes(cold, monkeypatch):
+    monkeypatch.setattr(erasure, "JOURNAL_EXPIRY_SECONDS", 3600.0)
+
+    async def use(system, driver):
+        other = await prepared(driver, "other")
+        await insert(other, 0)
+        shop = await with_overwritten_marker(system, driver)
+        request = m.DeleteDatabaseLogRequest(shop.executor.database_id, erase=True)
+        await driver.peers.call(REGISTRY_ACTOR_NAME, "delete", "shop")
+        system.bucket.seconds = 1e6
+        await asyncio.sleep(3)
+        assert ".journal" in places_with_marker(system)
+
+        async def erase(number):
+            while True:
+                with suppress(Error):
+                    reply = await system.told(driver.peers, f"follower:{number}", request)
+                    if isinstance(reply, m.DeleteDatabaseLogReply):
+                        return
+                await asyncio.sleep(0.5)
+
+        for number in range(len(system.disks)):
+            erasing = asyncio.create_task(erase(number))
+            await insert(other, number + 1)
+            system.kill(f"follower:{number}", power=True)
+            await asyncio.wait_for(asyncio.gather(erasing, erase(number)), 30)
+        assert not places_with_marker(system)
+        system.kill("primary:other")
+        assert await rows(other) == [*range(len(system.disks) + 1)]
+        assert not [
+            path for disk in system.disks.values() for path in disk._names if "quarantine" in path.parts
+        ]
+
+    used(use, cold=cold != "off", config=Config(placement="dedicated"))
 
 
 @pytest.mark.release

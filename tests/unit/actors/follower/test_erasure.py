@@ -9,13 +9,15 @@ import pytest
 from tests.unit.actors.follower.test_journal_damage import segment, stored
 from tests.unit.actors.follower.test_stored_logs import INCARNATION, Life, append, play
 from tests.unit.log_disk import Disk, PowerLoss
-from tests.unit.log_model import DIRECTORY, begin, chunk_of, entries, observe, opened, position_of
+from tests.unit.log_model import DIRECTORY, OWNER, begin, chunk_of, entries, observe, opened, position_of
 
 from raylite.actors.core.log_effects import StoreDatabaseDeleted
 from raylite.actors.follower import erasure
 from raylite.actors.follower.erasure import JournalEraser
+from raylite.actors.follower.journal import Journal
 from raylite.actors.follower.records import JournalRecord
 from raylite.actors.follower.scrubbing import JournalScrubber
+from raylite.actors.storage.node_files import list_discarded_journals
 from raylite.protocol.errors import StorageFailed
 from raylite.protocol.replication import messages as m
 
@@ -202,6 +204,18 @@ def test_erasure_keeps_a_late_message_from_creating_the_log():
         assert (await life.ask(m.CreateLogRequest("unknown"))).is_database_deleted
 
     assert not play(Disk(), body).crashes
+
+
+def test_erasure_covers_the_journal_of_a_discarded_system(tmp_path):
+    aside = Journal.open(tmp_path / "aside-system-00/followers/0", OWNER, segment_bytes=1 << 20)
+    aside.write(begin("gone") + begin("kept") + GONE + KEPT)
+    aside.close()
+    own = Journal.open(tmp_path / "followers/0", OWNER, segment_bytes=1 << 20)
+    assert scrub(own, other_journals=list_discarded_journals(tmp_path)) == []
+    own.close()
+    (left,) = [one.read_bytes() for one in tmp_path.glob("aside-*/followers/0/*.journal")]
+    assert not any(chunk_of(one).encoded[-16:] in left for one in GONE)
+    assert all(chunk_of(one).encoded in left for one in KEPT)
 
 
 async def run_periodic_passes(life: Life, count: int):

@@ -119,6 +119,22 @@ def test_another_process_knows_it_from_the_log_and_from_the_record(primary: Prim
     assert primary.count() == 0
 
 
+def test_old_result_loses_its_rows_and_the_write_still_runs_once(primary: Primary) -> None:
+    old = "INSERT INTO t VALUES (1) RETURNING 'old row'"
+    primary.run(old, key=OTHER)
+    sequence = primary.tail.sequence
+    recent = primary.run(INSERT)
+    primary.file.checkpoint(primary.tail)
+    assert b"old row" in (primary.path / "keys").read_bytes()
+    primary.file.remove_old_data(primary.tail, sequence)
+    assert b"old row" not in (primary.path / "keys").read_bytes()
+    primary.kill()
+    primary.start()
+    assert isinstance(primary.run(old, key=OTHER, repeated=True).execution_result.error, OutcomeNotKept)
+    assert primary.run(INSERT, repeated=True).execution_result == recent.execution_result
+    assert primary.count() == 2
+
+
 def test_a_file_without_its_keys_knows_what_it_does_not_know(primary: Primary) -> None:
     seen = primary.tail
     primary.run(INSERT)
