@@ -55,7 +55,8 @@ ROUTES_BY_RULE = {
         f"POST {ACCOUNT}/queries/cancel",
         *(one.format(ACCOUNT) for one in TOKEN_ROUTES),
         f"POST {REST}",
-        f"POST {REST}/*/fork",
+        *(f"POST {REST}/*/{path}" for path in ("fork", "rename", "erase")),
+        f"GET {ACCOUNT}/deleted",
         f"PUT {REST}/*/placement",
         f"PUT {REST}/*/location",
         f"PATCH {REST}/*/limits",
@@ -142,7 +143,8 @@ def test_every_route_with_every_token_and_name(gateway):
     # A deletion changes what a name means, so each token deletes only the database that its id names.
     for route, token, name in walk:
         is_deletion = route == f"DELETE {REST}/*" and name not in (deleted, "unused")
-        if token.permits(RULES[route], name) and not is_deletion:
+        is_erasure = route == f"POST {REST}/*/erase" and name != "unused"
+        if token.permits(RULES[route], name) and not (is_deletion or is_erasure):
             assert request(route, token, name) not in (401, 403, 424, 500), (route, token, name)
     assert request(f"DELETE {REST}/*", tokens[-2], "own") == 200
 
