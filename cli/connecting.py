@@ -57,9 +57,7 @@ def suggest_database_name_if_not_found(target: str = "") -> Generator[None]:
         yield
     except DatabaseNotFound as error:
         if is_glob_pattern(error.name):
-            error.advice = (
-                "This command takes one database. `execute`, `list`, `migrations` and `usage` take a pattern."
-            )
+            error.advice = "This command takes one database, and no pattern."
         elif not error.other and (suggestion := _suggest_similar_name(error.name, target)):
             error.advice = f"{suggestion} {error.advice}"
         raise

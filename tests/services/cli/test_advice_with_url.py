@@ -30,7 +30,7 @@ def test_command_that_follows_the_variable_does_not_advise_the_option(gateway, m
 def test_command_with_the_option_does_not_advise_it(gateway, monkeypatch):
     monkeypatch.setenv("RAYLITE_TOKEN", gateway[1]["admin"])
     assert refusal("info", "missing", "--url", gateway[0]).endswith("`. Give that command the same URL.")
-    assert refusal("insights", "tenant-*", "--url", gateway[0]).endswith("`usage` take a pattern.")
+    assert refusal("info", "tenant-*", "--url", gateway[0]).endswith("takes one database, and no pattern.")
 
 
 def test_command_that_has_used_the_local_system_says_so(gateway, monkeypatch):
