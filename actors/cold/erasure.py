@@ -7,6 +7,7 @@ from contextlib import suppress
 from raylite.actors.cold import names
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.chain import LogRangeInSegment
+from raylite.actors.cold.folder_store import TEMPORARY_FILES_FOLDER
 from raylite.actors.cold.manifest import AncestorLogRange, read_manifest
 from raylite.actors.cold.names import SegmentName
 from raylite.actors.cold.retention import delete_archive, list_fork_retention_pins
@@ -24,6 +25,9 @@ def erase_archive(store: Store, database_id: str, now: float) -> None:
         Unreachable: A fork is being created, so its needs are not known yet.
         Corrupt: An object that a fork needs cannot be read.
     """
+    for unfinished in store.list(TEMPORARY_FILES_FOLDER):  # a folder keeps the upload of a killed process
+        if unfinished.name.startswith(f"{TEMPORARY_FILES_FOLDER}/{database_id}-"):
+            store.delete(unfinished.name)
     if delete_archive(store, database_id, now):
         return
     archive = Archive(store, database_id)

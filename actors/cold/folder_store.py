@@ -19,7 +19,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Final, TypeVar
 
-from raylite.actors.cold import marker
+from raylite.actors.cold import marker, names
 from raylite.actors.cold.object_store import (
     PROGRESS_BYTES,
     STORE_OPENERS_BY_SCHEME,
@@ -224,7 +224,7 @@ class FolderStore(StoreWithTimeouts):
     def _put(self, name: str, data: bytes) -> bool:
         is_new = False
         target = self._object_path(name)
-        temporary = self._path / TEMPORARY_FILES_FOLDER / token_hex(8)
+        temporary = self._path / TEMPORARY_FILES_FOLDER / f"{names.database_of_object(name)}-{token_hex(8)}"
         with contextlib.ExitStack() as undo:
             temporary.parent.mkdir(parents=True, exist_ok=True)
             with temporary.open("xb") as file:

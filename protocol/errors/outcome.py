@@ -70,7 +70,8 @@ class StorageFailed(OutcomeUnknown):
 class OutcomeNotKept(Error):
     """A write was committed exactly once, but the rows that it returned are not available.
 
-    The first response was lost, and the returned rows were too large for raylite to keep and send again.
+    The first response was lost, and the returned rows were too large for raylite to keep and send again. raylite
+    also drops them about five minutes after the write.
 
     Attributes:
         kept: The maximum size, in bytes, of a result that raylite keeps in case the response must be sent again.
@@ -86,7 +87,10 @@ class OutcomeNotKept(Error):
         self.kept = kept
 
     def _format_summary(self) -> str:
-        return f"the response to a write was lost, and its rows are too large to resend (over {self.kept:,} bytes)"
+        return (
+            f"the response to a write was lost, and its rows are too large to resend (over {self.kept:,} bytes) "
+            "or have expired"
+        )
 
 
 class Corrupt(Error):

@@ -6,7 +6,7 @@ import pytest
 from tests.marker_search import objects_with
 from tests.unit.cold_world import DATABASE, Crash, Log, begun, restored, snapshot_at, upload
 
-from raylite.actors.cold import erasure, names
+from raylite.actors.cold import erasure, folder_store, names
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.fork import fork
 from raylite.protocol.errors import Corrupt, Unreachable
@@ -104,3 +104,13 @@ def test_unreadable_fork_keeps_the_log(store):
     with pytest.raises(Corrupt):
         erasure.erase_archive(store, DATABASE, store.time)
     assert Archive(store, DATABASE).list_segments() == segments
+
+
+def test_upload_that_a_killed_process_left_in_a_folder_is_erased(tmp_path, monkeypatch):
+    store = folder_store.FolderStore(tmp_path)
+    with monkeypatch.context() as patch:
+        patch.setattr(folder_store, "_unlink_quietly", lambda _: None)
+        store.put(f"{names.snapshot_chunk_folder(DATABASE)}/0/0", b"erased")
+        store.put(f"{names.snapshot_chunk_folder('another')}/0/0", b"kept")
+    erasure.erase_archive(store, DATABASE, store.now())
+    assert [one.read_bytes() for one in (tmp_path / "tmp").iterdir()] == [b"kept"]
