@@ -44,7 +44,8 @@ class Checkpointer:
         self._spawn_task = spawn
         self._is_running = self._is_requested = False
         self._old_data_sequence: int | None = None
-        self._old_data_task = spawn(self._remove_old_data())
+        self._is_old_data_timer_running = True
+        spawn(self._remove_old_data())
 
     def wal_limit_error(self) -> StorageFull | Overloaded | None:
         """Return the error for writes while the WAL is too large and awaits a checkpoint, or None."""
@@ -67,8 +68,9 @@ class Checkpointer:
 
     def start_if_due(self) -> None:
         """Make a checkpoint the writer's next job, if the WAL is large and no entry waits for a quorum."""
-        if self._old_data_task.done():
-            self._old_data_task = self._spawn_task(self._remove_old_data())
+        if not self._is_old_data_timer_running:
+            self._is_old_data_timer_running = True
+            self._spawn_task(self._remove_old_data())
         if (
             self._file.wal_bytes < limits.WAL_CHECKPOINT_BYTES and not self._is_requested
         ) or self._is_running:
@@ -96,6 +98,7 @@ class Checkpointer:
             await asyncio.sleep(result_expiry.OLD_DATA_SECONDS)
             # The job would reopen a closed file, whose WAL is empty.
             if self._writer.state is WriterState.CLOSED or not file.has_old_data:
+                self._is_old_data_timer_running = False
                 return
             self._old_data_sequence = sequence
             self.request()

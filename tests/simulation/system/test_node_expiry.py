@@ -72,6 +72,9 @@ def test_old_row_leaves_the_nodes_of_an_awake_database(placement):
         database = await with_overwritten_marker(system, driver)
         assert {".journal", "database-wal"} <= places_with_marker(system)
         await marker_leaves(system, 70)
+        await asyncio.sleep(45)  # the timers end, so the next write must start them again
+        await database.prepare("INSERT INTO notes VALUES (1) RETURNING ?").bind(MARKER).run()
+        await marker_leaves(system, 70)
         await insert(database, 1)
         assert await rows(database) == [1]
         assert not (await database.verify()).problems
@@ -121,6 +124,12 @@ def test_earlier_deletion_is_erased_through_power_losses_while_another_tenant_wr
             await insert(other, number + 1)
             system.kill(f"follower:{number}", power=True)
             await asyncio.wait_for(asyncio.gather(erasing, erase(number)), 30)
+            await asyncio.sleep(3)
+            async with asyncio.timeout(60):  # a power loss closes no socket, so the primary reconnects late
+                while any(
+                    "not respond" in one for one in (await system.service("primary:other").status()).problems
+                ):
+                    await asyncio.sleep(1)
         assert not places_with_marker(system)
         system.kill("primary:other")
         assert await rows(other) == [*range(len(system.disks) + 1)]
