@@ -13,7 +13,14 @@ from itertools import dropwhile
 from typing import Final
 
 from raylite.protocol.sql.fingerprints import SELECT_AND_DML_KEYWORDS
-from raylite.protocol.sql.tokens import Token, TokenKind, first_word, tokens
+from raylite.protocol.sql.tokens import (
+    Token,
+    TokenKind,
+    find_statement_end_offset,
+    first_word,
+    is_empty_sql,
+    tokens,
+)
 
 OMISSION_COMMENT: Final = "/* ... */"
 UI_QUERY_MARKER_COMMENT: Final = "/* raylite ui */ "
@@ -29,7 +36,9 @@ _WORDS_BEFORE_NAME: Final = frozenset(
     (".", "AS", "COLLATE", "OVER", "TABLE", "INDEX", "VIEW", "TRIGGER", "EXISTS")
 )
 _WORDS_BEFORE_CONDITION: Final = frozenset(("WHERE", "ON", "HAVING", "AND", "OR", "("))
-_WORDS_AFTER_SORT_KEY: Final = frozenset(("", ",", ")", "ASC", "DESC", "NULLS", "LIMIT", "HAVING", "ORDER"))
+_WORDS_AFTER_SORT_KEY: Final = frozenset(
+    ("", ";", ",", ")", "ASC", "DESC", "NULLS", "LIMIT", "HAVING", "ORDER")
+)
 _COMPARISON_WITH_CONSTANT: Final = re.compile(
     r"\s*(?:[=<>!]{1,2}|IS(?:\s+NOT)?|(?:NOT\s+)?(?:LIKE|GLOB|MATCH|BETWEEN|IN\s*\())\s*(?:[?:@$]|NULL\b)",
     re.IGNORECASE,
@@ -50,7 +59,7 @@ def redact(sql: str) -> str:
     ends = (";",) if is_query else (";", "(", "=", "DEFAULT")
     count = next((index for index, token in enumerate(found) if token.text.upper() in ends), len(found))
     kept = found[:count]
-    names = {*_certain_names(sql, kept)}
+    names = {*_certain_names(sql, found[: count + 1])}
     parts = [UI_QUERY_MARKER_COMMENT] if sql.startswith(UI_QUERY_MARKER_COMMENT) else []
     end = kept[0].start if kept else 0
     for token in kept:
@@ -59,8 +68,10 @@ def redact(sql: str) -> str:
             gap = " "
         parts += gap, "?" if token.text[0] == '"' and token.text not in names else token.text
         end = token.end
-    if any(token.text != ";" for token in found[count:]):
-        parts.append(f"; {OMISSION_COMMENT}" if found[count].text == ";" else " ...")
+    if count < len(found) and found[count].text != ";":
+        parts.append(" ...")
+    if not is_empty_sql(sql[find_statement_end_offset(sql, found[0].start if found else 0) or len(sql) :]):
+        parts.append(f"; {OMISSION_COMMENT}")
     return "".join(parts)
 
 

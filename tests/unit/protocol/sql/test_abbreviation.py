@@ -56,6 +56,8 @@ def test_log_has_no_value(sql, logged):
         ('SELECT conflict, with, "secret" FROM t', "SELECT conflict, with, ? FROM t"),
         ('WITH "w" ("a") AS (VALUES ("secret")) SELECT 1', 'WITH "w" ("a") AS (VALUES (?)) SELECT ?'),
         ("/* raylite ui */ SELECT a /* secret */", "/* raylite ui */ SELECT a"),
+        ("CREATE TABLE t (a); secret", "CREATE TABLE t ...; /* ... */"),
+        ('CREATE INDEX "i" ON "t" (a) WHERE b = "secret"', 'CREATE INDEX "i" ON "t" ...'),
         ("; DELETE FROM t; secret isn't SQL", "DELETE FROM t; /* ... */"),
         ('ALTER TABLE "t" ADD a DEFAULT secret', 'ALTER TABLE "t" ADD a ...'),
         ('CREATE VIEW v AS SELECT "secret"', "CREATE VIEW v AS SELECT ?"),
