@@ -24,17 +24,18 @@ _QUERY_CELL_JS: Final = """p => {
     add(cell, 'div', {textContent: p.value, className: 'line-clamp-5'});
     if (p.data.scans) add(cell, 'div', {textContent: 'Full scans: ' + p.data.scans, className: 'muted'});
     if (p.data.index) {
+        add(cell, 'div', {textContent: 'Suggested index:', className: 'muted'});
         const row = add(cell, 'div', {className: 'flex no-wrap items-center gap-2 my-1'});
-        add(row, 'span', {textContent: 'Suggested index:', className: 'muted whitespace-nowrap'});
-        const sql = add(row, 'span', {textContent: p.data.index, className: 'code min-w-0'});
-        add(row, 'button', {
-            textContent: 'content_copy', className: 'material-icons text-primary text-lg cursor-pointer',
+        const sql = add(row, 'span', {textContent: p.data.index, className: 'code flex-1 min-w-0'});
+        const button = add(row, 'button', {
+            className: 'flex p-1 cursor-pointer',
             ariaLabel: 'Copy the suggested index', title: 'Copy the suggested index',
             onclick: () => {
                 getSelection().selectAllChildren(sql);
                 if (document.execCommand('copy')) Quasar.Notify.create('Copied');
             },
         });
+        add(button, 'span', {textContent: 'content_copy', className: 'material-icons text-primary text-xl'});
     }
     return cell;
 }"""
