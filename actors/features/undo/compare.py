@@ -74,11 +74,16 @@ RowSink = Callable[[Table, Change, Row | None, Row | None], None]
 @contextlib.contextmanager
 def open_states(old: Path, new: Path, poll: Callable[[], None]) -> Generator[apsw.Connection]:
     """Open two files that never change, as the schemas `OLD` and `NEW`. `poll` raises to stop a statement."""
+
+    def should_stop() -> bool:
+        poll()
+        return False
+
     try:
         with contextlib.closing(apsw.Connection(*immutable_uri_and_flags(old))) as connection:
             load_regexp_extension(connection)
             select(connection, f"ATTACH ? AS {NEW}", immutable_uri_and_flags(new)[0])
-            connection.set_progress_handler(lambda: bool(poll()), _VM_STEPS_PER_POLL)
+            connection.set_progress_handler(should_stop, _VM_STEPS_PER_POLL)
             yield connection
     except UnicodeDecodeError:
         raise NotAllowed(

@@ -78,7 +78,7 @@ class UndoPlan:
 
     path: Path
     changes: Difference
-    schema: Mapping[tuple[str, str], Definition]
+    schema: dict[tuple[str, str], Definition]
     batches: list[Batch] = field(default_factory=list)
     index_triggers: list[str] = field(default_factory=list)
     indexes_to_verify: list[Definition] = field(default_factory=list)
@@ -280,7 +280,7 @@ class _BatchWriter:
         first = 1 if table.rowid else 0
         key = {table.columns.index(name) for name in table.key}
         positions = range(first, len(table.columns))
-        builder = apsw.ChangesetBuilder()
+        builder = apsw.ChangesetBuilder()  # type: ignore[no-untyped-call]
         try:
             builder.schema(self._connection, OLD)
             for old, new in self._rows:

@@ -4,13 +4,21 @@ import asyncio
 import pickle
 import threading
 
+import apsw
 import pytest
 from tests.vector_data import vectors
 
 import raylite
 from raylite.actors.features.undo import compare
 from raylite.protocol import limits
-from raylite.protocol.errors import BookmarkError, NotAllowed, ParameterError, StatementError, UndoConflict
+from raylite.protocol.errors import (
+    BookmarkError,
+    Interrupted,
+    NotAllowed,
+    ParameterError,
+    StatementError,
+    UndoConflict,
+)
 
 pytestmark = pytest.mark.slow
 
@@ -156,6 +164,19 @@ def test_writes_continue_during_the_comparison(db, monkeypatch):
     monkeypatch.setattr(compare.Comparison, "compare_table", compare_table)
     db.undo(*points)
     assert (len(written), len(rows(db, "customers")), len(rows(db, "invoices"))) == (2, 4, 2)
+
+
+def test_comparison_stops_when_its_request_ends(tmp_path):
+    def poll():
+        raise Interrupted("the comparison")
+
+    path = tmp_path / "state"
+    apsw.Connection(str(path)).execute("CREATE TABLE t (v)")
+    with (
+        pytest.raises(Interrupted, match="the comparison"),
+        compare.open_states(path, path, poll) as connection,
+    ):
+        connection.execute("WITH n AS (SELECT 1 UNION ALL SELECT 1 FROM n) SELECT count(*) FROM n")
 
 
 # Undo
