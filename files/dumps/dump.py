@@ -19,13 +19,13 @@ import apsw
 import msgspec
 
 from raylite.actors.features.files.functions import register_functions_used_in_schemas
+from raylite.actors.features.files.purge import purge_deleted_rows
 from raylite.actors.features.vectors.files import remove_vector_indexes
 from raylite.actors.sqlite.apsw_types import Connection, cast_to_typed_connection
 from raylite.actors.sqlite.errors import translate_error
 from raylite.actors.sqlite.schema import ROWID_ALIASES, can_open_virtual_table, virtual_table_module
 from raylite.files.dumps.formats import DumpSelection
 from raylite.files.dumps.literals import format_sql_literal, format_sql_text_literal
-from raylite.files.dumps.purge import purge_deleted_rows
 from raylite.protocol.errors import Interrupted, NotAllowed, ParameterError
 from raylite.protocol.features.vectors import (
     INDEX_DDL_REQUESTS_SCHEMA_SQL,

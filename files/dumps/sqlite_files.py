@@ -16,13 +16,13 @@ import apsw
 
 from raylite.actors.features.feed.store import drop_change_feed_tables
 from raylite.actors.features.files.functions import register_functions_used_in_schemas
+from raylite.actors.features.files.purge import purge_deleted_rows
 from raylite.actors.features.files.sqlite_file import CORRUPT_FILE_ADVICE
 from raylite.actors.features.vectors.files import replace_indexes_with_rebuild_requests
 from raylite.actors.sqlite.apsw_types import cast_to_typed_connection
 from raylite.actors.sqlite.errors import translate_error
 from raylite.actors.sqlite.snapshot import Snapshot
 from raylite.actors.storage.wal_format import PAGE_SIZE
-from raylite.files.dumps.purge import purge_deleted_rows
 from raylite.files.local_files import temporary_path_beside
 from raylite.protocol.errors import Corrupt, Interrupted, ParameterError, StatementError
 from raylite.runtime.platform.stop import CancellationToken
