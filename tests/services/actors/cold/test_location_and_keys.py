@@ -175,7 +175,7 @@ def test_a_jurisdiction_keeps_its_own_store_and_a_start_needs_that_store(tmp_pat
 @pytest.mark.slow
 @pytest.mark.parametrize("placement", ["dedicated", "shared"])
 def test_the_sql_of_a_database_in_a_jurisdiction_is_shown_but_not_stored_outside(tmp_path, placement):
-    settings, sql = {"jurisdictions": f"eu=local@{tmp_path}/eu"}, f"SELECT v FROM t WHERE v = ? -- {MARKER}"
+    settings, sql = {"jurisdictions": f"eu=local@{tmp_path}/eu"}, f"SELECT v AS [{MARKER}] FROM t WHERE v = ?"
 
     def insight():
         return json.loads(cli("insights", "shop", "--sort-by", "runs", "--json").stdout)[0]
@@ -191,7 +191,7 @@ def test_the_sql_of_a_database_in_a_jurisdiction_is_shown_but_not_stored_outside
         assert (insight()["text"], insight()["runs"]) == (statement_label(sql), 20)
         raylite.connect("shop").execute(sql, (1,))
         assert (insight()["text"], insight()["runs"]) == (sql, 21)
-        raylite.connect("free", create=True).execute(f"SELECT 1 -- {MARKER}")
+        raylite.connect("free", create=True).execute(f"SELECT 1 AS [{MARKER}]")
     assert files_with_marker(tmp_path), "the check finds the SQL of an unrestricted database"
 
 
