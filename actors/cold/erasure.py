@@ -39,9 +39,9 @@ def erase_archive(store: Store, database_id: str, now: float) -> None:
     listed = dict(archive.list_segments())
     if not kept <= listed.keys():
         raise Unreachable(cold_storage_name(store.path_or_url), "the database's log is still being merged")
-    for name, one in listed.items():
+    for name in listed:
         if name not in kept:
-            store.delete(one.name)
+            store.delete(str(name))
     delete_archive(store, database_id, now)  # the first call stopped early if a fork was unfinished then
 
 

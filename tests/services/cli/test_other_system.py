@@ -24,11 +24,19 @@ pytestmark = pytest.mark.slow
 LEAVE_THE_SYSTEM_ALONE = {
     *("cold copy", "cold extract", "cold new-key", "cold rotate-key", "demo", "migrations create", "simulate"),
     *("info", "insights", "list", "logs", "queries", "status", "time-travel info", "token list", "top", "verify"),
-    "prometheus",
+    *("prometheus", "time-travel diff", "time-travel log"),
     *("durability", "placement", "tail"),  # without a new value
 }  # fmt: skip
 NEED_NO_GATEWAY = {"recover", "restore", "serve", "up"}
-DESTROY = {"delete", "recover shop", "resolve", "time-travel restore", "token revoke"}
+DESTROY = {
+    "delete",
+    "recover shop",
+    "rename",
+    "resolve",
+    "time-travel restore",
+    "time-travel undo",
+    "token revoke",
+}
 OTHER_FORMS = [
     "durability shop region",
     "placement shop shared",

@@ -62,6 +62,10 @@ class Cluster:
         answer = getattr(self, method)(actor, *arguments)
         return await answer if asyncio.iscoroutine(answer) else answer
 
+    def list_database_page_by_id(self, _, after, limit):
+        found = [one for one in self.entries if one.database_id > after]
+        return sorted(found, key=lambda one: one.database_id)[:limit]
+
     def list_database_page(self, _, pattern, after, limit, offset, awake):
         assert limit <= DATABASES_PER_LISTING_PAGE
         found = [
