@@ -30,7 +30,8 @@ from raylite.runtime.platform import operations
 from raylite.runtime.platform.transfer_files import translate_temp_file_os_errors
 
 _BATCH_BYTES: Final = 4 << 20
-_BATCH_ROWS: Final = 20_000
+_BATCH_ROWS: Final = 1000
+"""Where updates pass on unique values, the session extension needs quadratic time to find their order in a batch."""
 REBUILD_INDEX_ADVICE: Final = "Leave the index out of the undo, and rebuild it afterwards."
 
 RowChange = tuple[Row | None, Row | None]
@@ -58,6 +59,7 @@ class Batch(NamedTuple):
     """
 
     table: Table
+    offset: int
     size_bytes: int
     is_changeset: bool
     checks_whole_rows: bool
@@ -87,6 +89,7 @@ class UndoPlan:
         """Yield each batch with its content."""
         with translate_temp_file_os_errors(self.path), self.path.open("rb") as file:
             for batch in self.batches:
+                file.seek(batch.offset)
                 yield batch, file.read(batch.size_bytes)
 
 
@@ -242,14 +245,15 @@ class _BatchWriter:
         self._file = file
         self._current: tuple[Table, Change] | None = None
         self._rows: list[RowChange] = []
-        self._row_bytes = 0
+        self._row_bytes = self._first_batch = 0
         self.batches: list[Batch] = []
 
     def add(self, table: Table, change: Change, old: Row | None, new: Row | None) -> None:
         is_full = self._row_bytes >= _BATCH_BYTES or len(self._rows) >= _BATCH_ROWS
         if is_full or self._current != (table, change):
             self.flush()
-            self._current = table, change
+            if self._current != (table, change):
+                self._current, self._first_batch = (table, change), len(self.batches)
         self._rows.append((old, new))
         self._row_bytes += estimate_row_bytes(old or ()) + estimate_row_bytes(new or ())
 
@@ -271,9 +275,16 @@ class _BatchWriter:
         if table.rowid and not (steps or table.is_virtual):
             sql = f"SELECT ifnull(max({quote_identifier(table.rowid)}), 0) FROM {OLD}.{table.quoted}"
             newer_rowid = select(self._connection, sql)[0][0]
+        position = len(self.batches)
+        if (
+            change is Change.UPDATE
+        ):  # `SET n = n - 1` on a unique column can be reversed only from its last row
+            self._rows.reverse()
+            position = self._first_batch
         data = self._encode_changeset(table) if is_changeset else msgspec.msgpack.encode(self._rows)
+        batch = Batch(table, self._file.tell(), len(data), is_changeset, checks_whole_rows, newer_rowid)
+        self.batches.insert(position, batch)
         self._file.write(data)
-        self.batches.append(Batch(table, len(data), is_changeset, checks_whole_rows, newer_rowid))
         self._rows, self._row_bytes = [], 0
 
     def _encode_changeset(self, table: Table) -> bytes:

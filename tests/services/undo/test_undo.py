@@ -9,7 +9,7 @@ import pytest
 from tests.vector_data import vectors
 
 import raylite
-from raylite.actors.features.undo import compare
+from raylite.actors.features.undo import compare, plan
 from raylite.protocol import limits
 from raylite.protocol.errors import (
     BookmarkError,
@@ -446,6 +446,15 @@ def test_rows_whose_rowids_were_reused_come_back_once(db):
     assert sorted(rows(db, "k")) == [("a",), ("b",), ("later",)]
     with pytest.raises(UndoConflict, match=r"'t'.*earlier undo"):
         db.undo(*points, exclude=["k"])
+
+
+@pytest.mark.parametrize("key", ["PRIMARY KEY", ""])
+def test_shift_of_a_unique_column_is_reversed_across_batches(db, monkeypatch, key):
+    monkeypatch.setattr(plan, "_BATCH_ROWS", 4)
+    db.execute(f"CREATE TABLE t (id INTEGER {key}, position UNIQUE)")
+    db.executemany("INSERT INTO t VALUES (?1, ?1)", [(n,) for n in range(10)])
+    db.undo(*mistake(db, "UPDATE t SET position = position - 1"))
+    assert rows(db, "t") == [(n, n) for n in range(10)]
 
 
 def test_autoincrement_never_reuses_an_undone_id(db):
