@@ -25,14 +25,13 @@ from raylite.client.features.feed.settings import (
     validate_table_names,
 )
 from raylite.client.features.files import loading
-from raylite.client.features.files.exporting import Exporter
+from raylite.client.features.files.exporting import export
 from raylite.client.features.files.importing import Importer
 from raylite.client.features.vectors import indexes as vector_indexes
 from raylite.client.moments import Moment, format_period, parse_bookmark_or_none, parse_past_time_us
 from raylite.client.sessions import AsyncDatabaseOrSession, AsyncSession, AsyncTransaction, run_transaction
 from raylite.client.statements import AsyncPast, AsyncStatement, run_batch
-from raylite.files.dumps.formats import DumpSelection, choose_database_export_format
-from raylite.files.tables.formats import choose_export_format
+from raylite.files.dumps.formats import DumpSelection
 from raylite.files.tables.options import Loaded, TableLoadOptions
 from raylite.files.transfers import Exported, ImportedFile, ProgressCallback, Step
 from raylite.policies.session import FIRST_UNCONSTRAINED, initial_session_state
@@ -43,7 +42,7 @@ from raylite.protocol.config import check_setting
 from raylite.protocol.database_limits import DatabaseLimits, limits_of_new_database
 from raylite.protocol.errors import OutcomeUnknown, ParameterError, Unavailable
 from raylite.protocol.features.feed import FeedSettingsChange
-from raylite.protocol.features.transfer import ImportCommittedReply, TransferFormat
+from raylite.protocol.features.transfer import ImportCommittedReply
 from raylite.protocol.features.undo import (
     DEFAULT_COMMITS_PER_PAGE,
     DEFAULT_SAMPLE_ROWS,
@@ -55,7 +54,6 @@ from raylite.protocol.features.usage import Usage
 from raylite.protocol.features.vectors import VectorIndex
 from raylite.protocol.hosting import PlacementMode
 from raylite.protocol.query import Answer, Mode
-from raylite.protocol.query import Statement as SqlStatement
 from raylite.protocol.status import Restored, TimeSpan, Verified
 from raylite.router.query.router import Router
 from raylite.runtime.platform.machine import boottime
@@ -273,30 +271,8 @@ class AsyncDatabase(AsyncDatabaseOrSession):
         timeout: float | None = None,
     ) -> Exported:
         """Export the database, or one table, to a file. See `Database.export`."""
-        tables = tables if table is None else (*tables, table)
-        target = Path(fspath(path))
-        chosen = DumpSelection(tuple(tables), schema, data)
-        table_format = choose_export_format(
-            target, kind, schema=schema, data=data, escape_formulas=escape_formulas
-        )
-        if table_format is not None:
-            return await loading.export_table(
-                self._executor, target, tables, table_format, escape_formulas, progress, timeout
-            )
-        form = choose_database_export_format(target, kind)
-        if form is TransferFormat.SQLITE and chosen != DumpSelection():
-            raise ParameterError(
-                "the `tables`, `schema` and `data` options apply only to SQL exports",
-                "Omit these options, or export to a .sql file.",
-            )
-        stop = CancellationToken(
-            resolve_timeout_seconds(timeout, self._router.config.max_query_seconds, self._router.config)
-        )
-        bookmark = await self._fetch_latest_bookmark(min(max(stop.seconds_left, 0.001), self.seconds))
-        exporter = Exporter(
-            self._router, self._executor.database_id, bookmark, stop, progress or _ignore_progress
-        )
-        return await exporter.run(target, form, chosen)
+        selection = DumpSelection((*tables,) if table is None else (*tables, table), schema, data)
+        return await export(self._executor, path, kind, selection, escape_formulas, progress, timeout)
 
     async def import_file(
         self,
@@ -395,11 +371,6 @@ class AsyncDatabase(AsyncDatabaseOrSession):
     async def vector_indexes(self, *, timeout: float | None = None) -> list[VectorIndex]:
         """Return the database's vector indexes. See `Database.vector_indexes`."""
         return await vector_indexes.list_indexes(self._executor, timeout)
-
-    async def _fetch_latest_bookmark(self, seconds: float) -> str:
-        """Return a bookmark that includes every write acknowledged so far."""
-        asked = await self._executor.run_query(Mode.RUN, (SqlStatement("SELECT 1"),), seconds)
-        return asked.answer.bookmark
 
     async def close(self) -> None:
         """Do nothing. See `Database.close`."""
