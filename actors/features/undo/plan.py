@@ -30,7 +30,7 @@ from raylite.runtime.platform import operations
 from raylite.runtime.platform.transfer_files import translate_temp_file_os_errors
 
 _BATCH_BYTES: Final = 4 << 20
-_BATCH_ROWS: Final = 1000
+_BATCH_ROWS: Final = 200
 """Where updates pass on unique values, the session extension needs quadratic time to find their order in a batch."""
 REBUILD_INDEX_ADVICE: Final = "Leave the index out of the undo, and rebuild it afterwards."
 
