@@ -249,7 +249,7 @@ SETUPS = {
     },
     "raylite time-travel undo": {
         "--dry-run": Setup(MISTAKE, prints="2 rows inserted", then=f"! {has_orders()}"),
-        "--commit": Setup(then=has_orders()),
+        "--from": Setup(then=has_orders()),
     },
     "raylite time-travel restore": {
         "--timestamp": Setup(

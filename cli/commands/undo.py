@@ -175,8 +175,8 @@ def diff(
 @click.command(
     cls=DatabaseCommand,
     examples=[
-        'raylite time-travel undo shop --from 2026-01-31T12:00:00Z --to "$BOOKMARK" --dry-run',
-        'raylite time-travel undo shop --commit "$BOOKMARK"',
+        'raylite time-travel undo shop --commit "$BOOKMARK" --dry-run',
+        'raylite time-travel undo shop --from 2026-01-31T12:00:00Z --to "$BOOKMARK"',
     ],
 )
 @target_argument
