@@ -79,8 +79,10 @@ class LocalDatabases:
                 raise QueryNotFound(f"{number:x}")
             case ops.ListTokens():
                 return []
-            case ops.CreateToken() | ops.RevokeToken():
-                raise NotAllowed("changing a token", "This system has no catalogue.")
+            case ops.ListDeletedDatabases():
+                return ops.DeletedPage(())
+            case ops.CreateToken() | ops.RevokeToken() | ops.RenameDatabase() | ops.EraseDatabase():
+                raise NotAllowed(operation.rule.what, "This system has no catalogue.")
             case ops.SetReadReplication(mode):
                 self._entries[name] = msgspec.structs.replace(self._entries[name], replication=mode)
                 return self.describe(self._entries[name])
