@@ -21,6 +21,8 @@ _Span = tuple[int, int]
 _FILE_HEADER_BYTES: Final = 100
 _INDEX_INTERIOR, _TABLE_INTERIOR, _INDEX_LEAF, _TABLE_LEAF = _PAGE_TYPES = 2, 5, 10, 13
 _OVERFLOW_BYTES: Final = PAGE_SIZE - 4
+_PAGES_PER_POINTER_MAP: Final = PAGE_SIZE // 5 + 1
+_LOCK_BYTE_PAGE: Final = (1 << 30) // PAGE_SIZE + 1
 _MIN_LOCAL_BYTES: Final = (PAGE_SIZE - 12) * 32 // 255 - 23
 _MAX_LOCAL_INDEX_BYTES: Final = (PAGE_SIZE - 12) * 64 // 255 - 23
 _MAX_LOCAL_TABLE_BYTES: Final = PAGE_SIZE - 35
@@ -39,10 +41,13 @@ def zero_unused_bytes(read: ReadPage, page_count: int, numbers: range) -> dict[i
                 page = changed[number] = page[:start] + bytes(end - start) + page[end:]
 
     header = read(1)
-    if header[20] or any(header[52:56]):  # raylite's files have neither reserved bytes nor pointer maps
-        return changed
+    if header[20]:
+        raise Corrupt("the database file", "page 1", "its pages have reserved bytes")
+    has_pointer_maps = any(header[52:56])  # an imported file can have auto-vacuum
     free = _find_free_pages(read, page_count, numbers)
     for number in numbers:
+        if has_pointer_maps and _is_pointer_map(number):  # its first byte can pass for a page type
+            continue
         page = read(number)
         offset = _FILE_HEADER_BYTES if number == 1 else 0
         if number in free:
@@ -58,6 +63,12 @@ def zero_unused_bytes(read: ReadPage, page_count: int, numbers: range) -> dict[i
             except (IndexError, ValueError, struct.error):
                 raise _corrupt_page_error(number) from None
     return changed
+
+
+def _is_pointer_map(number: int) -> bool:
+    """Return whether this page of a file with auto-vacuum is a pointer map. None can be on the lock-byte page."""
+    regular = number - (number - 2) % _PAGES_PER_POINTER_MAP
+    return number > 1 and number == regular + (regular == _LOCK_BYTE_PAGE)
 
 
 def _find_free_pages(read: ReadPage, page_count: int, numbers: range) -> dict[int, int]:

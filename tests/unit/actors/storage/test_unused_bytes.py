@@ -59,11 +59,11 @@ def change_rows(connection, chance):
                 connection.execute(f"REPLACE INTO {table} VALUES (?, ?)", (key, value))
 
 
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", range(6))
 def test_deleted_values_go_and_rows_stay(tmp_path, seed):
     path, chance, removed = tmp_path / "database", Random(seed), set()
     with connect(path) as connection:
-        connection.execute(SCHEMA)
+        connection.execute(f"PRAGMA auto_vacuum={seed % 3}; {SCHEMA}")
     for _ in range(3):  # SQLite also continues in a scrubbed file
         with connect(path) as connection:
             change_rows(connection, chance)
@@ -86,6 +86,17 @@ def test_dropped_table_leaves_neither_rows_nor_name(tmp_path):
         connection.execute('DROP TABLE "<0000000001>"')
     assert len(markers(path.read_bytes())) == 2
     assert not markers(scrubbed(path.read_bytes(), 512))
+
+
+def test_every_pointer_map_stays(tmp_path):
+    with connect(path := tmp_path / "database") as connection:
+        connection.execute("PRAGMA auto_vacuum=INCREMENTAL; CREATE TABLE t (v)")
+        connection.executemany("INSERT INTO t VALUES (?)", [(f"<{n:010}>" * 300,) for n in range(2600)])
+        connection.execute("DELETE FROM t WHERE rowid > 1700")
+    path.write_bytes(scrubbed(path.read_bytes(), 512))
+    assert len(markers(path.read_bytes())) == 1700
+    with connect(path) as connection:
+        assert connection.pragma("integrity_check") == "ok"
 
 
 def test_end_of_a_last_overflow_page_is_zeroed(tmp_path):
