@@ -23,6 +23,7 @@ from raylite.actors.features.undo.schema import (
 )
 from raylite.actors.features.undo.triggers import parse_trigger
 from raylite.actors.sqlite.apsw_types import Row
+from raylite.actors.sqlite.authorizer import Authorizer
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.errors import sqlite_extended_result_code
 from raylite.actors.sqlite.execution import ExecutionResult
@@ -86,6 +87,8 @@ class _Applier:
         self._plan = plan
         self._tables = {fold(one.table) for one in plan.changes.tables}
         self._tables_with_new_rowids: set[str] = set()
+        self._own_triggers: set[str] = set()
+        self._client_rules = Authorizer()
 
     def run(self) -> None:
         connection = self._connection
@@ -95,9 +98,10 @@ class _Applier:
             keys = read_foreign_keys(connection, self._tables, prefix)
             triggers = [
                 *(parse_trigger(sql).definition for (sql,) in select(connection, _VECTOR_TRIGGERS_SQL)),
-                *self._plan.index_triggers,
                 *(one for key in keys for one in key.triggers()),
             ]
+            self._own_triggers = {f"{prefix}{number}" for number in range(len(triggers))}
+            triggers += self._plan.index_triggers
             for key in keys:
                 select(connection, f"CREATE TEMP TABLE {key.notes} AS {key.notes_query}")
             for number, definition in enumerate(triggers):
@@ -116,7 +120,7 @@ class _Applier:
 
     @contextlib.contextmanager
     def _without_side_effects(self) -> Generator[None]:
-        """Switch off foreign keys, all triggers but temporary ones, and the rules for clients' SQL."""
+        """Switch off foreign keys, all triggers but temporary ones, and most rules for clients' SQL."""
         connection, tracer = self._engine.connection, self._engine.query_tracer
         options = {apsw.SQLITE_DBCONFIG_ENABLE_FKEY: 0, apsw.SQLITE_DBCONFIG_ENABLE_TRIGGER: 0}
         with contextlib.ExitStack() as restore:
@@ -125,8 +129,21 @@ class _Applier:
             restore.callback(connection.set_authorizer, connection.authorizer)  # this expires all statements
             restore.enter_context(configured(connection, options))
             tracer.set_scanned_row_counting(False)
-            connection.set_authorizer(None)
+            connection.set_authorizer(self._authorize)
             yield
+
+    def _authorize(
+        self, action: int, first: str | None, second: str | None, database: str | None, source: str | None
+    ) -> int:
+        """Apply the rules for clients to the SQL that a client wrote: that of its triggers, views and expressions."""
+        is_from_client = source is not None and source not in self._own_triggers
+        if is_from_client or action in (apsw.SQLITE_FUNCTION, apsw.SQLITE_PRAGMA):
+            self._client_rules.last_refusal_error = None
+            decision = self._client_rules(action, first, second, database, source)
+            if refusal := self._client_rules.last_refusal_error:
+                raise refusal
+            return decision
+        return apsw.SQLITE_OK
 
     def _check_schema(self) -> None:
         """Raise if a changed table or its triggers were altered later. Indexes and other tables do not matter."""

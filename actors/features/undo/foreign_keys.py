@@ -20,9 +20,9 @@ from raylite.protocol.sql.tokens import quote_identifier
 _FOREIGN_KEYS_SQL: Final = """
     SELECT child.name, parent.name, key.id, key."from", ifnull(
         key."to", (SELECT name FROM temp.pragma_table_info(parent.name) WHERE pk = key.seq + 1))
-    FROM sqlite_schema AS child, temp.pragma_foreign_key_list(child.name) AS key, sqlite_schema AS parent
-    WHERE child.type = 'table' AND parent.type = 'table' AND parent.name = key."table" COLLATE NOCASE
-    ORDER BY child.name, key.id, key.seq"""
+    FROM sqlite_schema AS child, temp.pragma_foreign_key_list(child.name) AS key
+    LEFT JOIN sqlite_schema AS parent ON parent.type = 'table' AND parent.name = key."table" COLLATE NOCASE
+    WHERE child.type = 'table' ORDER BY child.name, key.id, key.seq"""
 
 
 class ForeignKey(NamedTuple):
@@ -69,11 +69,16 @@ class ForeignKey(NamedTuple):
             AND NOT EXISTS (SELECT 1 FROM {parent} AS p WHERE {has_parent})"""
         if not select(connection, f"{missing} LIMIT 1"):  # a child without an index is not scanned
             return
-        references = ", ".join(
-            f"c.{quote_identifier(own)} COLLATE "
-            + quote_identifier(connection.column_metadata("main", self.parent, other)[1])
-            for own, other in zip(self.child_columns, self.parent_columns, strict=True)
-        )
+
+        def reference(own: str, other: str) -> str:
+            """A column without a type takes the parent's affinity only as an expression, which no index serves."""
+            own_type = (connection.column_metadata("main", self.child, own)[0] or "").upper()
+            parent_type, collation, *_ = connection.column_metadata("main", self.parent, other)
+            is_untyped = own_type in ("", "ANY") or "BLOB" in own_type
+            sign = "+" if is_untyped and own_type != (parent_type or "").upper() else ""
+            return f"{sign}c.{quote_identifier(own)} COLLATE {quote_identifier(collation)}"
+
+        references = ", ".join(map(reference, self.child_columns, self.parent_columns))
         shown = ", ".join(f"substr(quote(c.{quote_identifier(one)}), 1, 80)" for one in self.child_columns)
         orphan = f"SELECT {shown} FROM main.{quote_identifier(self.child)} AS c WHERE ({references}) IN ({missing})"
         for values in select(connection, f"{orphan} LIMIT 1"):
@@ -90,7 +95,9 @@ def read_foreign_keys(connection: apsw.Connection, tables: Collection[str], pref
     found: list[ForeignKey] = []
     for (child, parent, _), group in groupby(select(connection, _FOREIGN_KEYS_SQL), lambda row: row[:3]):
         own, others = zip(*(row[3:] for row in group), strict=True)
-        if fold(child) in tables or fold(parent) in tables:
+        if parent is None and fold(child) in tables:
+            raise UndoConflict(f"a foreign key of {child!r} refers to a table that does not exist", child)
+        if parent is not None and (fold(child) in tables or fold(parent) in tables):
             if None in others:
                 raise UndoConflict(f"a foreign key of {child!r} does not match the key of {parent!r}", child)
             found.append(ForeignKey(child, parent, own, others, f"{prefix}keys_{len(found)}"))

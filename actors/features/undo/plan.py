@@ -189,7 +189,11 @@ def _plan_index_maintenance(
         for one in plan.schema.values()
         if one.kind == "trigger" and (trigger := parse_trigger(one.sql).keeping(indexes)).steps
     }
-    running = {one: trigger for one, trigger in triggers.items() if fold(one.table) in written}
+    running = {
+        one: kept
+        for one, trigger in triggers.items()
+        if fold(one.table) in written and (kept := trigger.keeping(indexes.keys() - {*excluded})).steps
+    }
     plan.index_triggers = [trigger.definition for trigger in running.values()]
     for name, index in indexes.items():
         if name not in excluded and _depends_on_order_of_writes(index, running, written):

@@ -553,3 +553,36 @@ def test_large_database_is_compared_from_copies_of_its_live_file(db, monkeypatch
 
     asyncio.run(undo())
     assert len(rows(db, "customers")) == 3
+
+
+@pytest.mark.parametrize("value", ["fts3_tokenizer('simple')", "(SELECT file FROM pragma_database_list)"])
+def test_trigger_of_an_index_may_do_no_more_than_a_client(db, value):
+    db.exec(f"""CREATE TABLE t (v); CREATE TABLE source (v); CREATE VIRTUAL TABLE f USING fts5(v, content=source);
+        CREATE TRIGGER d AFTER DELETE ON t BEGIN INSERT INTO f (rowid, v) VALUES (old.rowid, {value}); END""")
+    points = mistake(db, "INSERT INTO t VALUES ('a')")
+    with pytest.raises(NotAllowed):
+        db.undo(*points)
+    assert rows(db, "t") == [("a",)]
+
+
+def test_excluded_index_stays_as_it_is(db):
+    db.exec("CREATE TABLE t (v); CREATE VIRTUAL TABLE f USING fts5(v, content='')")
+    db.exec(FTS5_TRIGGERS.format(new="new.v", old="old.v"))
+    db.undo(*mistake(db, "INSERT INTO t VALUES ('word')"), exclude=["f"])
+    assert (rows(db, "t"), rows(db, "SELECT rowid FROM f('word')")) == ([], [(1,)])
+
+
+def test_reference_counts_with_its_parents_affinity(db):
+    db.exec("CREATE TABLE p (k TEXT PRIMARY KEY); CREATE TABLE c (k REFERENCES p)")
+    points = mistake(db, "INSERT INTO p VALUES ('1')")
+    db.execute("INSERT INTO c VALUES (1)")
+    with pytest.raises(UndoConflict, match="no parent"):
+        db.undo(*points)
+
+
+def test_rows_do_not_return_after_their_parent_table_was_dropped(db):
+    db.exec(SHOP)
+    points = mistake(db, "DELETE FROM invoices")
+    db.exec("DROP TABLE customers")
+    with pytest.raises(UndoConflict, match="does not exist"):
+        db.undo(*points)
