@@ -228,7 +228,7 @@ class DatabaseNotFound(Invalid):
 
     def _format_summary(self) -> str:
         if self.other:
-            return f"the database {self.name!r} was deleted or renamed, and another database now has its name"
+            return f"the database {self.name!r} was deleted or renamed, and a new database now has its name"
         return f"there is no database named {self.name!r}"
 
 

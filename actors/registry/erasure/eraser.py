@@ -85,7 +85,8 @@ class Eraser:
     async def begin(self, key: str, database_id: str) -> list[tuple[str, str]]:
         """Record the erasure of the database with this name or id, or else of all deleted ones that had it.
 
-        Return their ids and names, the latest first. No undelete may run meanwhile.
+        Return their ids and names, the latest first. No undelete may run meanwhile. With `database_id`, only an
+        existing database of that id is erased.
 
         Raises:
             DatabaseNotFound: No existing or deleted database matches.
@@ -94,12 +95,14 @@ class Eraser:
         places = {COLD_STORAGE, STATISTICS, *(site.follower for site in self._nodes.follower_locations)}
         try:
             with contextlib.suppress(DatabaseNotFound):
-                entry = await self._catalogue.get_by_id_or_name(database_id or key)
+                entry = await self._catalogue.get_by_id_or_name(key)
+                if database_id not in ("", entry.database_id):
+                    raise DatabaseNotFound(key)
                 places.update(member_follower_names(entry.members))
                 record = self._store.begin(entry.database_id, places, self._clock_us())
                 await self._deleter.discard(entry, record)
                 return [(entry.database_id, entry.name)]
-            if not (found := await self._store.find_deleted(database_id or key)):
+            if database_id or not (found := await self._store.find_deleted(key)):
                 raise DatabaseNotFound(key)
             places |= await self._remains.last_members([one for one, _ in found])
             await self._catalogue.run_statements(

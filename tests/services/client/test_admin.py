@@ -333,6 +333,8 @@ def operations_on(db):
     bookmark = db.span().newest
     found = [
         *(kind() for kind in (ops.DeleteDatabase, ops.GetStatus, ops.GetSpan, ops.GetUsage, ops.Verify)),
+        ops.EraseDatabase(),
+        ops.RenameDatabase(f"{db.name}-new"),
         ops.SetReadReplication("disabled"),
         ops.GetBookmark(time.time_ns() // 1000),
         ops.Restore(bookmark),
