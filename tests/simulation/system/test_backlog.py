@@ -117,7 +117,9 @@ def test_slow_catch_up_adds_no_reads(tenants, reads):
 def test_slow_takeover_is_neither_moved_nor_probed_with_reads():
     async def use(system, driver):
         await driver.entry("first")
-        await driver.peers.call("registry", "create", "shop", "weur", "", "disabled")
+        # The catalogue's takeover would read its own log.
+        region = "apac" if system.actors["registry"].node.region == "weur" else "weur"
+        await driver.peers.call("registry", "create", "shop", region, "", "disabled")
         database = await driver.connect("shop")
         for number in range(6):
             await database.execute(f"CREATE TABLE t{number} (x)")
