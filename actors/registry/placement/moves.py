@@ -209,9 +209,7 @@ class DatabaseMover:
                 return True
         except Error:  # a primary that does not respond counts as drained
             return True
-        raise Unreachable(
-            primary_actor_name(entry.name), "it cannot stop during a running script, import or restore"
-        )
+        raise Unreachable(primary_actor_name(entry.name), "it waits for a running script, import or restore")
 
     async def _drain_primary_queries(self, entry: DatabaseEntry, *, force: bool = False) -> bool:
         primary = self._primary(entry, PRIMARY_DRAIN_TIMEOUT_SECONDS + limits.LIVENESS_CHECK_TIMEOUT_SECONDS)
