@@ -77,7 +77,7 @@ def test_registry_that_restarts_on_its_failed_disk_does_not_interrupt_the_standb
         await asyncio.sleep(2.5)
         assert guests.get("registry") is opening
 
-    used(use, seed=2, **FIVE)  # with this seed, the registry restarts on the same node
+    used(use, seed=4, **FIVE)  # with this seed, the registry restarts on the same node
 
 
 @pytest.mark.slow

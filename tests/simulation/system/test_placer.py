@@ -330,4 +330,5 @@ def test_slow_downloads_after_the_loss_of_a_region_cause_few_questions_to_the_ho
         assert 0 < len(questions) / (one.system.loop.now - began) < 10, len(questions)
 
     monkeypatch.setattr(Host, "readiness", count)
-    run(case, [Tenant(f"db-{n}", "enam", "auto", "disabled", ["weur"]) for n in range(40)], world.SETTINGS)
+    tenants = [Tenant(f"db-{n}", "enam", "auto", "disabled", ["weur"]) for n in range(40)]
+    run(case, tenants, world.SETTINGS, seed=2)
