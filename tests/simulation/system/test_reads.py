@@ -127,7 +127,9 @@ def test_deleting_a_database_with_queued_reads_does_not_crash_its_primary() -> N
         await database.span()
         await insert(database, 0)
         delay_reads(SLOW_SQL, 1.0)
-        system.bucket.seconds = 5.0  # the running reads end during the last upload, which only `force` starts at once
+        system.bucket.seconds = (
+            5.0  # the running reads end during the last upload, which only `force` starts at once
+        )
         reads = [database.prepare(SLOW_SQL).raw() for _ in range(4 * limits.MAX_CONCURRENT_SLOW_READS)]
         outcomes = asyncio.gather(*reads, return_exceptions=True)
         await driver.peers.call(REGISTRY_ACTOR_NAME, "delete", "shop", "", True, seconds=90.0)

@@ -79,7 +79,12 @@ def test_an_error_says_something_and_shows_its_fields(error: Error) -> None:
     text = str(error)
     assert text.strip()
     assert "object at 0x" not in text
-    for_programs = {"Overloaded": "limit", "DatabaseNotFound": "other", "PartlyApplied": "kind"}
+    for_programs = {
+        "Overloaded": "limit",
+        "DatabaseNotFound": "other",
+        "PartlyApplied": "kind",
+        "UndoConflict": "table",
+    }
     hidden = getattr(error, for_programs.get(type(error).__name__, ""), None)
     assert all(str(field) in text for field in error.args if field != hidden)
 
