@@ -232,7 +232,11 @@ SETUPS = {
         "--parallel": Setup(prints="2 migrated"),
         "--downgrade": Setup(then=f"{sql('SELECT * FROM alembic_version', 'tenant-b')} | grep 27c6a30d7c24"),
     },
-    "raylite delete": {"shop$": Setup(stdin="y\n"), "--yes": Setup("raylite create shop")},
+    "raylite delete": {
+        "shop$": Setup(stdin="y\n"),
+        "shop --yes": Setup("raylite create shop"),
+        "--erase": Setup("raylite create shop"),
+    },
     "raylite undelete": {"shop$": Setup(NO_SHOP), "--as": Setup(NO_SHOP, then=has_orders("shop-old"))},
     "raylite import": {
         "shop.sql$": Setup(f"raylite export shop shop.sql; raylite export shop shop.db; {NO_SHOP}"),

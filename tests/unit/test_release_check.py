@@ -107,6 +107,7 @@ def test_every_python_compat_recipe_and_cluster_file_is_a_suite(project):
             "seeds/protocol",
             "seeds/system",
             "seeds/backups",
+            "seeds/chores",
             "seeds/history",
             "seeds/liveness",
             "seeds/regions",

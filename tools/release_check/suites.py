@@ -36,6 +36,7 @@ DEADLINE_MINUTES = {
     "recovery": 45,
     "release": 90,
     "seeds/backups": 90,
+    "seeds/chores": 90,
     "seeds/history": 90,
     "seeds/liveness": 90,
     "seeds/regions": 90,

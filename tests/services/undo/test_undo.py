@@ -20,8 +20,6 @@ from raylite.protocol.errors import (
     UndoConflict,
 )
 
-pytestmark = pytest.mark.slow
-
 SHOP = """
 CREATE TABLE customers (id INTEGER PRIMARY KEY AUTOINCREMENT, name TEXT UNIQUE, plan);
 CREATE TABLE invoices (id INTEGER PRIMARY KEY AUTOINCREMENT, customer REFERENCES customers ON DELETE CASCADE);
@@ -56,6 +54,7 @@ def assert_refused(db, points, reason, kind=UndoConflict):
 # The log
 
 
+@pytest.mark.slow
 def test_log_lists_every_commit_in_pages(db):
     db.execute("CREATE TABLE t (v)")
     bookmarks = [db.span().newest]
@@ -76,6 +75,7 @@ def test_log_lists_every_commit_in_pages(db):
     assert [one.name for one in db.diff(everything[-1].previous).schema] == ["t"]
 
 
+@pytest.mark.slow
 def test_bad_arguments_are_rejected(db):
     db.exec(SHOP)
     start, end = mistake(db, "DELETE FROM invoices")
@@ -93,6 +93,7 @@ def test_bad_arguments_are_rejected(db):
     assert rows(db, "invoices") == []
 
 
+@pytest.mark.slow
 def test_fork_has_its_own_history(db):
     db.exec(SHOP)
     points = mistake(db, "DELETE FROM invoices")
@@ -109,6 +110,7 @@ def test_fork_has_its_own_history(db):
 # The comparison
 
 
+@pytest.mark.slow
 def test_diff_covers_the_schema_and_all_tables(db):
     db.exec(SHOP + "CREATE TABLE old (v); INSERT INTO old VALUES (1), (1)")
     start, end = mistake(
@@ -136,6 +138,7 @@ def test_diff_covers_the_schema_and_all_tables(db):
     assert pickle.loads(pickle.dumps(found)) == found
 
 
+@pytest.mark.slow
 def test_diff_counts_all_rows_and_bounds_its_sample(db, monkeypatch):
     db.exec("CREATE TABLE t (v)")
     series = "WITH n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 500)"
@@ -147,6 +150,7 @@ def test_diff_counts_all_rows_and_bounds_its_sample(db, monkeypatch):
     assert (table.inserted, len(table.rows)) == (500, 5)
 
 
+@pytest.mark.slow
 def test_writes_continue_during_the_comparison(db, monkeypatch):
     db.exec(SHOP)
     points = mistake(db, "DELETE FROM invoices")
@@ -166,6 +170,7 @@ def test_writes_continue_during_the_comparison(db, monkeypatch):
     assert (len(written), len(rows(db, "customers")), len(rows(db, "invoices"))) == (2, 4, 2)
 
 
+@pytest.mark.slow
 def test_comparison_stops_when_its_request_ends(tmp_path):
     def poll():
         raise Interrupted("the comparison")
@@ -202,6 +207,7 @@ def test_undo_keeps_later_writes_and_can_be_reversed(db):
     assert rows(db, "customers") == damaged
 
 
+@pytest.mark.slow
 def test_undo_of_nothing_writes_nothing(db):
     db.exec(SHOP)
     newest = db.span().newest
@@ -209,6 +215,7 @@ def test_undo_of_nothing_writes_nothing(db):
     assert (done.bookmark, done.previous, bool(done.changes)) == (newest, newest, False)
 
 
+@pytest.mark.slow
 def test_connection_keeps_its_rules_after_an_undo(db):
     db.exec(SHOP + "CREATE TRIGGER t AFTER DELETE ON invoices BEGIN UPDATE customers SET plan = 'fired'; END")
     points = mistake(db, "UPDATE invoices SET customer = 1")
@@ -274,6 +281,7 @@ REVERSIBLE = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", REVERSIBLE)
 def test_undo_brings_back_the_exact_rows(db, case):
     setup, sql = REVERSIBLE[case]
@@ -416,6 +424,7 @@ REFUSED = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", REFUSED)
 def test_undo_names_the_cause_and_changes_nothing(db, case):
     setup, sql, later, reason = REFUSED[case]
@@ -426,6 +435,7 @@ def test_undo_names_the_cause_and_changes_nothing(db, case):
     assert_refused(db, points, reason)
 
 
+@pytest.mark.slow
 def test_excluded_table_keeps_its_changes(db):
     db.exec(SHOP + "CREATE TABLE hits (id INTEGER PRIMARY KEY, n); INSERT INTO hits VALUES (1, 0)")
     points = mistake(db, "DELETE FROM customers; UPDATE hits SET n = 1; CREATE INDEX i ON hits (n)")
@@ -436,6 +446,7 @@ def test_excluded_table_keeps_its_changes(db):
     assert (len(rows(db, "invoices")), rows(db, "hits")) == (2, [(1, 2)])
 
 
+@pytest.mark.slow
 def test_rows_whose_rowids_were_reused_come_back_once(db):
     db.exec("CREATE TABLE t (v); CREATE TABLE k (v TEXT PRIMARY KEY)")
     db.exec("INSERT INTO t VALUES ('a'), ('a'), ('b'); INSERT INTO k VALUES ('a'), ('b')")
@@ -448,6 +459,7 @@ def test_rows_whose_rowids_were_reused_come_back_once(db):
         db.undo(*points, exclude=["k"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", ["PRIMARY KEY", ""])
 def test_shift_of_a_unique_column_is_reversed_across_batches(db, monkeypatch, key):
     monkeypatch.setattr(plan, "_BATCH_ROWS", 4)
@@ -457,12 +469,14 @@ def test_shift_of_a_unique_column_is_reversed_across_batches(db, monkeypatch, ke
     assert rows(db, "t") == [(n, n) for n in range(10)]
 
 
+@pytest.mark.slow
 def test_autoincrement_never_reuses_an_undone_id(db):
     db.exec(SHOP)
     db.undo(*mistake(db, "INSERT INTO customers (name) VALUES ('wrong')"))
     assert rows(db, "INSERT INTO customers (name) VALUES ('next') RETURNING id") == [(4,)]
 
 
+@pytest.mark.slow
 def test_external_fts4_index_follows(db):
     db.exec(
         """CREATE TABLE t (begin, v); CREATE VIRTUAL TABLE "f t" USING fts4(v, content="t");
@@ -478,6 +492,7 @@ def test_external_fts4_index_follows(db):
         assert rows(db, f"""SELECT v FROM "f t" WHERE v MATCH '{word}'""") == [(word,)]
 
 
+@pytest.mark.slow
 def test_restore_can_be_undone_with_the_later_writes_kept(db):
     db.exec(SHOP)
     early = db.span().newest
@@ -489,6 +504,7 @@ def test_restore_can_be_undone_with_the_later_writes_kept(db):
     assert rows(db, "SELECT id FROM invoices") == [(1,), (2,), (3,), (4,)]
 
 
+@pytest.mark.slow
 def test_feed_and_live_queries_see_the_undo(db):
     db.exec(SHOP + "ALTER TABLE invoices ADD paid DEFAULT 0; INSERT INTO invoices VALUES (3, 1, NULL)")
     db.enable_changes("customers", "invoices")
@@ -509,6 +525,7 @@ def test_feed_and_live_queries_see_the_undo(db):
     ]
 
 
+@pytest.mark.slow
 def test_vector_index_finds_the_rows_that_came_back(db, monkeypatch):
     monkeypatch.setattr(limits, "VECTOR_EXACT_ROWS", 1000)
     stored = vectors(2400)
@@ -524,6 +541,7 @@ def test_vector_index_finds_the_rows_that_came_back(db, monkeypatch):
     assert [row["id"] for row in db.vector_search("docs", "e", stored[5], k=1)] == [5]
 
 
+@pytest.mark.slow
 def test_limits_apply(db):
     db.exec("CREATE TABLE t (id INTEGER PRIMARY KEY, v); INSERT INTO t VALUES (1, zeroblob(1500000))")
     points = mistake(db, "DELETE FROM t; VACUUM")
@@ -539,6 +557,7 @@ def test_limits_apply(db):
     assert rows(db, "SELECT length(v) FROM t") == [(1500000,)]
 
 
+@pytest.mark.slow
 def test_large_database_is_compared_from_copies_of_its_live_file(db, monkeypatch):
     monkeypatch.setattr(limits, "MIN_BYTES_TO_REWIND_LIVE_COPY", 0)
     db.exec(SHOP)
@@ -555,6 +574,7 @@ def test_large_database_is_compared_from_copies_of_its_live_file(db, monkeypatch
     assert len(rows(db, "customers")) == 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("value", ["fts3_tokenizer('simple')", "(SELECT file FROM pragma_database_list)"])
 def test_trigger_of_an_index_may_do_no_more_than_a_client(db, value):
     db.exec(f"""CREATE TABLE t (v); CREATE TABLE source (v); CREATE VIRTUAL TABLE f USING fts5(v, content=source);
@@ -565,6 +585,7 @@ def test_trigger_of_an_index_may_do_no_more_than_a_client(db, value):
     assert rows(db, "t") == [("a",)]
 
 
+@pytest.mark.slow
 def test_excluded_index_stays_as_it_is(db):
     db.exec("CREATE TABLE t (v); CREATE VIRTUAL TABLE f USING fts5(v, content='')")
     db.exec(FTS5_TRIGGERS.format(new="new.v", old="old.v"))
@@ -572,6 +593,7 @@ def test_excluded_index_stays_as_it_is(db):
     assert (rows(db, "t"), rows(db, "SELECT rowid FROM f('word')")) == ([], [(1,)])
 
 
+@pytest.mark.slow
 def test_reference_counts_with_its_parents_affinity(db):
     db.exec("CREATE TABLE p (k TEXT PRIMARY KEY); CREATE TABLE c (k REFERENCES p)")
     points = mistake(db, "INSERT INTO p VALUES ('1')")
@@ -580,6 +602,7 @@ def test_reference_counts_with_its_parents_affinity(db):
         db.undo(*points)
 
 
+@pytest.mark.slow
 def test_rows_do_not_return_after_their_parent_table_was_dropped(db):
     db.exec(SHOP)
     points = mistake(db, "DELETE FROM invoices")

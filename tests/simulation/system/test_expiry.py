@@ -29,8 +29,6 @@ from raylite.protocol.config import Config
 from raylite.protocol.errors import BookmarkError, Error, Unreachable
 from raylite.runtime.platform import machine
 
-pytestmark = pytest.mark.slow
-
 DAY = 86_400
 RETENTION_DAYS = 4
 BOUND_DAYS = RETENTION_DAYS + RETENTION_DAYS // 4 + 5
@@ -158,11 +156,13 @@ async def expire_one_row(system, driver, state):
     assert not (await database.verify()).problems
 
 
+@pytest.mark.slow(except_first=True)
 @pytest.mark.parametrize("state", ["idle", "written", "hibernating"])
 def test_deleted_row_expires(state):
     aged(lambda system, driver: expire_one_row(system, driver, state))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("owner", "name", "replacement"),
     [
@@ -203,6 +203,7 @@ def test_parents_release_what_their_forks_no_longer_need():
     aged(use)
 
 
+@pytest.mark.slow
 def test_catalogue_and_backup_lose_old_history_too():
     async def use(system, driver):
         def clock():
@@ -232,6 +233,7 @@ def test_catalogue_and_backup_lose_old_history_too():
     aged(use)
 
 
+@pytest.mark.slow
 def test_hibernating_tenants_wake_twice_and_then_cost_nothing():
     async def use(system, driver):
         allow_hibernation(system)
@@ -270,6 +272,7 @@ def test_hibernating_tenants_wake_twice_and_then_cost_nothing():
     aged(use)
 
 
+@pytest.mark.slow
 def test_schedule_follows_wakes_the_retention_and_a_corrected_clock():
     async def use(system, driver):
         allow_hibernation(system)
@@ -298,6 +301,7 @@ def test_schedule_follows_wakes_the_retention_and_a_corrected_clock():
     aged(use)
 
 
+@pytest.mark.slow
 def test_write_behind_a_running_scrub_is_kept_and_scrubbed_later():
     async def use(system, driver):
         scrubbing.PAGES_PER_SCRUB_STEP = 1
@@ -325,6 +329,7 @@ def test_write_behind_a_running_scrub_is_kept_and_scrubbed_later():
     aged(use)
 
 
+@pytest.mark.slow
 def test_snapshot_keeps_the_results_that_a_retry_can_need():
     async def use(system, driver):
         database = await create(driver, "shop")
@@ -351,6 +356,7 @@ def test_snapshot_keeps_the_results_that_a_retry_can_need():
     aged(use)
 
 
+@pytest.mark.slow
 def test_scrub_covers_restored_pages_and_disturbs_no_feature():
     async def use(system, driver):
         database = await create(driver, "shop")
@@ -375,6 +381,7 @@ def test_scrub_covers_restored_pages_and_disturbs_no_feature():
     aged(use)
 
 
+@pytest.mark.slow
 def test_outage_is_reported_and_wakes_nothing():
     async def use(system, driver):
         allow_hibernation(system)

@@ -17,8 +17,6 @@ from raylite.protocol.errors import Error
 from raylite.protocol.replication import messages as m
 from raylite.protocol.system import REGISTRY_ACTOR_NAME
 
-pytestmark = pytest.mark.slow
-
 MARKER = "the-deleted-row"
 
 
@@ -64,6 +62,7 @@ async def marker_leaves(system, seconds):
     raise AssertionError(f"the marker is still in {places_with_marker(system)}")
 
 
+@pytest.mark.slow(except_first=True)
 @pytest.mark.parametrize("placement", ["dedicated", "shared", "closed"])
 def test_old_row_leaves_the_nodes_of_an_awake_database(placement):
     async def use(system, driver):
@@ -82,6 +81,7 @@ def test_old_row_leaves_the_nodes_of_an_awake_database(placement):
     used(use, config=Config(placement=placement.replace("closed", "shared")))
 
 
+@pytest.mark.slow
 def test_old_row_leaves_a_hibernating_database_although_the_followers_restart():
     async def use(system, driver):
         await with_overwritten_marker(system, driver)
@@ -97,6 +97,7 @@ def test_old_row_leaves_a_hibernating_database_although_the_followers_restart():
     used(use, rest_seconds=8.0, config=Config(placement="shared"), limits={"UNUSED_COPY_SECONDS": 25.0})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cold", ["off", "hanging"])
 def test_earlier_deletion_is_erased_through_power_losses_while_another_tenant_writes(cold, monkeypatch):
     monkeypatch.setattr(erasure, "JOURNAL_EXPIRY_SECONDS", 3600.0)

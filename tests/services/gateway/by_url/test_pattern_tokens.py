@@ -18,8 +18,6 @@ from raylite.protocol import limits
 from raylite.protocol.errors import Error
 from raylite.router.transport.routing_table import RoutingTableWatcher
 
-pytestmark = pytest.mark.slow
-
 DENIED = (401, 403)
 _numbers = count()
 
@@ -80,6 +78,7 @@ def tenants(gateway):
     return Tenants(gateway[0])
 
 
+@pytest.mark.slow
 def test_token_opens_matching_databases_by_name_and_id(tenants, transport):
     later, other = tenants.create(f"{tenants.prefix}b"), tenants.create(tenants.outside)
     assert all(map(tenants.opens, (tenants.inside, tenants.id, f"{tenants.prefix}b", later)))
@@ -92,11 +91,13 @@ def test_token_opens_matching_databases_by_name_and_id(tenants, transport):
         raylite.connect(tenants.url(tenants.inside), token=reader).execute("DELETE FROM t")
 
 
+@pytest.mark.slow
 def test_pattern_is_not_matched_against_an_id(tenants):
     other = tenants.create(tenants.outside)
     assert not tenants.opens(other, new_token(f"{tenants.owner}-hex", "admin", f"{other[:8]}*"))
 
 
+@pytest.mark.slow
 def test_every_route_refuses_what_is_outside_the_pattern(tenants):
     other, derived = tenants.create(tenants.outside), tenants.derive("app", tenants.inside)
     listings = [route for route, rule in RULES.items() if rule == "read all" and route != "GET /metrics"]
@@ -112,6 +113,7 @@ def test_every_route_refuses_what_is_outside_the_pattern(tenants):
             assert call(url, token, {}, method=method, headers=headers)[0] in DENIED, (route, name)
 
 
+@pytest.mark.slow
 def test_lists_have_only_the_covered_databases(tenants, monkeypatch):
     names = [tenants.inside, f"{tenants.prefix}b"]
     ids = {tenants.id, tenants.create(names[1])}
@@ -142,6 +144,7 @@ def test_lists_have_only_the_covered_databases(tenants, monkeypatch):
     assert {one["dimensions"]["databaseId"].replace("-", "") for one in account["g"]} == ids
 
 
+@pytest.mark.slow
 def test_migrations_reach_only_the_covered_databases(tenants, tmp_path):
     tenants.create(tenants.outside)
     (tmp_path / "0001_drop.sql").write_text("DROP TABLE t;")
@@ -153,6 +156,7 @@ def test_migrations_reach_only_the_covered_databases(tenants, tmp_path):
     ]
 
 
+@pytest.mark.slow
 def test_commands_manage_tokens_for_a_pattern(gateway, tenants, monkeypatch):
     monkeypatch.setenv("RAYLITE_TOKEN", gateway[1]["admin"])
     where = ("--database", f"{tenants.prefix}[a-c]?*", "--url", tenants.base, "--json")
@@ -196,6 +200,7 @@ def test_rename_moves_a_database_out_of_the_pattern_and_back(tenants):
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["own", "pattern", "derived"])
 def test_admin_token_can_neither_take_a_name_nor_erase(tenants, kind):
     token = {
@@ -227,6 +232,7 @@ def test_admin_token_can_neither_take_a_name_nor_erase(tenants, kind):
     assert raylite.undelete_database(tenants.inside).name == tenants.inside
 
 
+@pytest.mark.slow
 def test_fork_is_covered_by_its_own_name(tenants):
     derived = tenants.derive("app", tenants.inside)
     forks = [
@@ -237,6 +243,7 @@ def test_fork_is_covered_by_its_own_name(tenants):
     assert not any(tenants.opens(one, derived) for one in ids)
 
 
+@pytest.mark.slow
 def test_undelete_follows_the_last_name(tenants):
     derived = tenants.derive("app", tenants.inside)
     raylite.delete_database(tenants.inside)
@@ -254,6 +261,7 @@ def test_undelete_follows_the_last_name(tenants):
     assert not {tenants.inside, tenants.outside} & {*raylite.list_databases()}
 
 
+@pytest.mark.slow
 def test_undelete_of_a_namesake_gives_a_derived_token_nothing(tenants):
     raylite.delete_database(tenants.inside)
     tenants.create(tenants.inside)
@@ -268,6 +276,7 @@ def test_undelete_of_a_namesake_gives_a_derived_token_nothing(tenants):
 # Derived tokens
 
 
+@pytest.mark.slow
 def test_derived_token_is_no_wider_than_its_creator(tenants):
     other = tenants.create(tenants.outside)
     for wider in (
@@ -292,6 +301,7 @@ def test_derived_token_is_no_wider_than_its_creator(tenants):
     assert names == [tenants.owner, f"{tenants.owner}/app", f"{tenants.owner}/writer"]
 
 
+@pytest.mark.slow
 def test_derived_tokens_end_with_their_creator(tenants):
     narrower = tenants.derive("some", f"{tenants.prefix}a*")
     derived = [
@@ -311,6 +321,7 @@ def test_derived_tokens_end_with_their_creator(tenants):
 # What was open or cached before a rename
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_namesake", [False, True])
 def test_stale_cache_does_not_reach_a_renamed_database(tenants, monkeypatch, has_namesake):
     remembered, known_database = {}, RoutingTableWatcher.known_database
@@ -337,6 +348,7 @@ def test_stale_cache_does_not_reach_a_renamed_database(tenants, monkeypatch, has
         assert raylite.connect(name).execute("SELECT v FROM t").rows == [(tenants.inside,)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", ["/db/{}/v3/pipeline", "/d1/{}/query", LIST + "/{}/query"])
 def test_query_that_was_admitted_before_the_rename_does_not_run(tenants, monkeypatch, path):
     monkeypatch.setattr(limits, "ACCESS_RECHECK_SECONDS", 1000)
@@ -352,6 +364,7 @@ def test_query_that_was_admitted_before_the_rename_does_not_run(tenants, monkeyp
     assert raylite.connect(tenants.outside).execute("SELECT v FROM t").rows == [(tenants.inside,)]
 
 
+@pytest.mark.slow
 def test_request_is_not_admitted_for_a_later_database(tenants):
     """It would have no id, and so would not notice that database's rename."""
     headers = {"content-length": "2", "expect": "100-continue"}
@@ -360,6 +373,7 @@ def test_request_is_not_admitted_for_a_later_database(tenants):
         assert connection.sock.recv(100).startswith(b"HTTP/1.1 404")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("by_id", [False, True])
 def test_open_handle_transaction_and_live_query_end(tenants, transport, by_id):
     database = raylite.connect(tenants.url(tenants.id if by_id else tenants.inside), token=tenants.token)
@@ -379,6 +393,7 @@ def test_open_handle_transaction_and_live_query_end(tenants, transport, by_id):
     ]
 
 
+@pytest.mark.slow
 def test_open_streams_end(tenants):
     pipeline = f"{tenants.url(tenants.id)}/v3/pipeline"
     baton = call(pipeline, tenants.token, {"requests": [execute("SELECT v FROM t")]})[1]["baton"]
@@ -395,6 +410,7 @@ def test_open_streams_end(tenants):
         assert call(f"{tenants.url(name)}/v3/pipeline", tenants.token, body)[0] == 401
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_derived", [False, True])
 def test_signed_urls_end(tenants, is_derived):
     token = tenants.derive("app", tenants.inside) if is_derived else tenants.token

@@ -65,7 +65,7 @@ def check_erased_and_whole(disk, kept):
     assert not disk.list_directory(DIRECTORY / "quarantine")
 
 
-@pytest.mark.slow
+@pytest.mark.slow(except_first=True)
 @pytest.mark.parametrize("fault", ["power", "kill", "error"])
 def test_fault_at_any_step_loses_no_other_entry_and_the_erasure_can_be_repeated(fault):
     for step in range(1, 1000):
