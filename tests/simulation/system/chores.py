@@ -105,6 +105,7 @@ class Campaign:
         self.send = admin_of(self.driver).send
         self.faults = Faults(system, Random(f"faults {system.seed}"))
         self.tenants, self.steps, self.numbers, self.day = [], Counter(), count(), 0
+        self.reported_forks = []
 
     @property
     def living(self):
@@ -251,7 +252,19 @@ class Campaign:
         writes = asyncio.gather(*(self.write_later(tenant) for _ in range(3)))
         report = await retry(lambda: self.send(ops.EraseDatabase(database=tenant.database_id)), PATIENCE)
         self.steps["erases at once" if report.is_complete else "erases later"] += 1
+        self.reported_forks += report.forks
         await writes
+
+    async def erase_if_abandoned(self, fork):
+        """Erase the copy that an interrupted fork or undelete left. A report has only its id."""
+        if len(fork) < 32 or await self.find(fork):
+            return
+        for days in (0, 2):  # it gets its tombstone within two days
+            await self.pass_days(days)
+            with suppress(DatabaseNotFound):
+                await retry(lambda: self.send(ops.EraseDatabase(database=fork)), PATIENCE)
+                self.steps["erases abandoned forks"] += 1
+                return
 
     # The checks
 
@@ -260,6 +273,9 @@ class Campaign:
             async with asyncio.timeout(200):
                 while (await retry(lambda: self.send(ops.ListDeletedDatabases()), PATIENCE)).databases:
                     await self.pass_days(1)  # the pin of an abandoned fork lasts a day
+            async with asyncio.timeout(200):
+                while self.reported_forks:
+                    await self.erase_if_abandoned(self.reported_forks.pop())
             await asyncio.sleep(40)  # the repetitions
             for tenant in self.tenants:
                 assert not (tenant.is_erased and (left := places_with(self.system, tenant.marker))), left
