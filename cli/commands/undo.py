@@ -76,7 +76,7 @@ async def _resolve_range(
         if found.bookmark == bookmark:
             return found.previous, bookmark
     advice = "`raylite time-travel log` lists the commits. For a remote system, add `--url`."
-    raise BookmarkError(bookmark, "is not that of a commit in the retained history", advice)
+    raise BookmarkError(bookmark, "names no commit in the retained history", advice)
 
 
 @click.command(

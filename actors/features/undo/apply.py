@@ -135,7 +135,7 @@ class _Applier:
     def _authorize(
         self, action: int, first: str | None, second: str | None, database: str | None, source: str | None
     ) -> int:
-        """Apply the rules for clients to the SQL that a client wrote: that of its triggers, views and expressions."""
+        """Apply the rules for clients to the triggers, views and expressions that a client wrote."""
         is_from_client = source is not None and source not in self._own_triggers
         if is_from_client or action in (apsw.SQLITE_FUNCTION, apsw.SQLITE_PRAGMA):
             self._client_rules.last_refusal_error = None

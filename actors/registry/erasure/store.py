@@ -102,7 +102,7 @@ class ErasureStore:
         return [Step(str(one), due_us) for one, due_us in rows if isinstance(due_us, int)]
 
     async def finish(self, place: str, step: Step, repeat_us: int) -> None:
-        """Record that a step is done. After a first one, repeat it, and also that of cold storage.
+        """Record that a step is done. After its first round, schedule it and the step in cold storage again.
 
         A node that has just returned may have run a primary that still uploaded.
         """

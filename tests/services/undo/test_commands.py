@@ -73,7 +73,7 @@ def test_terminal_gets_a_preview_and_a_question(run, db, mistake, monkeypatch):
 def test_incomplete_range_is_rejected(run, db, mistake):
     for words in ([], ["--from", mistake.previous], ["--commit", mistake.bookmark, "--to", mistake.bookmark]):
         run("undo", *words, status=2)
-    assert "is not that of a commit" in run("undo", "--commit", db.span().oldest, status=3).stderr
+    assert "names no commit" in run("undo", "--commit", db.span().oldest, status=3).stderr
     assert ids(db) == [2, 3]
 
 
