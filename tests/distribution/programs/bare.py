@@ -152,12 +152,17 @@ def test_pipes_and_the_variable(db):
 
 def test_every_command_that_takes_a_url(db, capfd):
     session = db.with_session()
+    session.execute("INSERT INTO orders VALUES (3, 'mistake')")
+    mistake = session.get_bookmark()
     session.execute("INSERT INTO orders VALUES (2, 'jam')")
     (transaction := db.transaction()).execute("DELETE FROM orders")
     [running] = json.loads(CliRunner().invoke(main, ["queries", "--url", db.url, "--json"]).stdout)
     expected = {
         "queries DB": "DELETE FROM orders",
         f"cancel {running['id']}": "DELETE FROM orders",
+        "time-travel log DB --json": mistake,
+        f"time-travel diff DB --commit {mistake}": "mistake",
+        f"time-travel undo DB --commit {mistake} --yes": "orders",
         "create DB-new": "DB-new",
         "list": "DB-new",
         "info DB": "primary",
@@ -184,6 +189,7 @@ def test_every_command_that_takes_a_url(db, capfd):
         "token revoke DB-app": "DB-app",
         "delete DB-new --yes": "DB-new",
         "undelete DB-new": "DB-new",
+        "rename DB-new DB-renamed": "DB-renamed",
     }
     for line, text in expected.items():
         done = CliRunner().invoke(
