@@ -492,8 +492,8 @@ def _lock_and_remove_directory(path: Path) -> None:
 def remove_unused_directories(databases: Path, seconds: float) -> None:
     """Delete a node's database directories that no process has used for `seconds`. This blocks.
 
-    An example is the directory of a primary that has moved to another node. The time of the last use is that of the
-    `lock` file, so it survives restarts. The paths are strings, because `Path` is too costly for 50,000 databases.
+    An example is the directory of a primary that has moved to another node. The mtime of the `lock` file records the
+    last use, and survives restarts. The paths are strings, because `Path` is too costly for 50,000 databases.
     """
     now = machine.wall_seconds()
     for database in _list_directory_or_empty(str(databases)):
