@@ -122,6 +122,11 @@ chaos *args:
 operations *args:
     uv run --locked --all-extras --group compat pytest {{serial}} -s tests/operations {{args}}
 
+# run examples/production under systemd and Podman, in containers without a route out; needs root
+[group("real Ray")]
+deployments *args:
+    uv run --locked --all-extras pytest {{serial}} -s tests/deployments {{args}}
+
 # test four regions with real latencies, partitions and packet loss in network namespaces; needs root
 [group("real Ray")]
 wan *args:

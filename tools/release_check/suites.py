@@ -21,6 +21,9 @@ PREREQUISITES = {
     "compat-prometheus": ("prometheus",),
     "compat-stores": ("azurite-blob", "minio", "weed"),
     "compat-ui": ("chromium",),
+    "deployments": ("root", "ip", "unshare", "debootstrap", "openssl", "curl"),
+    "deployments/containers": ("buildah", "podman", "podman-compose"),
+    "deployments/systemd": ("systemd-nspawn",),
     "operations": ("root", "ip", "unshare", "sysctl", "nginx", "openssl", "curl", "systemd-analyze", "nft"),
     "python": ("root",),
     "wan": ("root", "ip", "/usr/sbin/sshd", "rsync"),
@@ -103,8 +106,9 @@ def discover(commit: str) -> list[Suite]:
         Suite("seeds/regions", ("simulate-regions", *seeds, f"--seeds={SYSTEM_SEEDS}")),
         *(Suite(name, (name,)) for name in whole),
         *(
-            Suite(f"operations/{path.stem.removeprefix('test_')}", ("operations", "-k", path.name))
-            for path in sorted(Path("tests/operations").glob("test_*.py"))
+            Suite(f"{recipe}/{path.stem.removeprefix('test_')}", (recipe, "-k", path.name))
+            for recipe in ("operations", "deployments")
+            for path in sorted(Path("tests", recipe).glob("test_*.py"))
         ),
         Suite("chaos", ("chaos", "--seed=1", "--minutes=0")),
         *(
