@@ -12,6 +12,7 @@ BENCHMARKS = {
     "fleet": "requests by URL to 300 tenants, beside a Python floor and PostgreSQL",
     "queries": "latency and throughput, beside PostgreSQL, Redis and etcd where they are installed",
     "compare": "latency and CPU time, beside another installation of raylite",
+    "pythons": "the same raylite on several Pythons",
     "http": "the HTTP clients, beside the direct client and D1 in workerd, which `just compat` installs",
     "wagtail": "Wagtail's pages and publishing by URL, beside a SQLite file",
     "by-url": "queries by URL and in the cluster, beside another installation",
