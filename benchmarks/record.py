@@ -19,6 +19,13 @@ from pathlib import Path
 import msgspec
 
 
+def positive(text: str) -> int:
+    """Parse an option's count."""
+    if (count := int(text)) < 1:
+        raise argparse.ArgumentTypeError("must be at least 1")
+    return count
+
+
 class Recorder:
     """Parses a benchmark's arguments, adding `--json FILE`, and writes that benchmark's section of the file."""
 
@@ -47,7 +54,7 @@ class Recorder:
 
 
 def _commit() -> str:
-    """Return the checkout's commit, with a mark if code has changed since."""
+    """Return the checkout's commit, with a mark if anything but pages and results has changed since."""
 
     def git(*arguments: str) -> str:
         root = Path(__file__).parents[1]
@@ -55,7 +62,7 @@ def _commit() -> str:
             ["git", *arguments], cwd=root, capture_output=True, text=True, check=False
         ).stdout
 
-    changes = git("status", "--porcelain", "--", "*.py")
+    changes = git("status", "--porcelain", "--", ":!*.md", ":!benchmarks/results.json")
     return git("rev-parse", "--short", "HEAD").strip() + " with changes" * bool(changes)
 
 
