@@ -28,7 +28,7 @@ import psutil
 import uvloop
 
 import raylite
-from benchmarks.peers import free_ports
+from benchmarks.ports import free_ports
 from benchmarks.record import Recorder
 from raylite.actors.cluster.gateways import GatewayOptions
 from raylite.gateway import gateway

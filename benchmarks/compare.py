@@ -268,7 +268,7 @@ def run_round(python: str, *options: str) -> dict[str, float]:
     """Measure one round in a new process of this interpreter."""
     environment = {name: value for name, value in os.environ.items() if name != "RAY_ADDRESS"}
     with tempfile.TemporaryDirectory(prefix="raylite-bench-") as folder:
-        # -P keeps this folder off sys.path, where http.py would shadow the standard library.
+        # -P keeps this folder's modules off sys.path.
         command = [python, "-P", __file__, python, "--round-in", folder, *options]
         subprocess.run(
             command, env=environment, stdout=subprocess.DEVNULL, timeout=ROUND_TIMEOUT_SECONDS, check=True

@@ -1,6 +1,6 @@
-"""The README's comparison with PostgreSQL, in one run. Needs PostgreSQL, and for the lost machine root and nginx.
+"""Reads and updates of one database and of many tenants, in turns with PostgreSQL, etcd, dqlite and D1 in workerd.
 
-raylite's Python client, in the cluster and by URL, takes turns with asyncpg. Then five nodes lose one worker's power.
+All of those must be installed. The run fails if a query fails, or if a system lacks an update afterwards.
 """
 
 from __future__ import annotations
@@ -10,129 +10,118 @@ import asyncio
 import random
 import sys
 import tempfile
-import time
-from collections import defaultdict
-from collections.abc import Awaitable
+from collections import Counter, defaultdict
+from collections.abc import Sequence
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from statistics import median
 
 from rich.console import Console
-from tests.operations import history
-from tests.operations.conftest import new_machines
-from tests.operations.deployment import Deployment
 
-import raylite
-from benchmarks.fleet import tenants
-from benchmarks.fleet.tenants import CLIENTS, DEDICATED, READ, WRITE, Client
-from benchmarks.peers import ACCOUNTS, Postgres, free_ports, postgres
-from benchmarks.queries import Raylite, one_round_ms, per_second
-from benchmarks.record import Recorder
-from benchmarks.tenants.fleet import memory_mb
-from raylite.actors.cluster.gateways import GatewayOptions
-from raylite.gateway import gateway
+from benchmarks.record import Recorder, positive
+from benchmarks.systems.d1 import workerd
+from benchmarks.systems.dqlite import dqlite
+from benchmarks.systems.etcd import Etcd, etcd
+from benchmarks.systems.node import node
+from benchmarks.systems.postgres import postgres
+from benchmarks.timing import median_ms, per_second
+from benchmarks.workload import CLIENTS, COUNT_UPDATES, DEDICATED, READ, ROWS, TEXT, UPDATE, Client, System
 from raylite.router.background import background
 
-TENANTS, TABLES = 300, 40
 SETTLE_SECONDS = 15
 TURN_SECONDS = 1.5
 
-Figures = defaultdict[str, defaultdict[str, list[float]]]
-"""One figure for each round, by measurement and then by column: "direct", "url" or "postgres"."""
+Figures = defaultdict[str, list[float]]
+"""One figure for each round, by measurement."""
 
 
-def request(client: Client, names: list[str], sql: str) -> Awaitable[object]:
-    return client(random.choice(names), sql, random.randint(1, tenants.ROWS))
+class Turns:
+    """One system's clients and figures. `updates` counts by tenant, for all clients of the same data."""
 
+    def __init__(self, system: System, updates: Counter[str]) -> None:
+        self.system, self._updates = system, updates
+        self.figures: Figures = defaultdict(list)
+        self._clients: list[Client] = []
+        self._at_replica: Client | None = None
 
-async def measure_queries(figures: Figures, peer: Postgres, token: str, rounds: int) -> None:
-    many = [f"t{number}" for number in range(TENANTS)]
-    names = [DEDICATED, *many]
-    (base,) = await gateway.ensure_gateways_running(GatewayOptions("127.0.0.1", *free_ports(1), ""))
-    await tenants.create_databases(names, TABLES)
-    direct = await raylite.connect_async(DEDICATED)
-    await direct.exec("CREATE TABLE accounts (id INTEGER PRIMARY KEY, balance INTEGER)")
-    await direct.executemany("INSERT INTO accounts VALUES (?, 0)", [(one,) for one in range(ACCOUNTS)])
-    clients = {
-        "direct": [await tenants.python_client(names)] * CLIENTS,
-        "url": [await tenants.python_client(names, f"{base}/db/", token)] * CLIENTS,
-        "postgres": [await tenants.postgres_client(peer) for _ in range(CLIENTS)],
-    }
-    await tenants.create_tables(clients["postgres"][0], names)
-    for client in clients[
-        "postgres"
-    ]:  # each connection prepares each tenant's statements, and changes no row
-        for name in names:
-            await client(name, READ, 0)
-            await client(name, WRITE, 0)
-    by_url = await raylite.connect_async(f"{base}/db/{DEDICATED}", token=token)
-    transfers = {
-        column: [await system.transactor() for _ in range(CLIENTS)]
-        for column, system in zip(clients, (Raylite(direct), Raylite(by_url), peer), strict=True)
-    }
-    await asyncio.sleep(SETTLE_SECONDS)
-    for column in [*clients] * rounds:
-        for kind, sql in ("read", READ), ("write", WRITE):
-            on_one, on_many = (
-                [partial(request, one, among, sql) for one in clients[column]]
-                for among in ([DEDICATED], many)
+    async def connect(self) -> None:
+        self._clients = [await self.system.client() for _ in range(CLIENTS)]
+        self._at_replica = await self.system.replica_client()
+
+    async def take(self, tenants: Sequence[str]) -> None:
+        if self._at_replica:
+            self.figures["replica_read_ms"].append(
+                await median_ms(partial(self._request, self._at_replica, [DEDICATED], READ))
             )
-            figures[f"{kind}_ms"][column].append(await one_round_ms(on_one[0]))
-            figures[f"{kind}s"][column].append(await per_second(on_one, TURN_SECONDS))
-            figures[f"tenant_{kind}s"][column].append(await per_second(on_many, TURN_SECONDS))
-        figures["transfers"][column].append(await per_second(transfers[column], TURN_SECONDS))
-    await peer.leave()
+        for kind, sql in ("read", READ), ("update", UPDATE):
+            callers = [partial(self._request, one, [DEDICATED], sql) for one in self._clients]
+            self.figures[f"{kind}_ms"].append(await median_ms(callers[0]))
+            self.figures[f"{kind}s"].append(await per_second(callers, TURN_SECONDS))
+        for name in tenants:  # a system may have closed the files since its last turn
+            await self._request(self._clients[0], [name], READ)
+        for kind, sql in ("read", READ), ("update", UPDATE):
+            callers = [partial(self._request, one, tenants, sql) for one in self._clients]
+            self.figures[f"tenant_{kind}s"].append(await per_second(callers, TURN_SECONDS))
+
+    async def check_updates(self) -> None:
+        for name, count in self._updates.items():
+            if (stored := await self._clients[0](name, COUNT_UPDATES)) != count:
+                raise RuntimeError(f"{self.system.name} has {stored} of {count} updates of {name}")
+
+    async def _request(self, client: Client, names: Sequence[str], sql: str) -> None:
+        name = random.choice(names)
+        value = await client(name, sql, random.randint(1, ROWS))
+        if sql == UPDATE:
+            self._updates[name] += 1
+        elif value != TEXT:
+            raise RuntimeError(f"{self.system.name} read {value!r} in {name}")
 
 
-def measure_lost_machine(figures: Figures, logs: Path, losses: int) -> None:
-    """Cut the power of the worker with the most primaries. Fail if a query fails or a write is lost."""
-    with new_machines(logs) as machines:
-        cluster = Deployment(machines)
-        cluster.start()
-        for _ in range(losses):
-            cluster.boot(*(name for name, one in machines.items() if not one.is_on))
-            cluster.wait_until_healed()
-            worker = cluster.busiest_worker()
-            with cluster.step("a worker loses power"):
-                began = time.monotonic()
-                worker.cut_power()
-                cluster.wait_for_writes()
-                ended = time.monotonic()
-            for column in "direct", "url":
-                figures["lost_machine_seconds"][column].append(
-                    history.longest_pause(cluster.events(column), began, ended)
-                )
+async def measure(groups: Sequence[Sequence[System]], tenants: Sequence[str], rounds: int) -> list[Turns]:
+    """Let the systems take turns. Those of one group reach the same data in different ways."""
+    everyone: list[Turns] = []
+    for group in groups:
+        await group[0].create([DEDICATED, *tenants])
+        updates = Counter[str]()
+        everyone += [Turns(system, updates) for system in group]
+    for turns in everyone:
+        await turns.connect()
+    await asyncio.sleep(SETTLE_SECONDS)
+    for turns in everyone * rounds:
+        await turns.take(tenants)
+    for turns in everyone:
+        if not isinstance(turns.system, Etcd):  # a put replaces the value, so it keeps no count
+            await turns.check_updates()
+        await turns.system.leave()
+    return everyone
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--losses", type=int, default=3, help="how often a machine is lost")
+    parser.add_argument("--rounds", type=positive, default=5)
+    parser.add_argument("--tenants", type=positive, default=300)
     recorder = Recorder("headline", parser)
     given = recorder.arguments
-    figures: Figures = defaultdict(lambda: defaultdict(list))
-    with tempfile.TemporaryDirectory(prefix="raylite-bench-") as made:
-        folder = Path(made)
+    tenants = [f"t{number}" for number in range(given.tenants)]
+    with ExitStack() as running:
+        folder = Path(running.enter_context(tempfile.TemporaryDirectory(prefix="raylite-bench-")))
         folder.chmod(0o755)  # PostgreSQL runs as another user
-        with postgres(folder) as peer:
-            if peer is None:
-                sys.exit("PostgreSQL is not installed.")
-            raylite.init("local", data_dir=folder / "raylite", regions=["enam"])
-            try:
-                token = raylite.create_token("bench", "admin").token
-                background.run(measure_queries(figures, peer, token, given.rounds), seconds=None)
-                used_mb = memory_mb()
-            finally:
-                raylite.shutdown()
-        if given.losses:
-            measure_lost_machine(figures, folder, given.losses)
+        starts = postgres(folder), etcd(folder), dqlite(folder), workerd([DEDICATED, *tenants])
+        peers = [running.enter_context(one) or sys.exit("PostgreSQL is not installed.") for one in starts]
+        groups = [running.enter_context(node(folder)), *([one] for one in peers)]
+        everyone = background.run(measure(groups, tenants, given.rounds), seconds=None)
     Console().print(
-        {
-            name: {column: round(median(one), 2) for column, one in row.items()}
-            for name, row in figures.items()
-        }
+        {one.system.name: {key: median(row) for key, row in one.figures.items()} for one in everyone}
     )
-    recorder.save(clients=CLIENTS, tenants=TENANTS, memory_mb=used_mb, figures=figures)
+    recorder.save(
+        rounds=given.rounds,
+        clients=CLIENTS,
+        tenants=given.tenants,
+        systems=[
+            {"name": one.system.name, "flushed_by": one.system.flushed_by, **one.figures} for one in everyone
+        ],
+    )
 
 
 if __name__ == "__main__":

@@ -149,7 +149,7 @@ def measure_size(folder: Path, local: bool, count: int) -> dict[str, object]:
 
 def measure_rates(folder: Path, count: int, rounds: int) -> dict[str, int]:
     """Return the rows per second of each way to insert one CSV file. They take turns, in a process that is warm."""
-    from benchmarks.peers import postgres  # noqa: PLC0415 - the clients do not need its libraries
+    from benchmarks.systems.postgres import postgres  # noqa: PLC0415 - the clients do not need asyncpg
 
     in_new_process(write_files, folder, count)
     ways: dict[str, Callable[[raylite.Database], object]] = {

@@ -21,8 +21,9 @@ from rich.console import Console
 from rich.table import Table
 
 import raylite
-from benchmarks import peers
 from benchmarks.record import Recorder
+from benchmarks.systems.postgres import postgres
+from benchmarks.workload import TEXT
 from raylite.router.background import background
 
 PAUSE_SECONDS = 0.01
@@ -55,7 +56,7 @@ async def raylite_ways() -> list[Way]:
     await recorded.enable_changes("t")
 
     def writer(database: raylite.AsyncDatabase) -> Callable[[], Awaitable[object]]:
-        insert = database.prepare("INSERT INTO t (a, b) VALUES (1, ?) RETURNING id").bind(peers.TEXT)
+        insert = database.prepare("INSERT INTO t (a, b) VALUES (1, ?) RETURNING id").bind(TEXT)
         return lambda: insert.first("id")
 
     async def watch(statement: raylite.AsyncStatement) -> Listener:
@@ -102,10 +103,10 @@ async def postgres_ways(folder: Path) -> list[Way]:
         return ids()
 
     return [
-        Way("PostgreSQL, NOTIFY", lambda: insert.fetchval(peers.TEXT), lambda: listen(queries=False)),
+        Way("PostgreSQL, NOTIFY", lambda: insert.fetchval(TEXT), lambda: listen(queries=False)),
         Way(
             "PostgreSQL, NOTIFY and a query",
-            lambda: insert.fetchval(peers.TEXT),
+            lambda: insert.fetchval(TEXT),
             lambda: listen(queries=True),
         ),
     ]
@@ -169,9 +170,9 @@ def main() -> None:
         folder.chmod(0o755)  # PostgreSQL may run as another user
         raylite.init(data_dir=folder / "raylite", placement="dedicated")
         try:
-            with peers.postgres(folder) as postgres:
+            with postgres(folder) as peer:
                 ways = background.run(raylite_ways())
-                if postgres is not None:
+                if peer is not None:
                     ways += background.run(postgres_ways(folder / "postgres"))
                 figures = background.run(measure(ways, given.rounds, given.writes, given.crowd))
         finally:

@@ -8,11 +8,7 @@ from __future__ import annotations
 
 import argparse
 import json
-import os
-import shutil
-import signal
 import sys
-import tempfile
 from collections import Counter, defaultdict
 from pathlib import Path
 from statistics import median
@@ -25,7 +21,8 @@ from tests.operations.deployment import Deployment, say
 from tests.operations.machines import ADDRESS, Process
 from tests.operations.regions import NODES, ROUND_TRIP_MS
 
-from benchmarks.record import Recorder
+from benchmarks.machines import add_logs_option, logs_folder
+from benchmarks.record import Recorder, positive
 from benchmarks.regions import applications, clients
 from benchmarks.regions.clients import COLUMNS, DISTANT, HOME
 
@@ -139,23 +136,17 @@ def show(figures: dict[str, dict[str, Any]]) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--logs", type=Path, help="keep the machines' logs in this folder")
+    parser.add_argument("--rounds", type=positive, default=5)
+    add_logs_option(parser)
     recorder = Recorder("regions", parser)
     given = recorder.arguments
-    if given.rounds < 1:
-        parser.error("--rounds must be at least 1")
-    if os.geteuid() != 0 or not shutil.which("nginx"):
-        sys.exit("This benchmark needs root and nginx.")
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # the machines would outlive this process
-    with tempfile.TemporaryDirectory(prefix="raylite-bench-") as made:
-        logs = (given.logs or Path(made)).absolute()
-        logs.mkdir(parents=True, exist_ok=True)
+    with logs_folder(given.logs) as logs:
         samples, lookups = measure(logs, given.rounds)
     figures = summarize(samples)
     show(figures)
     requests = applications.summarize(samples)
     recorder.save(
+        rounds=given.rounds,
         round_trip_ms={"-".join(pair): ms for pair, ms in ROUND_TRIP_MS.items()},
         lookups=lookups,
         figures=figures,

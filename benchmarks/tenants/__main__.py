@@ -1,6 +1,6 @@
-"""The cost of a database among many, with default settings, beside PostgreSQL with five standbys.
+"""Faults of a host with many databases, and then more databases than the hosts keep awake.
 
-The first databases get dedicated actors, and count as part of the base. The tenants after them run in hosts.
+The settings are the defaults, so the first databases get dedicated actors. The tenants after them run in hosts.
 """
 
 from __future__ import annotations
@@ -18,15 +18,12 @@ from statistics import median
 from rich.console import Console
 
 import raylite
-from benchmarks.peers import postgres
 from benchmarks.record import Recorder
 from benchmarks.tenants import faults
 from benchmarks.tenants.fleet import (
-    PATTERN,
     first_write,
     for_each,
     memory_mb,
-    millicores,
     name_of,
     query,
     registry,
@@ -37,13 +34,10 @@ from raylite.client.admin.primaries import fetch_actor_statuses
 from raylite.protocol.config import DEFAULT_CONFIG
 from raylite.router.background import background
 
-REGIONS = ("enam", "weur", "apac")
-FEW = 100
+PAGE = 100
 SETTLE_SECONDS = 15.0
-"""Time for new replicas to start and for the last writes to be uploaded."""
-IDLE_SECONDS = 20.0
+"""Time for the last writes to be uploaded."""
 CALLERS = 16
-WAKES = 50
 MOST_ERRORS = 1000
 
 console = Console()
@@ -64,45 +58,17 @@ async def operator_ms() -> dict[str, float]:
 
     return {
         "status": median([await timed_ms(status()) for _ in range(9)]),
-        "list": median([await timed_ms(registry.list_database_page("", "", FEW)) for _ in range(9)]),
+        "list": median([await timed_ms(registry.list_database_page("", "", PAGE)) for _ in range(9)]),
     }
 
 
-async def create_awake(count: int) -> float:
-    """Create the tenants one at a time, and measure what they cost while idle. Return the MB of one."""
+async def create_awake(count: int) -> None:
+    """Fill the dedicated slots, and then create the tenants."""
     for number in range(DEFAULT_CONFIG.dedicated_per_node):
         await first_write(f"dedicated-{number}")
+    for number in range(count):
+        await first_write(name_of(number))
     await asyncio.sleep(SETTLE_SECONDS)
-    base_cpu, base_mb = await millicores(IDLE_SECONDS), memory_mb()
-    times = [await timed_ms(first_write(name_of(number))) for number in range(min(FEW, count))]
-    await asyncio.sleep(SETTLE_SECONDS)
-    note("operator_ms_few", await operator_ms())
-    times += [await timed_ms(first_write(name_of(number))) for number in range(FEW, count)]
-    note("create_ms", median(times))
-    await asyncio.sleep(SETTLE_SECONDS)
-    note("idle_millicores", (await millicores(IDLE_SECONDS) - base_cpu) / count)
-    each_mb = (memory_mb() - base_mb) / count
-    note("memory_mb", each_mb)
-    return each_mb
-
-
-async def add_replicas(count: int) -> float:
-    """Start three replicas for some tenants, then remove them. Return the MB that the replicas of one added."""
-
-    async def read_everywhere(name: str) -> None:
-        for region in REGIONS:
-            database = await raylite.connect_async(name, region=region)
-            read = database.with_session().prepare("SELECT count(*) FROM t").run
-            async with asyncio.timeout(60):
-                while (await read()).meta.served_by_primary:  # noqa: ASYNC110 - the replica is starting
-                    await asyncio.sleep(0.05)
-
-    names, before = [name_of(number) for number in range(count)], memory_mb()
-    await for_each(names, CALLERS, read_everywhere)
-    await asyncio.sleep(SETTLE_SECONDS)
-    added = (memory_mb() - before) / count
-    await for_each(names, CALLERS, lambda name: registry.replicate(name, "disabled"))
-    return added
 
 
 async def retried(errors: list[str], work: Callable[..., Awaitable[None]], *arguments: str) -> None:
@@ -144,29 +110,11 @@ async def grow(first: int, total: int, load_seconds: float) -> None:
     note("total_mb", [round(one) for one in (*memory, memory_mb())])
     await asyncio.sleep(SETTLE_SECONDS)
     note("operator_ms_all", await operator_ms())
-    entries = (await registry.list_database_page(PATTERN, "", first)).entries
-    hibernating = [
-        await raylite.connect_async(one.name) for one in entries[::-1][: 4 * WAKES] if one.is_hibernating
-    ]
-    wakes = [await timed_ms(one.prepare("SELECT count(*) FROM t").run()) for one in hibernating[:WAKES]]
-    note("wake_ms", median(wakes) if wakes else None)
-
-
-async def measure_postgres(folder: Path) -> None:
-    """Time PostgreSQL's first write, if PostgreSQL is installed."""
-    with postgres(folder) as peer:
-        if peer is not None:
-            note(
-                "postgres_create_ms",
-                median([await timed_ms(peer.first_write(name_of(n))) for n in range(15)]),
-            )
-            await peer.leave()
 
 
 async def measure(folder: Path, given: argparse.Namespace) -> None:
     """Run every stage on one system."""
-    each_mb = await create_awake(given.databases)
-    note("memory_mb_with_replicas", each_mb + await add_replicas(given.with_replicas))
+    await create_awake(given.databases)
     host, names = await faults.fullest_host(given.databases)
     note("killed_host", await faults.kill_host(host, names))
     note("neighbour", await faults.noisy_neighbours(names[-2:]))
@@ -180,21 +128,18 @@ def main() -> None:
     """Measure on a temporary system."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--databases", type=int, default=1000, help="tenants that are awake together")
-    parser.add_argument("--with-replicas", type=int, default=300, help="tenants that get three replicas")
     parser.add_argument("--total", type=int, default=3000, help="tenants in the end")
     parser.add_argument("--load-seconds", type=float, default=60.0, help="duration of the skewed load")
     recorder = Recorder("tenants", parser)
     given = recorder.arguments
     with tempfile.TemporaryDirectory(prefix="raylite-bench-") as made:
         folder = Path(made)
-        folder.chmod(0o755)  # PostgreSQL runs as another user
-        asyncio.run(measure_postgres(folder))
         raylite.init(data_dir=folder / "raylite")
         try:
             background.run(measure(folder, given), seconds=None)
         finally:
             raylite.shutdown()
-    recorder.save(databases=given.databases, with_replicas=given.with_replicas, total=given.total, **figures)
+    recorder.save(databases=given.databases, total=given.total, **figures)
 
 
 if __name__ == "__main__":

@@ -58,31 +58,11 @@ async def query(name: str, sql: str = "SELECT count(*) FROM t") -> None:
     await (await raylite.connect_async(name)).prepare(sql).run(timeout=TIMEOUT_SECONDS)
 
 
-def _processes() -> list[int]:
-    return [os.getpid(), *descendant_pids(os.getpid())]
-
-
 def memory_mb() -> float:
     """Return the private memory of this client and of all processes of Ray and raylite."""
     kib = 0
-    for pid in _processes():
+    for pid in os.getpid(), *descendant_pids(os.getpid()):
         with contextlib.suppress(OSError):  # the process has ended
             lines = Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines()
             kib += sum(int(line.split()[1]) for line in lines if line.startswith("Private_"))
     return kib * 1024 / 1e6
-
-
-async def millicores(seconds: float) -> float:
-    """Return the CPU use of those processes during the next seconds."""
-
-    def cpu_seconds() -> dict[int, float]:
-        found = {}
-        for pid in _processes():
-            with contextlib.suppress(OSError):
-                ticks = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[11:13]
-                found[pid] = sum(map(int, ticks)) / os.sysconf("SC_CLK_TCK")
-        return found
-
-    before = cpu_seconds()
-    await asyncio.sleep(seconds)
-    return 1000 * sum(used - before.get(pid, 0.0) for pid, used in cpu_seconds().items()) / seconds

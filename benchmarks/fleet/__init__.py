@@ -1,1 +1,0 @@
-"""Requests that are spread over many tenants."""
