@@ -317,7 +317,7 @@ class Undo(Operation[undo.Undone], frozen=True):
     """Reverse the changes between the bookmarks `start` and `end` in one transaction, and keep the later writes.
 
     The tables in `exclude` stay as they are. With `dry_run`, the transaction is rolled back. The result has the fields
-    of Python's `Undone`. A conflict has the status 409.
+    of Python's `Undone`. A conflict has the status 400.
     """
 
     start: str
