@@ -63,4 +63,4 @@ def workerd(names: Sequence[str]) -> Generator[D1]:
             "workerd is missing. Run `npm install --prefix tests/compat/clients --no-save --ignore-scripts`."
         )
     with reference(WORKERD, names):
-        yield D1("D1 in workerd", "Nothing: one local file, without fsync", f"http://127.0.0.1:{PORT}")
+        yield D1("D1 in workerd", "Its only copy", f"http://127.0.0.1:{PORT}")
