@@ -111,6 +111,12 @@ _PEM_FILE_PARAM_TYPE = click.Path(exists=True, dir_okay=False, resolve_path=True
     "else a random token that the command prints, has all rights. Create others with `raylite token create --url`.",
 )
 @click.option(
+    "--token-file",
+    type=click.Path(dir_okay=False, resolve_path=True, path_type=Path),
+    help="With --local, read the token that has all rights from this file, unless $RAYLITE_TOKEN is set. If the file "
+    "is missing or empty, save the random token in it, so that later starts accept that token and do not print it.",
+)
+@click.option(
     "--database",
     "databases",
     multiple=True,
@@ -150,6 +156,7 @@ def serve(
     origins: tuple[str, ...],
     advertise_url: str,
     local: bool,
+    token_file: Path | None,
     databases: tuple[str, ...],
     assignments: tuple[str, ...],
     every_node: bool,
@@ -195,8 +202,12 @@ def serve(
             raise click.UsageError("--local runs in one process, so it cannot be used with --workers.")
         if stop or every_node:
             raise click.UsageError("--local cannot be used together with --stop or --every-node.")
-        _serve_locally(listen, data_dir, databases, assignments, as_json=as_json)
+        if token_file and insecure:
+            raise click.UsageError("--token-file cannot be used together with --insecure.")
+        _serve_locally(listen, data_dir, token_file, databases, assignments, as_json=as_json)
         return
+    if token_file:
+        raise click.UsageError("--token-file requires --local. Otherwise use `raylite token create`.")
     if assignments:
         raise click.UsageError("--set requires --local. Otherwise use `raylite upgrade --set`.")
     if databases:
@@ -219,30 +230,35 @@ def serve(
 def _serve_locally(
     listen: GatewayOptions,
     data_dir: Path | None,
+    token_file: Path | None,
     databases: tuple[str, ...],
     assignments: tuple[str, ...],
     *,
     as_json: bool,
 ) -> None:
     from raylite.cli.lifecycle.settings import parse_setting_overrides
+    from raylite.cli.token_file import read_token, save_token
     from raylite.gateway.local import serve_locally
     from raylite.router.remote.address import TOKEN_VARIABLE
     from raylite.runtime.platform.paths import data_directory
 
     given = os.environ.get(TOKEN_VARIABLE, "").strip()
-    secret = given or secrets.token_hex(16)
     folder = data_directory(data_dir)
     facts: dict[str, object] = {"serving": [listen.url], "data": str(folder)}
-    if not (given or listen.allows_unauthenticated):
-        facts["token"] = secret
-    serve_locally(
-        listen,
-        folder,
-        secret,
-        databases,
-        parse_setting_overrides(assignments),
-        lambda: output.print_key_value_pairs(facts, as_json=as_json),
-    )
+    if token_file and not given:
+        given = read_token(token_file)
+        facts["token_file"] = str(token_file)
+    secret = given or secrets.token_hex(16)
+
+    def on_ready() -> None:
+        if not (given or listen.allows_unauthenticated):
+            # A start that fails earlier must not save a token that it never prints.
+            if token_file:
+                save_token(token_file, secret)
+            facts["token"] = secret
+        output.print_key_value_pairs(facts, as_json=as_json)
+
+    serve_locally(listen, folder, secret, databases, parse_setting_overrides(assignments), on_ready)
 
 
 def start_http_gateways(listen: GatewayOptions, *, every_node: bool = False) -> list[str]:
