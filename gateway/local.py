@@ -41,9 +41,9 @@ def serve_locally(
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
         with (
+            suppress(KeyboardInterrupt),
             open_listening_socket(options) as bound,
             api.local(data_dir, settings=overrides),
-            suppress(KeyboardInterrupt),
         ):
             for name in databases:
                 api.connect(name, create=True)
