@@ -17,7 +17,6 @@ from raylite.policies.placement.followers import (
     choose_followers,
     region_failure_domain,
     tolerated_failure_domain_losses,
-    tolerated_node_losses,
 )
 from raylite.policies.placement.storage_nodes import nodes_for_new_followers
 from raylite.protocol.head import HEALTH_CHECK_ADVICE
@@ -58,7 +57,10 @@ def tolerated(nodes):
     ]
     spreads = [[sites[follower] for follower in one] for one in chosen]
     return {
-        (tolerated_node_losses(spread), tolerated_failure_domain_losses(spread, region_failure_domain))
+        (
+            tolerated_failure_domain_losses(spread),
+            tolerated_failure_domain_losses(spread, region_failure_domain),
+        )
         for spread in spreads
     }
 
