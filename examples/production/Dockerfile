@@ -1,10 +1,10 @@
-# An image with Ray and raylite, for compose.yaml. It has never been built. From the repository's root, run:
+# An image with Ray and raylite. See docs/operations/containers.md. From the repository's root, run:
 #
-#   docker build -f examples/production/Dockerfile -t registry.example/raylite:TAG .
+#   podman build -f examples/production/Dockerfile -t raylite .
 #
-# Every node needs the same Python, down to the patch number. Build once, and run that image on all machines.
+# By itself, the image serves databases from one process. compose.yaml runs it as a node of a cluster instead.
 
-FROM python:3.12-slim-bookworm
+FROM python:3.11-slim-bookworm
 
 RUN --mount=type=bind,target=/source,rw \
     pip install -c /source/constraints.txt --no-cache-dir /source \
@@ -14,4 +14,5 @@ RUN --mount=type=bind,target=/source,rw \
 USER 1000
 WORKDIR /var/lib/raylite
 ENV RAYLITE_DATA=/var/lib/raylite/data
-CMD ["raylite", "--help"]
+EXPOSE 8787
+CMD ["raylite", "serve", "--local", "--host", "0.0.0.0", "--token-file", "/var/lib/raylite/token"]
