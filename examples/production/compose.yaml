@@ -1,13 +1,14 @@
-# One machine of a raylite cluster, with the commands of the systemd units. This file has never been run.
-# Fill in the image below, and raylite.env beside this file. Then start the machine's role:
+# One machine of a raylite cluster, with the commands of the systemd units. See docs/operations/containers.md.
+# Fill in the image below, and raylite.env beside this file. Then start the machine's role with Docker or podman-compose:
 #
-#   docker compose up -d head      # on one machine
-#   docker compose up -d worker    # on each of the others
-#   docker compose up -d proxy     # where clients connect; fill in nginx.conf first
+#   docker compose --profile head up -d      # on one machine
+#   docker compose --profile worker up -d    # on each of the others
+#   docker compose --profile proxy up -d     # where clients connect; fill in nginx.conf first
 #
-# `docker compose down --volumes` deletes the machine's data. See docs/operations/production.md.
+# `down --volumes` deletes the machine's data.
 
 name: raylite
+x-podman: {in_pod: false}
 
 x-node: &node
   image: registry.example/raylite:TAG
@@ -15,8 +16,11 @@ x-node: &node
   entrypoint: [sh, -c]
   network_mode: host
   init: true
-  restart: unless-stopped
+  # After a reboot, podman-restart.service starts only containers with this policy.
+  restart: always
   stop_grace_period: 60s
+  # Podman would allow only 2,048 threads.
+  pids_limit: -1
   shm_size: 1gb
   ulimits: {nofile: 65536}
   volumes: ["state:/var/lib/raylite"]
@@ -25,26 +29,30 @@ services:
   head:
     <<: *node
     profiles: [head]
+    container_name: raylite-head
     environment: {RAY_gcs_storage: rocksdb, RAY_gcs_storage_path: /var/lib/raylite/gcs}
-    # `raylite up` must run in the container of a Ray node.
+    # `raylite up` must run in the container of a Ray node. An operator creates the file `hold` during a restore.
     command:
       - >-
         mkdir -p /var/lib/raylite/gcs;
-        (until raylite up $$UP_OPTIONS && raylite serve --every-node $$SERVE_OPTIONS; do sleep 5; done &);
+        (until [ ! -e /var/lib/raylite/hold ] && raylite up $$UP_OPTIONS
+        && raylite serve --every-node $$SERVE_OPTIONS; do sleep 5; done &);
         exec ray start --block --head --port=6379 --include-dashboard=false
         --node-ip-address=$${NODE_IP} --labels=$${NODE_LABELS} --temp-dir=/var/lib/raylite/ray $$START_OPTIONS
   worker:
     <<: *node
     profiles: [worker]
+    container_name: raylite-worker
     command:
       - >-
         exec ray start --block --address=$${RAY_ADDRESS}
         --node-ip-address=$${NODE_IP} --labels=$${NODE_LABELS} --temp-dir=/var/lib/raylite/ray $$START_OPTIONS
   proxy:
-    image: nginx:stable
+    image: docker.io/library/nginx:stable
     profiles: [proxy]
+    container_name: raylite-proxy
     network_mode: host
-    restart: unless-stopped
+    restart: always
     volumes:
       - ./nginx.conf:/etc/nginx/conf.d/default.conf:ro
       - /etc/raylite/tls:/etc/raylite/tls:ro
