@@ -65,6 +65,7 @@ HAVE_THEIR_OWN_TEST = {
     "docs/guides/web-application.md": "tests/distribution/test_saas.py",
     "docs/guides/django.md": "tests/services/integrations/frameworks/test_guides.py",
     "docs/guides/sqlalchemy.md": "tests/services/integrations/frameworks/test_guides.py",
+    "docs/operations/containers.md": "tests/deployments/test_containers.py",
     "docs/operations/upgrades.md": "tests/cluster/test_upgrade.py",
     **{
         f"docs/reference/{page.name}": "tests/services/test_docstring_examples.py"
