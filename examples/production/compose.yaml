@@ -51,6 +51,8 @@ services:
     image: docker.io/library/nginx:stable
     profiles: [proxy]
     container_name: raylite-proxy
+    # Without this timeout, a stopping nginx waits for its clients' WebSockets until it is killed.
+    command: [nginx, -g, "daemon off; worker_shutdown_timeout 5s;"]
     network_mode: host
     restart: always
     volumes:
