@@ -107,16 +107,13 @@ def measure_stages(folder: Path, hosted: int, rounds: int) -> dict[str, Figures]
                 key: (now - totals[-2][key]) / count for key, now in totals[-1].items()
             }
 
-        for placement, count, delay_seconds in (
-            ("shared", hosted, WRITE_SETTLES_SECONDS),
-            ("dedicated", DEDICATED, START_SECONDS),
-        ):
+        for placement, count in ("shared", hosted), ("dedicated", DEDICATED):
             names, times = [f"{placement}-{number}" for number in range(count)], []
             for name in names:
                 if placement == "dedicated":  # Ray starts a spare process after each actor
                     wait_until_idle()
                 times.append(ms(partial(create, name, placement)))
-            stages[placement] = cost_of_each(count, delay_seconds) | {"create_ms": median(times)}
+            stages[placement] = cost_of_each(count, WRITE_SETTLES_SECONDS) | {"create_ms": median(times)}
             add_replicas(names[:WITH_REPLICAS])
             replicas = len(REGIONS) * len(names[:WITH_REPLICAS])
             stages[f"{placement}_replica"] = cost_of_each(replicas, START_SECONDS)
