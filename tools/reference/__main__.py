@@ -24,6 +24,10 @@ WITH_FIGURES = ("README.md", "docs/performance.md", "docs/internals/benchmarks.m
 def generate() -> dict[str, str]:
     """Return the text that each generated page should have, by path."""
     results = json.loads((ROOT / "benchmarks/results.json").read_text())
+    try:
+        figures.check_main_runs(results)
+    except ValueError as error:
+        sys.exit(str(error))
     pages = {f"docs/reference/{name}.md": module.render() for name, module in REFERENCE.items()}
     pages |= {f"docs/reference/{name}.md": text for name, text in python_api.render().items()}
     return pages | {path: figures.fill((ROOT / path).read_text(), results) for path in WITH_FIGURES}

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Sequence
-from statistics import median
+from statistics import geometric_mean, median
 from typing import Any
 
 from tools.reference.markdown import table
@@ -15,16 +15,8 @@ from tools.reference.markdown import table
 Results = dict[str, dict[str, Any]]
 
 _MARKED = re.compile(r"(<!-- figures: ([\w-]+) -->\n).*?(<!-- end -->)", re.DOTALL)
-_LATENCIES = {
-    "write_ms": "Write",
-    "read_ms": "Read",
-    "primary_read_ms": "Read at the primary",
-    "transaction_ms": "Transfer",
-    "lag_ms": "Replica lag",
-}
-_QUERY_LATENCIES = {key: label for key, label in _LATENCIES.items() if key != "transaction_ms"}
-_CPU_TIMES = {key.replace("_ms", "_cpu_ms"): label for key, label in _LATENCIES.items() if key != "lag_ms"}
-_RATES = {"writes": "Writes/s", "reads": "Reads/s", "transactions": "Transfers/s"}
+MAIN_RUNS = "regions", "headline", "transactions", "cost"
+"""The five tables of docs/performance.md. Each is the output of the benchmark with that name."""
 _REGIONAL_OPERATIONS = {
     "session_read": "Read in a session",
     "read": "Read without a session, at the primary",
@@ -53,83 +45,182 @@ _REGIONAL_HEADLINES = (
 )
 
 
+_FAILURES = {
+    "process": "The processes of a host and of a dedicated primary are killed.",
+    "shutdown": "A worker shuts down.",
+    "power": "A worker loses power.",
+    "return": "That worker boots again.",
+    "isolation": "A worker is isolated, and returns.",
+    "head": "Ray's head loses power.",
+    "headless": "A worker loses power while the head is down.",
+    "region": "**A region loses power.**",
+    "region_return": "That region boots again.",
+    "fleet_half": "The region loses power with {tenants} more tenants: half of them write again.",
+    "fleet_all": "All {tenants} write again.",
+}
+
+
 def fill(text: str, results: Results) -> str:
     """Return the page with all its tables up to date."""
-    return _MARKED.sub(lambda found: f"{found[1]}\n{_build(found[2], results)}\n\n{found[3]}", text)
+    return _MARKED.sub(lambda found: f"{found[1]}\n{_TABLES[found[2]](results)}\n\n{found[3]}", text)
 
 
-class _TrackedResults(dict[str, dict[str, Any]]):
-    """Notes the machine of each run that a table looks up."""
-
-    def __init__(self, results: Results) -> None:
-        super().__init__(results)
-        self.machines: set[str] = set()
-
-    def __getitem__(self, name: str) -> dict[str, Any]:
-        run = super().__getitem__(name)
-        self.machines.add(run["machine"])
-        return run
+def check_main_runs(results: Results) -> None:
+    """Raise ValueError unless the five main runs have one unchanged commit, one machine and one Python."""
+    conditions = {name: (results[name]["commit"], results[name]["machine"]) for name in MAIN_RUNS}
+    listed = "".join(f"\n  {name}: {commit}, {machine}" for name, (commit, machine) in conditions.items())
+    if not all(re.fullmatch("[0-9a-f]+", commit) for commit, _ in conditions.values()):
+        raise ValueError(f"Commit your changes, and run these benchmarks again:{listed}")
+    if len({*conditions.values()}) > 1:
+        raise ValueError(f"Run these benchmarks at one commit, on one machine, with one Python:{listed}")
 
 
-def _build(name: str, results: Results) -> str:
-    tracked = _TrackedResults(results)
-    text = _TABLES[name](tracked)
-    if len(tracked.machines) > 1:
-        raise ValueError(f"the table {name!r} mixes machines: {sorted(tracked.machines)}")
-    return text
+def _conditions(results: Results) -> str:
+    run = results[MAIN_RUNS[0]]
+    return f"All tables but that of failures are from commit {run['commit']}, on one machine: {run['machine']}."
+
+
+def _rounds(run: dict[str, Any]) -> str:
+    return "One round" if run["rounds"] == 1 else f"Medians of {run['rounds']} rounds"
 
 
 def _number(value: float) -> str:
     return f"{value:,.0f}" if value >= 100 else f"{value:.1f}" if value >= 10 else f"{value:.2f}"
 
 
-def _systems(run: dict[str, Any], columns: dict[str, str], peer: str = "") -> str:
-    """Tabulate each system's medians, and raylite's ratio to the peer."""
-    medians = {
-        one["system"]: {key: median(one[key]) for key in columns if one[key]} for one in run["systems"]
-    }
-    rows = [[name, *(_cell(key, found.get(key)) for key in columns)] for name, found in medians.items()]
-    if peer:
-        rows += [
-            [f"*{name} ÷ {peer}*", *(_ratio(found.get(key), medians[peer].get(key)) for key in columns)]
-            for name, found in medians.items()
-            if name.startswith("raylite")
-        ]
-    return table(["System", *columns.values()], rows)
-
-
-def _ratio(ours: float | None, theirs: float | None) -> str:
-    return f"{ours / theirs:.2f}" if ours and theirs else "n/a"
-
-
 def _cell(key: str, value: float | None) -> str:
     return "n/a" if value is None else _number(value) + " ms" * key.endswith("_ms")
 
 
-def _headline(results: Results) -> str:
+def _headline(results: Results, *, in_brief: bool = False) -> str:
     run = results["headline"]
-    clients, tenants = f"{run['clients']} clients", f"{run['tenants']} tenants"
-    rows = {
-        "read_ms": ("One database: read one row", " ms"),
-        "write_ms": ("One database: update one row", " ms"),
-        "reads": (f"One database: reads by {clients}", "/s"),
-        "writes": (f"One database: updates by {clients}", "/s"),
-        "transfers": (f"One database: interactive transactions by {clients}", "/s"),
-        "tenant_reads": (f"{tenants}: reads by {clients}", "/s"),
-        "tenant_writes": (f"{tenants}: updates by {clients}", "/s"),
-        "lost_machine_seconds": ("A machine loses power: pause of writes", " s"),
+    columns = {
+        "read_ms": "Read",
+        **({} if in_brief else {"replica_read_ms": "Read at a replica"}),
+        "update_ms": "Update",
+        "reads": "Reads/s",
+        "updates": "Updates/s",
+        "tenant_reads": f"Reads/s, {run['tenants']} tenants",
+        "tenant_updates": f"Updates/s, {run['tenants']} tenants",
     }
+    return table(
+        (_rounds(run), *columns.values(), *(() if in_brief else ["A write is flushed by"])),
+        (
+            (
+                one["name"],
+                *(_cell(key, median(one[key]) if key in one else None) for key in columns),
+                *(() if in_brief else [one["flushed_by"]]),
+            )
+            for one in run["systems"]
+            if not in_brief or one["name"] in ("raylite in the cluster", "raylite by URL", "PostgreSQL")
+        ),
+    )
 
-    def cell(key: str, column: str, unit: str) -> str:
-        rounds = run["figures"].get(key, {}).get(column)
-        return _number(median(rounds)) + unit if rounds else "not measured"
+
+def _transactions(results: Results) -> str:
+    run = results["transactions"]
+    rates = {way["name"]: median(way["per_second"]) for way in run["ways"]}
+    return table(
+        (_rounds(run), "One caller", f"Transfers/s, {run['callers']} callers", "Rate ÷ PostgreSQL's"),
+        (
+            (
+                way["name"],
+                f"{_number(median(way['latency_ms']))} ms",
+                _number(rates[way["name"]]),
+                f"{rates[way['name']] / rates['PostgreSQL, interactive']:.2f}",
+            )
+            for way in run["ways"]
+        ),
+    )
+
+
+def _failures(results: Results) -> str:
+    run = results["failures"]
+
+    def cell(seconds: Sequence[float] | None) -> str:
+        return f"{median(seconds):.1f} s" if seconds else "not measured"
 
     return table(
-        (f"Medians at commit {run['commit']}", "raylite in the cluster", "raylite by URL", "PostgreSQL"),
+        (_rounds(run), "Pause in the cluster", "Pause by URL", "Failed queries"),
         (
-            (label, *(cell(key, column, unit) for column in ("direct", "url", "postgres")))
-            for key, (label, unit) in rows.items()
+            (
+                label.format(tenants=run["tenants"]),
+                *(cell(run["seconds"][event].get(column)) for column in ("direct", "url")),
+                str(run["failed_queries"].get(event, "")),
+            )
+            for event, label in _FAILURES.items()
         ),
+    )
+
+
+def _failures_in_brief(results: Results) -> str:
+    run = results["failures"]
+    power, region, fleet = (median(run["seconds"][one]["url"]) for one in ("power", "region", "fleet_all"))
+    return (
+        f"`just bench failures`: writes by URL pause for {power:.1f} s when one of five machines loses power, and for "
+        f"{region:.1f} s when one of three regions does, with Ray's head and the primaries of {run['databases']} "
+        f"databases. With {run['tenants']} more tenants, which must be downloaded, the last one waits {fleet:.0f} s."
+    )
+
+
+def _cost(results: Results) -> str:
+    run = results["cost"]
+    labels = {
+        "ray": "An idle Ray node",
+        "node": "The same with raylite, without databases",
+        "shared": "Each of {count:,} hosted databases",
+        "shared_replica": "Each of {count:,} hosted replicas",
+        "dedicated": "Each of {count} dedicated databases",
+        "dedicated_replica": "Each of {count} dedicated replicas",
+        "postgres": "A database in PostgreSQL",
+    }
+    columns = {
+        "mb": ("Private memory", " MB"),
+        "millicores": ("Idle CPU, millicores", ""),
+        "create_ms": ("Create and write", " ms"),
+        "wake_ms": ("First query after hibernation", " ms"),
+    }
+
+    def row(label: str, stage: dict[str, float]) -> list[str]:
+        cells = (_number(stage[key]) + unit if key in stage else "" for key, (_, unit) in columns.items())
+        return [label.format(**stage), *cells]
+
+    return table(
+        (_rounds(run), *(title for title, _ in columns.values())),
+        (row(label, run["stages"][name]) for name, label in labels.items()),
+    )
+
+
+def _pythons(results: Results) -> str:
+    by_version = results["pythons"]["ms"]
+    baseline = next(iter(by_version.values()))
+    ratios = {
+        name: [
+            median(ms / theirs for ms, theirs in zip(one[name], turns, strict=True))
+            for one in by_version.values()
+        ]
+        for name, turns in baseline.items()
+    }
+    ratios["**geometric mean**"] = [*map(geometric_mean, zip(*ratios.values(), strict=True))]
+    return table(
+        (f"Relative time, medians of {len(next(iter(baseline.values())))} turns", *by_version),
+        ((name, *(f"{one:.2f}" for one in row)) for name, row in ratios.items()),
+    )
+
+
+def _watch(results: Results) -> str:
+    run = results["watch"]
+
+    def added_ms(one: dict[str, Any], key: str) -> str:
+        return f"{median(one[key]) - median(one['write_ms']):.2f} ms"
+
+    return table(
+        (
+            "Time after the write's acknowledgement",
+            "One listener has it",
+            f"{run['crowd']} listeners have it",
+        ),
+        ((one["system"], added_ms(one, "delay_ms"), added_ms(one, "crowd_ms")) for one in run["systems"]),
     )
 
 
@@ -140,12 +231,7 @@ def _regions(results: Results, names: Iterable[str]) -> str:
         return f"{ms:,.0f} ms" if ms >= 10 or ms == 0 else f"{ms:.1f} ms"
 
     return table(
-        (
-            f"Medians at commit {run['commit']}",
-            "raylite in the cluster",
-            "raylite by URL",
-            "Physical minimum",
-        ),
+        (_rounds(run), "raylite in the cluster", "raylite by URL", "Physical minimum"),
         (
             (
                 _REGIONAL_OPERATIONS[name],
@@ -185,7 +271,6 @@ def _capacity(results: Results) -> str:
     first_step = run["databases"] + (run["total"] - run["databases"]) // 10
     total = f"{run['total']:,} databases"
     return _measurements(
-        ("Memory of an idle node with one database", f"{results['idle']['stages']['one']['mb']:,.0f} MB"),
         (f"Memory with {first_step:,} databases", f"{run['total_mb'][1]:,} MB"),
         (f"Memory with {total}, after the skewed load", f"{run['total_mb'][-1]:,} MB"),
         ("Creating databases and writing to them", f"{run['created_per_second']:.0f}/s"),
@@ -194,66 +279,8 @@ def _capacity(results: Results) -> str:
     )
 
 
-def _fleet(results: Results) -> str:
-    systems = ("raylite", "Python floor", "PostgreSQL")
-    return table(
-        ("Requests per second", *systems),
-        (
-            (load, *(_number(median(rates[one])) if one in rates else "n/a" for one in systems))
-            for load, rates in results["fleet"]["rates"].items()
-        ),
-    )
-
-
-def _cost(kind: str, memory_mb: float, create_ms: float, wake_ms: float) -> str:
-    return table(
-        (f"A {kind} database", "Result"),
-        [
-            ("Private memory when idle, with three replicas", f"{_number(memory_mb)} MB"),
-            ("Creating it and writing to it", f"{create_ms:.0f} ms"),
-            ("First query after hibernation", f"{wake_ms:.0f} ms"),
-        ],
-    )
-
-
-def _hosted_cost(results: Results) -> str:
-    run = results["tenants"]
-    return _cost("hosted", run["memory_mb_with_replicas"], run["create_ms"], run["wake_ms"])
-
-
-def _dedicated_cost(results: Results) -> str:
-    run, wakes = results["awake"], results["hibernation"]["wake_seconds"]
-    return _cost("dedicated", run["mb_each"], run["first_write_seconds"] * 1000, median(wakes) * 1000)
-
-
-def _durability(results: Results) -> str:
-    systems = [one for name, run in results.items() if name in ("queries", "http") for one in run["systems"]]
-    stored = {one["system"].partition(",")[0]: one["acknowledged"] for one in systems}
-    return table(("System", "An acknowledged write is"), stored.items())
-
-
 def _measurements(*rows: Sequence[str]) -> str:
     return table(("Measurement", "Result"), rows)
-
-
-def _bulk(results: Results) -> str:
-    bulk = results["queries"]["bulk"]
-    rows = f"{bulk['rows']:,} rows"
-    return table(
-        ("Operation", "Time relative to SQLite"),
-        [
-            (f"Insert {rows}, {bulk['rows_per_call']:,} per `run_many`", f"{1 / bulk['write_ratio']:.1f}×"),
-            (f"Read {rows} in one query", f"{1 / bulk['read_ratio']:.1f}×"),
-        ],
-    )
-
-
-def _failover(results: Results) -> str:
-    pauses = results["failover"]["pause_seconds"]
-    return _measurements(
-        (f"Median pause of {len(pauses)} failovers", f"{median(pauses):.2f} s"),
-        ("Longest pause", f"{max(pauses):.2f} s"),
-    )
 
 
 def _recovery(results: Results) -> str:
@@ -298,49 +325,6 @@ def _history(results: Results) -> str:
     )
 
 
-def _soak(results: Results) -> str:
-    samples = results["soak"]["by_minute"]
-    units = {"memory_kb": 1000, "descriptors": 1, "threads": 1, "disk_kb": 1000}
-
-    def span(name: str, first: int) -> str:
-        values = [one / units[name] for one in samples[name][first : first + 5]]
-        return f"{min(values):,.0f} to {max(values):,.0f}"
-
-    return table(
-        ("Minutes", "Private memory, MB", "Descriptors", "Threads", "Data directory, MB"),
-        [
-            (f"{first + 1} to {first + 5}", *(span(name, first) for name in units))
-            for first in range(0, len(samples["threads"]), 5)
-        ],
-    )
-
-
-def _footprint(results: Results) -> str:
-    awake, run = results["awake"], results["hibernation"]
-    added = {key: run["hibernating"][key] - run["empty"][key] for key in ("memory_mb", "files_mb")}
-    return _measurements(
-        ("Starting Ray and raylite with `init`", f"{awake['start_seconds']:.1f} s"),
-        (
-            "Ray and raylite without databases",
-            f"{awake['base_processes']} processes, {awake['base_mb']:,.0f} MB",
-        ),
-        (
-            "Each dedicated database, with three replicas",
-            f"{awake['processes_each']:.0f} processes, "
-            f"{awake['busy_share_each']:.1%} of the machine's CPU when idle",
-        ),
-        (
-            f"{run['databases']:,} new, hibernating databases together",
-            f"{added['memory_mb']:.0f} MB of memory, {added['files_mb']:.0f} MB of disk",
-        ),
-        ("Creating a database without using it", f"{run['create_ms']:.1f} ms"),
-        (
-            "Slowest first query of a hibernating database without replicas",
-            f"{max(run['wake_seconds']):.2f} s",
-        ),
-    )
-
-
 def _tenants(results: Results) -> str:
     run = results["tenants"]
     killed, neighbour, migration = run["killed_host"], run["neighbour"], run["migration"]
@@ -350,11 +334,6 @@ def _tenants(results: Results) -> str:
         "out_of_memory": "exhausts its memory",
     }
     return _measurements(
-        (
-            f"Creating a database and writing to it, median of {run['databases']:,}",
-            f"{run['create_ms'] / run['postgres_create_ms']:.2f}× PostgreSQL's {run['postgres_create_ms']:.0f} ms",
-        ),
-        ("Each idle database", f"{run['memory_mb']:.1f} MB, {run['idle_millicores']:.2f} millicores"),
         (
             f"Killing a host with {killed['databases']} databases",
             f"{killed['in_use_seconds']:.1f} s until four in use write again, {killed['all_seconds']:.1f} s for all",
@@ -376,30 +355,6 @@ def _tenants(results: Results) -> str:
                 f"{run['operator_ms_all'][command]:.0f} ms",
             )
             for command in ("status", "list")
-        ),
-    )
-
-
-def _idle(results: Results) -> str:
-    run = results["idle"]
-    labels = {
-        "ray": "Ray alone, with the same options",
-        "empty_actors": "Ray with 11 empty actors",
-        "one": "raylite with one dedicated database",
-        "recent": f"With {run['databases']:,} hosted databases, 15 s after the last write",
-        "settled": "The same, 90 s after the last write",
-    }
-    return table(
-        ("Idle system", "Processes", "Private memory", "Millicores", "Millicores per hosted database"),
-        (
-            (
-                labels[stage],
-                str(one["processes"]),
-                f"{one['mb']:,.0f} MB",
-                f"{one['millicores']:.0f}",
-                f"{one['millicores_each']:.3f}" if "millicores_each" in one else "",
-            )
-            for stage, one in run["stages"].items()
         ),
     )
 
@@ -432,16 +387,6 @@ def _loading(results: Results) -> str:
         ),
     )
     return f"{sizes}\n\n{compared}"
-
-
-def _watch(results: Results) -> str:
-    run = results["watch"]
-    columns = {
-        "write_ms": "Write acknowledged",
-        "delay_ms": "One listener has it",
-        "crowd_ms": f"{run['crowd']} listeners have it",
-    }
-    return _systems(run, columns, "PostgreSQL, NOTIFY")
 
 
 def _fork(results: Results) -> str:
@@ -513,24 +458,6 @@ def _read_sql(results: Results) -> str:
     )
 
 
-def _calls(results: Results) -> str:
-    run = results["calls"]
-    rates = {way["name"]: median(way["per_second"]) for way in run["ways"]}
-    baseline = rates["PostgreSQL, interactive"]
-    return table(
-        ("Transfer", "Latency, one caller", f"Transfers/s, {run['callers']} callers", "Rate ÷ PostgreSQL's"),
-        (
-            (
-                way["name"],
-                f"{_number(median(way['latency_ms']))} ms",
-                _number(rates[way["name"]]),
-                f"{rates[way['name']] / baseline:.2f}×",
-            )
-            for way in run["ways"]
-        ),
-    )
-
-
 def _runs(results: Results) -> str:
     rows_by_machine: dict[str, list[tuple[str, ...]]] = {}
     for run in results.values():
@@ -587,42 +514,29 @@ def _wagtail(results: Results) -> str:
 
 
 _TABLES: dict[str, Callable[[Results], str]] = {
+    "conditions": _conditions,
     "regions": _regions_in_full,
-    "regional-requests": _regional_requests,
-    "regions-in-brief": lambda results: _regions(results, _REGIONAL_HEADLINES),
     "headline": _headline,
+    "transactions": _transactions,
+    "failures": _failures,
+    "cost": _cost,
+    "regions-in-brief": lambda results: _regions(results, _REGIONAL_HEADLINES),
+    "headline-in-brief": lambda results: _headline(results, in_brief=True),
+    "failures-in-brief": _failures_in_brief,
+    "regional-requests": _regional_requests,
+    "pythons": _pythons,
     "capacity": _capacity,
-    "fleet": _fleet,
-    "hosted-cost": _hosted_cost,
-    "dedicated-cost": _dedicated_cost,
-    "durability": _durability,
-    "latency": lambda results: _systems(results["queries"], _QUERY_LATENCIES, "PostgreSQL"),
-    "cpu": lambda results: _systems(results["queries"], _CPU_TIMES, "PostgreSQL"),
-    "throughput": lambda results: _systems(
-        results["queries"], {key: _RATES[key] for key in ("writes", "reads")}, "PostgreSQL"
-    ),
-    "http": lambda results: _systems(
-        results["http"],
-        {"write_ms": "Write", "read_ms": "Read", "transaction_ms": "Transfer", **_RATES},
-        "D1 in workerd",
-    ),
     "wagtail": _wagtail,
     "abuse": _abuse,
     "recovery": _recovery,
     "outage": _outage,
     "history": _history,
-    "soak": _soak,
-    "bulk": _bulk,
     "loading": _loading,
-    "failover": _failover,
-    "footprint": _footprint,
     "tenants": _tenants,
-    "idle": _idle,
     "watch": _watch,
     "fork": _fork,
     "size": _size,
     "read-sql": _read_sql,
-    "calls": _calls,
     "vectors": _vectors,
     "runs": _runs,
 }
