@@ -136,7 +136,7 @@ def show(figures: dict[str, dict[str, Any]]) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--rounds", type=positive, default=5)
+    parser.add_argument("--rounds", type=positive, default=3)
     add_logs_option(parser)
     recorder = Recorder("regions", parser)
     given = recorder.arguments
