@@ -128,16 +128,6 @@ class Table:
         """Build the SELECT for all rows that pass `filters`. Long values are not truncated."""
         return self._select_sql([_qualify_column(column.name) for column in self.columns], filters, sort)
 
-    def select_keys_and_values_sql(self, limit: int) -> BoundSql:
-        """Build the SELECT for the first `limit` rows in key order: the key columns, and then all columns.
-
-        Long values are not truncated.
-        """
-        names = (*self.key_columns, *(column.name for column in self.columns))
-        return BoundSql(
-            f"{self._select_sql([*map(_qualify_column, names)], (), None).text} LIMIT ?", (limit,)
-        )
-
     def count_rows_sql(self, filters: Sequence[RowFilter]) -> BoundSql:
         """Build the query that counts the matching rows."""
         text, params = self._from_where_clause(filters)

@@ -227,11 +227,6 @@ class ReplicaDatabase:
         assert self._directory is not None, "it is claimed first"
         return self._directory.temp_file_folder
 
-    @property
-    def directory(self) -> Path:
-        assert self._directory is not None, "it is claimed first"
-        return self._directory.path
-
     async def take_snapshot(self) -> tuple[Snapshot, Bookmark]:
         """Return a read snapshot of the database, and the position of the last log entry that it includes.
 

@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 import msgspec
 
 from raylite.protocol import limits
 from raylite.protocol.bookmark import Bookmark
 from raylite.protocol.quorum import Members
-from raylite.protocol.replication.chunk import Chunk
 
 
 def record_epoch_start(epochs: list[tuple[int, int]], position: Bookmark) -> None:
@@ -34,15 +31,3 @@ class LogBase(msgspec.Struct, frozen=True, array_like=True):
     members: Members
     epoch_table: tuple[tuple[int, int], ...] = ()
     entry_unix_time_us: int = 0
-
-    def after_compacting_chunks(self, chunks: Sequence[Chunk]) -> LogBase:
-        """Return the log's new start position and metadata, once these chunks are dropped from its front.
-
-        They must directly follow this base, and end with a complete entry.
-        """
-        members = next((chunk.new_members for chunk in reversed(chunks) if chunk.new_members), self.members)
-        epochs = list(self.epoch_table)
-        for chunk in chunks:
-            if not epochs or epochs[-1][0] != chunk.position.epoch:
-                record_epoch_start(epochs, chunk.position)
-        return LogBase(chunks[-1].position, members, tuple(epochs), chunks[-1].unix_time_us)

@@ -8,7 +8,6 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from raylite.actors.registry.supervision.registry_failure import FOLLOWER_PROBE_TIMEOUT_SECONDS
 from raylite.protocol import limits
 from raylite.protocol.errors import Error, Unreachable
-from raylite.protocol.quorum import Member
 from raylite.protocol.replication import messages as m
 from raylite.runtime.stream.codec import WireMessage
 from raylite.runtime.stream.connection import Connection
@@ -81,10 +80,6 @@ class FollowerClient:
     def _check_not_lost(self, follower: str) -> None:
         if self._is_lost(follower):  # Ray lists its node for minutes, and each call would time out
             raise Unreachable(follower, "its node does not respond")
-
-    async def fetch_log_status(self, database_id: str, member: Member) -> object:
-        """Return the state of a database's log on one follower. Raises an `Error` if the call fails."""
-        return await self.send_request(member.follower, m.LogStatusRequest(database_id))
 
     async def find_responsive_followers(self, followers: Sequence[str]) -> list[str]:
         """Probe the followers, and return the names of those that respond."""
