@@ -78,9 +78,6 @@ class Machine:
         lock.acquire()
         return lock
 
-    def new_condition(self) -> threading.Condition:
-        return threading.Condition()
-
     def new_thread_safe_queue(self) -> queue.SimpleQueue[Any]:
         """Return a new queue that passes items between threads."""
         return green_threads.new_thread_queue()

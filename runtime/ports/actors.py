@@ -111,15 +111,6 @@ class PrimaryMethods(CommonActorMethods, Protocol):
     async def verify_cold_storage_restore(self, database_id: str, /) -> Verified:
         """Restore a copy of the database from cold storage, and report whether it matches the live database."""
 
-    async def flush_to_cold_storage(self) -> None:
-        """Return once cold storage holds every committed entry."""
-
-    async def replace_follower(self, follower: str, other: str = "", /) -> str:
-        """Replace the database's `follower` with `other`, or with the registry's choice if `other` is "".
-
-        Return the new follower's name, or "" if `follower` is not a member.
-        """
-
     async def resolve_follower_conflicts(self, others: Sequence[str], /) -> list[str]:
         """Reset the followers whose logs conflict with this primary's. Return messages for the operator.
 
