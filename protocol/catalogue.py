@@ -12,7 +12,7 @@ from raylite.protocol.database_limits import NO_LIMITS, DatabaseLimits, Versione
 from raylite.protocol.json_encoding import make_json_encodable
 from raylite.protocol.quorum import Members
 from raylite.protocol.rebuilt import RecoveryPoint
-from raylite.protocol.status import ActorHealth, ActorStatus, LocationStatus, Survival
+from raylite.protocol.status import ActorStatus, LocationStatus, Survival
 from raylite.protocol.system import primary_actor_name, replica_actor_name
 
 
@@ -188,12 +188,9 @@ class PageOfDatabaseEntries(msgspec.Struct, frozen=True):
 class RoutingTable(msgspec.Struct, frozen=True):
     """The primary and replicas of each database by name, either complete or as a change to an earlier table.
 
-    A table with a higher version replaces one with a lower version from the same `sender_process_id`.
+    A table with a higher version replaces one with a lower version.
 
     Attributes:
-        pickled_routing_policy: A pickled routing policy, or b"" for the default.
-        health_by_actor: The health of the actors that were polled, by name.
-        sender_process_id: The id of the routing actor's process that sent the table, or "" for the registry.
         base_version: The version to which this change applies, or 0 for a complete table.
         removed_databases: The databases that no longer have a route.
         avoided_replicas: All dedicated replicas that are moving, or whose node is lost or has a full disk.
@@ -201,9 +198,6 @@ class RoutingTable(msgspec.Struct, frozen=True):
 
     version: int
     routes: dict[str, RouteEntry]
-    pickled_routing_policy: bytes = b""
-    health_by_actor: dict[str, ActorHealth] = {}
-    sender_process_id: str = ""
     base_version: int = 0
     removed_databases: tuple[str, ...] = ()
     avoided_replicas: frozenset[str] = frozenset()
