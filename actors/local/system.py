@@ -89,7 +89,6 @@ class LocalSystem:
     """
 
     def __init__(self, data_directory_path: Path) -> None:
-        self.data_directory_path = data_directory_path
         self._data_directory = DataDirectory(data_directory_path)
         self._factories: dict[str, Callable[[_LocalActorEnvironment], Any]] = {}
         self._environments: dict[str, _LocalActorEnvironment] = {}

@@ -105,7 +105,6 @@ class QueryTracer:
         first_row_batch_selector: Selects the rows of a read that go into the first response. A write is
             never split into batches, because the result that is stored for its retries must be complete.
         consumed_sql_characters: The length of the SQL text that belongs to statements that have started.
-        statement_offset_in_sql: The offset of the last statement that started.
         bulk_job_statement_count, bulk_job_rows_scanned: The totals of a bulk job, such as an import.
     """
 
@@ -141,9 +140,7 @@ class QueryTracer:
         self._is_script = False
         self._is_running_bulk_job = False
         self._keeps_bulk_job_results = False
-        self.bulk_job_statement_count = self.bulk_job_rows_scanned = self.statement_offset_in_sql = (
-            self.last_row_id
-        ) = 0
+        self.bulk_job_statement_count = self.bulk_job_rows_scanned = self.last_row_id = 0
         self.session_last_rowid_and_changes: tuple[int, int] | None = None
         self.finished_statements: list[StatementRun] = []
         self.has_query_written = self.needs_writer = False
@@ -256,7 +253,6 @@ class QueryTracer:
         self._current_sql_text = sql
         self._current_sql_characters = len(sql)
         self.consumed_sql_characters = 0
-        self.statement_offset_in_sql = 0
 
     def sql_after_current_statement(self) -> str:
         """Return the SQL text that follows the statements that have started."""
@@ -266,7 +262,6 @@ class QueryTracer:
         """Inspect a compiled statement, and return whether it may run. This is APSW's execution trace."""
         if self._current_statement is not None:
             self.finish_statement()
-        self.statement_offset_in_sql = self.consumed_sql_characters
         self.consumed_sql_characters += len(sql)
         if not cursor.has_vdbe:
             return True

@@ -36,13 +36,11 @@ class WalCommit(msgspec.Struct, frozen=True):
         database_page_count: The size of the database after the transaction.
         page_and_frame_numbers: The number of each changed page and the frame of its last version, sorted by page
             number.
-        wal_salts: The WAL's salts. The frames stay valid until the salts change.
     """
 
     page_size: int
     database_page_count: int
     page_and_frame_numbers: list[tuple[int, int]]
-    wal_salts: bytes
 
 
 class _RecentFrames(msgspec.Struct, frozen=True):
@@ -124,7 +122,7 @@ class WalReader:
         self._page_one_frame_number = latest.get(1, self._page_one_frame_number)
         self.used_wal_bytes = self._committed_end_offset = end
         pages = sorted((page, frame) for page, frame in latest.items() if page <= database_pages)
-        return WalCommit(PAGE_SIZE, database_pages, pages, self._header.salts)
+        return WalCommit(PAGE_SIZE, database_pages, pages)
 
     def read_page(self, frame: int) -> bytes:
         """Return the page in a WAL frame. If SQLite has restarted the WAL since, this can be an unrelated page.

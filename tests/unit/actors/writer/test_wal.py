@@ -143,9 +143,9 @@ def test_pages_that_were_spilled_and_then_cut_off_are_not_taken(tmp_path: Path) 
 def test_a_page_is_read_again_while_the_generation_lasts(primary: Primary) -> None:
     primary.run("CREATE TABLE t (x)")
     primary.run("INSERT INTO t VALUES (randomblob(2000000))")
-    commit, entry = primary.commits[-1], primary.entries[-1]
+    commit, entry, salts = primary.commits[-1], primary.entries[-1], primary.reader.wal_salts
     primary.run("INSERT INTO t VALUES (1)")
-    assert primary.reader.wal_salts == commit.wal_salts
+    assert primary.reader.wal_salts == salts
     again = [(page, primary.reader.read_page(frame)) for page, frame in commit.page_and_frame_numbers]
     assert again == pages_of(entry.encoded)
 
