@@ -65,10 +65,8 @@ class LogIndex:
             self.append(chunk)
 
     @classmethod
-    def create_starting_after(cls, base: LogBase, chunks: Iterable[Chunk] = ()) -> LogIndex:
-        return cls(
-            base.position, base.members, chunks, epochs=base.epoch_table, base_us=base.entry_unix_time_us
-        )
+    def create_starting_after(cls, base: LogBase) -> LogIndex:
+        return cls(base.position, base.members, (), epochs=base.epoch_table, base_us=base.entry_unix_time_us)
 
     @property
     def last_entry_position(self) -> Bookmark:

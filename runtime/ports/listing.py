@@ -15,14 +15,10 @@ DATABASES_PER_LISTING_PAGE: Final = 500
 
 
 async def list_databases(
-    call: ActorMethodCaller,
-    pattern: str = "",
-    *,
-    awake: bool = False,
-    seconds: float = limits.ACTOR_CALL_TIMEOUT_SECONDS,
+    call: ActorMethodCaller, *, awake: bool = False, seconds: float = limits.ACTOR_CALL_TIMEOUT_SECONDS
 ) -> list[DatabaseEntry]:
-    """Return all databases whose names match a GLOB pattern. See `fetch_database_page`."""
-    return [*(await fetch_database_page(call, pattern, awake=awake, seconds=seconds)).entries]
+    """Return all databases, or only the awake ones. See `fetch_database_page`."""
+    return [*(await fetch_database_page(call, awake=awake, seconds=seconds)).entries]
 
 
 async def list_every_database(call: ActorMethodCaller) -> list[DatabaseEntry]:

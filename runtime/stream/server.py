@@ -172,14 +172,14 @@ class Server:
 
     @classmethod
     async def start(
-        cls, identity: Identity, handler: RequestHandler, host: str, port: int = 0, *,
+        cls, identity: Identity, handler: RequestHandler, host: str, *,
         on_crash: UnexpectedErrorCallback = report_crash_to_event_loop,
         tls: TlsContexts | None = None, distance: RegionDelayFunction | None = None,
         write_batcher: WriteBatcher | None = None,
         connections: ConnectionGroup | None = None, find_guest: FindLocalActorByName = lambda name: None,
         ports: range | None = None,
     ) -> Server:  # fmt: skip
-        """Start and return a server that listens at the address `host`, on a free port unless `port` is given.
+        """Start and return a server that listens at the address `host`, on a free port.
 
         The actor's own connections are added to the group `connections`. Once that group is fenced (rejects
         requests), the server accepts no new ones.
@@ -199,7 +199,7 @@ class Server:
             find_guest,
         )
         if ports is None:
-            await server._listen(host, tls, host, port)
+            await server._listen(host, tls, host, 0)
         elif not await server._try_listen_in_port_range(host, tls, ports):
             server._port_task = loop.create_task(server._wait_for_port(host, tls, ports))
         return server

@@ -108,15 +108,9 @@ def _index_build_from_row(row: Row) -> VectorIndexBuild:
     return msgspec.convert(dict(zip(VectorIndexBuild.__struct_fields__, row, strict=True)), VectorIndexBuild)
 
 
-def index_request_from_build(
-    connection: Connection, build: VectorIndexBuild, *, with_model: bool = True
-) -> VectorIndexRequest:
+def index_request_from_build(connection: Connection, build: VectorIndexBuild) -> VectorIndexRequest:
     """Return a `VectorIndexRequest` that would create the same vector index as `build`."""
-    models = (
-        connection.execute(f"SELECT model FROM {TRAINED_MODELS_TABLE} WHERE id = ?", (build.id,))
-        if with_model
-        else ()
-    )
+    models = connection.execute(f"SELECT model FROM {TRAINED_MODELS_TABLE} WHERE id = ?", (build.id,))
     model = next((one for (one,) in list(models) if isinstance(one, bytes)), None)
     return VectorIndexRequest(
         build.table, build.column, build.metric, build.dimensions, build.training_row_count, build.buckets_per_search,
