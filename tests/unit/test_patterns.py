@@ -1,11 +1,8 @@
 from __future__ import annotations
 
 import re
-from pathlib import Path
 
 from tests.source import source_files
-
-ROOT = Path(__file__).parents[2]
 
 
 def test_no_pattern_repeats_a_group_possessively() -> None:

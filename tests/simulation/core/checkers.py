@@ -65,7 +65,7 @@ class Checkers:
 
     def __init__(self, start: Bookmark, members: Members) -> None:
         self.violations: list[str] = []
-        self.start, self.first_members = start, members
+        self.start = start
         self.entries: dict[Bookmark, Entry] = {start: Entry(start, start, members, 0, ())}
         self.written: dict[int, Bookmark] = {}
         self.safe: dict[int, Bookmark] = {0: start}

@@ -57,7 +57,7 @@ class Bucket:
 
     def __init__(self, loop: Loop, clock: Callable[[], float], address: str = ADDRESS) -> None:
         self.path_or_url = address
-        self.requests = self.bytes_read = self.bytes_written = 0
+        self.requests = self.bytes_read = 0
         self._server = Device(loop)
         self.seconds = 0.02
         self.error: Error | None = None
@@ -72,7 +72,6 @@ class Bucket:
 
     def put(self, name: str, data: bytes) -> bool:
         self._wait()
-        self.bytes_written += len(data)
         self._serve(len(data))
         is_new = name not in self.objects
         self.objects.setdefault(name, (bytes(data), self._clock()))

@@ -10,7 +10,6 @@ from raylite.protocol.limits import LEADER_HEARTBEAT_INTERVAL_SECONDS, RETRY_DEL
 from raylite.protocol.quorum import Member
 
 START = empty_log_bookmark("db")
-NEVER = float("-inf")
 OVERDUE = 4 * RETRY_DELAY_SECONDS
 
 
