@@ -290,10 +290,6 @@ class Journal:
     def _next_segment_bytes(self) -> int:
         return _segment_bytes_after(self._current_segment.capacity_bytes, self._segment_bytes)
 
-    def read_chunk(self, location: JournalRecordLocation) -> bytes:
-        """Return the encoded chunk at this location. Raise `Corrupt` if it differs from what was written."""
-        return self.read_chunks([location])[0]
-
     def read_chunks(
         self, locations: Sequence[JournalRecordLocation], seconds: float = math.inf
     ) -> list[bytes]:

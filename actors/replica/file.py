@@ -28,7 +28,7 @@ from raylite.actors.core.idempotency import IdempotencyKeys
 from raylite.actors.replica.in_process import PositionFileWriter
 from raylite.actors.sqlite.apsw_types import Connection
 from raylite.actors.sqlite.connection import connect
-from raylite.actors.storage.directory import DatabaseDirectory, DatabaseFileMetadata
+from raylite.actors.storage.directory import DatabaseFileMetadata
 from raylite.actors.storage.files import (
     RealWalFileOperations,
     WalFileOperations,
@@ -125,14 +125,6 @@ class ReplicaFile:
         self._position_file.set_max_visible_position(self.max_visible_position)
         if self.can_serve_reads:
             self._position_file.set_visible_position(self.reader_visible_position)
-
-    @classmethod
-    def open(cls, directory: DatabaseDirectory, database_id: str) -> ReplicaFile:
-        """Open the replica's database file in `directory`, at the log position that was last recorded for it.
-
-        The database starts empty if the directory has no valid record (`DatabaseFileMetadata`).
-        """
-        return cls(DatabaseFileGeneration.take_over_previous_file(directory, database_id))
 
     @property
     def stored_file_metadata(self) -> DatabaseFileMetadata:

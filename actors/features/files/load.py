@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import nullcontext
 from functools import partial
-from pathlib import Path
 from typing import Final
 
 import apsw
@@ -15,7 +14,6 @@ from raylite.actors.features.files.sqlite_file import import_sqlite_file
 from raylite.actors.features.files.table_load import TableLoader
 from raylite.actors.features.files.transaction import SqlFileTransaction
 from raylite.actors.features.limits.size_limit import migration_headroom
-from raylite.actors.sqlite.connection import immutable_uri_and_flags
 from raylite.actors.sqlite.engine import Engine, WriteTransactionBody
 from raylite.actors.sqlite.errors import QUERY_ERRORS, translate_error
 from raylite.actors.sqlite.execution import ExecutionResult
@@ -126,17 +124,6 @@ def _load_sqlite_file(engine: Engine, load: FileLoadState) -> Error | None:
             raise
         return translate_error(caught, engine.path)
     return None
-
-
-def open_immutable_database(path: Path) -> apsw.Connection:
-    """Open a database file that never changes. The connection can still read it after it is deleted.
-
-    If SQLite cannot open the file, this raises the matching raylite error, such as `Unreachable`.
-    """
-    try:
-        return apsw.Connection(*immutable_uri_and_flags(path))
-    except apsw.Error as error:
-        raise translate_error(error, str(path)) from error
 
 
 def _read_statements(load: FileLoadState) -> Iterator[SqlFileStatement]:

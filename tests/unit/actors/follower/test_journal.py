@@ -258,7 +258,7 @@ def test_records_larger_than_a_segment_get_a_larger_one() -> None:
     journal.sync()
     journal = reopened(disk, journal)
     assert len(journal.recovered_logs["a"].log_index.chunks) == 2
-    assert len(journal.read_chunk(location)) > 65536
+    assert len(journal.read_chunks([location])[0]) > 65536
 
 
 def test_a_database_id_that_is_too_long_is_our_bug_and_writes_nothing() -> None:
@@ -325,7 +325,7 @@ def test_after_a_failed_write_or_sync_everything_fails_until_the_next_start(what
             journal.sync()
         with pytest.raises(StorageFailed):
             journal.write_sync_mark()
-    assert journal.read_chunk(location)
+    assert journal.read_chunks([location])[0]
     assert not reopened(disk, journal).recovered_logs["a"].is_discarded_as_corrupt
 
 
@@ -440,7 +440,7 @@ def test_a_start_on_a_full_disk_serves_reads_and_refuses_writes() -> None:
     journal = reopened(disk, journal)
     held = journal.recovered_logs["a"]
     assert len(held.log_index.chunks) == count
-    assert journal.read_chunk(held.log_index.chunk_journal_locations[-1])
+    assert journal.read_chunks([held.log_index.chunk_journal_locations[-1]])[0]
     with pytest.raises(StorageFull):
         journal.write(made[count : count + 40])
 
@@ -499,12 +499,12 @@ def test_a_real_disk_that_is_full_is_told_apart_from_one_that_fails(small_disk: 
     journal = Journal.open(small_disk, OWNER, segment_bytes=256 << 10)
     locations = journal.recovered_logs["a"].log_index.chunk_journal_locations
     assert len(locations) == count > 10
-    assert journal.read_chunk(locations[-1])
+    assert journal.read_chunks([locations[-1]])[0]
     filler.unlink()
     if os.path.ismount(small_disk):
         journal.write(made[count : count + 20])
         journal.sync()
-        assert journal.read_chunk(locations[0])
+        assert journal.read_chunks([locations[0]])[0]
     journal.close()
 
 

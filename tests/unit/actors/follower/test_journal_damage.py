@@ -292,11 +292,11 @@ def test_reading_a_damaged_chunk_raises() -> None:
     for offset in range(location.offset, location.offset + location.size_bytes, 7):
         disk.flip(segment(1), offset)
         with pytest.raises(Corrupt):
-            journal.read_chunk(location)
+            journal.read_chunks([location])
         disk.flip(segment(1), offset)
-    assert len(journal.read_chunk(location)) > 512
+    assert len(journal.read_chunks([location])[0]) > 512
     with pytest.raises(Corrupt, match="invalid record header"):
-        journal.read_chunk(JournalRecordLocation(1, location.offset + 1, location.size_bytes - 1))
+        journal.read_chunks([JournalRecordLocation(1, location.offset + 1, location.size_bytes - 1)])
 
 
 def test_a_block_that_the_disk_cannot_read_is_damage_and_spares_databases_elsewhere() -> None:
@@ -307,8 +307,8 @@ def test_a_block_that_the_disk_cannot_read_is_damage_and_spares_databases_elsewh
     journal = opened(disk)
     assert given_up(journal) == {"a", "b"}
     with pytest.raises(Corrupt, match="unreadable"):
-        journal.read_chunk(found[-2])
-    assert journal.read_chunk(found[-3])
+        journal.read_chunks([found[-2]])
+    assert journal.read_chunks([found[-3]])[0]
 
 
 def test_a_file_that_is_gone_makes_reading_raise() -> None:
@@ -317,7 +317,7 @@ def test_a_file_that_is_gone_makes_reading_raise() -> None:
     location = journal.write(begin("a") + entries("a", 1))[-1]
     disk.remove(segment(1))
     with pytest.raises(Corrupt, match="segment file is missing"):
-        journal.read_chunk(location)
+        journal.read_chunks([location])
 
 
 def test_a_journal_of_a_later_version_is_refused_and_left_alone() -> None:

@@ -14,6 +14,7 @@ from tests.unit.replica_world import DATABASE, Copy, Primary, Process, cut_into_
 from raylite.actors.replica.file import ReplicaFile
 from raylite.actors.sqlite.connection import connect
 from raylite.actors.storage.directory import DatabaseDirectory
+from raylite.actors.storage.generation import DatabaseFileGeneration
 from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.protocol import limits
 from raylite.protocol.bookmark import empty_log_bookmark
@@ -333,7 +334,7 @@ def test_a_reader_s_last_close_checkpoints_nothing_uncommitted(copy: Copy, prima
 
 def test_a_closed_copy_takes_nothing(copy: Copy, primary: Primary, tmp_path: Path) -> None:
     directory = DatabaseDirectory.create_and_lock(tmp_path / "other", 0)
-    file = ReplicaFile.open(directory, DATABASE)
+    file = ReplicaFile(DatabaseFileGeneration.take_over_previous_file(directory, DATABASE))
     file.append_log_chunks(primary.entries[0].chunks, primary.entries[0].encoded)
     file.close()
     with pytest.raises(Corrupt, match="closed"):

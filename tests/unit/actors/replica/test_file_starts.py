@@ -169,7 +169,7 @@ def test_a_copy_whose_write_lock_another_took_in_a_checkpoint_takes_nothing_more
     tmp_path: Path, primary: Primary
 ) -> None:
     directory = Robbed.create_and_lock(tmp_path / "robbed", 0)
-    file = ReplicaFile.open(directory, DATABASE)
+    file = ReplicaFile(DatabaseFileGeneration.take_over_previous_file(directory, DATABASE))
     first = primary.entries[0]
     file.append_log_chunks(first.chunks, first.encoded)
     file.make_visible_to_readers(first.position)

@@ -11,9 +11,8 @@ import msgspec
 import pytest
 
 from raylite.actors.features.extensions import WRITE_CONNECTION_EXTENSIONS
-from raylite.actors.features.files.load import open_immutable_database
 from raylite.actors.sqlite import trace
-from raylite.actors.sqlite.connection import connect
+from raylite.actors.sqlite.connection import connect, immutable_uri_and_flags
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import ExecutionResult, GroupCommitRolledBack
 from raylite.actors.sqlite.statement_run import StatementRun
@@ -56,6 +55,10 @@ class Database:
 
 def query(mode: Mode, *statements: Statement) -> Query:
     return Query("test", mode, statements, "", 10.0)
+
+
+def open_immutable_database(path):
+    return apsw.Connection(*immutable_uri_and_flags(path))
 
 
 def run(engine: Engine, sql: str, *params: Value) -> ExecutionResult:

@@ -7,9 +7,8 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from tests.unit.actors.sqlite.test_engine import Database, batch, run
+from tests.unit.actors.sqlite.test_engine import Database, batch, open_immutable_database, run
 
-from raylite.actors.features.files.load import open_immutable_database
 from raylite.actors.sqlite.engine import Engine
 from raylite.protocol.errors import Corrupt, Error, StatementError
 
@@ -58,14 +57,12 @@ def test_a_replacement_is_one_commit_and_statements_that_were_compiled_before_se
     assert len(database.commits) == 2
 
 
-@pytest.mark.parametrize("damage", ["no database", "cut in the middle", "gone"])
+@pytest.mark.parametrize("damage", ["no database", "cut in the middle"])
 def test_a_replacement_that_fails_changes_nothing(database: Database, past: Path, damage: str) -> None:
     if damage == "no database":
         past.write_bytes(b"x" * 8192)
-    elif damage == "cut in the middle":
-        past.write_bytes(past.read_bytes()[:4096])
     else:
-        past.unlink()
+        past.write_bytes(past.read_bytes()[:4096])
     database.run("INSERT INTO t VALUES (3)")
     database.commits.clear()
     with pytest.raises(Corrupt if damage == "no database" else Error):

@@ -86,7 +86,9 @@ def test_moved_file_has_no_uncommitted_entry_and_no_reader(tmp_path, lock):
     source = lock("replica")
     with contextlib.closing(Primary.with_rows(tmp_path / "origin")) as origin:
         origin.checkpoint()
-    with contextlib.closing(ReplicaFile.open(source, DATABASE)) as file:
+    with contextlib.closing(
+        ReplicaFile(DatabaseFileGeneration.take_over_previous_file(source, DATABASE))
+    ) as file:
         for entry in (*origin.entries, doomed(origin.tail, 5)):
             file.append_log_chunks(entry.chunks, entry.encoded)
         file.make_visible_to_readers(origin.tail)
@@ -103,7 +105,9 @@ def test_moved_file_has_no_uncommitted_entry_and_no_reader(tmp_path, lock):
 
 def test_file_is_not_taken_while_this_process_has_a_connection_to_it(lock):
     source = lock("replica")
-    with contextlib.closing(ReplicaFile.open(source, DATABASE)) as file:
+    with contextlib.closing(
+        ReplicaFile(DatabaseFileGeneration.take_over_previous_file(source, DATABASE))
+    ) as file:
         reader = InProcessReplica(file.database_path.parent)
     with contextlib.closing(reader):
         assert reader.read(Query(DATABASE, Mode.RUN, (Statement("SELECT 1"),), "", 9.0), None, 9.0)
