@@ -40,6 +40,7 @@ from raylite.gateway.websocket.route import WebSocketMiddleware
 from raylite.protocol import limits
 from raylite.protocol.gateways import GATEWAY_NAME_PREFIX
 from raylite.protocol.system import Settings
+from raylite.runtime.platform.tasks import cancel_and_wait
 from raylite.runtime.ports.rpc import make_actor_proxy
 
 
@@ -97,7 +98,7 @@ async def hosted(
         if authorizer is None:
             authorizer = tokens = TokenAuthorizer(runtime.actor_client.registry_proxy, databases, root_token)
             stack.push_async_callback(
-                _cancel_and_wait, asyncio.create_task(tokens.refresh_tokens_periodically())
+                cancel_and_wait, asyncio.create_task(tokens.refresh_tokens_periodically())
             )
         app = application(databases, authorizer, databases, spool, is_stopping)
         await stack.enter_async_context(app.router.lifespan_context(app))
@@ -133,7 +134,7 @@ async def hosted(
             app, authorizer, rate, local=is_open, allowed_origins=origins, count_request=count_request
         )
         shedding = SheddingMiddleware(admission, watch, transport)
-        stack.push_async_callback(_cancel_and_wait, asyncio.create_task(shedding.run()))
+        stack.push_async_callback(cancel_and_wait, asyncio.create_task(shedding.run()))
         layers = GatewayLayers(shedding, admission, authorizer, databases, is_leaving, on_socket_requests)
         outer = WebSocketMiddleware(shedding, layers, origins, local=is_open) if websocket else shedding
         yield with_cors_headers(outer, origins)
@@ -210,8 +211,3 @@ def format_prometheus_metrics(metrics: Iterable[MetricSample]) -> str:
 
 async def _handle_health_check(_: Request) -> Response:
     return JSONResponse({"alive": True})
-
-
-async def _cancel_and_wait(task: asyncio.Task[None]) -> None:
-    task.cancel()
-    await asyncio.gather(task, return_exceptions=True)

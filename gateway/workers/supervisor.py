@@ -20,6 +20,7 @@ from raylite.protocol.errors import Error
 from raylite.protocol.gateways import GatewayOptions
 from raylite.protocol.system import Settings
 from raylite.runtime.platform import log
+from raylite.runtime.platform.tasks import cancel_and_wait
 
 SILENCE_SECONDS: Final = 30.0
 """The time without a heartbeat after which a worker is replaced."""
@@ -93,7 +94,7 @@ class Supervisor:
                 self.advance(Phase.CLOSING)
                 await asyncio.wait(tasks, timeout=_CLOSE_SECONDS)  # they roll back their transactions
             finally:
-                await _cancel_and_wait(tasks)
+                await cancel_and_wait(*tasks)
                 self._failures.clear()
 
     async def _wait_until(self, condition: Callable[[], object]) -> None:
@@ -123,7 +124,7 @@ class Supervisor:
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         finally:
-            await _cancel_and_wait(tasks)
+            await cancel_and_wait(*tasks)
         match done.pop().exception():
             case None | ConnectionResetError():
                 return "its process ended"
@@ -150,9 +151,3 @@ class Supervisor:
                             self._drained.add(index)
                 finally:
                     self._links.pop(index, None)
-
-
-async def _cancel_and_wait(tasks: list[asyncio.Task[None]]) -> None:
-    for task in tasks:
-        task.cancel()
-    await asyncio.gather(*tasks, return_exceptions=True)

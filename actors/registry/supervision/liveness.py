@@ -21,6 +21,7 @@ from raylite.protocol.system import FollowerLocation
 from raylite.runtime.platform import machine
 from raylite.runtime.platform.machine import boottime
 from raylite.runtime.platform.progress import LOOP_STALL_THRESHOLD_SECONDS, EventLoopHealth
+from raylite.runtime.platform.tasks import cancel_and_wait
 from raylite.runtime.ports.cluster import ActorProcessState, Cluster
 
 ResultT = TypeVar("ResultT")
@@ -98,7 +99,7 @@ class FailureDetector:
             await asyncio.wait([recovery, failure], return_when=asyncio.FIRST_COMPLETED)
             return recovery.result() if recovery.done() else failure.result()
         finally:
-            await _cancel_tasks((recovery, failure))
+            await cancel_and_wait(recovery, failure)
 
     def failure_timeout_multiplier(self, actor: str) -> int:
         """Return the multiplier of the timeouts after which an actor counts as failed. Recent replacements raise it."""
@@ -210,10 +211,4 @@ async def _first_successful_result(calls: Iterable[Coroutine[object, object, Res
                     return task.result()
         return None
     finally:
-        await _cancel_tasks(tasks)
-
-
-async def _cancel_tasks(tasks: Sequence[asyncio.Task[object]]) -> None:
-    for task in tasks:
-        task.cancel()
-    await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(*tasks)
