@@ -31,13 +31,11 @@ class UploadState(msgspec.Struct, frozen=True):
     Attributes:
         archived_bookmark: The bookmark of the newest archived entry, or "" if it is not yet known.
         pending_upload_bytes: The size of the committed entries that are not yet uploaded.
-        oldest_pending_entry_age_seconds: How long the oldest of those entries has waited.
         failure_reason: Why the last attempt failed, or "".
     """
 
     archived_bookmark: str
     pending_upload_bytes: int
-    oldest_pending_entry_age_seconds: float
     failure_reason: str
 
 
@@ -197,12 +195,9 @@ class UploadSchedule:
             "Try again when uploads have caught up. See `raylite status` on a cluster node.",
         )
 
-    def state(self, now: float) -> UploadState:
+    def state(self) -> UploadState:
         """Return the status of the uploads."""
-        waited = 0.0 if self._pending_since is None else now - self._pending_since
-        return UploadState(
-            str(self.archived_position or ""), self.pending_upload_bytes, waited, self._failure_reason
-        )
+        return UploadState(str(self.archived_position or ""), self.pending_upload_bytes, self._failure_reason)
 
     def is_archived(self, position: Bookmark) -> bool:
         """Return whether the log is archived up to the committed entry `position`."""

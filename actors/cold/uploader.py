@@ -138,7 +138,7 @@ class Uploader:
 
     def state(self) -> UploadState:
         """Return the status of the uploads, including any conflict with the archive's history."""
-        state = self.schedule.state(self._environment.now())
+        state = self.schedule.state()
         if self.conflicting_archived_position is None:
             return state
         problem = (

@@ -79,8 +79,7 @@ def test_what_comes_during_an_upload_waits_from_then_on() -> None:
     core.begin_due_upload_action(10.0)
     core.on_bytes_committed(30, 12.0)
     core.on_segment_uploaded(position(6), position(6), 10, drained=True)
-    assert core.state(13.0).pending_upload_bytes == 30
-    assert core.state(13.0).oldest_pending_entry_age_seconds == 1.0
+    assert core.state().pending_upload_bytes == 30
     assert core.next_attempt_at() == 12.0 + COLD_SEGMENT_SECONDS
 
 
@@ -91,7 +90,7 @@ def test_what_an_upload_did_not_take_is_due_at_once() -> None:
     core.on_segment_uploaded(position(6), None, COLD_SEGMENT_BYTES, drained=False)
     assert core.archived_position == position(5), "no entry is whole yet"
     assert core.begin_due_upload_action(20.0) == UploadSegmentAction(position(6), COLD_SEGMENT_BYTES)
-    assert core.state(20.0).pending_upload_bytes == 10
+    assert core.state().pending_upload_bytes == 10
 
 
 def test_a_miscount_is_mended_when_nothing_more_is_there() -> None:
@@ -99,7 +98,7 @@ def test_a_miscount_is_mended_when_nothing_more_is_there() -> None:
     core.on_bytes_committed(1000, 0.0)
     core.begin_due_upload_action(10.0)
     core.on_segment_uploaded(position(6), position(6), 100, drained=True)
-    assert core.state(10.0).pending_upload_bytes == 0
+    assert core.state().pending_upload_bytes == 0
     assert core.next_attempt_at() is None
 
 
@@ -110,7 +109,7 @@ def test_a_failure_is_tried_again_after_waits_that_grow_to_a_bound_and_said() ->
     for number in range(12):
         assert core.begin_due_upload_action(now) is not None
         core.on_attempt_failed("the disk is on fire", now, 1.0)
-        assert core.state(now).failure_reason == "the disk is on fire"
+        assert core.state().failure_reason == "the disk is on fire"
         at = core.next_attempt_at()
         assert at is not None
         waits.append(at - now)
@@ -125,9 +124,9 @@ def test_a_failure_is_tried_again_after_waits_that_grow_to_a_bound_and_said() ->
     assert core.begin_due_upload_action(now) == UploadSegmentAction(position(5), COLD_SEGMENT_BYTES // 4), (
         "less may arrive in time"
     )
-    assert core.state(now).failure_reason == "the disk is on fire", "it answers, but it has taken nothing yet"
+    assert core.state().failure_reason == "the disk is on fire", "it answers, but it has taken nothing yet"
     core.on_segment_uploaded(position(6), position(6), 10, drained=True)
-    assert core.state(now).failure_reason == ""
+    assert core.state().failure_reason == ""
 
 
 def test_a_store_that_fails_stops_writes_only_above_the_bound() -> None:
@@ -192,7 +191,7 @@ def test_nothing_waits_much_longer_than_it_may_while_the_store_works(steps: list
                 took = len(log)
                 if not log:
                     core.on_segment_uploaded(todo.after_position, None, 0, drained=True)
-        if not core.state(now).failure_reason and not took:
+        if not core.state().failure_reason and not took:
             assert core.pending_upload_bytes == sum(n for _, n in log)
             at = core.next_attempt_at()
             assert (at is None) == (not log)
@@ -533,7 +532,7 @@ def test_while_the_store_fails_it_says_so_and_goes_on_once_it_works(
         await asyncio.sleep(3600)
         assert 3600 / COLD_STORAGE_MAX_RETRY_SECONDS <= len(puts) < 150
         assert world.held[-1] == log.start
-        assert world.uploader.state().oldest_pending_entry_age_seconds > 3600
+        assert world.uploader.state().pending_upload_bytes > 0
         world.store.fail = lambda _operation, _name: None
         await world.wait(lambda: world.held[-1] == log.position(10), 2 * COLD_STORAGE_MAX_RETRY_SECONDS)
         state = world.uploader.state()
