@@ -318,14 +318,6 @@ def tolerated_failure_domain_losses(
     return 0
 
 
-def tolerated_node_losses(sites: Sequence[FollowerLocation], members: int | None = None) -> int:
-    """Return how many arbitrary nodes a database can lose without losing an acknowledged write or its quorum.
-
-    `sites` has the locations of its followers. If some are already lost, pass the full count as `members`.
-    """
-    return tolerated_failure_domain_losses(sites, node_failure_domain, members)
-
-
 def follower_location_on(node: Node, number: int = 0) -> FollowerLocation:
     """Return the location that the follower with this number would have on a node."""
     return FollowerLocation(follower_actor_name(number), node.id, node.region, node.zone)

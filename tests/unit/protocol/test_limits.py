@@ -5,7 +5,7 @@ from __future__ import annotations
 import ast
 from pathlib import Path
 
-from raylite.policies.placement.followers import tolerated_node_losses
+from raylite.policies.placement.followers import tolerated_failure_domain_losses
 from raylite.protocol import limits
 from raylite.protocol.system import FollowerLocation
 
@@ -29,6 +29,8 @@ def test_a_frame_holds_the_largest_value_statement_and_result() -> None:
 
 def test_five_followers_survive_two() -> None:
     assert (
-        tolerated_node_losses([FollowerLocation(str(n), str(n), "enam") for n in range(limits.FOLLOWERS)])
+        tolerated_failure_domain_losses(
+            [FollowerLocation(str(n), str(n), "enam") for n in range(limits.FOLLOWERS)]
+        )
         == 2
     )

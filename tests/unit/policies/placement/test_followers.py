@@ -18,7 +18,6 @@ from raylite.policies.placement.followers import (
     plan_follower_swaps,
     region_failure_domain,
     tolerated_failure_domain_losses,
-    tolerated_node_losses,
     zone_failure_domain,
 )
 from raylite.protocol.errors import InvalidName
@@ -181,7 +180,7 @@ def test_followers_leave_a_node_that_has_more_of_them_than_others_need() -> None
     ],
 )
 def test_how_many_nodes_may_be_lost_is_told_honestly(nodes: str, tolerated: int) -> None:
-    assert tolerated_node_losses(_sites(*(f"enam/a/{node}" for node in nodes))) == tolerated
+    assert tolerated_failure_domain_losses(_sites(*(f"enam/a/{node}" for node in nodes))) == tolerated
 
 
 def test_zones_and_regions_are_counted_the_same_way() -> None:
@@ -218,7 +217,13 @@ def test_as_many_domains_may_be_lost_as_leave_a_quorum_whichever_they_are(
 
 def test_a_lost_follower_counts_against_what_may_still_be_lost() -> None:
     sites = _sites("enam/a/1", "enam/a/2", "weur/a/1", "weur/a/2", "apac/a/1")
-    assert [tolerated_node_losses(sites[:left], 5) for left in (5, 4, 3, 2, 0)] == [2, 1, 0, 0, 0]
+    assert [tolerated_failure_domain_losses(sites[:left], members=5) for left in (5, 4, 3, 2, 0)] == [
+        2,
+        1,
+        0,
+        0,
+        0,
+    ]
 
 
 def test_new_followers_go_to_nodes_zones_and_regions_that_have_fewest() -> None:
