@@ -20,6 +20,7 @@ _ELSEWHERE = {
     "tests/simulation",
     "tests/cluster",
     "tests/operations",
+    "tests/deployments",
     "tests/recovery",
     "tests/wan",
     "tests/compat",
