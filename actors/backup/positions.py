@@ -35,6 +35,7 @@ _ROUND_SECONDS: Final = 5 * limits.COLD_FLUSH_TIMEOUT_SECONDS
 _FAILOVER_SECONDS: Final = 20.0
 """How long a call is retried while its actor is unavailable."""
 _CONCURRENT_CALLS: Final = 16
+_DELETED: Final = "it was deleted during the backup"
 _SILENT: Final = f"no response within {_ROUND_SECONDS:g} s"
 
 
@@ -50,21 +51,32 @@ Positions = dict[str, CommitPosition]
 """Commit positions by database id."""
 
 
-async def read_positions(call: ActorMethodCaller, registry_id: str, id_suffix: str) -> Positions:
+async def read_positions(
+    call: ActorMethodCaller, registry_id: str, id_suffix: str, known: Positions | None = None
+) -> Positions:
     """Return the positions of the databases of one cold store, and have the awake ones upload. Nothing is woken.
 
-    The catalogue comes first. Every database that it names at its position is then in the result, or has been deleted.
+    The databases are listed before and after the catalogue's position is read. The result therefore has every database
+    that the catalogue names there, unless its whole life fell between the lists. Those in `known` keep that position.
     """
+
+    async def list_entries() -> list[DatabaseEntry]:
+        entries = await retry(partial(_list_entries, call), {Unavailable: _FAILOVER_SECONDS})
+        return [one for one in entries if id_suffix_of(one.database_id) == id_suffix]
+
     found: Positions = {}
     if not id_suffix:
+        found = {one.database_id: CommitPosition(one.name, None, _DELETED) for one in await list_entries()}
         registry = make_actor_proxy(Primary, call, REGISTRY_ACTOR_NAME, _UPLOAD_SECONDS)
         upload = partial(registry.upload_commit_position, registry_id)
         found[registry_id] = await _position(
             REGISTRY_DATABASE_NAME, retry(upload, {Unavailable: _FAILOVER_SECONDS})
         )
-    entries = await retry(partial(_list_entries, call), {Unavailable: _FAILOVER_SECONDS})
-    entries = [one for one in entries if id_suffix_of(one.database_id) == id_suffix]
+    entries = await list_entries()
     found |= {one.database_id: CommitPosition(one.name, None, _SILENT) for one in entries}
+    if known:
+        found |= {one: known[one] for one in found if one in known and one != registry_id}
+        entries = [one for one in entries if one.database_id not in known]
     found |= await _ask_followers(call, [one for one in entries if one.is_hibernating])
 
     async def ask(primary: Primary, entry: DatabaseEntry) -> None:

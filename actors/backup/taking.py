@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Coroutine
 from contextlib import suppress
 from pathlib import Path
+from typing import Final
 
 import msgspec
 
@@ -20,6 +21,9 @@ from raylite.actors.cold.store import Store
 from raylite.protocol.errors import BookmarkError, Corrupt, StorageFull
 from raylite.runtime.platform.machine import wall_us
 from raylite.runtime.ports.rpc import ActorMethodCaller
+
+_CATALOGUE_READS: Final = 5
+"""How often one backup may save the catalogue. Each repetition adds only the databases that are new."""
 
 
 class DatabaseResult(msgspec.Struct, frozen=True):
@@ -75,17 +79,30 @@ def take_backup(
         verified |= {one: Verification(problem=why) for one, why in failures.items()}
         return {one: DatabaseResult(position, verified[one]) for one, position in wanted.items()}
 
-    wanted = run(positions.read_positions(call, owner.registry_id, id_suffix))
-    archived = list_database_ids(source)
-    results = copy_and_verify(archived, wanted)
-    # These may have been moving or waking, or may have hibernated while cold storage was off.
-    failed = {
-        one: wanted[one] for one in wanted if results[one].verification.problem and one != owner.registry_id
-    }
-    if failed:
-        woken = run(positions.wake_and_read_positions(call, failed))
-        results |= copy_and_verify(failed, woken)
-        results = {one: result for one, result in results.items() if one in woken or one not in failed}
+    results: dict[str, DatabaseResult] = {}
+    for _ in range(_CATALOGUE_READS):
+        known = {one: result.position for one, result in results.items()}
+        listed = run(positions.read_positions(call, owner.registry_id, id_suffix, known))
+        results = {one: results[one] for one in listed if one in known and one != owner.registry_id}
+        wanted = {one: listed[one] for one in listed if one not in results}
+        archived = list_database_ids(source)
+        results |= copy_and_verify([one for one in archived if one not in results], wanted)
+        # These may have been moving or waking, or may have hibernated while cold storage was off.
+        failed = {
+            one: wanted[one]
+            for one in wanted
+            if results[one].verification.problem and one != owner.registry_id
+        }
+        woken = run(positions.wake_and_read_positions(call, failed)) if failed else {}
+        results |= copy_and_verify(failed, woken) if failed else {}
+        deleted = [results.pop(one).position.name for one in failed if one not in woken]
+        # The saved catalogue names these databases, but their states are not saved. A later catalogue lacks them.
+        if not deleted or owner.registry_id not in results:
+            break
+    else:
+        warn(
+            f"a restore may bring back {', '.join(deleted)} with fewer rows. They were deleted during the backup."
+        )
 
     deleted_or_new = {one: earlier[one] for one in list_database_ids(target) if one in earlier}
     deleted_or_new |= _find_states(transfer, unlocked, sorted({*archived, *failed} - results.keys()))

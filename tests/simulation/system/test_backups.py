@@ -66,8 +66,8 @@ def trust_cold_storage(patch):
 
 
 def read_the_catalogue_last(patch):
-    async def late(call, registry_id, suffix):
-        found = await read(call, registry_id, suffix)
+    async def late(call, registry_id, suffix, known):
+        found = await read(call, registry_id, suffix, known)
         await asyncio.sleep(10)  # as long as a copy may take to reach the catalogue
         listed[:] = found
         return found | {registry_id: (await read(call, registry_id, suffix))[registry_id]}

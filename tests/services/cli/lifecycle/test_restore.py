@@ -1,5 +1,7 @@
 """What `raylite restore` and `raylite cold extract` make of interrupted, failed and damaged backups."""
 
+import asyncio
+import itertools
 import json
 import shutil
 import sqlite3
@@ -12,7 +14,7 @@ from tests.services.local_cli import cli, refusal
 from tests.unit.cold_world import ImagePages
 
 import raylite
-from raylite.actors.backup import taking
+from raylite.actors.backup import positions, taking
 from raylite.actors.cluster import ray_calls, recovery
 from raylite.actors.cold import backup_records, marker
 from raylite.actors.cold.archive import Archive
@@ -459,3 +461,55 @@ def test_deleted_database_stays_restorable_after_cold_storage_has_lost_it(site):
     with raylite.local(site.folder / "restored"):
         raylite.undelete_database("shop")
         assert read("shop") == [1]
+
+
+@slow(except_first=True)
+@pytest.mark.parametrize("erase", [True, False])
+@pytest.mark.parametrize("has_earlier_state", [True, False])
+@pytest.mark.parametrize("step", ["_ask_followers", "_list_entries"])
+def test_database_that_goes_during_a_backup_does_not_return_with_fewer_rows(
+    site, step, has_earlier_state, erase, monkeypatch
+):
+    """It goes after the catalogue's position is read, and after or before the databases are listed."""
+    original, calls = getattr(positions, step), itertools.count(step == "_ask_followers")
+
+    def replace_tenant():
+        raylite.delete_database("gone", erase=erase)
+        site.write("new", 1)
+
+    async def late(*arguments):
+        if next(calls) == 1:
+            await asyncio.to_thread(replace_tenant)
+        return await original(*arguments)
+
+    with site.running():
+        site.write("shop", 1)
+        site.write("gone", 1)
+        if has_earlier_state:
+            site.back_up()
+        site.write("gone", 2)
+        monkeypatch.setattr(positions, step, late)
+        assert {one["name"] for one in json.loads(site.back_up().stdout)} == {"_registry", "new", "shop"}
+    assert "Warning" not in site.restore()
+    assert site.rows == {"new": [1], "shop": [1]}
+    if not erase:
+        assert site.extract("gone") == [1, 2]
+
+
+@slow
+def test_backup_ends_although_databases_keep_going(site, monkeypatch):
+    ask, numbers = positions._ask_followers, itertools.count()
+
+    def replace_tenant(number):
+        raylite.delete_database(f"trial-{number}", erase=True)
+        site.write(f"trial-{number + 1}", 1)
+
+    async def late(*arguments):
+        await asyncio.to_thread(replace_tenant, next(numbers))
+        return await ask(*arguments)
+
+    with site.running():
+        site.write("trial-0", 1)
+        monkeypatch.setattr(positions, "_ask_followers", late)
+        monkeypatch.setattr(taking, "_CATALOGUE_READS", 2)
+        assert "may bring back trial-1 with fewer rows" in " ".join(site.back_up().stderr.split())
