@@ -61,12 +61,13 @@ class Deployment:
             added = "".join(f'{key}="{value}"\n' for key, value in settings.items())
             (machines[name].folder / "raylite.env").write_text(shipped + added)
 
-    def start_proxy_and_bucket(self):
+    def start_proxy_and_bucket(self, command=("moto_server", "-H", ADDRESS["lan"], "-p", "9000")):
         self.lan.boot()
-        self.bucket = self.lan.spawn("bucket", ["moto_server", "-H", self.lan.address, "-p", "9000"])
+        self.bucket = self.lan.spawn("bucket", command, _SETTINGS)
         proxy.start_nginx(self.lan)
-        until(lambda: proxy.curl(self.lan, f"{_BUCKET_SERVER}/bucket", "-X", "PUT") is not None, "the bucket")
-        proxy.curl(self.lan, f"{_BUCKET_SERVER}/other-bucket", "-X", "PUT")
+        put = "-X", "PUT", "--aws-sigv4", "aws:amz:us-east-1:s3", "--user", "dummy:dummy"
+        until(lambda: proxy.curl(self.lan, f"{_BUCKET_SERVER}/bucket", *put) is not None, "the bucket")
+        proxy.curl(self.lan, f"{_BUCKET_SERVER}/other-bucket", *put)
 
     def start_nodes(self):
         """Start the system without clients, and return an admin token."""
@@ -209,11 +210,7 @@ class Deployment:
         return [one for one in self.machines.values() if one.address in addresses]
 
     def events(self, *kinds):
-        texts = (path.read_text() for kind in kinds or self._outputs for path in self._outputs[kind])
-        lines = (line for text in texts for line in text.splitlines(keepends=True))
-        return [
-            history.Event(**json.loads(one)) for one in lines if one.startswith("{") and one.endswith("}\n")
-        ]
+        return history.read_events(path for kind in kinds or self._outputs for path in self._outputs[kind])
 
     def wait_for_services(self):
         until(lambda: self.head.services["raylite-up.service"].has_succeeded, "raylite-up", DEADLINE_SECONDS)

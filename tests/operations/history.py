@@ -1,6 +1,7 @@
-"""Judges what the clients of `programs.py` have recorded."""
+"""Judges what the clients of `programs.py` and of the soak have recorded."""
 
 import itertools
+import json
 from collections import Counter
 from typing import NamedTuple
 
@@ -20,6 +21,13 @@ class Event(NamedTuple):
     may_have_applied: bool = True
     is_stale: bool = False
     region: str = ""
+    stored: dict | None = None
+
+
+def read_events(paths):
+    """Return the events in these outputs of clients, which may be in the middle of a line."""
+    lines = (line for path in paths for line in path.read_text().splitlines(keepends=True))
+    return [Event(**json.loads(one)) for one in lines if one.startswith("{") and one.endswith("}\n")]
 
 
 def violations(events, stored):
@@ -35,6 +43,18 @@ def violations(events, stored):
         if is_stored and not one.may_have_applied:
             found.append(f"applied despite its error: {one}")
     return found
+
+
+def backup_violations(events, restored, began, ended):
+    """Describe what a restored backup lacks from before its start, and what it has from after its end."""
+    done = [one for one in events if one.time < began and not one.error]
+    created, erased = ({one.database for one in done if one.step == step} for step in ("create", "erase"))
+    erasing = {one.database for one in events if one.step == "erase" and one.began < ended}
+    found = [f"missing: {name}" for name in created - erasing - restored.keys()]
+    found += [f"back after its erasure: {name}" for name in erased & restored.keys()]
+    writes = [one for one in events if one.step == "write" and one.database in restored]
+    late = [one._replace(error="too late", may_have_applied=False) for one in writes if one.began > ended]
+    return found + violations([one for one in writes if one.time < began] + late, restored)
 
 
 def longest_pause(events, start, end):

@@ -123,9 +123,12 @@ class Machine:
             self._lan.ip(f"link set dev {self.name} master eth0 up")
         pending = [*units]
         while pending:
-            name = pending.pop()
-            self.services[name] = Service(self, name)
-            pending += self.services[name].wanted
+            pending += self.start_service(pending.pop()).wanted
+
+    def start_service(self, name):
+        """Start a unit, but not those that it wants."""
+        self.services[name] = Service(self, name)
+        return self.services[name]
 
     def unplug(self):
         """Disconnect the machine, so that its peers get no TCP resets."""

@@ -25,6 +25,7 @@ PREREQUISITES = {
     "deployments/containers": ("buildah", "podman", "podman-compose"),
     "deployments/systemd": ("systemd-nspawn",),
     "operations": ("root", "ip", "unshare", "sysctl", "nginx", "openssl", "curl", "systemd-analyze", "nft"),
+    "operations/soak": ("weed",),
     "python": ("root",),
     "wan": ("root", "ip", "/usr/sbin/sshd", "rsync"),
 }
@@ -35,6 +36,7 @@ DEADLINE_MINUTES = {
     "compat-django": 60,
     "compat-programs": 40,
     "operations/scenarios": 60,
+    "operations/soak": 80,
     "operations/upgrade": 45,
     "recovery": 45,
     "release": 90,
