@@ -32,7 +32,7 @@ class Scope(enum.StrEnum):
     """The level of access that an API token grants or an HTTP request needs.
 
     Attributes:
-        READ: Inspect a database, run queries that do not write, and export its rows as SQL or tables.
+        READ: Inspect a database, run queries that do not write, and export a table, or SQL by D1's API.
         WRITE: Everything in `READ`, and queries that change rows or the schema.
         ADMIN: Everything in `WRITE`, and migrate, import into, restore, delete and undelete a database, export its
             file, and manage its tokens. Creating, forking, moving and limiting need this scope for all databases.

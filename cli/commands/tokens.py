@@ -29,7 +29,7 @@ def token() -> None:
     target="database",
     help_glossaries={
         "Scopes": {
-            "read": "Inspect a database, run queries that do not write, and export its rows as SQL or tables.",
+            "read": "Inspect a database, run queries that do not write, and export a table, or SQL by D1's API.",
             "write": "Everything in `read`, and run queries that write.",
             "admin": "Everything in `write`, and migrate, import into, restore, delete and undelete a database, export "
             "its file, and manage its tokens. For all databases, also create, fork, move and limit them.",
