@@ -93,7 +93,7 @@ def test_data_and_token_survive_a_new_container(podman):
     create_shop(podman)
     assert podman.run("podman exec raylite cat /proc/1/comm") == "raylite\n"
     assert podman.run("podman exec raylite id -u") == "1000\n"
-    assert query(podman, "wrong", "SELECT 1") == (401, None)
+    assert query(podman, "wrong", "SELECT 1") == (403, None)
     # A read token's query runs in a child of process 1.
     created = podman.run(f"raylite token create reader --scope read --json --url {URL}", RAYLITE_TOKEN=token)
     reader = json.loads(created)["token"]
@@ -113,7 +113,7 @@ def test_deleting_the_token_file_replaces_the_token(podman):
     create_shop(podman)
     podman.run("podman exec raylite rm token; podman restart raylite")
     new = printed_token(wait_until_serving(podman).replace(f"token: {old}", ""))
-    assert [query(podman, one, "SELECT 1")[0] for one in (old, new)] == [401, 200]
+    assert [query(podman, one, "SELECT 1")[0] for one in (old, new)] == [403, 200]
 
 
 def test_second_container_cannot_use_the_volume(podman):
@@ -211,6 +211,9 @@ def test_backup_restores_into_new_volumes(cluster):
 
 
 def test_every_command_of_the_page_has_run(request):
-    if request.config.option.keyword or request.session.testsfailed:
+    selected = {one.name for one in request.session.items}
+    if request.session.testsfailed or any(
+        one.startswith("test_") and one not in selected for one in globals()
+    ):
         pytest.skip("needs all tests of this file")
     assert {*containers_page.COMMANDS} - containers_page.used == set()
