@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-MAIN_RUNS = ["regions", "headline", "transactions", "cost"]
+MAIN_RUNS = ["regions", "headline", "transactions", "failures", "cost"]
 
 
 @pytest.fixture
@@ -22,7 +22,7 @@ def results():
     return json.loads((ROOT / "benchmarks/results.json").read_text())
 
 
-def test_performance_page_has_five_tables():
+def test_performance_page_has_five_tables_and_all_are_generated():
     page = (ROOT / "docs/performance.md").read_text()
     blocks = re.findall(r"<!-- figures: ([\w-]+) -->(.*?)<!-- end -->", page, re.DOTALL)
     assert [name for name, text in blocks if "\n| ---" in text] == MAIN_RUNS

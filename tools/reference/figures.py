@@ -15,7 +15,7 @@ from tools.reference.markdown import table
 Results = dict[str, dict[str, Any]]
 
 _MARKED = re.compile(r"(<!-- figures: ([\w-]+) -->\n).*?(<!-- end -->)", re.DOTALL)
-MAIN_RUNS = "regions", "headline", "transactions", "cost"
+MAIN_RUNS = "regions", "headline", "transactions", "failures", "cost"
 """The five tables of docs/performance.md. Each is the output of the benchmark with that name."""
 _REGIONAL_OPERATIONS = {
     "session_read": "Read in a session",
@@ -77,7 +77,7 @@ def check_main_runs(results: Results) -> None:
 
 def _conditions(results: Results) -> str:
     run = results[MAIN_RUNS[0]]
-    return f"All tables but that of failures are from commit {run['commit']}, on one machine: {run['machine']}."
+    return f"All five tables are from commit {run['commit']}, on one machine: {run['machine']}."
 
 
 def _rounds(run: dict[str, Any]) -> str:
