@@ -57,7 +57,8 @@ async def read_positions(
     """Return the positions of the databases of one cold store, and have the awake ones upload. Nothing is woken.
 
     The databases are listed before and after the catalogue's position is read. The result therefore has every database
-    that the catalogue names there, unless its whole life fell between the lists. Those in `known` keep that position.
+    that the catalogue names there, unless its whole life fell between the lists. A database in `known` keeps that
+    position if it still has that name. Otherwise a restore could give a name a state that the name never had.
     """
 
     async def list_entries() -> list[DatabaseEntry]:
@@ -75,8 +76,10 @@ async def read_positions(
     entries = await list_entries()
     found |= {one.database_id: CommitPosition(one.name, None, _SILENT) for one in entries}
     if known:
-        found |= {one: known[one] for one in found if one in known and one != registry_id}
-        entries = [one for one in entries if one.database_id not in known]
+        kept = {one: known[one] for one in found.keys() & known.keys() if found[one].name == known[one].name}
+        kept.pop(registry_id, None)
+        found |= kept
+        entries = [one for one in entries if one.database_id not in kept]
     found |= await _ask_followers(call, [one for one in entries if one.is_hibernating])
 
     async def ask(primary: Primary, entry: DatabaseEntry) -> None:

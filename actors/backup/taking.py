@@ -23,7 +23,7 @@ from raylite.runtime.platform.machine import wall_us
 from raylite.runtime.ports.rpc import ActorMethodCaller
 
 _CATALOGUE_READS: Final = 5
-"""How often one backup may save the catalogue. Each repetition adds only the databases that are new."""
+"""How often one backup may save the catalogue. Each repetition adds only the databases that are new or renamed."""
 
 
 class DatabaseResult(msgspec.Struct, frozen=True):
@@ -83,7 +83,7 @@ def take_backup(
     for _ in range(_CATALOGUE_READS):
         known = {one: result.position for one, result in results.items()}
         listed = run(positions.read_positions(call, owner.registry_id, id_suffix, known))
-        results = {one: results[one] for one in listed if one in known and one != owner.registry_id}
+        results = {one: results[one] for one in listed if listed[one] == known.get(one)}
         wanted = {one: listed[one] for one in listed if one not in results}
         archived = list_database_ids(source)
         results |= copy_and_verify([one for one in archived if one not in results], wanted)

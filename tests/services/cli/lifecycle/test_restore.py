@@ -513,3 +513,39 @@ def test_backup_ends_although_databases_keep_going(site, monkeypatch):
         monkeypatch.setattr(positions, "_ask_followers", late)
         monkeypatch.setattr(taking, "_CATALOGUE_READS", 2)
         assert "may bring back trial-1 with fewer rows" in " ".join(site.back_up().stderr.split())
+
+
+def erase_during_the_next_backup(site, name, monkeypatch):
+    ask = positions._ask_followers
+
+    async def late(*arguments):
+        monkeypatch.setattr(positions, "_ask_followers", ask)
+        await asyncio.to_thread(raylite.delete_database, name, erase=True)
+        return await ask(*arguments)
+
+    site.write(name, 0)
+    monkeypatch.setattr(positions, "_ask_followers", late)
+
+
+@slow
+def test_name_that_changes_hands_during_a_backup_keeps_its_rows(site, monkeypatch):
+    wake = positions.wake_and_read_positions
+
+    def swap():
+        site.write("shop-next", 1, 2, 3)
+        raylite.rename_database("shop", "shop-old")
+        raylite.rename_database("shop-next", "shop")
+
+    async def late(*arguments):
+        monkeypatch.setattr(positions, "wake_and_read_positions", wake)
+        await asyncio.to_thread(swap)
+        return await wake(*arguments)
+
+    with site.running():
+        site.write("shop", 1, 2, 3)
+        raylite.create_database("shop-next")
+        erase_during_the_next_backup(site, "trial", monkeypatch)
+        monkeypatch.setattr(positions, "wake_and_read_positions", late)
+        site.back_up()
+    site.restore()
+    assert site.rows == {"shop": [1, 2, 3], "shop-old": [1, 2, 3]}
