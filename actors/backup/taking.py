@@ -106,8 +106,11 @@ def take_backup(
 
     deleted_or_new = {one: earlier[one] for one in list_database_ids(target) if one in earlier}
     deleted_or_new |= _find_states(transfer, unlocked, sorted({*archived, *failed} - results.keys()))
+    # An erased database is not marked as saved, so a restore warns if a catalogue of another backup still names it.
+    current = {*archived} - {*failed}
     states = {
-        one: SavedState(state.bookmark, state.time_us, began_us) for one, state in deleted_or_new.items()
+        one: SavedState(state.bookmark, state.time_us, began_us) if one in current else state
+        for one, state in deleted_or_new.items()
     }
     for one, result in results.items():
         if not result.verification.problem:

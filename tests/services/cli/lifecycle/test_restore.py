@@ -549,3 +549,23 @@ def test_name_that_changes_hands_during_a_backup_keeps_its_rows(site, monkeypatc
         site.back_up()
     site.restore()
     assert site.rows == {"shop": [1, 2, 3], "shop-old": [1, 2, 3]}
+
+
+@slow
+@pytest.mark.parametrize("is_during", [True, False])
+def test_restore_warns_of_a_database_that_was_erased_between_the_two_backups(site, is_during, monkeypatch):
+    eu = site.folder / "eu-backup"
+    command = ("backup", eu, "--data", site.data, "--jurisdiction", "eu")
+    with site.running(jurisdictions=f"eu=local@{site.folder}/eu"):
+        raylite.create_database("patients", jurisdiction="eu")
+        site.write("patients", 1)
+        cli(*command)
+        site.write("patients", 2)
+        site.back_up()
+        if is_during:
+            erase_during_the_next_backup(site, "patients", monkeypatch)
+        else:
+            raylite.delete_database("patients", erase=True)
+        cli(*command)
+    cli("cold", "copy", eu, new := site.folder / "eu-new")
+    assert "Warning: patients: " in site.restore("--jurisdiction", f"eu=local@{new}")
