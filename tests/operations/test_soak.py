@@ -99,6 +99,13 @@ class Soak:
         began = time.monotonic()
         yield
         self.faults.append((began, time.monotonic() + AFTERMATH_SECONDS))
+        written = {
+            one.database
+            for one in self.events()
+            if one.step == "write" and not one.error and one.began > began
+        }
+        kept = {f"{region}-{slot}-0" for region, slots in SLOTS.items() for slot in range(0, slots, 3)}
+        assert not kept - written, "these tenants took no write during the fault"
 
     def raylite(self, node, *arguments, check=True):
         environment = self.cluster.environment(node)
@@ -176,7 +183,7 @@ def test_soak(tmp_path_factory):
                 machines[name].kill()
             soak.wait_for_minute(16)
             cluster.boot(*NODES[LOST])
-            soak.run_until(19, cluster.wait_until_healed)
+        soak.run_until(22, cluster.wait_until_healed)
 
         for minute in 24, 33:
             soak.wait_for_minute(minute)
