@@ -15,6 +15,8 @@ from raylite.runtime.platform import machine
 def read_token(path: Path) -> str:
     """Return the token in a file, or "" if the file is missing or empty."""
     try:
+        if path.exists() and not path.is_file():  # saving a token would replace a device, such as /dev/null
+            raise Error(f"Cannot read the token file {path}: it is not a regular file.")
         token = path.read_text("ascii", errors="replace").strip()
     except FileNotFoundError:
         return ""

@@ -6,6 +6,7 @@ import socket
 import subprocess
 import sys
 from contextlib import contextmanager
+from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
@@ -83,6 +84,11 @@ def test_file_without_a_usable_token_is_refused(tmp_path, content):
     (tmp_path / "token").write_bytes(content)
     with pytest.raises(raylite.Error, match="must contain one token"):
         read_token(tmp_path / "token")
+
+
+def test_token_file_must_be_a_regular_file():
+    with pytest.raises(raylite.Error, match="not a regular file"):
+        read_token(Path(os.devnull))
 
 
 def test_failures_name_the_file_and_leave_nothing(tmp_path):
