@@ -5,10 +5,11 @@ import re
 from tests.deployments.debian import REPOSITORY
 
 _PAGE = (REPOSITORY / "docs/operations/production.md").read_text()
+RECOVERY_PAGE = (REPOSITORY / "docs/operations/recovery.md").read_text()
 
 
-def section(title):
-    (text,) = re.findall(rf"^#+ {title}\n(.*?)(?=^#|\Z)", _PAGE, re.MULTILINE | re.DOTALL)
+def section(title, page=_PAGE):
+    (text,) = re.findall(rf"^#+ {title}\n(.*?)(?=^#|\Z)", page, re.MULTILINE | re.DOTALL)
     return text
 
 

@@ -159,6 +159,16 @@ class Operator(Deployment):
         as_root(head, start)
         as_root(self.backup_node, *backup)
 
+    def recover(self):
+        text, head = page.section("Only cold storage is left", page.RECOVERY_PAGE), self.nodes["head"]
+        (recover,) = (one for one in page.commands(text) if one.startswith("raylite recover"))
+        hold, stop, release = page.commands(text[text.index("With the [systemd units]") :])
+        (cold,) = re.findall(r"s3://bucket/\w+", head.path(ENVIRONMENT_FILE).read_text())
+        as_root(head, hold)
+        say(self.in_shell(head, recover.replace("s3://bucket/prefix", cold)))
+        self.in_shell(head, stop)
+        as_root(head, release)
+
     def fill_in(self, node, **settings):
         text = node.path(ENVIRONMENT_FILE).read_text()
         for name, value in settings.items():

@@ -122,12 +122,11 @@ def test_head_reboots(cluster):
     assert cluster.status()["head"]["gcs_fault_tolerance"]
 
 
-def lose_all_data(cluster):
+def lose_all_disks(cluster):
     for node in cluster.nodes.values():
         node.kill()
     for node in cluster.nodes.values():
         shutil.rmtree(node.path("/var/lib/raylite"))
-    cluster.empty_bucket()
 
 
 def test_backup_of_the_timer_restores_after_the_loss_of_all_data(cluster):
@@ -140,7 +139,8 @@ def test_backup_of_the_timer_restores_after_the_loss_of_all_data(cluster):
 
     cluster.stop_writer()
     cluster.forgiven = backed_up_until, time.monotonic()
-    lose_all_data(cluster)
+    lose_all_disks(cluster)
+    cluster.empty_bucket()
     cluster.boot(*STORAGE)
     cluster.wait_for_services()
     empty_system = until(cluster.system_id, "the empty system")
@@ -158,3 +158,22 @@ def test_backup_of_the_timer_restores_after_the_loss_of_all_data(cluster):
     assert cluster.system_id() not in (lost_system, empty_system)
     assert cluster.status()["settings"] == {"result_rows": 500_000}
     assert "Last verified backup" in cluster.raylite("status")[1]
+
+
+def test_units_refuse_a_used_bucket_until_the_system_is_recovered(cluster):
+    """This test comes last, because the recovered system has no backup location."""
+    cluster.stop_writer()
+    cluster.backup_node.run("systemctl start raylite-backup")  # uploads every acknowledged write
+    lose_all_disks(cluster)
+    since = f"--since=@{int(time.time())}"
+    cluster.boot(*STORAGE)
+    until(
+        lambda: "`raylite recover`" in cluster.nodes["head"].journal("--unit=raylite-up", since),
+        "the refusal",
+        DEADLINE_SECONDS,
+    )
+    with cluster.step("the system is recovered from cold storage"):
+        cluster.recover()
+        cluster.wait_until_healed()
+        cluster.start_writer()
+    assert cluster.status()["settings"] == {"result_rows": 500_000}
