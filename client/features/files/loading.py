@@ -5,7 +5,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Generator, Sequence
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
@@ -179,11 +179,15 @@ def _encode_source_to_upload_file(
         batches = reading.read_file(path, name, upload.with_name("cells"))
     else:
         batches = reading.read_in_memory_data(source)
-    append_row_chunks(
-        upload,
-        (chunk for batch in batches for chunk in encoder.encode(batch)),
-        stop.raise_if_cancelled_or_expired,
-    )
+    try:
+        append_row_chunks(
+            upload,
+            (chunk for batch in batches for chunk in encoder.encode(batch)),
+            stop.raise_if_cancelled_or_expired,
+        )
+    finally:
+        if isinstance(batches, Generator):  # an error's traceback would keep its file open
+            batches.close()
     return [*reading.user_notes, *encoder.user_notes.values()]
 
 

@@ -7,6 +7,7 @@ import random
 import struct
 from types import SimpleNamespace
 
+import psutil
 import pyarrow as pa
 import pytest
 
@@ -225,6 +226,15 @@ def test_column_with_a_vector_index_takes_lists_of_numbers(database, tmp_path):
     database.load("t", tmp_path / "t.jsonl")
     assert rows(database) == [(1, struct.pack("<3f", 0.5, 0.25, 1)), (2, struct.pack("<3f", 0, 0, 1))]
     database.drop_vector_index("t", "e")
+
+
+@pytest.mark.parametrize(("name", "text"), [("t.jsonl", '{"e": [0.5]}\n'), ("t.json", '[{"e": [0.5]}]')])
+def test_failed_load_closes_its_file(database, tmp_path, name, text):
+    database.exec("CREATE TABLE t (e BLOB)")
+    (tmp_path / name).write_text(text)
+    with pytest.raises(raylite.ParameterError, match="list of numbers") as _kept_traceback:
+        database.load("t", tmp_path / name)
+    assert str(tmp_path / name) not in [one.path for one in psutil.Process().open_files()]
 
 
 def test_dataset_with_float64_embeddings_gets_one_note(database, monkeypatch):
