@@ -29,7 +29,7 @@ from tests.operations.machines import ADDRESS, STORAGE, WORKERS, system
 
 ENVIRONMENT_FILE = "/etc/raylite/raylite.env"
 BACKUP = "s3://other-bucket/raylite?profile=backup"
-_CLONE = "/root/raylite"
+_CLONE = "/usr/src/raylite"
 # With this file in its home directory, Ray asks no cloud's metadata service.
 _NO_METADATA = "[Service]\nExecStartPre=/bin/sh -c 'echo {} > ~/ray_bootstrap_config.yaml'\n"
 _EMPTY_BUCKET = """
