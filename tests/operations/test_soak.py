@@ -150,6 +150,7 @@ class Soak:
         )
         say("restoring the backup")
         self.raylite("head", "restore", BACKUP, "--cold", "s3://bucket/restored")
+        self.raylite("head", "down")  # the next start applies UP_OPTIONS
         self.cluster.head.start_service("raylite-up.service")
         self.cluster.wait_until_healed()
 
