@@ -29,7 +29,11 @@ def find_cold_storage_problems(settings: Settings) -> str:
     storage = [node for node in live if node.id in node_ids]
     if not settings.simulated_region_names:
         storage += nodes_for_new_followers(live, node_ids, plan.goal)
-    if not (problems := survey.describe_node_failures(find_failing_nodes(storage, settings))):
+    failed = find_failing_nodes(storage, settings)
+    # A head that has just restarted still lists the nodes that died while it was down.
+    remaining = {node.id for node in nodes.live_nodes()}
+    problems = survey.describe_node_failures({node: why for node, why in failed.items() if node in remaining})
+    if not problems:
         return ""
     return (
         f"raylite is running, but some nodes cannot use cold storage ({'; '.join(problems)}). A new node gets no data "

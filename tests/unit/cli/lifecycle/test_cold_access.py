@@ -74,6 +74,16 @@ def test_node_without_access_fails_the_command(up, fault, reason):
     assert reason in result.stderr
 
 
+def test_node_that_turns_out_to_be_dead_does_not_fail_the_command(up, monkeypatch):
+    def leave_the_cluster(_):
+        monkeypatch.setattr(nodes, "live_nodes", lambda: [Node(name, "local") for name in "ac"])
+        return "silent"
+
+    result = up(leave_the_cluster, "--cold", "{cold}")
+    assert result.exit_code == 0
+    assert "cold storage" not in result.stderr
+
+
 def test_read_only_access_fails_the_command(up, monkeypatch):
     def refuse(*_):
         raise NotAllowed("writing", "Check the credentials.")
