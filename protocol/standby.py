@@ -9,6 +9,13 @@ from raylite.protocol.quorum import Members
 from raylite.protocol.system import FollowerLocation, Node
 
 
+class NodeLosses(msgspec.Struct, frozen=True):
+    """How often a node has recently failed, and for how long it has worked since. That is None while it fails."""
+
+    count: int
+    working_seconds: float | None
+
+
 class ClusterView(msgspec.Struct, frozen=True):
     """What a registry needs in order to start without Ray's head.
 
@@ -16,6 +23,7 @@ class ClusterView(msgspec.Struct, frozen=True):
         nodes_by_actor: The nodes of the hosts, the dedicated actors, the registry and the routing actor.
         probes_by_node: The followers and then the hosts of each storage node.
         displaced: The databases that lost their dedicated actors with a node, and wait to get new ones.
+        losses_by_node: The nodes that have recently failed, so that their probation outlasts the registry.
     """
 
     nodes: tuple[Node, ...]
@@ -25,3 +33,4 @@ class ClusterView(msgspec.Struct, frozen=True):
     nodes_by_actor: dict[str, str]
     probes_by_node: dict[str, list[str]]
     displaced: tuple[str, ...]
+    losses_by_node: dict[str, NodeLosses]

@@ -415,16 +415,16 @@ class Registry:
             raise self._catalogue_open_error.with_traceback(None)
 
     async def _prepare_takeover(self) -> None:
-        displaced: Sequence[str] = ()
         if view := self._inherited_view:
             self._node_monitor.assume_live_nodes(view.nodes)
             self._locations.nodes |= view.nodes_by_actor
-            displaced = view.displaced
         elif not self._settings.simulated_region_names:
             self._locations.nodes[REGISTRY_ACTOR_NAME] = self.catalogue_primary.environment.node().id
             self.catalogue_primary.spawn(self._own_health.run(lambda: self._standby_keeper.trouble))
-            displaced = await self._standby_keeper.take_over()
-        self._locations.displaced |= dict.fromkeys(displaced, 0.0)
+            view = await self._standby_keeper.take_over()
+        if view:
+            self._locations.displaced |= dict.fromkeys(view.displaced, 0.0)
+            self._locations.inherit_losses(view.losses_by_node)
 
     async def _open_catalogue(self) -> None:
         while True:
@@ -621,6 +621,7 @@ class Registry:
             dict(self._locations.nodes),
             self._probes_by_node(),
             tuple(self._locations.displaced),
+            self._locations.losses_by_node(),
         )
 
     async def view_and_health(self) -> tuple[ClusterView | None, PrimaryReport]:

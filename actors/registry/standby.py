@@ -137,8 +137,8 @@ class Standby(ActorService):
         registry = self._guests.get(REGISTRY_ACTOR_NAME)
         return (await registry.cluster_view() or self._view) if isinstance(registry, Registry) else None
 
-    async def hand_back(self) -> tuple[str, ...]:
-        """Release the catalogue to a registry actor that has just started. Return `ClusterView.displaced`."""
+    async def hand_back(self) -> ClusterView | None:
+        """Release the catalogue to a registry actor that has just started. Return the previous registry's view."""
         self._responded_at[REGISTRY_ACTOR_NAME] = boottime()
         registry = self._guests.get(REGISTRY_ACTOR_NAME)
         if isinstance(registry, Registry):
@@ -146,7 +146,7 @@ class Standby(ActorService):
             self._view = await registry.cluster_view() or self._view
             self._release_registry.set()
             await self._registry_released.wait()
-        return self._view.displaced if self._view else ()
+        return self._view
 
     # Standing by
 

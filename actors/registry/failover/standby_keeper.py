@@ -32,7 +32,7 @@ class StandbyMethods(Protocol):
 
     async def view_while_serving(self) -> ClusterView | None: ...
 
-    async def hand_back(self) -> tuple[str, ...]: ...
+    async def hand_back(self) -> ClusterView | None: ...
 
     async def is_ready(self) -> bool: ...
 
@@ -67,8 +67,8 @@ class StandbyKeeper:
             return "the registry has no standby, so the loss of its node would pause databases for longer"
         return ""
 
-    async def take_over(self) -> tuple[str, ...]:
-        """Have the standby release the catalogue, if it has it. Return `ClusterView.displaced`.
+    async def take_over(self) -> ClusterView | None:
+        """Have the standby release the catalogue, if it has it. Return the previous registry's view.
 
         A standby that may be serving is left alone until this node has the catalogue's file.
         """
@@ -90,7 +90,7 @@ class StandbyKeeper:
         try:
             return await self._standby.hand_back()
         except Error:  # there is no standby, or the takeover will fence it
-            return ()
+            return None
 
     async def _members_if_standby_may_serve(self) -> Members | None:
         try:

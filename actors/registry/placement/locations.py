@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import math
 from collections import Counter
-from collections.abc import Awaitable, Generator
+from collections.abc import Awaitable, Generator, Mapping
 from typing import Final, TypeVar
 
 from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
@@ -17,6 +17,7 @@ from raylite.policies.placement.actors import Wish
 from raylite.protocol import limits
 from raylite.protocol.catalogue import DatabaseEntry
 from raylite.protocol.errors import Error, Unreachable
+from raylite.protocol.standby import NodeLosses
 from raylite.protocol.system import Node, Settings
 from raylite.runtime.platform import machine
 from raylite.runtime.platform.machine import boottime
@@ -149,12 +150,29 @@ class ActorLocations:
         """Count the nodes' losses, and forget old failures. Call this more often than a verdict can change."""
         now = boottime()
         self.failures = {key: at for key, at in self.failures.items() if at > now - _SUSPECT_SECONDS}
-        working = [node for node, state in self.watch.states.items() if state is NodeState.UP]
-        self._losses.update(self._working_since.keys() - working)
-        self._working_since = {node: self._working_since.get(node, now) for node in working}
-        for node in [*self._losses]:
-            if now - self._working_since.get(node, now) > _FORGET_LOSSES_SECONDS:
+        for node, state in self.watch.states.items():
+            if state is NodeState.UP:
+                self._working_since.setdefault(node, now)
+            elif self._working_since.pop(node, None) is not None or node not in self._losses:
+                self._losses[node] += 1
+        live = self._monitor.last_live_nodes
+        for node in [*self._losses, *self._working_since]:
+            if live and node not in live and node not in self.watch.states:
+                self._working_since.pop(node, None)
                 del self._losses[node]
+            elif now - self._working_since.get(node, now) > _FORGET_LOSSES_SECONDS:
+                del self._losses[node]
+
+    def losses_by_node(self) -> dict[str, NodeLosses]:
+        worked = {node: boottime() - since for node, since in self._working_since.items()}
+        return {node: NodeLosses(count, worked.get(node)) for node, count in self._losses.items()}
+
+    def inherit_losses(self, losses_by_node: Mapping[str, NodeLosses]) -> None:
+        """Continue the counts of the previous registry, which may have run on the node that keeps failing."""
+        for node, losses in losses_by_node.items():
+            self._losses[node] = losses.count
+            if losses.working_seconds is not None:
+                self._working_since[node] = boottime() - losses.working_seconds
 
     def _is_on_probation(self, node: str) -> bool:
         seconds = boottime() - self._working_since.get(node, math.inf)

@@ -192,8 +192,13 @@ def _crowd_of(one: World) -> list[Tenant]:
 
 
 async def node_flaps(one: World, chance: Random) -> None:
-    """A node is cut off for 4 s in every 35 s."""
-    system, (_, node) = one.system, _choose_victim(one, chance, _crowd_of(one))
+    _, node = _choose_victim(one, chance, _crowd_of(one))
+    await flap(one, node)
+
+
+async def flap(one: World, node: str) -> None:
+    """Cut a node off for 4 s in every 35 s."""
+    system = one.system
     one.promise(NODE_FAULT_SECONDS, [node])
     counts = []
     for _ in range(3):

@@ -97,8 +97,14 @@ def test_failover_leaves_a_node_whose_download_stalls():
 
 
 def test_flapping_node_stops_getting_primaries():
-    # With this seed, the registry runs on another node. Each new registry forgets which nodes are on probation.
     run_fault(regions.node_flaps, regions.crowd(TWO_TWO_ONE), regions.PROBATION, world.SERVES, seed=2)
+
+
+def test_flapping_node_of_the_registry_stops_getting_primaries():
+    async def case(one):
+        await regions.flap(one, one.node_of(REGISTRY_ACTOR_NAME))
+
+    run(case, regions.crowd(TWO_TWO_ONE), regions.PROBATION, world.SERVES)
 
 
 def test_one_damaged_archive_does_not_keep_primaries_from_a_returned_node():

@@ -21,6 +21,9 @@ class World:
 
     def __init__(self):
         self.now = 1000.0
+        self._start_registry()
+
+    def _start_registry(self):
         cluster = FakeCluster([Node(name, "enam") for name in "ab"])
         monitor = FollowerNodeMonitor(
             cluster, [FollowerLocation(f"follower:{one}", one, "enam") for one in "ab"], ()
@@ -30,6 +33,15 @@ class World:
         self.locations = locations.ActorLocations(
             cluster, monitor, self.watch, Settings("id", "", b"", Regions())
         )
+
+    def replace_registry(self):
+        """The new registry reviews the nodes once before it has any verdict."""
+        losses, states = self.locations.losses_by_node(), self.watch.states
+        self._start_registry()
+        self.locations.inherit_losses(losses)
+        for verdicts in {}, states:
+            self.watch.states = verdicts
+            self.locations.review_nodes()
 
     def fail_and_return(self, node, state=NodeState.LOST):
         self.watch.states[node] = state
@@ -72,6 +84,32 @@ def test_long_outage_counts_once(world):
         world.settled_after(10)
     world.fail_and_return("a")
     assert world.settled_after(10) == "ab"
+
+
+def test_probation_continues_under_a_new_registry(world):
+    for _ in range(2):
+        world.fail_and_return("a")
+    world.settled_after(20)
+    world.replace_registry()
+    assert (world.settled_after(19), world.settled_after(1)) == ("b", "ab")
+
+
+def test_failure_that_takes_the_registry_counts_once(world):
+    for seconds in 10, 40:
+        world.watch.states["a"] = NodeState.LOST
+        for _ in range(2):
+            world.replace_registry()
+        world.settled_after(10)
+        world.fail_and_return("a")
+        assert (world.settled_after(seconds - 1), world.settled_after(1)) == ("b", "ab")
+
+
+def test_node_that_ray_no_longer_lists_is_forgotten(world):
+    world.fail_and_return("c")
+    assert [*world.locations.losses_by_node()] == ["c"]
+    del world.watch.states["c"]
+    world.settled_after(0)
+    assert world.locations.losses_by_node() == {}
 
 
 def test_failures_are_forgotten_once_the_node_has_long_worked(world):
