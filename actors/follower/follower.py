@@ -114,6 +114,10 @@ class Follower(ActorService):
             return self._open_error.summary, await super().endpoint()
         return "" if self._has_disk_space() else "the disk is full", await super().endpoint()
 
+    async def ping_head(self) -> None:
+        """Return once Ray's head has responded to this node. Otherwise no process could start here."""
+        await self.environment.ping_head()
+
     async def can_reach(self, endpoint: Endpoint) -> bool:
         """Return whether an actor accepts a connection from this node, for a caller that cannot reach it."""
         try:

@@ -110,6 +110,9 @@ class HostedActorEnvironment:
     def node_address(self) -> str:
         return self._host_environment.node_address()
 
+    async def ping_head(self) -> None:
+        await self._host_environment.ping_head()
+
     async def ensure_idle_ray_worker(self, mark: Path) -> None:
         """Do nothing. A hosted primary or replica restarts inside a host actor, so it needs no spare Ray worker."""
 

@@ -325,6 +325,9 @@ class _LocalActorEnvironment:
     def node_address(self) -> str:
         return _LOOPBACK_ADDRESS
 
+    async def ping_head(self) -> None:
+        """Do nothing, because a local system has no head."""
+
     async def ensure_idle_ray_worker(self, marker: Path) -> None:
         """Do nothing, because a local system runs all actors in this process and needs no Ray workers."""
 

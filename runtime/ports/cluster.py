@@ -173,6 +173,9 @@ class ActorEnvironment(Protocol):
     def node_address(self) -> str:
         """Return the address at which other nodes reach this node."""
 
+    async def ping_head(self) -> None:
+        """Return once Ray's head has responded to this process, or raise `Unreachable`."""
+
     async def ensure_idle_ray_worker(self, marker: Path, /) -> None:
         """Keep an idle Ray worker process ready on this node, so that the next actor starts quickly.
 

@@ -80,6 +80,9 @@ class LocalSurroundings:
     def node_address(self) -> str:
         return "127.0.0.1"
 
+    async def ping_head(self) -> None:
+        """There is no head."""
+
     async def report_primary_missing(self, database: str) -> None:
         self.missing.append(database)
 

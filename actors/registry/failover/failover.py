@@ -190,8 +190,9 @@ class Failover:
         to = self._hosts.destination(entry, decision.successor.host)
         if not to.host:  # without the head, this fails while the old primary still runs
             await self._locations.look_up(actor)
-        elif has_process_failed and not entry.primary_host_actor and await self._locations.is_head_up():
-            to = Destination(node=self._hosts[to.host].node)  # it could end a host too
+        elif has_process_failed and not entry.primary_host_actor:
+            new_process = Destination(node=self._hosts[to.host].node)  # it could end a host too
+            to = new_process if await self._locations.is_head_up([new_process.node]) else to
         async with contextlib.nullcontext() if to.host else self._process_starts:
             with self._balancer.displacing(entry):
                 has_moved = await self._mover.move(

@@ -6,9 +6,10 @@ import asyncio
 import contextlib
 import math
 from collections import Counter
-from collections.abc import Awaitable, Generator, Mapping
+from collections.abc import Awaitable, Collection, Generator, Mapping
 from typing import Final, TypeVar
 
+from raylite.actors.follower.follower import Follower
 from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
 from raylite.actors.registry.supervision.node_watch import NodeWatch
 from raylite.policies.failover import NodeReport, NodeState
@@ -72,18 +73,28 @@ class ActorLocations:
             self.nodes[actor] = node
         return self.nodes.get(actor, "")
 
-    async def is_head_up(self) -> bool:
-        """Return whether Ray's head responds promptly. A system of one node has nothing to do without it."""
+    async def is_head_up(self, nodes: Collection[str] = ()) -> bool:
+        """Return whether Ray's head responds promptly to the registry, and to the `nodes` that are to start a process.
+
+        A system of one node has nothing to do without it.
+        """
+        followers = {one.node: one.follower for one in self._monitor.follower_locations if one.node in nodes}
         with contextlib.suppress(Error, TimeoutError):
             async with asyncio.timeout(limits.LIVENESS_CHECK_TIMEOUT_SECONDS):
                 if self.watch.states:
-                    await self._cluster.draining_nodes()
+                    pings = (
+                        self._cluster.actor_proxy(Follower, one).ping_head() for one in followers.values()
+                    )
+                    await asyncio.gather(self._cluster.draining_nodes(), *pings)
                 return True
         return False
 
-    async def is_in_outage(self) -> bool:
-        """Return whether a storage node that Ray still lists has failed, or Ray's head is silent."""
-        return any(map(self.watch.has_failed, self.watch.states)) or not await self.is_head_up()
+    async def is_in_outage(self, wish: Wish) -> bool:
+        """Return whether a storage node that Ray still lists has failed, or Ray's head could not start an actor."""
+        if any(map(self.watch.has_failed, self.watch.states)):
+            return True
+        nodes = actors.fitting_nodes(wish, await self.usable_nodes(), self.regions)
+        return not await self.is_head_up({one.id for one in nodes})
 
     # The state of an actor's node
 

@@ -317,7 +317,9 @@ class DatabaseActorReconciler:
         is_dedicated = await self._should_wake_in_dedicated_actors(mode, len(nodes), briefly=briefly)
         # In an outage, the caller may have waited for the standby already, and a new process takes seconds more.
         is_displaced = (
-            is_dedicated and mode is not PlacementMode.ISOLATED and await self._locations.is_in_outage()
+            is_dedicated
+            and mode is not PlacementMode.ISOLATED
+            and await self._locations.is_in_outage(database_wish(entry, actor))
         )
         if is_displaced or not is_dedicated:
             node = self.node_with_file.get(entry.database_id, "")

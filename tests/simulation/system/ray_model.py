@@ -160,6 +160,7 @@ class Surroundings(SimulatedSurroundings, launch.RayRoutingEnvironment):
     """An actor's environment. Whatever `SimulatedSurroundings` lacks is the real code."""
 
     node = launch.RayRoutingEnvironment.node
+    ping_head = launch.RayRoutingEnvironment.ping_head
     store_routing_policy = launch.RayRoutingEnvironment.store_routing_policy
     load_routing_policy = launch.RayRoutingEnvironment.load_routing_policy
 

@@ -589,6 +589,9 @@ class SimulatedSurroundings:
     def node_address(self) -> str:
         return self._process.node
 
+    async def ping_head(self) -> None:
+        await self._system.reach_head()
+
     async def ensure_idle_ray_worker(self, mark: Path) -> None:
         """Processes start fast enough."""
 

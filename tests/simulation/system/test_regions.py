@@ -67,6 +67,34 @@ def test_hibernating_database_wakes_after_its_region_is_lost_with_the_head(place
     run(case, [Tenant("asleep", "enam", placement, users=())], world.WAKES)
 
 
+def cut_from_the_head(one, region):
+    """The registry still reaches both sides, so it finds no node silent."""
+    one.promise(regions.NODE_FAULT_SECONDS, [])
+    nodes = [node.name for node in one.system.storage_nodes if node.region == region]
+    one.system.network.cut([one.system.head.name], nodes)
+
+
+def test_dedicated_database_wakes_in_a_region_that_cannot_reach_the_head():
+    async def case(one):
+        cut_from_the_head(one, "weur")
+        await one.expect_service(30)
+        one.system.heal()
+        await one.expect_convergence()
+
+    run(case, [Tenant("asleep", "weur", "dedicated", users=())])
+
+
+def test_dedicated_database_survives_a_crash_in_a_region_that_cannot_reach_the_head():
+    async def case(one):
+        cut_from_the_head(one, "weur")
+        one.system.kill(one.tenants[0].primary)
+        await one.expect_service(30)
+        one.system.heal()
+        await one.expect_convergence()
+
+    run(case, [Tenant("shop", "weur", "dedicated")])
+
+
 @pytest.mark.release(except_first=True)
 @pytest.mark.parametrize("power", [True, False], ids=["power", "cut"])
 def test_dedicated_actors_return_to_their_region_and_report_where_they_run(power):
