@@ -12,7 +12,7 @@ from typing import Any
 
 import ray as _ray
 
-from raylite.actors.cluster import handle_cache, head, nodes, ray_actors, ray_private
+from raylite.actors.cluster import handle_cache, head, nodes, ray_actors
 from raylite.actors.cluster.head import run_head_request
 from raylite.protocol import limits
 from raylite.protocol.system import REGION_OF_UNLABELLED_NODES, ROUTING_ACTOR_NAME, Node
@@ -63,7 +63,7 @@ class RayActorEnvironment:
         return str(ray.util.get_node_ip_address())
 
     async def ping_head(self) -> None:
-        await run_head_request(ray_private.draining_nodes)
+        await run_head_request(head.probe_head)
 
     async def ensure_idle_ray_worker(self, marker: Path) -> None:
         """Have Ray keep an idle worker process on this node, so that a replacement actor starts sooner.

@@ -86,7 +86,7 @@ class HeadNodeMonitor:
                 self._probe_started_at = None
 
 
-def _probe_head() -> None:
+def probe_head() -> None:
     """Block until the head node responds to the lookup of an unused actor name. Only a timeout is retried."""
     while ray.is_initialized():
         try:
@@ -98,7 +98,7 @@ def _probe_head() -> None:
         return
 
 
-head_monitor: Final = HeadNodeMonitor(_probe_head)
+head_monitor: Final = HeadNodeMonitor(probe_head)
 
 
 async def run_head_request(work: Callable[..., ResultT], *arguments: object) -> ResultT:
