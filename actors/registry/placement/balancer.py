@@ -23,7 +23,7 @@ from raylite.policies.placement.actors import Wish, database_wish, is_misplaced
 from raylite.policies.placement.hosts import effective_placement_mode, max_databases_with_own_actors
 from raylite.protocol.catalogue import DatabaseEntry
 from raylite.protocol.config import Config
-from raylite.protocol.errors import Error
+from raylite.protocol.errors import Error, Unreachable
 from raylite.protocol.hosting import PlacementMode, ProcessReport
 from raylite.protocol.system import database_of_actor, primary_actor_name
 from raylite.runtime.platform import log
@@ -152,6 +152,8 @@ class PlacementBalancer:
             to = Destination(await self._hosts.choose_host(actor, wish))
         elif await self._must_move_first(entry, wish):
             return False
+        elif not await self._locations.is_head_up([to.node]):
+            raise Unreachable("Ray", f"the head node does not respond to node {to.node[:8]}")
         # A tenant must not be able to delay its own isolation.
         is_isolated = self._effective_placement_mode(entry) is PlacementMode.ISOLATED
         urgency = Urgency.PLANNED if is_isolated else Urgency.OPTIONAL

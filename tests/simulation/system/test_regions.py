@@ -84,6 +84,20 @@ def test_dedicated_database_wakes_in_a_region_that_cannot_reach_the_head():
     run(case, [Tenant("asleep", "weur", "dedicated", users=())])
 
 
+def test_promotion_does_not_delay_a_failover_in_a_region_that_cannot_reach_the_head():
+    async def case(one):
+        (tenant,) = one.tenants
+        cut_from_the_head(one, "weur")
+        for _ in range(8):
+            await one.use(tenant, "weur")
+            await asyncio.sleep(2)
+        one.promise(20, [])
+        one.system.kill(one.system.guests[tenant.primary][0].name)
+        await one.use(tenant, "weur")
+
+    run(case, [Tenant("asleep", "weur", "dedicated", users=())])
+
+
 def test_dedicated_database_survives_a_crash_in_a_region_that_cannot_reach_the_head():
     async def case(one):
         cut_from_the_head(one, "weur")
