@@ -34,7 +34,7 @@ class RestoredBackup(msgspec.Struct, frozen=True):
     Attributes:
         cold: The location that was filled from the backup at `location`.
         began_us: When the backup began, or 0 if the store has no record.
-        outdated: The databases that failed in that backup, and have the state of an earlier one.
+        outdated: The databases that failed in that backup or had been erased, and have the state of an earlier one.
         truncated: The databases that were restored only up to a gap.
         damaged: Why each of these databases cannot be restored.
     """

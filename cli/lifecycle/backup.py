@@ -252,7 +252,9 @@ def _build_report(
     damaged: dict[str, str] = {}
     for backup in backups:
         warnings |= dict.fromkeys(
-            backup.outdated, "it failed in that backup, and has the state of an earlier one"
+            backup.outdated,
+            "it failed in that backup or had been erased, and has the state of an earlier one. "
+            "If it was erased, erase it again",
         )
         warnings |= dict.fromkeys(backup.truncated, "it is restored only up to a gap")
         damaged |= backup.damaged

@@ -76,7 +76,9 @@ def extract_database(
             archive = Archive(store, database_id)
             saved = record.states.get(database_id) if record else None
             if record and saved and saved.backup_us != record.began_us:
-                notes.append(f"the last backup failed for the database with id {database_id}")
+                notes.append(
+                    f"the last backup failed for the database with id {database_id}, or it had been erased"
+                )
             saved = saved or survey.find_state(archive)
             return _restore(archive, saved, moment, temporary, notes.append if up_to_gap else None)
 

@@ -568,4 +568,6 @@ def test_restore_warns_of_a_database_that_was_erased_between_the_two_backups(sit
             raylite.delete_database("patients", erase=True)
         cli(*command)
     cli("cold", "copy", eu, new := site.folder / "eu-new")
-    assert "Warning: patients: " in site.restore("--jurisdiction", f"eu=local@{new}")
+    output = " ".join(site.restore("--jurisdiction", f"eu=local@{new}").split())
+    assert "Warning: patients: " in output
+    assert "If it was erased, erase it again." in output
