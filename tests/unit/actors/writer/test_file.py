@@ -205,9 +205,15 @@ def test_after_a_snapshot_nobody_else_copies_what_is_not_committed_into_the_file
     next_one.write("INSERT INTO t VALUES ('not confirmed')")
     look = "import sqlite3, sys; c = sqlite3.connect(sys.argv[1]); c.execute('SELECT * FROM t').fetchall(); c.close()"
     subprocess.run([sys.executable, "-c", look, str(next_one.generation.database_path)], check=True)
+    # A recent SQLite skips that checkpoint even without the lock, so test the lock itself too.
+    lock = "import fcntl, sys; fcntl.lockf(open(sys.argv[1], 'r+b'), fcntl.LOCK_EX | fcntl.LOCK_NB)"
+    locker = subprocess.run(
+        [sys.executable, "-c", lock, next_one.generation.database_path], capture_output=True, check=False
+    )
     copied = b"not confirmed" in next_one.image
     next_one.close()
     assert not copied
+    assert b"BlockingIOError" in locker.stderr
 
 
 @pytest.mark.slow
