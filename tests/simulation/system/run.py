@@ -143,7 +143,9 @@ async def everything(system: System, hosted_share: float = HOSTED) -> Report:  #
             use(
                 "traveller",
                 "enam",
-                lambda driver: Traveller(driver, "past", Random(f"past {system.seed}")).run(12),
+                lambda driver: Traveller(
+                    driver, "past", Random(f"past {system.seed}"), faults.damaged_databases
+                ).run(12),
             )
         if "comes and goes" in steps:
             use(

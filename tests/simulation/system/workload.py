@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from datetime import UTC, datetime
 from itertools import islice
 from random import Random
@@ -199,10 +199,11 @@ class Traveller:
     """Alone with one database, goes back in its time: reads what was, restores it, forks it, verifies it.
 
     known: states that it has seen, with their bookmarks and, if nothing was written for a while, a time in it.
+    damaged: the databases of which a fault has damaged a file. A primary may report that it took such a file over.
     """
 
-    def __init__(self, driver: Driver, name: str, chance: Random) -> None:
-        self._driver, self._name, self._chance = driver, name, chance
+    def __init__(self, driver: Driver, name: str, chance: Random, damaged: Container[str] = ()) -> None:
+        self._driver, self._name, self._chance, self._damaged = driver, name, chance, damaged
         self._known: list[tuple[str, float, list[int]]] = []
         self.done: Counter[str] = Counter()
 
@@ -235,6 +236,8 @@ class Traveller:
                     await self._fork(database, f"{self._name}-{number}", bookmark, then)
                 else:
                     problems = (await database.verify()).problems
+                    if self._name in self._damaged:
+                        problems = [one for one in problems if "took over a damaged file" not in one]
                     if problems:
                         raise Violation(f"cold storage of {self._name}: {problems}")
                 self.done[kind] += 1
