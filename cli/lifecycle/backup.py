@@ -38,6 +38,7 @@ from raylite.protocol.jurisdictions import (
 from raylite.protocol.system import (
     REGION_OF_UNLABELLED_NODES,
     REGISTRY_ACTOR_NAME,
+    REGISTRY_DATABASE_NAME,
     retention_days_to_seconds,
 )
 from raylite.router.background import background
@@ -107,6 +108,7 @@ def back_up(
             for warning in one.verification.warnings:
                 _warn(f"in {one.position.name}, {warning}")
         found = [*map(_build_backup_result, results.values())]
+        found.sort(key=lambda one: (one.name != REGISTRY_DATABASE_NAME, one.name))
         if failed := sum(bool(one.problem) for one in found):
             output.print_note(
                 f"The backup failed for {failed} of {len(found)} databases. "

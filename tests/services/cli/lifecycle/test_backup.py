@@ -28,7 +28,11 @@ def test_backup_holds_the_catalogue_and_writes_that_were_not_uploaded_yet(tmp_pa
             database.verify()
             database.exec("INSERT INTO t VALUES (1)")
         rows = json.loads(cli("backup", copy / "cold", "--data", data, "--json").stdout)
-    assert {row["name"]: row["problem"] for row in rows} == {"_registry": "", "dedicated": "", "shared": ""}
+    assert [(row["name"], row["problem"]) for row in rows] == [
+        ("_registry", ""),
+        ("dedicated", ""),
+        ("shared", ""),
+    ]
     assert cold_rows(copy) == {"dedicated": [1], "shared": [1]}
 
 
