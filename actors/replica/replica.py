@@ -26,6 +26,7 @@ from raylite.actors.replica.database import ReplicaDatabase, VisibleLogPositionT
 from raylite.actors.replica.reads import PendingReads
 from raylite.actors.replica.subscription import LogSubscription
 from raylite.actors.scheduler.cursors import Cursor, CursorManager
+from raylite.actors.scheduler.job import wait_until
 from raylite.actors.scheduler.past_read import run_time_travel_query
 from raylite.actors.scheduler.read_pool import PinnedRead, ReadResultWithLogPosition
 from raylite.actors.scheduler.request import ScheduledRequest
@@ -102,6 +103,7 @@ class Replica(ActorService):
         self._time_travel: ReplicaTimeTravelReader | None = None
         self.live_query_server: LongPollServer | None = None
         self.idle_timer = IdleTimer()
+        self._rejects_transactions_until = 0.0
         self._open_finished = asyncio.Event()
         self._idempotent_shutdown = RunOnceShutdown()
         self.spawn(self._open_database_and_subscribe())
@@ -328,6 +330,8 @@ class Replica(ActorService):
             if not (transactions and (query.step or await self._wait_for_bookmark(query.bookmark))):
                 raise Unreachable(self.name, "the replica has not caught up with the session")
             self._raise_if_not_running()
+            if not query.step and boottime() < self._rejects_transactions_until:
+                raise Unreachable(self.name, "the replica is about to move")
             request.cursor = self._prepare_cursor(query)
             try:
                 execution, position = await self._pending_reads.run_read_in_pool(
@@ -339,6 +343,14 @@ class Replica(ActorService):
             self._rebuild_corrupt_file(execution.error)
             raise Unreachable(self.name, "the replica is rebuilding its corrupt file")
         return self.query_responder.build_response(query, execution, position, request.arrived_at)
+
+    async def drain_transactions(self, seconds: float) -> None:
+        """Wait up to `seconds` for the open transactions, before a move. For a while, new ones begin elsewhere."""
+        self._rejects_transactions_until = boottime() + seconds + limits.RESTART_AFTER_QUIESCE_SECONDS
+        if transactions := self._pending_reads.transactions:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(seconds):
+                    await wait_until(lambda: not transactions.has_snapshots)
 
     def _restart_wal(self) -> None:
         if self._database.is_checkpoint_due and not self.is_fenced:

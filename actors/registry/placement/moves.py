@@ -22,6 +22,7 @@ from raylite.actors.registry.placement.host_supervisor import HostSupervisor
 from raylite.actors.registry.placement.hosts import Destination, HostPool
 from raylite.actors.registry.placement.locations import ActorLocations
 from raylite.actors.registry.placement.reconciler import DatabaseActorReconciler
+from raylite.actors.replica.replica import Replica
 from raylite.policies.failover import Urgency
 from raylite.policies.placement.actors import database_wish
 from raylite.protocol import limits
@@ -36,6 +37,8 @@ PRIMARY_DRAIN_TIMEOUT_SECONDS: Final = 2.0
 """Time that a move waits for a primary's queries and transactions. New queries wait meanwhile."""
 _PRIMARY_DRAIN_RETRY_SECONDS: Final = 1.0
 """Pause between two attempts to drain a primary. It is longer than a client's longest pause between retries."""
+_REPLICA_DRAIN_SECONDS: Final = 2.0
+"""Time that an optional move waits for a replica's transactions, before it ends them."""
 _MAX_CONCURRENT_GUEST_MOVES: Final = 16
 
 
@@ -85,6 +88,10 @@ class DatabaseMover:
                     return False
                 with self._locations.blame(node, seen.name):
                     await self._locations.unless_lost(to.host, self._prepare_node(seen, node, urgency))
+            if not is_serving and urgency is Urgency.OPTIONAL:
+                with contextlib.suppress(Error):
+                    replica_proxy = self._cluster.actor_proxy(Replica, actor, host=old_host)
+                    await replica_proxy.drain_transactions(_REPLICA_DRAIN_SECONDS)
             async with self._databases.lock_database_name(seen.name):
                 entry = self._databases.find_active_database(seen.name)
                 if not (

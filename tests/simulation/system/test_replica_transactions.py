@@ -10,10 +10,13 @@ from tests.simulation.system.test_cursors import ALL, EXPECTED, filled
 from tests.simulation.system.test_transactions import took
 from tests.simulation.system.workload import Ledger, Traveller, check, move, prepared, use_sessions
 
+from raylite.actors.registry.placement.hosts import Destination
 from raylite.actors.replica.replica import Replica
+from raylite.policies.failover import Urgency
 from raylite.protocol import limits
 from raylite.protocol.config import Config
 from raylite.protocol.errors import ParameterError, StatementError, TransactionLost
+from raylite.protocol.system import REGISTRY_ACTOR_NAME
 
 pytestmark = pytest.mark.slow
 
@@ -153,3 +156,26 @@ def test_open_snapshot_neither_delays_the_log_nor_keeps_the_wal_large():
         assert system.service(REPLICA)._database.wal_bytes < limits.WAL_CHECKPOINT_BYTES
 
     used(use)
+
+
+@pytest.mark.parametrize("ends", [True, False])
+def test_optional_move_of_a_replica_waits_briefly_for_its_transaction(ends):
+    async def use(system, driver):
+        await filled(driver)
+        session = await distant_session(driver)
+        registry, replica = system.service(REGISTRY_ACTOR_NAME), system.service(REPLICA)
+        entry = registry._databases.find_active_database("shop")
+        tx = await begun(session)
+        registry.move_actor = registry._placer._mover.move
+        arguments = entry, REPLICA, Destination("host:weur:0"), Urgency.OPTIONAL
+        moved = asyncio.ensure_future(driver.peers.call(REGISTRY_ACTOR_NAME, "move_actor", *arguments))
+        await asyncio.sleep(0.5)
+        async with session.transaction(read_only=True, anywhere=True) as later:
+            assert await served_by(later) != REPLICA
+        assert await served_by(tx) == REPLICA
+        if ends:
+            await tx.commit()
+        await until(lambda: replica.is_fenced, 0.5 if ends else 2)
+        assert await moved
+
+    used(use, config=Config(placement="shared"))
