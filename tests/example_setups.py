@@ -392,6 +392,10 @@ SETUPS = {
         "list": Setup(prints="0001"),
         "--parallel": Setup(then=sql("SELECT * FROM invoices", "tenant-acme")),
     },
+    "docs/operations/security.md": {
+        "untrusted": Setup(UP, then="raylite placement untrusted | grep isolated"),
+        "actor_ports": Setup("raylite down"),
+    },
     "docs/operations/monitoring.md": {
         "--follow": Setup(f"{UP}; {FILL}", prints="shop", interrupt=True),
         "raylite prometheus": Setup(then="grep -q raylite-alerts.yml prometheus.yml"),
