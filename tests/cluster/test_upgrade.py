@@ -16,6 +16,7 @@ from tests.releases import add
 from tests.services.http_server import unassigned_port
 
 import raylite
+from raylite.protocol.versions import DATA_FORMAT_VERSION
 
 CURRENT = [sys.executable, "-P", "-m", "raylite.cli.main"]
 OLD_PROGRAM = """
@@ -123,7 +124,7 @@ def test_queries_pause_and_an_open_transaction_finishes(old, connect, tmp_path):
     assert [row[0] for row in shop.prepare("SELECT n FROM t ORDER BY n").raw()] == [*range(written.result())]
     assert stock.prepare("SELECT sum(n) AS n FROM t").first("n") == 1
     assert f"Restart the program with raylite {release}" in finish(old_program, 1)
-    refusal = "takes over from releases" if old is CURRENT else "can only read versions 1 to 5"
+    refusal = "takes over from releases" if old is CURRENT else f"has format version {DATA_FORMAT_VERSION}"
     assert refusal in run(old, "upgrade", status=3)
     status = json.loads(start(new, "status", "--json").communicate(timeout=60)[0])
     assert (status["settings"]["query_seconds"], status["settings"]["transaction_seconds"]) == (120, 120)
