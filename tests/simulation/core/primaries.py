@@ -35,6 +35,8 @@ from raylite.protocol.quorum import Members
 
 LATE_SECONDS = 0.5
 CHECK_SECONDS = 3.0
+COMPARE_SECONDS = 15.0
+"""A real host compares once a minute, which is longer than a run has to heal."""
 
 
 class Directory:
@@ -84,6 +86,7 @@ class Primary(Process):
         self._tick()
         if around.on_demand:
             self.every(CHECK_SECONDS, self._check_followers)
+            self.every(COMPARE_SECONDS, self._compare_commit_positions)
 
     def _check_followers(self) -> None:
         """Resume for a silent follower, as a host does once that follower responds to its heartbeat."""
@@ -92,6 +95,15 @@ class Primary(Process):
             leader.members.all_members
         ):
             self.carry_out(self.core.send_due_heartbeats_and_probes(self.now()))
+
+    def _compare_commit_positions(self) -> None:
+        """Resume if a follower has another commit position, as a host does. That stops a superseded idle primary."""
+        for member in self.core.followers_to_connect:
+            follower = self.around.follower(member.follower)
+            responds = follower.alive and self.around.network.reaches(follower, self)
+            if responds and follower.log and follower.log.commit_position != self.core.commit_position:
+                self.carry_out(self.core.send_due_heartbeats_and_probes(self.now()))
+                return
 
     def resume(self) -> None:
         """As SIGCONT does."""

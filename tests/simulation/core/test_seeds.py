@@ -26,7 +26,7 @@ def test_no_seed_breaks_a_promise(capsys: pytest.CaptureFixture[str]) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [187, 2918, 7153])
+@pytest.mark.parametrize("seed", [187, 2918, 7153, 16514843179])
 def test_seeds_that_once_failed(seed: int) -> None:
     """187: a follower was never brought up to date; 2918: writes waited for both sets as a change of members ended;
     7153: a replica that missed that its log had diverged was told nothing more."""
