@@ -137,6 +137,7 @@ async def everything(system: System, hosted_share: float = HOSTED) -> Report:  #
                     rest=rest,
                     calm=calm,
                     takeover_seconds=takeover_seconds,
+                    kills_replicas="replica killed" in kinds,
                 ),
             )
         if "travels" in steps:

@@ -16,7 +16,7 @@ from raylite.client.database import AsyncDatabase
 from raylite.client.sessions import AsyncSession
 from raylite.client.statements import AsyncStatement
 from raylite.protocol import limits
-from raylite.protocol.errors import DatabaseNotFound, Error, OutcomeUnknown, PartlyApplied
+from raylite.protocol.errors import DatabaseNotFound, Error, OutcomeUnknown, PartlyApplied, TransactionLost
 from raylite.protocol.system import REGISTRY_ACTOR_NAME, primary_actor_name
 from raylite.runtime.platform import machine
 
@@ -79,11 +79,13 @@ async def use_sessions(
     *,
     calm: bool,
     takeover_seconds: float = 0.0,
+    kills_replicas: bool = False,
 ) -> None:
     """Writes and reads in sessions that wander between regions. rest: now and then nobody asks for so long.
 
     calm: nothing happens that may keep a query from being answered soon; else some writes have too little time.
     takeover_seconds: how much longer a query of a calm run may take, because a takeover waits for followers.
+    kills_replicas: even a calm run may lose a read-only transaction, whose snapshot ends with its replica.
     """
     seconds = CALM_SECONDS + takeover_seconds if calm else 10.0
 
@@ -146,6 +148,7 @@ async def use_sessions(
     for number in numbers:
         kinds = ("write", "batch", "crowd", "read", "wander", "transaction", "snapshot")
         kind = chance.choices(kinds, (5, 1, 1, 3, 1, 2, 2))[0]
+        anywhere = kind == "snapshot" and number % 3 > 0
         try:
             if kind == "read":
                 found = await _rows(session.prepare("SELECT n FROM t"), seconds)
@@ -156,9 +159,7 @@ async def use_sessions(
                     await write(writer := databases[0].with_session(session.bookmark), [number])
                     seen |= ledger.acknowledged & {number}
                     session = databases[-1].with_session(writer.bookmark)
-                await _read_snapshot(
-                    session, ledger, seen, chance.uniform(0, 1), seconds, anywhere=number % 3 > 0
-                )
+                await _read_snapshot(session, ledger, seen, chance.uniform(0, 1), seconds, anywhere=anywhere)
             elif kind == "wander":
                 session = chance.choice(databases).with_session(session.bookmark)
             elif kind == "crowd":
@@ -170,7 +171,7 @@ async def use_sessions(
                 await (transact if kind == "transaction" else write)(session, both)
                 seen |= ledger.acknowledged.intersection(both)
         except Error as error:
-            if calm:
+            if calm and not (kills_replicas and anywhere and isinstance(error, TransactionLost)):
                 raise Violation(f"{ledger.name}: a {kind} failed: {error}") from error
         await asyncio.sleep(rest if chance.random() < 0.05 else chance.uniform(0, 0.2))
 
