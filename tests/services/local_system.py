@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import secrets
+import time
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
@@ -20,7 +21,7 @@ from raylite.actors.storage.files import FileSystem
 from raylite.protocol import limits
 from raylite.protocol.catalogue import DatabaseEntry
 from raylite.protocol.database_limits import NO_LIMITS
-from raylite.protocol.errors import Error, Unreachable
+from raylite.protocol.errors import Error, NoQuorum, Unreachable
 from raylite.protocol.query import (
     RESEND_AS_WRITE_RESPONSE,
     Answer,
@@ -44,6 +45,7 @@ from raylite.runtime.stream.handshake import Endpoint, Identity
 from raylite.runtime.stream.server import connect
 
 REGIONS = ("enam", "weur", "apac")
+QUORUM_RETRY_SECONDS = 1.0
 
 
 def short_quorum_wait():
@@ -244,8 +246,12 @@ class LocalSystem:
         return answer
 
     async def ask(self, actor: str, message: m.FollowerRequest | Query) -> object:
-        """Asks until the actor is there and open, for ten seconds, or as long as the query has if that is longer."""
+        """Asks until the actor is there and open, for ten seconds, or as long as the query has if that is longer.
+
+        Like the router, it retries `NoQuorum` briefly: after a stall, the followers need a moment to respond again.
+        """
         seconds = max(10.0, message.seconds) if isinstance(message, Query) else 10.0
+        quorum_deadline = None
         async with asyncio.timeout(seconds):
             while True:
                 try:
@@ -254,6 +260,11 @@ class LocalSystem:
                         raise error_from_failure(reply)
                     return reply
                 except Unreachable:
+                    await asyncio.sleep(0.02)
+                except NoQuorum:
+                    quorum_deadline = quorum_deadline or time.monotonic() + QUORUM_RETRY_SECONDS
+                    if time.monotonic() > quorum_deadline:
+                        raise
                     await asyncio.sleep(0.02)
                 except Error as error:
                     if type(error).__name__ != "NotPrimary":

@@ -195,7 +195,7 @@ def test_writes_go_on_without_two_followers_and_are_refused_without_three(tmp_pa
         with pytest.raises((OutcomeUnknown, NoQuorum)):
             await system.query(PRIMARY, "INSERT INTO t VALUES (2, 'three are gone')")
         with pytest.raises(NoQuorum):
-            await system.query(PRIMARY, "INSERT INTO t VALUES (3, 'refused at once')", seconds=0.5)
+            await system.ask_once(PRIMARY, "INSERT INTO t VALUES (3, 'refused at once')")
         for index in range(3):
             system.start_follower(index)
 
