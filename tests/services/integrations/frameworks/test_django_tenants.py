@@ -58,6 +58,7 @@ def test_tenants_stay_apart(django_project):
     ("first", "count"),
     [(0, 15), pytest.param(15, 60, marks=pytest.mark.slow), pytest.param(75, 300, marks=pytest.mark.release)],
 )
+@pytest.mark.timeout(600)
 def test_rows_land_in_the_tenant_that_the_code_names(django_project, first, count):
     script = shutil.copy(Path(__file__).with_name("django_nesting.py"), django_project.folder)
     django_project.env["DJANGO_SETTINGS_MODULE"] = "notes.settings"
