@@ -397,7 +397,7 @@ def find_orphaned_forks(store: Store, known: Collection[str], now: float) -> set
     objects is deleted. `now` is the store's time.
     """
     found: set[str] = set()
-    for pin in (pin for one in known for pin in list_fork_retention_pins(store, one)):
+    for pin in (pin for one in sorted(known) for pin in list_fork_retention_pins(store, one)):
         fork_id = names.fork_id_of_retention_pin(pin.name)
         if pin.modified_at > now - UNREFERENCED_OBJECT_GRACE_SECONDS:
             continue

@@ -8,6 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from tests.simulation.system import chores
 from tests.simulation.system.room import play
 from tests.simulation.system.run import everything
 
@@ -25,10 +26,12 @@ def test_no_seed_breaks_a_promise(first: int) -> None:
 
 
 @pytest.mark.release
-def test_a_seed_always_does_the_same_also_in_another_process() -> None:
-    here = play(7, everything)
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize(("seed", "flags"), [(7, []), (7320699021, ["--chores"])])
+def test_a_seed_always_does_the_same_also_in_another_process(seed, flags) -> None:
+    here = play(seed, chores.chores, **chores.options(seed)) if flags else play(seed, everything)
     there = subprocess.run(
-        [sys.executable, "-m", "tests.simulation.system", "--seed", "7"],
+        [sys.executable, "-m", "tests.simulation.system", "--seed", str(seed), *flags],
         cwd=ROOT, env=os.environ | {"PYTHONHASHSEED": "1", "PYTHONPATH": f"{ROOT}/src{os.pathsep}{ROOT}"},
         capture_output=True, text=True, check=True, timeout=500,
     )  # fmt: skip
