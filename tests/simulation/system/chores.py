@@ -294,4 +294,7 @@ class Campaign:
                 found = {n for (n,) in await (await database.at(bookmark)).prepare("SELECT n FROM t").raw()}
                 assert least <= found <= most, bookmark
                 self.steps["restores bookmarks"] += 1
-        assert not (await database.verify()).problems
+        problems = (await database.verify()).problems
+        if tenant.database_id in self.faults.damaged_databases:
+            problems = [one for one in problems if "took over a damaged file" not in one]
+        assert not problems, problems

@@ -35,6 +35,7 @@ class Faults:
     def __init__(self, system: System, chance: Random) -> None:
         self.happened: Counter[str] = Counter()
         self.damaged_databases: set[str] = set()
+        """Names and ids."""
         self._system, self._chance = system, chance
         self._disks: set[str] = set()
         self._drains: asyncio.Task[None] | None = None
@@ -269,7 +270,7 @@ class Faults:
         if name is None or service is None:
             return False
         self._note(f"{name} killed, its copy damaged")
-        self.damaged_databases.add(service.config.database)
+        self.damaged_databases |= {service.config.database, service.config.database_id}
         self._system.kill(name)
         for file in sorted(service.data_subdirectory(service.config.directory).glob("generation-*/database")):
             size = file.stat().st_size
