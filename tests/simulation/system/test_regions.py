@@ -4,7 +4,7 @@ import asyncio
 from random import Random
 
 import pytest
-from tests.simulation.system import regions, world
+from tests.simulation.system import ray_model, regions, world
 from tests.simulation.system.helpers import played
 from tests.simulation.system.ray_model import Topology
 from tests.simulation.system.regions import lose_region
@@ -57,6 +57,17 @@ def test_database_survives_the_loss_of_a_region_with_three_zones():
         await lose_region(one, "enam", power=True, seconds=0)
 
     run(case, hosted("enam", "weur"), world.SERVES, topology=THREE_ZONES)
+
+
+def test_system_recovers_when_most_machines_refuse_calls_long_before_ray_runs_on_them(monkeypatch):
+    async def case(one):
+        assert one.region_of(REGISTRY_ACTOR_NAME) == "enam"
+        monkeypatch.setattr(ray_model, "NODE_START_SECONDS", (30.0, 31.0))
+        await lose_region(one, "enam", power=True, seconds=12)
+        await one.expect_convergence()
+
+    topology = Topology([(one, "") for one in ("enam", "enam", "enam", "weur", "apac")], "weur")
+    run(case, hosted("enam"), topology=topology)
 
 
 @pytest.mark.parametrize("placement", ["auto", "dedicated"])
