@@ -157,6 +157,18 @@ class History:
                     goal = Archive(store, fork_id).read_state().newest_restore_point.bookmark
                     assert _rows(store, fork_id, goal, folder) == self.states[bookmark][1]
                     self.steps["forks"] += 1
+                    if raw is self.system.bucket:
+                        _check_inherited_objects(Archive(store, fork_id), store)
+
+
+def _check_inherited_objects(fork, store):
+    """A fork soon has a snapshot of its own. Its first manifest must stay usable until it expires."""
+    for name, _ in fork.list_snapshots()[:1]:
+        try:
+            retention.verify_snapshot_objects(fork, retention.read_manifest(store, name))
+        except Error:
+            if name in dict(fork.list_snapshots()):
+                raise
 
 
 def _rows(store, database_id, goal, folder):
