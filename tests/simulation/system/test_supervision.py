@@ -33,7 +33,8 @@ def with_actor(name, case):
     async def use(system, driver):
         database = await created(driver, "a", "weur")
         await until(lambda: name in system.actors and system.actors[name].up.is_set())
-        await asyncio.sleep(1)
+        # The registry may first move the routing actor away from the standby.
+        await asyncio.sleep(30 if name == ROUTING_ACTOR_NAME else 1)
         await case(system, system.actors[name])
         await insert(database, 1)
         assert await rows(database) == [1]
