@@ -51,7 +51,7 @@ def ignoring(*faults):
 
 MUTANTS = {
     "stays on a failed disk": (0, SERVES, ignoring(Fault.CANNOT_WRITE)),
-    "stays without a quorum": (24, SERVES, ignoring(Fault.NO_QUORUM)),
+    "stays without a quorum": (30, SERVES, ignoring(Fault.NO_QUORUM)),
     "stays where it cannot open": (3, "databases return to their files", ignoring(Fault.CANNOT_OPEN)),
     "stays where its download hangs": (
         52,
@@ -64,8 +64,8 @@ MUTANTS = {
         (node_watch, "count_silence", lambda before, seconds, **_: before + seconds),
     ),
     "no witnesses": (8, "working primaries stay", (Follower, "can_reach", returning(False))),
-    "standby ignores the report": (30, SERVES, (Standby, "_would_do_better", returning(False))),
-    "standby waits for every lease": (35, SERVES, (Standby, "_is_registry_lost", lambda *_: False)),
+    "standby ignores the report": (14, SERVES, (Standby, "_would_do_better", returning(False))),
+    "standby waits for every lease": (50, SERVES, (Standby, "_is_registry_lost", lambda *_: False)),
     "registry never moves itself": (47, SERVES, (OwnHealth, "_leave", returning(True))),
     "moves before the download": (
         4,

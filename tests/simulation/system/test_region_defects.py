@@ -61,7 +61,7 @@ def failing_reads_are_no_fault(patch):
         (actors_report_their_intended_region, 0, world.REPORTS),
         (silence_is_no_fault, 9, world.SERVES),
         (silence_is_no_fault, 16, world.SERVES),
-        (failing_reads_are_no_fault, 23, world.SERVES),
+        (failing_reads_are_no_fault, 71, world.SERVES),
     ],
 )
 def test_campaign_finds_the_defect(defect, seed, check, monkeypatch):
