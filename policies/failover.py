@@ -67,7 +67,7 @@ class NodeReport(NamedTuple):
     Attributes:
         silent_seconds: Its silence so far. See `count_silence`.
         may_be_starting: Whether it has never responded, or only one of its processes was asked.
-        is_reached_by_quorum: Whether a quorum of followers reaches it, although the observer does not.
+        is_reached_by_quorum: Whether a quorum of followers that can write reaches it, although the observer does not.
         disk_problem: Why it cannot write, or "".
     """
 

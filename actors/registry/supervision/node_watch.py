@@ -164,11 +164,15 @@ class NodeWatch:
 
     def _judge(self) -> None:
         before, self.states, self.reports = self.states, {}, {}
+        # A follower that cannot write still grants leases, but helps no primary to commit.
+        witnesses = {
+            name for name, node in self._nodes.items() if name in self._heard and not node.disk_problem
+        }
         for name, node in self._nodes.items():
             report = self.reports[name] = NodeReport(
                 node.silent_seconds,
                 not node.has_responded or len(self._probes[name]) == 1,
-                self._is_quorum({name, *(node.reached_from & self._heard)}, self._members()),
+                self._is_quorum({name, *(node.reached_from & witnesses)}, self._members()),
                 node.disk_problem,
             )
             state = report.state(self.lease_seconds)
