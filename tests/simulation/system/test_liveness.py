@@ -16,7 +16,6 @@ from raylite.actors.follower.follower import Follower
 from raylite.actors.primary.members import FollowerRejoiner
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.failover import failover
-from raylite.actors.registry.failover.own_health import OwnHealth
 from raylite.actors.registry.followers.vacancies import Vacancies
 from raylite.actors.registry.placement.locations import ActorLocations
 from raylite.actors.registry.placement.moves import DatabaseMover
@@ -66,7 +65,6 @@ MUTANTS = {
     "no witnesses": (8, "working primaries stay", (Follower, "can_reach", returning(False))),
     "standby ignores the report": (14, SERVES, (Standby, "_would_do_better", returning(False))),
     "standby waits for every lease": (50, SERVES, (Standby, "_is_registry_lost", lambda *_: False)),
-    "registry never moves itself": (47, SERVES, (OwnHealth, "_leave", returning(True))),
     "moves before the download": (
         4,
         "a primary waits for the download",

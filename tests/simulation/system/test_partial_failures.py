@@ -3,6 +3,7 @@
 import asyncio
 import errno
 import os
+from contextlib import suppress
 from types import SimpleNamespace
 
 import pytest
@@ -15,6 +16,7 @@ from tests.simulation.system.test_liveness import returning
 from tests.simulation.system.test_placement import ask, created
 
 from raylite.actors.registry.catalogue.awake import primary_config
+from raylite.actors.registry.failover.own_health import OwnHealth
 from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
 from raylite.actors.registry.repair.membership import MembershipRepair
 from raylite.actors.registry.repair.reconciler import FollowerReconciler
@@ -24,7 +26,7 @@ from raylite.actors.storage.read_failures import READ_FAILURE_SECONDS
 from raylite.actors.writer import wal_reader
 from raylite.policies.placement.storage_nodes import NO_EXTRA_FOLLOWER_NODES
 from raylite.protocol import limits
-from raylite.protocol.errors import Unreachable
+from raylite.protocol.errors import Error, Unreachable
 from raylite.protocol.health import Readiness
 from raylite.protocol.replication import messages as m
 from raylite.protocol.system import Node
@@ -101,6 +103,28 @@ def test_registry_that_waited_for_a_quorum_gets_time_to_download_the_catalogue()
         await created(driver, "late")
         assert node_of(system, "registry") == without_file
 
+    used(use, **FIVE)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("moves", [True, False])
+def test_registry_must_move_itself_from_a_failed_disk_if_the_standby_does_not_help(moves, monkeypatch):
+    async def use(system, driver):
+        await fleet(system, driver, 0)
+        system.break_disk(node_of(system, "registry"))
+
+        async def create():
+            while True:
+                with suppress(Error):
+                    return await driver.entry("late")
+                await asyncio.sleep(1)
+
+        done, _ = await asyncio.wait([driver.start(create())], timeout=60)
+        assert bool(done) == moves
+
+    monkeypatch.setattr(Standby, "_would_do_better", returning(False))
+    if not moves:
+        monkeypatch.setattr(OwnHealth, "_leave", returning(True))
     used(use, **FIVE)
 
 
