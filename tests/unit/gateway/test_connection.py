@@ -10,8 +10,8 @@ from uvicorn.server import ServerState
 from raylite.gateway.connection import HttpConnection
 from raylite.protocol.limits import HTTP_HEAD_BYTES as LIMIT
 
-GET = b"GET / HTTP/1.1\r\n"
-CHUNKED = b"POST / HTTP/1.1\r\ntransfer-encoding: chunked\r\n\r\n"
+GET = b"GET / HTTP/1.1\r\nhost: a\r\n"
+CHUNKED = b"POST / HTTP/1.1\r\nhost: a\r\ntransfer-encoding: chunked\r\n\r\n"
 CASES = {
     "longest head": ((GET + b"a: ").ljust(LIMIT - 4, b"x") + b"\r\n\r\n", None),
     "long body": (CHUNKED + b"%x\r\n" % (3 * LIMIT) + bytes(3 * LIMIT), None),
