@@ -71,7 +71,10 @@ def users_of(temporary: Path) -> list[int]:
 
 
 def is_ray_itself(pid: int) -> bool:
-    command = Path(f"/proc/{pid}/cmdline").read_bytes().decode()
+    try:
+        command = Path(f"/proc/{pid}/cmdline").read_bytes().decode()
+    except (FileNotFoundError, ProcessLookupError):  # the process has ended since it was listed
+        return False
     return any(name in command.split("\0")[0] or name in command for name in RAY_PROCESSES)
 
 
