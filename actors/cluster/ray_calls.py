@@ -111,9 +111,8 @@ async def _await_registry_reply(registry: Any, reply: Any) -> Any:
                     "the actor did not respond and has been restarted",
                 )
         return waiting.result()
-    except (
-        ActorUnavailableError
-    ):  # a restarted machine can refuse at once, while Ray still lists its old actors
+    except ActorUnavailableError:
+        # A restarted machine can refuse at once, while Ray still lists its old actors.
         if boottime() >= _next_hang_check_at.get(registry, 0.0):
             _get_or_start_registry_hang_check(registry)
         raise
