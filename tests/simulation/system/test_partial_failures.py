@@ -108,7 +108,7 @@ def test_registry_that_waited_for_a_quorum_gets_time_to_download_the_catalogue()
 
 @pytest.mark.slow
 @pytest.mark.parametrize("moves", [True, False])
-def test_registry_must_move_itself_from_a_failed_disk_if_the_standby_does_not_help(moves, monkeypatch):
+def test_registry_leaves_a_failed_disk_without_the_standby(moves, monkeypatch):
     async def use(system, driver):
         await fleet(system, driver, 0)
         system.break_disk(node_of(system, "registry"))

@@ -59,7 +59,7 @@ def test_database_survives_the_loss_of_a_region_with_three_zones():
     run(case, hosted("enam", "weur"), world.SERVES, topology=THREE_ZONES)
 
 
-def test_system_recovers_when_most_machines_refuse_calls_long_before_ray_runs_on_them(monkeypatch):
+def test_system_recovers_after_most_machines_refuse_calls(monkeypatch):
     async def case(one):
         assert one.region_of(REGISTRY_ACTOR_NAME) == "enam"
         monkeypatch.setattr(ray_model, "NODE_START_SECONDS", (30.0, 31.0))
