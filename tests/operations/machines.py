@@ -25,7 +25,8 @@ ADDRESS = {
 
 Only regions.py has the other two bridges.
 """
-DISK_MEGABYTES = 400
+DISK_MEGABYTES = 800
+"""After a drain a node has two followers. A full disk must regain 96 MiB beside their journals."""
 _INIT = (
     'hostname "$1" && mount --bind "$2/boot_id" /proc/sys/kernel/random/boot_id && mount --bind "$2/hosts" /etc/hosts'
     " && echo up && while :; do sleep 3600 & wait; done"
