@@ -2,6 +2,7 @@
 
 import json
 import secrets
+import shutil
 import signal
 import sys
 import time
@@ -237,9 +238,13 @@ class Deployment:
                 assert time.monotonic() < deadline, f"{name} has no gateway"
                 time.sleep(1)
         while (status := self.status())["exit"] != 0 or status["tolerated_nodes"] < 2:
-            assert time.monotonic() < deadline, self.raylite("status", check=False)[1]
+            assert time.monotonic() < deadline, self._describe_health()
             time.sleep(3)
         say("the system has healed")
+
+    def _describe_health(self):
+        free = ", ".join(f"{name} {shutil.disk_usage(self.machines[name].data).free >> 20}" for name in STORAGE)
+        return f"{self.raylite('status', check=False)[1]}\nfree MiB: {free}"
 
     @contextmanager
     def step(self, name, *, may_fail=False):
