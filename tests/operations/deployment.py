@@ -243,7 +243,9 @@ class Deployment:
         say("the system has healed")
 
     def _describe_health(self):
-        free = ", ".join(f"{name} {shutil.disk_usage(self.machines[name].data).free >> 20}" for name in STORAGE)
+        free = ", ".join(
+            f"{name} {shutil.disk_usage(self.machines[name].data).free >> 20}" for name in STORAGE
+        )
         return f"{self.raylite('status', check=False)[1]}\nfree MiB: {free}"
 
     @contextmanager
