@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Awaitable
-from contextlib import suppress
+from contextlib import closing, suppress
 
 from raylite.actors.cold.catch_up import open_archive
 from raylite.actors.cold.prefetch import prefetch
@@ -121,17 +121,20 @@ class Follower(ActorService):
     async def can_reach(self, endpoint: Endpoint) -> bool:
         """Return whether an actor accepts a connection from this node, for a caller that cannot reach it."""
         try:
-            connection = await connect(
-                self.identity,
-                endpoint,
-                reject_all_requests,
-                tls=self.tls,
-                seconds=limits.PEER_UNRESPONSIVE_SECONDS,
-            )
+            (await self._connect_as_witness(endpoint)).close()
         except Error:
             return False
-        connection.close()
         return True
+
+    async def is_journal_full_at(self, endpoint: Endpoint) -> bool:
+        """Ask another follower whether its journal lacks space, for a caller that cannot reach it."""
+        with closing(await self._connect_as_witness(endpoint)) as connection:
+            reply = await connection.call(m.FindMissingLogsRequest("", ()), limits.PEER_UNRESPONSIVE_SECONDS)
+        return isinstance(reply, m.FindMissingLogsReply) and not reply.has_disk_space
+
+    async def _connect_as_witness(self, endpoint: Endpoint) -> Connection:
+        seconds = limits.PEER_UNRESPONSIVE_SECONDS
+        return await connect(self.identity, endpoint, reject_all_requests, tls=self.tls, seconds=seconds)
 
     def _has_disk_space(self) -> bool:
         """Return whether this node's disk has space for primaries. The preallocated journal outlasts their files."""

@@ -81,6 +81,11 @@ async def fill(mount: SmallMount, index: int) -> None:
     await says(f"follower:{index}", "ree space")
 
 
+async def witness_finds_full(index: int) -> bool:
+    _, endpoint = await ray_calls.call(f"follower:{index}", "node_health", seconds=5)
+    return await ray_calls.call("follower:4", "is_journal_full_at", endpoint, seconds=5)
+
+
 def test_followers_without_room(database: raylite.Database, disks: list[SmallMount]) -> None:
     """One or two hold nothing up; a third ends writes at once, with an error that says why; freed, all is well."""
 
@@ -90,6 +95,7 @@ def test_followers_without_room(database: raylite.Database, disks: list[SmallMou
             await fill(disks[index], index)
             await writers.acknowledges_after(time.monotonic(), 10)
         await says(primary, "follower:1 has no space left on its disk")
+        assert [await witness_finds_full(index) for index in (1, 2)] == [True, False]
         await fill(disks[2], 2)
         await says(primary, "follower:2 has no space left on its disk")
         began = time.monotonic()

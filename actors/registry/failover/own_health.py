@@ -58,7 +58,7 @@ class OwnHealth:
             began = boottime()
             readiness = await check_readiness(self._catalogue, self._disk, self._config())
             seconds = began - self._since - POLL_SECONDS
-            can_commit = not node.disk_problem or self._watch.can_commit(self._catalogue.members)
+            can_commit = not node.disk_problem or self._watch.may_commit_elsewhere(self._catalogue.members)
             self.report = PrimaryReport(node, trouble, seconds, readiness, can_commit)
             if seconds >= _STANDBY_FIRST_SECONDS:
                 self._lane.add(REGISTRY_ACTOR_NAME)

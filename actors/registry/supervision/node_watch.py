@@ -32,6 +32,8 @@ class _Node:
     disk_problem: str = ""
     endpoint: Endpoint | None = None
     reached_from: set[str] = field(default_factory=set)
+    is_journal_full: bool = False
+    """What a witness last found while the node was silent."""
 
 
 class NodeWatch:
@@ -96,6 +98,11 @@ class NodeWatch:
         working = NodeState.UP, NodeState.CUT_OFF
         return self._is_quorum([node for node, state in self.states.items() if state in working], members)
 
+    def may_commit_elsewhere(self, members: Members) -> bool:
+        """Like `can_commit`, but count every silent node, for an observer that may be the one that is cut off."""
+        nodes = [node for node, state in self.states.items() if state is not NodeState.CANNOT_WRITE]
+        return self._is_quorum(nodes, members)
+
     def _is_quorum(self, nodes: Collection[str], members: Members) -> bool:
         actors = {actor for node in nodes for actor in self._probes.get(node, ())}
         return is_quorum(members, (one for one in members.all_members if one.follower in actors))
@@ -153,26 +160,40 @@ class NodeWatch:
         with contextlib.suppress(Error):
             problem, endpoint = await self._proxy(actor).node_health()
             self._heard |= {name, actor}
-            node.has_responded, node.silent_seconds, node.reached_from = True, 0.0, set()
+            node.has_responded, node.silent_seconds = True, 0.0
+            node.reached_from, node.is_journal_full = set(), False
             if endpoint or problem:  # a host's one byte can fit on a full disk
                 node.disk_problem, node.endpoint = problem, endpoint or node.endpoint
 
     async def _ask_witness(self, node: _Node, endpoint: Endpoint, witness: str) -> None:
         with contextlib.suppress(Error):
-            is_reached = await self._proxy(self._probes[witness][0]).can_reach(endpoint)
-            (node.reached_from.add if is_reached else node.reached_from.discard)(witness)
+            follower = self._proxy(self._probes[witness][0])
+            if await follower.can_reach(endpoint):
+                node.reached_from.add(witness)
+                node.is_journal_full = await follower.is_journal_full_at(endpoint)
+            else:
+                node.reached_from.discard(witness)
+
+    def _find_unusable_nodes(self) -> set[str]:
+        """Return the nodes whose followers still grant leases, but help no primary to commit.
+
+        Return none if the observer's own quorum needs one of them. The silent nodes may then be the ones that commit.
+        """
+        found = {
+            name
+            for name, node in self._nodes.items()
+            if (node.disk_problem if name in self._heard else node.is_journal_full)
+        }
+        return found if self._is_quorum(self._heard - found, self._members()) else set()
 
     def _judge(self) -> None:
         before, self.states, self.reports = self.states, {}, {}
-        # A follower that cannot write still grants leases, but helps no primary to commit.
-        witnesses = {
-            name for name, node in self._nodes.items() if name in self._heard and not node.disk_problem
-        }
+        unusable = self._find_unusable_nodes()
         for name, node in self._nodes.items():
             report = self.reports[name] = NodeReport(
                 node.silent_seconds,
                 not node.has_responded or len(self._probes[name]) == 1,
-                self._is_quorum({name, *(node.reached_from & witnesses)}, self._members()),
+                self._is_quorum({name, *(node.reached_from & self._heard)} - unusable, self._members()),
                 node.disk_problem,
             )
             state = report.state(self.lease_seconds)

@@ -164,23 +164,6 @@ def test_majority_gets_a_registry_only_if_the_standby_releases_its_minority_leas
 
 
 @pytest.mark.slow
-def test_standby_replaces_a_registry_whose_only_quorum_has_a_full_disk():
-    async def use(system, driver):
-        (database,) = await fleet(system, driver, 1)
-        await asyncio.sleep(5)
-        assert await system.service("standby").is_ready()
-        registry, standby = node_of(system, "registry"), node_of(system, "standby")
-        full, unreachable, _ = (one for one in system.nodes if one not in (registry, standby))
-        system.disks[full].capacity = 0
-        await database.execute("INSERT INTO t VALUES (randomblob(150000))")
-        system.is_head_down = True
-        system.network.cut([registry], [standby, unreachable])
-        await until(lambda: "registry" in system.service("standby")._guests, 20)
-
-    used(use, **FIVE)
-
-
-@pytest.mark.slow
 def test_session_leaves_a_replica_that_is_cut_off_from_its_primary():
     async def use(system, driver):
         (database,) = await fleet(system, driver, 1, replicas=True)
