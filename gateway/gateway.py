@@ -102,7 +102,12 @@ class Gateway:
             staying = (one.id for one in await run_head_request(nodes.live_nodes) if not one.draining)
             others = {gateway_name(one, self.options.port) for one in staying}
             if not is_loopback(self.options.host) and others.isdisjoint(await gateways.list_gateway_names()):
-                await gateways.start_gateway(node, self.options.for_successor(), self.settings)
+                successor = self.options.for_successor()
+                try:
+                    await gateways.start_gateway(node, successor, self.settings)
+                except Unreachable:
+                    await draining  # if both nodes are on one machine, this frees the port
+                    await gateways.start_gateway(node, successor, self.settings)
                 log.write_log_event(
                     log.LogEvent("state", f"replaced by {gateway_name(node, self.options.port)}")
                 )

@@ -146,3 +146,30 @@ def test_gateway_on_a_draining_node_sends_clients_away_while_it_still_serves(run
             await actor.drain(0)
 
     background.run(case(), 60)
+
+
+def test_successor_on_the_same_machine_starts_once_the_port_is_free(running, monkeypatch):
+    monkeypatch.setattr(gc, "freeze", lambda: None)
+    monkeypatch.setattr(sys, "setswitchinterval", lambda _: None)
+    monkeypatch.setattr(gateway.log, "start_logging", lambda *_: None)
+    monkeypatch.setattr(gateway, "STOP_NOTICE_SECONDS", 0.3)
+    monkeypatch.setattr(gateway, "is_loopback", lambda _: False)  # the test listens on loopback only
+    region = raylite.connect("shop", create=True).info().region
+    options, started = replace(INSECURE, port=unassigned_port(), region=region), []
+
+    async def start(node, listen, _):
+        try:
+            gateway.open_listening_socket(listen).close()
+        except OSError as error:
+            raise Unreachable(node, str(error)) from error
+        started.append(node)
+
+    async def case():
+        actor = gateway.Gateway("gateway", options, settings)
+        await actor.up(options)
+        await actor.drain_and_start_successor("b")
+
+    monkeypatch.setattr(gateways, "start_gateway", start)
+    settings = api.settings()
+    background.run(case(), 60)
+    assert started == ["b"]
