@@ -102,12 +102,11 @@ class Gateway:
             staying = (one.id for one in await run_head_request(nodes.live_nodes) if not one.draining)
             others = {gateway_name(one, self.options.port) for one in staying}
             if not is_loopback(self.options.host) and others.isdisjoint(await gateways.list_gateway_names()):
-                successor = self.options.for_successor()
-                try:
-                    await gateways.start_gateway(node, successor, self.settings)
-                except Unreachable:
-                    await draining  # if both nodes are on one machine, this frees the port
-                    await gateways.start_gateway(node, successor, self.settings)
+                # If both nodes are on one machine, this gateway holds the port until the notice ends.
+                await retry(
+                    lambda: gateways.start_gateway(node, self.options.for_successor(), self.settings),
+                    {Unreachable: 2 * STOP_NOTICE_SECONDS},
+                )
                 log.write_log_event(
                     log.LogEvent("state", f"replaced by {gateway_name(node, self.options.port)}")
                 )

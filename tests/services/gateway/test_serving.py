@@ -148,21 +148,53 @@ def test_gateway_on_a_draining_node_sends_clients_away_while_it_still_serves(run
     background.run(case(), 60)
 
 
-def test_successor_on_the_same_machine_starts_once_the_port_is_free(running, monkeypatch):
+@pytest.fixture
+def leaving(running, monkeypatch):
+    """The options and settings of a real gateway that wants a successor, and gives 0.5 s of notice."""
     monkeypatch.setattr(gc, "freeze", lambda: None)
     monkeypatch.setattr(sys, "setswitchinterval", lambda _: None)
     monkeypatch.setattr(gateway.log, "start_logging", lambda *_: None)
-    monkeypatch.setattr(gateway, "STOP_NOTICE_SECONDS", 0.3)
-    monkeypatch.setattr(gateway, "is_loopback", lambda _: False)  # the test listens on loopback only
+    monkeypatch.setattr(gateway, "STOP_NOTICE_SECONDS", 0.5)
+    monkeypatch.setattr(gateway, "is_loopback", lambda _: False)  # the tests listen on loopback only
     region = raylite.connect("shop", create=True).info().region
-    options, started = replace(INSECURE, port=unassigned_port(), region=region), []
+    return replace(INSECURE, port=unassigned_port(), region=region), api.settings()
+
+
+def test_successor_takes_the_port_while_a_request_is_still_in_flight(leaving, monkeypatch):
+    options, settings = leaving
+    body, started = b'{"sql": "SELECT 1"}', asyncio.Event()
 
     async def start(node, listen, _):
         try:
             gateway.open_listening_socket(listen).close()
         except OSError as error:
             raise Unreachable(node, str(error)) from error
-        started.append(node)
+        started.set()
+
+    async def slow_body():
+        yield body[:1]
+        await started.wait()
+        yield body[1:]
+
+    async def case():
+        actor = gateway.Gateway("gateway", options, settings)
+        async with aiohttp.ClientSession(await actor.up(options)) as client:
+            drain = asyncio.create_task(actor.drain_and_start_successor("b"))
+            headers = {"content-type": "application/json"}
+            async with client.post("/d1/shop/query", data=slow_body(), headers=headers) as response:
+                assert (response.status, started.is_set()) == (200, True)
+            await drain
+
+    monkeypatch.setattr(gateways, "start_gateway", start)
+    background.run(case(), 60)
+
+
+def test_drain_ends_and_logs_why_if_no_successor_can_listen(leaving, monkeypatch):
+    options, settings = leaving
+    events = []
+
+    async def start(node, *_):
+        raise Unreachable(node, "the port is taken")
 
     async def case():
         actor = gateway.Gateway("gateway", options, settings)
@@ -170,6 +202,6 @@ def test_successor_on_the_same_machine_starts_once_the_port_is_free(running, mon
         await actor.drain_and_start_successor("b")
 
     monkeypatch.setattr(gateways, "start_gateway", start)
-    settings = api.settings()
+    monkeypatch.setattr(gateway.log, "write_log_event", events.append)
     background.run(case(), 60)
-    assert started == ["b"]
+    assert any("could not start a gateway" in str(one) and "the port is taken" in str(one) for one in events)
