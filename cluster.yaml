@@ -110,7 +110,7 @@ available_node_types:
 
 # `ray up` deletes no file on a node, so each release needs its own folder. Old modules would otherwise be installed.
 file_mounts:
-  ~/raylite-0.6.0: .
+  ~/raylite-0.7.0: .
   ~/.ray/auth_token: ~/.ray/auth_token
 # A change to a copied file restarts Ray on the workers, so this file is not among them.
 rsync_exclude: [".git", ".venv", ".hypothesis", "__pycache__", "cluster.yaml"]
@@ -118,11 +118,11 @@ rsync_filter: [".gitignore"]
 
 setup_commands:
   - sudo apt-get update && sudo apt-get install -y python3-venv
-  - python3 -m venv ~/venv && ~/venv/bin/pip install -c ~/raylite-0.6.0/constraints.txt ~/raylite-0.6.0
+  - python3 -m venv ~/venv && ~/venv/bin/pip install -c ~/raylite-0.7.0/constraints.txt ~/raylite-0.7.0
   - grep -q venv/bin ~/.bashrc || sed -i '1i export PATH=$HOME/venv/bin:$PATH RAY_AUTH_MODE=token' ~/.bashrc
   - grep -q RAY_gcs_rpc ~/.bashrc || sed -i '1i export RAY_gcs_rpc_server_reconnect_timeout_s=86400' ~/.bashrc
 head_setup_commands:
-  - ~/venv/bin/pip install -c ~/raylite-0.6.0/constraints.txt boto3
+  - ~/venv/bin/pip install -c ~/raylite-0.7.0/constraints.txt boto3
   - grep -q RAY_ADDRESS ~/.bashrc || sed -i '1i export RAY_ADDRESS=127.0.0.1:6379' ~/.bashrc
 worker_setup_commands: []
 

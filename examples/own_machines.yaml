@@ -41,13 +41,13 @@ auth:
 
 # `ray up` deletes no file on a node, so each release needs its own folder. Old modules would otherwise be installed.
 file_mounts:
-  ~/raylite-0.6.0: .
+  ~/raylite-0.7.0: .
   ~/.ray/auth_token: ~/.ray/auth_token
 rsync_exclude: [".git", ".venv", ".hypothesis", "__pycache__"]
 rsync_filter: [".gitignore"]
 
 setup_commands:
-  - python3 -m venv ~/venv && ~/venv/bin/pip install -c ~/raylite-0.6.0/constraints.txt ~/raylite-0.6.0
+  - python3 -m venv ~/venv && ~/venv/bin/pip install -c ~/raylite-0.7.0/constraints.txt ~/raylite-0.7.0
   - grep -q venv/bin ~/.bashrc || sed -i '1i export PATH=$HOME/venv/bin:$PATH RAY_AUTH_MODE=token' ~/.bashrc
   - grep -q RAY_gcs_rpc ~/.bashrc || sed -i '1i export RAY_gcs_rpc_server_reconnect_timeout_s=86400' ~/.bashrc
 

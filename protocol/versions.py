@@ -6,7 +6,7 @@ from typing import Final
 
 from raylite.protocol.errors import UnsupportedVersion
 
-RELEASE: Final = "0.6.0"
+RELEASE: Final = "0.7.0"
 """The version of this release. Other releases read `RELEASE` and `PROTOCOL` on a node, so both names must stay."""
 
 DATA_FORMAT_VERSION: Final = 7
@@ -15,7 +15,7 @@ DATA_FORMAT_VERSION: Final = 7
 Raise it whenever the previous release could misread anything that this one stores. Every earlier format stays readable.
 """
 
-PROTOCOL: Final = 11
+PROTOCOL: Final = 12
 """The version of the messages and actor calls between processes.
 
 All processes of a cluster must use the same version. Raise it with each release, because actors recognize a program
