@@ -9,7 +9,7 @@ from raylite.protocol.errors import UnsupportedVersion
 RELEASE: Final = "0.7.0"
 """The version of this release. Other releases read `RELEASE` and `PROTOCOL` on a node, so both names must stay."""
 
-DATA_FORMAT_VERSION: Final = 7
+DATA_FORMAT_VERSION: Final = 8
 """The format of a data directory and of cold storage (docs/internals/formats.md).
 
 Raise it whenever the previous release could misread anything that this one stores. Every earlier format stays readable.

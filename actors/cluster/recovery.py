@@ -7,7 +7,9 @@ commits the recovery: if it is interrupted afterwards, the next start of any kin
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+
+import msgspec
 
 from raylite.actors.cold import encryption, marker, names, probe
 from raylite.actors.cold.archive import Archive
@@ -16,15 +18,21 @@ from raylite.actors.cold.folder_store import open_store
 from raylite.actors.cold.listing import list_database_ids
 from raylite.actors.cold.marker import OwnerMarker
 from raylite.actors.cold.recovery import plan_recovery, upload_epoch_start_entry
-from raylite.actors.startup.data_directory import DataDirectory, DirectoryContents
-from raylite.protocol.bookmark import empty_log_bookmark
+from raylite.actors.cold.saved_catalogue import read_saved_catalogue
+from raylite.actors.startup.data_directory import DataDirectory, DirectoryContents, StoredOptions
+from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
+from raylite.protocol.config import config_with_overrides
 from raylite.protocol.errors import Corrupt, NotAllowed
 from raylite.protocol.system import SYSTEM_JSON_FORMAT_VERSION, SystemRecord
-from raylite.runtime.platform.machine import token_hex
+from raylite.runtime.platform.machine import token_hex, wall_us
 
 
 def begin_recovery_from_cold_storage(
-    directory: DataDirectory, address: str, disks: Iterable[DirectoryContents]
+    directory: DataDirectory,
+    address: str,
+    disks: Iterable[DirectoryContents],
+    retention_seconds: float = 0.0,
+    overrides: Mapping[str, float | str] | None = None,
 ) -> SystemRecord:
     """Create and return the identity record of a raylite system that is recovered from cold storage.
 
@@ -32,7 +40,10 @@ def begin_recovery_from_cold_storage(
     that an earlier attempt left there or on the nodes' `disks` is reused. After an error, nothing was
     changed. The store's errors propagate.
 
+    The directory also gets the lost system's retention and settings, except where the operator gives others.
+
     Raises:
+        ParameterError: The store does not record the retention, and `retention_seconds` is 0.
         NotAllowed: A data directory has files of a raylite system other than the one being recovered.
         Corrupt: The store has no catalogue of databases.
     """
@@ -40,7 +51,8 @@ def begin_recovery_from_cold_storage(
     begun = next((one.system_record for one in held if one.system_record and one.system_record.rebuilt), None)
     _check_no_files_of_other_system(held, begun)
     if begun is None:
-        begun = _system_record_from_cold_storage(address)
+        begun, options = plan_system(directory, address, held, retention_seconds, overrides)
+        directory.store_options(options)  # before the record, because any start may continue the recovery
         directory.set_cold_storage_address(address)
     directory.store_system_identity_and_followers(begun, None, 0)
     return begun
@@ -63,7 +75,14 @@ def databases_missing_from_catalogue(address: str, known: Iterable[str]) -> list
     return sorted(set(list_database_ids(open_store(address))).difference(known))
 
 
-def _system_record_from_cold_storage(address: str) -> SystemRecord:
+def plan_system(
+    directory: DataDirectory,
+    address: str,
+    held: Iterable[DirectoryContents],
+    retention_seconds: float,
+    overrides: Mapping[str, float | str] | None,
+) -> tuple[SystemRecord, StoredOptions]:
+    """Return the identity and the options of a system that continues from cold storage. Nothing is changed."""
     store = open_store(address)
     owner = marker.read_store_owner(store)
     marker.check_jurisdiction(store, owner, "")
@@ -73,7 +92,8 @@ def _system_record_from_cold_storage(address: str) -> SystemRecord:
             f"marker file `{marker.FIRST_OWNER_MARKER_NAME}`",
             "the file does not say where the catalogue of databases is stored",
         )
-    rebuilt = plan_recovery(Archive(encryption.unlock(store, owner), owner.registry_id))
+    archive = Archive(encryption.unlock(store, owner), owner.registry_id)
+    rebuilt = plan_recovery(archive)
     if rebuilt.bookmark == str(empty_log_bookmark(owner.registry_id)):
         raise Corrupt(
             "cold storage",
@@ -82,9 +102,20 @@ def _system_record_from_cold_storage(address: str) -> SystemRecord:
             "Recover from a backup, or from the followers' disks with `raylite up`.",
         )
     probe.check_conditional_writes(store)
-    return SystemRecord(
+    directory.ensure_exists()
+    saved = read_saved_catalogue(archive, Bookmark.parse(rebuilt.bookmark), directory.path)
+    # The nodes' options may be those of another system, so they only supply what cold storage lacks.
+    left = max((one.options for one in held), key=lambda one: one.revision)
+    config = msgspec.structs.replace(saved.config or left.config, jurisdictions=left.config.jurisdictions)
+    options = StoredOptions(
+        max(left.revision + 1, wall_us()),
+        saved.choose_retention_seconds(retention_seconds),
+        config_with_overrides(overrides, config),
+    )
+    record = SystemRecord(
         SYSTEM_JSON_FORMAT_VERSION, token_hex(16), owner.registry_id, token_hex(32), owner.system_id, rebuilt
     )
+    return record, options
 
 
 def _check_no_files_of_other_system(held: Iterable[DirectoryContents], begun: SystemRecord | None) -> None:

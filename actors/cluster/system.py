@@ -472,13 +472,14 @@ def recover_system_from_cold_storage(
     """
     previous_run.wait_until_ended(is_lost=True)
     live, held = read_data_directories(directory, virtual, needs_all=bool(discarded))
+    address = cold_location.choose_cold_storage_address(directory, cold)
     if discarded:
+        # A recovery that is refused must leave the files in place.
+        recovery.plan_system(directory, address, held.values(), retention_seconds, overrides)
         directory.move_discarded_system_files_aside(discarded)
         nodes.move_raylite_data_to_subfolder([] if virtual else live, str(directory.path), discarded)
         live, held = read_data_directories(directory, virtual)
-    recovery.begin_recovery_from_cold_storage(
-        directory, cold_location.choose_cold_storage_address(directory, cold), held.values()
-    )
+    recovery.begin_recovery_from_cold_storage(directory, address, held.values(), retention_seconds, overrides)
     return start_system(
         directory,
         virtual,

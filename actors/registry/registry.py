@@ -19,6 +19,7 @@ from raylite.actors.registry.catalogue.catalogue import Catalogue
 from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
 from raylite.actors.registry.catalogue.gateways import GatewayStore
 from raylite.actors.registry.catalogue.primary import CataloguePrimary
+from raylite.actors.registry.catalogue.settings import record_settings
 from raylite.actors.registry.catalogue.tokens import TokenStore
 from raylite.actors.registry.draining.draining import DrainCoordinator
 from raylite.actors.registry.draining.evacuation import NodeEvacuator
@@ -431,6 +432,7 @@ class Registry:
             try:
                 await self._catalogue.migrate()
                 await self._rebuilder.record_system_rebuild()
+                await self._record_settings()
                 await self._databases.load_awake_databases()
                 await self._vacancies.load()
                 self.catalogue_primary.backup_time_us = await self._backups.covered_until_us()
@@ -462,6 +464,13 @@ class Registry:
         self._start_jobs()
         if not self._settings.simulated_region_names:
             self._start_failover_tasks()
+
+    async def _record_settings(self) -> None:
+        record = partial(record_settings, self._catalogue.run_statement, self._settings)
+        try:
+            await record()
+        except (OutcomeUnknown, StorageFull):  # a system with a full disk must still open
+            self._queue.every(limits.COLD_MAINTENANCE_SECONDS, record, "could not record the settings")
 
     def _start_jobs(self) -> None:
         queue, seconds = self._queue, limits.REGISTRY_MAINTENANCE_INTERVAL_SECONDS

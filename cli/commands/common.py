@@ -12,6 +12,7 @@ from click.core import ParameterSource
 
 from raylite.cli.commands.help import argument
 from raylite.client.moments import MAX_CLOCK_SKEW_SECONDS
+from raylite.protocol.config import PLACEMENT_MODE_NAMES
 
 if TYPE_CHECKING:
     from raylite.cli.session import CliSession
@@ -101,8 +102,22 @@ retention_after_recovery_option = click.option(
     "--retention",
     default=0.0,
     metavar="DAYS",
-    help="Days of history to keep for time travel. raylite deletes older history from cold storage. "
-    "If you previously ran raylite with a longer retention, give that value again here.  [default: 30]",
+    help="Days of history to keep for time travel and undelete. raylite deletes older history. The option is required "
+    "for a backup or cold storage from raylite 0.6.0 or earlier.  [default: the original system's]",
+)
+placement_after_recovery_option = click.option(
+    "--placement",
+    "mode",
+    type=click.Choice(PLACEMENT_MODE_NAMES),
+    help="Where databases run, as in `raylite up`.  [default: the original system's]",
+)
+settings_after_recovery_option = click.option(
+    "--set",
+    "assignments",
+    multiple=True,
+    metavar="NAME=VALUE",
+    help="Change a setting, as in `raylite up`. The others keep the original system's values, "
+    "which raylite 0.6.0 and earlier did not record.",
 )
 
 

@@ -11,7 +11,9 @@ from raylite.cli.commands.common import (
     json_option,
     jurisdictions_option,
     open_cli_session,
+    placement_after_recovery_option,
     retention_after_recovery_option,
+    settings_after_recovery_option,
     simulate_wan_option,
     simulated_regions_option,
 )
@@ -39,6 +41,8 @@ from raylite.protocol import limits
     "[default: the previous setting, or the folder `cold` in the data directory]",
 )
 @retention_after_recovery_option
+@placement_after_recovery_option
+@settings_after_recovery_option
 @simulated_regions_option
 @simulate_wan_option
 @jurisdictions_option
@@ -70,6 +74,8 @@ def recover(
     name: str,
     cold: str,
     retention: float,
+    mode: str | None,
+    assignments: tuple[str, ...],
     regions: str,
     wan: bool,
     jurisdictions: tuple[str, ...],
@@ -81,15 +87,15 @@ def recover(
 ) -> None:
     """Rebuild databases after their followers' disks are lost.
 
-    Without a database name, the command rebuilds all databases from cold storage alone and starts raylite. Each
-    database is read at its first query. Writes that had not been uploaded to cold storage are lost. Stop the old
-    cluster if you can, because it refuses writes only once it reaches cold storage.
+    Without a database name, the command rebuilds all databases from cold storage alone, and starts raylite with the old
+    system's retention and settings. Each database is read at its first query. Writes that had not been uploaded to cold
+    storage are lost. Stop the old cluster if you can, because it refuses writes only once it reaches cold storage.
 
     With a database name, the command rebuilds only that database, and raylite must be running. Use this form when the
     database has lost three or more of its five followers. The data comes from cold storage and from the surviving
     follower with the longest log. Writes that neither source holds are lost.
 
-    The options --cold, --retention, --regions, --wan and --discard-followers cannot be combined with a database name.
+    The options that describe a whole system, such as --cold and --retention, cannot be combined with a database name.
 
     For each database, the output shows the bookmark and time of the last recovered write. See
     docs/operations/recovery.md.
@@ -107,13 +113,15 @@ def recover(
             discarded,
             wan=wan,
             retention=retention,
-            overrides=parse_setting_overrides((), None, jurisdictions),
+            overrides=parse_setting_overrides(assignments, mode, jurisdictions),
             with_report=not no_report,
         )
         reports.print_system_recovery_report(found, as_json=as_json)
         return
-    if jurisdictions:
-        raise click.UsageError("--jurisdiction cannot be used with the NAME of a database.")
+    if jurisdictions or mode or assignments:
+        raise click.UsageError(
+            "--placement, --set and --jurisdiction cannot be used with the NAME of a database."
+        )
     if cold or retention or regions or wan or discarded:
         raise click.UsageError(
             "--cold, --retention, --regions, --wan and --discard-followers cannot be used with the NAME of a database."

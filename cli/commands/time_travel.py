@@ -16,7 +16,9 @@ from raylite.cli.commands.common import (
     json_option,
     jurisdictions_option,
     open_cli_session,
+    placement_after_recovery_option,
     retention_after_recovery_option,
+    settings_after_recovery_option,
     simulate_wan_option,
     simulated_regions_option,
     yes_option,
@@ -278,6 +280,8 @@ def backup(place: str, jurisdiction: str, retention: float, data_dir: Path | Non
 )
 @up_to_gap_option
 @retention_after_recovery_option
+@placement_after_recovery_option
+@settings_after_recovery_option
 @simulated_regions_option
 @simulate_wan_option
 @jurisdictions_option
@@ -288,6 +292,8 @@ def restore(
     cold: str,
     up_to_gap: bool,
     retention: float,
+    mode: str | None,
+    assignments: tuple[str, ...],
     regions: str,
     wan: bool,
     jurisdictions: tuple[str, ...],
@@ -310,7 +316,7 @@ def restore(
     from raylite.cli.lifecycle.backup import restore as restored
     from raylite.cli.status import reports
 
-    overrides = parse_setting_overrides((), None, jurisdictions)
+    overrides = parse_setting_overrides(assignments, mode, jurisdictions)
     found = restored(
         place, data_dir, regions, cold, wan=wan, retention=retention, overrides=overrides, up_to_gap=up_to_gap
     )

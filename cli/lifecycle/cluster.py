@@ -288,6 +288,7 @@ def start_system_from_cold_storage(
                 "To rebuild one database, run `raylite recover NAME`. "
                 "To rebuild all databases from cold storage, stop the system and use an empty data directory.",
             )
+        _StartOptions("", "", None, kept, False, overrides).check_matches_running_system(settings)
         return settings
 
     data_format.check_stored_format_versions(path, cold_location.absolute_cold_storage_address(cold))

@@ -5,11 +5,10 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Callable
-from contextlib import closing, suppress
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-import apsw
 import msgspec
 
 from raylite.actors.backup import survey
@@ -21,8 +20,8 @@ from raylite.actors.cold.folder_store import open_existing_store
 from raylite.actors.cold.manifest import SnapshotState
 from raylite.actors.cold.past import check_integrity
 from raylite.actors.cold.restore import restore
+from raylite.actors.cold.saved_catalogue import query_catalogue_file
 from raylite.actors.features.extensions import READ_CONNECTION_EXTENSIONS
-from raylite.actors.sqlite.errors import translate_error
 from raylite.actors.storage.files import RealFileSystem
 from raylite.client.moments import format_time_us, parse_bookmark_or_none, parse_past_time_us
 from raylite.files.dumps import sqlite_files
@@ -190,10 +189,4 @@ def _read_ids(path: Path, name: str) -> list[str]:
         "databases": "SELECT id FROM databases WHERE name = ?",
         "former": "SELECT id FROM former JOIN deleted USING (id) WHERE name = ? ORDER BY deleted_us DESC",
     }
-    flags = apsw.SQLITE_OPEN_READONLY | apsw.SQLITE_OPEN_URI
-    try:
-        with closing(apsw.Connection(f"{path.as_uri()}?immutable=1", flags)) as connection:
-            present = [sql for table, sql in queries.items() if connection.table_exists("main", table)]
-            return [str(row[0]) for sql in present for row in connection.execute(sql, (name,))]
-    except apsw.Error as error:
-        raise translate_error(error, "the catalogue of databases") from error
+    return [str(one) for rows in query_catalogue_file(path, queries, name) for (one,) in rows]

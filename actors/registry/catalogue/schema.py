@@ -160,6 +160,12 @@ MIGRATIONS: Final[tuple[tuple[str, ...], ...]] = (
         """CREATE TRIGGER expiry_removed AFTER DELETE ON databases BEGIN
           DELETE FROM history_expiry WHERE id = old.id; END""",
     ),
+    # 17: the system's retention and settings, for a recovery.
+    (
+        """CREATE TABLE settings (
+          id INTEGER PRIMARY KEY CHECK (id = 1), retention_seconds REAL NOT NULL, changed TEXT NOT NULL
+        ) STRICT""",
+    ),
 )
 
 _CREATE_MIGRATIONS_TABLE: Final = "CREATE TABLE IF NOT EXISTS migrations (number INTEGER PRIMARY KEY) STRICT"

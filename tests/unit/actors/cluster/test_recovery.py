@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import os
+from functools import partial
 from pathlib import Path
 
 import msgspec
 import pytest
 from tests.unit.cold_world import Log
 
+from raylite.actors.cluster import recovery
 from raylite.actors.cluster.recovery import (
-    begin_recovery_from_cold_storage,
     databases_missing_from_catalogue,
     take_over_cold_storage,
 )
@@ -27,6 +28,10 @@ from raylite.protocol.system import SYSTEM_JSON_FORMAT_VERSION, SystemRecord
 REGISTRY = "c01dc01d"
 OLD = SystemRecord(SYSTEM_JSON_FORMAT_VERSION, "old", REGISTRY, "secret")
 MEMBERS = Members(tuple(Member(f"follower:{number}", "x") for number in range(5)))
+# The catalogue of these tests has no tables, and so no retention.
+begin_recovery_from_cold_storage = partial(
+    recovery.begin_recovery_from_cold_storage, retention_seconds=86_400.0
+)
 
 
 @pytest.fixture
