@@ -32,6 +32,8 @@ Durability = Literal["multi-region", "region"]
 _READ: Final = (Scope.READ,)
 _ADMIN: Final = (Scope.ADMIN,)
 DESCRIBE: Final = Rule("reading a database's status or usage", _READ)
+EXPECTED_ID_PARAMETER: Final = "database_id"
+"""The query parameter that carries `Operation.database_id` to a gateway."""
 
 
 class Effect(enum.Enum):
@@ -608,9 +610,14 @@ class ListTokens(Operation[list[TokenInfo]], frozen=True):
 
 
 class RevokeToken(Operation[None], frozen=True):
-    """Revoke an API token, and the tokens derived from it."""
+    """Revoke an API token, and the tokens derived from it.
+
+    Attributes:
+        created_ms: If it is set, the token must be from this Unix time in milliseconds. A replacement is then spared.
+    """
 
     name: str
+    created_ms: int = 0
 
     route = "DELETE /tokens/{name}"
     collection = ""

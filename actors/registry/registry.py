@@ -773,7 +773,7 @@ class Registry:
                 return await self.set_limits(name, database_id, changes)
             case ops.RevokeToken():
                 await self.ready()
-                await self._token_store.revoke(operation.name, database_id)
+                await self._token_store.revoke(operation.name, database_id, operation.created_ms)
             case _:
                 raise TypeError(f"the registry has no handler for {type(operation).__name__}")
         return None

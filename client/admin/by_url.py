@@ -80,8 +80,9 @@ class GatewayAdmin:
             checked_token_pattern(operation.database)
         elif operation.rule.on_database or operation.database:
             check_may_name_database(operation.database)
-        # The request has the name and not the id, because a custom authorizer may know only names.
-        if operation.database_id:
+        # The path has the name, because a custom authorizer may know only names. The gateway compares the id in the
+        # query. A gateway of raylite 0.6 ignores it, so the client also checks.
+        if operation.database_id not in ("", operation.database):
             found = await look_up(self._gateway, operation.database)
             if found.database_id != operation.database_id:
                 raise DatabaseNotFound(operation.database, found.database_id)
@@ -118,8 +119,8 @@ class GatewayAdmin:
                 return await call(
                     NewToken, {}, {"name": name, "scope": scope, "days": days, "replace": replace}
                 )
-            case ops.RevokeToken():
-                return await call(type(None), {})
+            case ops.RevokeToken(_, created_ms):
+                return await call(type(None), {"created_ms": created_ms} if created_ms else {})
             case ops.GetAccess():
                 return await self._call(ops.GetAccess(), Grant, {"database": operation.database})
         arguments = operation.arguments()
@@ -135,6 +136,8 @@ class GatewayAdmin:
         self, operation: ops.Operation[Any], kind: type[ResultT], query: dict[str, Any], body: object = None
     ) -> ResultT:
         method, _, path = operation.route.partition(" ")
+        if operation.database_id:
+            query = {**query, ops.EXPECTED_ID_PARAMETER: operation.database_id}
         path = (
             (f"/database/{quote(operation.database)}" if operation.database else operation.collection)
             + path.format_map(operation.arguments())

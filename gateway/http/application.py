@@ -132,7 +132,7 @@ class RestApi:
         is_stopping: Callable[[], bool],
     ) -> None:
         self._is_closed = False
-        guard = EndpointGuard(authorizer)
+        guard = EndpointGuard(authorizer, management)
         self._directory = ImportExportDirectory(spool_dir)
         self._export_routes = ExportRoutes(management, self._directory)
         self._import_routes = ImportRoutes(management, self._directory)

@@ -23,7 +23,7 @@ from raylite.gateway.http.envelope import (
     error_status_code_and_message,
     replace_unicode_surrogates,
 )
-from raylite.gateway.http.ports import Authorizer
+from raylite.gateway.http.ports import Authorizer, DatabaseManager
 from raylite.gateway.http.reading import (
     RejectedRequest,
     bearer_token,
@@ -32,7 +32,7 @@ from raylite.gateway.http.reading import (
 )
 from raylite.gateway.http.requests import pause_gc, replace_lone_surrogate_escapes
 from raylite.protocol import operations as ops
-from raylite.protocol.errors import Error, OutcomeUnknown
+from raylite.protocol.errors import DatabaseNotFound, Error, OutcomeUnknown
 from raylite.protocol.tokens import Rule
 from raylite.runtime.platform import log
 
@@ -84,8 +84,9 @@ class BufferedRequest(Request):
 class EndpointGuard:
     """Authorizes and audits the requests to REST endpoints, and turns their errors into responses."""
 
-    def __init__(self, authorizer: Authorizer) -> None:
+    def __init__(self, authorizer: Authorizer, manager: DatabaseManager) -> None:
         self._authorizer = authorizer
+        self._manager = manager
 
     def make_guarded_route_class(self, rule: Rule, max_body_bytes: int) -> type[APIRoute]:
         """Return a FastAPI route class that enforces a rule.
@@ -140,7 +141,8 @@ class EndpointGuard:
         """Authorize the request, and only then read its body and call the handler.
 
         The `database` path parameter is replaced with the name or id that the authorizer returned, because
-        another database may take the requested name while the body arrives.
+        another database may take the requested name while the body arrives. If the request says which id it expects,
+        the parameter becomes that id.
         """
         if rule is Rules.ANALYTICS and not ticket_of(request.scope).who:
             rule = ops.ListDatabases.rule  # the body of a stranger is not read
@@ -151,6 +153,12 @@ class EndpointGuard:
         if named:
             request.state.database = named
             request.path_params["database"] = access.database
+            # The registry compares the id of an erasure, because that database may be deleted.
+            if (expected := expected_database_id(request)) and rule is not ops.EraseDatabase.rule:
+                entry = await self._manager.lookup(normalize_database_name_or_id(access.database))
+                if entry.database_id != expected:
+                    raise DatabaseNotFound(named, entry.database_id)
+                request.path_params["database"] = expected
         if not max_body_bytes:
             return await handler(request)
         body = await read_body(request, max_body_bytes)
@@ -166,6 +174,11 @@ def report_internal_error(request: Request, error: Exception) -> OutcomeUnknown:
     _LOGGER.error("internal error while handling an HTTP request", exc_info=error)
     reason = f"the gateway had an internal error ({type(error).__name__}), and its log has the traceback"
     return OutcomeUnknown(_database_name_for_audit(request) or "raylite", reason)
+
+
+def expected_database_id(request: Request) -> str:
+    """Return the id that the request's database must have, or "" if the request accepts any."""
+    return normalize_database_name_or_id(request.query_params.get(ops.EXPECTED_ID_PARAMETER, ""))
 
 
 def access_denied(request: Request) -> RejectedRequest:

@@ -13,7 +13,7 @@ from starlette.responses import Response
 from raylite.gateway.http.endpoints import EndpointHandler, EndpointRegistry
 from raylite.gateway.http.envelope import Answered, success_response
 from raylite.gateway.http.error_text import strip_directories_from_paths
-from raylite.gateway.http.guard import access_of
+from raylite.gateway.http.guard import access_of, expected_database_id
 from raylite.gateway.http.models import AccountIdParameter, DatabaseNameOrIdParameter
 from raylite.gateway.http.ports import DatabaseManager
 from raylite.gateway.http.reading import normalize_database_name_or_id
@@ -60,6 +60,8 @@ def _make_endpoint(kind: type[Operation[Any]], manager: DatabaseManager) -> Endp
             operation = kind(**({"changes": arguments} if kind.patches else arguments))
         except InvalidName as error:  # its status, 404, would mean that the URL's database does not exist
             raise ParameterError(error.summary) from error
+        if kind.accepts_deleted:
+            operation = msgspec.structs.replace(operation, database_id=expected_database_id(request))
         result = await (
             send_to_database(manager, database, operation)
             if kind.rule.on_database

@@ -18,7 +18,7 @@ from raylite.gateway.http.endpoints import (
     EndpointRegistry,
 )
 from raylite.gateway.http.envelope import Answered, success_response
-from raylite.gateway.http.guard import access_denied, access_of
+from raylite.gateway.http.guard import access_denied
 from raylite.gateway.http.models import AccountIdParameter, DatabaseNameOrIdParameter
 from raylite.gateway.http.operations import send_to_database
 from raylite.gateway.http.ports import AllowAllAuthorizer, Authorizer, DatabaseManager
@@ -37,6 +37,12 @@ _NO_STORE: Final = {"cache-control": "no-store"}
 After = Annotated[str, Query(description="The last name of the previous page.")]
 Limit = Annotated[int, Query(ge=1, le=limits.TOKENS_PER_PAGE, description="The most tokens to return.")]
 Name = Annotated[str, Path(description="The token's full name.")]
+CreatedMs = Annotated[
+    int,
+    Query(
+        ge=0, lt=1 << 63, description="Fail unless the token was created at this Unix time in milliseconds."
+    ),
+]
 
 
 class TokenRequest(BaseModel):
@@ -135,7 +141,9 @@ class TokenRoutes:
         """
         return await self.list_tokens(request, account, after, limit)
 
-    async def revoke_token(self, request: Request, account: AccountIdParameter, name: Name) -> Response:
+    async def revoke_token(
+        self, request: Request, account: AccountIdParameter, name: Name, created_ms: CreatedMs = 0
+    ) -> Response:
         """Revoke a token, and the tokens derived from it.
 
         Requires the `admin` scope for all databases.
@@ -143,17 +151,22 @@ class TokenRoutes:
         if (caller := token_of(request, self._authorizer)) and not caller.may_revoke(name):
             reason = "a derived token can revoke only itself and the tokens derived from it"
             raise Unauthorized("the gateway", reason, f"Use the token {caller.owner!r}.")
-        await self._send(request, ops.RevokeToken(name))
+        await self._send(request, ops.RevokeToken(name, created_ms))
         return success_response(None)
 
     async def revoke_database_token(
-        self, request: Request, account: AccountIdParameter, database: DatabaseNameOrIdParameter, name: Name
+        self,
+        request: Request,
+        account: AccountIdParameter,
+        database: DatabaseNameOrIdParameter,
+        name: Name,
+        created_ms: CreatedMs = 0,
     ) -> Response:
         """Revoke a token that is restricted to one database or pattern, and the tokens derived from it.
 
         Requires the `admin` scope.
         """
-        return await self.revoke_token(request, account, name)
+        return await self.revoke_token(request, account, name, created_ms)
 
     async def get_access(self, request: Request, account: AccountIdParameter, database: str = "") -> Response:
         """Get the caller's own scope, and the database or pattern to which it is restricted.
@@ -188,7 +201,7 @@ class TokenRoutes:
 
     async def _send(self, request: Request, operation: ops.Operation[ResultT]) -> ResultT:
         self._caller_id(request)
-        database = access_of(request).database
+        database = request.path_params.get("database", "")
         if "database" in request.path_params and not is_glob_pattern(database):
             result = await send_to_database(self._manager, database, operation)
         else:

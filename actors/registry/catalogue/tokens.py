@@ -160,14 +160,23 @@ class TokenStore:
         changed = {str(row[2]): _decode_token(row[3:]) if row[3] else None for row in rows[1:]}
         return TokenChanges((number, stamp), changed)
 
-    async def revoke(self, name: str, database_id: str = "") -> None:
-        """Delete a token and those derived from it. Raises `NotAllowed` if there is none, or none for `database_id`."""
+    async def revoke(self, name: str, database_id: str = "", created_ms: int = 0) -> None:
+        """Delete a token and those derived from it.
+
+        Raises `NotAllowed` if there is none, none for `database_id`, or none from the time `created_ms`.
+        """
         deleted = await self._catalogue.run_statement(
             f"DELETE FROM tokens WHERE (name = ?2 OR {_created_by('?2')})"
-            f" AND EXISTS (SELECT 1 FROM tokens WHERE name = ?2 AND {_selected_by(database_id)}) RETURNING name",
+            f" AND EXISTS (SELECT 1 FROM tokens WHERE name = ?2 AND {_selected_by(database_id)}"
+            " AND ?3 IN (0, created_us / 1000)) RETURNING name",
             database_id,
             name,
+            created_ms,
         )
+        if not deleted and created_ms:
+            raise NotAllowed(
+                f"revoking the token {name!r}, which has been revoked or replaced", "List the tokens again."
+            )
         if not deleted:
             raise NotAllowed(
                 f"revoking the unknown token {name!r}", "List the tokens to see their full names."

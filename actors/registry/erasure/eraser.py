@@ -85,8 +85,8 @@ class Eraser:
     async def begin(self, key: str, database_id: str) -> list[tuple[str, str]]:
         """Record the erasure of the database with this name or id, or else of all deleted ones that had it.
 
-        Return their ids and names, the latest first. No undelete may run meanwhile. With `database_id`, only an
-        existing database of that id is erased.
+        Return their ids and names, the latest first. No undelete may run meanwhile. With `database_id`, only the
+        database of that id is erased, and not one that an undelete has made from it.
 
         Raises:
             DatabaseNotFound: No existing or deleted database matches.
@@ -102,7 +102,8 @@ class Eraser:
                 record = self._store.begin(entry.database_id, places, self._clock_us())
                 await self._deleter.discard(entry, record)
                 return [(entry.database_id, entry.name)]
-            if database_id or not (found := await self._store.find_deleted(key)):
+            found = [one for one in await self._store.find_deleted(key) if database_id in ("", one[0])]
+            if not found:
                 raise DatabaseNotFound(key)
             places |= await self._remains.last_members([one for one, _ in found])
             await self._catalogue.run_statements(
