@@ -1,23 +1,37 @@
-"""Removes a deleted database's archive at once, down to the entries that its forks inherit."""
+"""Removes a deleted database's archive at once, down to the entries that its forks inherit.
+
+A former registry or primary may still work on the archive, and its deletions can arrive at any later time. Each
+deletion here therefore stays correct for ever:
+
+- Once the manifests are gone, the inherited entries can only become fewer. A segment without any is never needed again.
+- Any other segment is deleted only after its own inherited part has been stored as a *trimmed* segment, and read back.
+  A trimmed segment is smaller than its source, and no merge deletes one. So no two deletions can rely on each other.
+
+A segment that has only inherited entries stays, even if another segment has them too.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from contextlib import suppress
+
+import msgspec
 
 from raylite.actors.cold import names
 from raylite.actors.cold.archive import Archive
-from raylite.actors.cold.chain import LogRangeInSegment
 from raylite.actors.cold.folder_store import TEMPORARY_FILES_FOLDER
 from raylite.actors.cold.manifest import AncestorLogRange, read_manifest
 from raylite.actors.cold.names import SegmentName
 from raylite.actors.cold.retention import delete_archive, list_fork_retention_pins
+from raylite.actors.cold.segment import encode_segment
 from raylite.actors.cold.store import Store
+from raylite.protocol.bookmark import Bookmark
 from raylite.protocol.errors import Corrupt, Unreachable
 from raylite.protocol.errors.unavailable import cold_storage_name
 
 
 def erase_archive(store: Store, database_id: str, now: float) -> None:
-    """Delete everything of a deleted database that no fork needs. Safe to interrupt and to repeat.
+    """Delete everything of a deleted database that no fork needs. Safe to interrupt, to repeat and to overlap.
 
     `now` is the store's time. The store's errors propagate.
 
@@ -30,18 +44,7 @@ def erase_archive(store: Store, database_id: str, now: float) -> None:
             store.delete(unfinished.name)
     if delete_archive(store, database_id, now):
         return
-    archive = Archive(store, database_id)
-    needed = [one for tail in _read_inherited_tails(archive) for one in archive.find_inherited_ranges(tail)]
-    ranges_by_segment: dict[SegmentName, list[LogRangeInSegment]] = {}
-    for one in needed:
-        ranges_by_segment.setdefault(one.segment, []).append(one)
-    kept = {_copy_needed_part(archive, *one) for one in ranges_by_segment.items()}
-    listed = dict(archive.list_segments())
-    if not kept <= listed.keys():
-        raise Unreachable(cold_storage_name(store.path_or_url), "the database's log is still being merged")
-    for name in listed:
-        if name not in kept:
-            store.delete(str(name))
+    _trim_log(Archive(store, database_id))
     delete_archive(store, database_id, now)  # the first call stopped early if a fork was unfinished then
 
 
@@ -61,15 +64,17 @@ def read_ancestor_ids(store: Store, database_id: str) -> set[str]:
 def _read_inherited_tails(archive: Archive) -> list[AncestorLogRange]:
     """Return the ranges of this archive's log that forks inherit. Only a fork's first snapshot has any."""
     store = archive.store
+    # A fork writes its pin and then reads its source snapshot, so the snapshots are listed before the pins.
+    can_be_forked = bool(archive.list_snapshots())
     forks = list_fork_ids(store, archive.database_id)
     firsts = [
         read_manifest(store, name) for one in forks for name, _ in Archive(store, one).list_snapshots()[:1]
     ]
     if (
-        len(firsts) < len(forks)
+        can_be_forked
+        or len(firsts) < len(forks)
         or any(archive.database_id not in one.fork_ancestor_database_ids for one in firsts)
         or not {*list_fork_ids(store, archive.database_id)} <= {*forks}
-        or archive.list_snapshots()
     ):
         raise Unreachable(
             cold_storage_name(store.path_or_url), "a fork or a snapshot of the database is being created"
@@ -82,16 +87,37 @@ def _read_inherited_tails(archive: Archive) -> list[AncestorLogRange]:
     ]
 
 
-def _copy_needed_part(archive: Archive, segment: SegmentName, ranges: list[LogRangeInSegment]) -> SegmentName:
-    """Return a segment that has just the span of these ranges. A merged one can continue long after a fork."""
-    index = archive.segment_reader.read_index(segment)
-    ends = sorted(
-        (end for one in ranges for end in (one.after_position, one.last_position)),
-        key=lambda end: index.count_chunks_up_to(end) or 0,
-    )
-    if (ends[0], ends[-1]) == (segment.after_position, segment.last_position):
-        archive.store.ensure_object_durable(str(segment))  # an interrupted erasure may have written it
-        archive.segment_reader.verify(segment)
-        return segment
-    chunks = archive.segment_reader.read_log_chunks(segment, ends[0], ends[-1])
-    return archive.upload_segment(ends[0], [*chunks])
+def _read_inherited_positions(archive: Archive) -> set[Bookmark]:
+    """Return the positions of the log chunks that forks inherit. Raise `Corrupt` unless all of them are found."""
+    ranges = (one for tail in _read_inherited_tails(archive) for one in archive.find_inherited_ranges(tail))
+    found = set[Bookmark]()
+    for one in dict.fromkeys(ranges):
+        index = archive.segment_reader.read_index(one.segment)
+        first, end = map(index.count_chunks_up_to, (one.after_position, one.last_position))
+        if first is None or end is None:
+            raise Corrupt("cold storage", str(one.segment), "the log segment lacks the expected entries")
+        found.update(chunk.position for chunk in index.log_chunks[first:end])
+    return found
+
+
+def _trim_log(archive: Archive) -> None:
+    inherited = _read_inherited_positions(archive)
+    for name, _ in archive.list_segments():
+        _trim_segment(archive, name, inherited)
+
+
+def _trim_segment(archive: Archive, name: SegmentName, inherited: Collection[Bookmark]) -> None:
+    """Reduce a segment to the span of its inherited log chunks. A merged one can continue long after a fork."""
+    chunks = archive.segment_reader.read_index(name).log_chunks
+    needed = [at for at, one in enumerate(chunks) if one.position in inherited]
+    if needed:
+        after = chunks[needed[0] - 1].position if needed[0] else name.after_position
+        last = chunks[needed[-1]].position
+        if (after, last) == (name.after_position, name.last_position):
+            return
+        part = encode_segment(
+            archive.database_id, after, archive.segment_reader.read_log_chunks(name, after, last)
+        )
+        trimmed = msgspec.structs.replace(part.name, is_trimmed=True)
+        archive.put_segment(msgspec.structs.replace(part, name=trimmed), reads_back=True)
+    archive.store.delete(str(name))

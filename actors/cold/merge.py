@@ -3,7 +3,8 @@
 A merged segment is an ordinary segment with the same log chunks, so every bookmark stays restorable. One rule makes
 merging safe without a lock: a segment is deleted only after a larger one that holds all its log chunks has been read
 back. A crash or a second merger can therefore leave duplicates, which the next merge removes, but no gap. A reader
-that misses a segment finds the larger one (`segment_reader`).
+that misses a segment finds the larger one (`segment_reader`). A merge ignores the trimmed segments of an erasure, for
+whose sake larger ones are deleted.
 """
 
 from __future__ import annotations
@@ -81,6 +82,7 @@ def merge_segments(
     The store's errors propagate.
     """
     problems = list[str]()
+    listed = [one for one in listed if not one[0].is_trimmed]
     duplicates = _find_duplicates(archive, listed, problems)
     for group in plan_merges([one for one in listed if one[0] not in duplicates], snapshots):
         for parts in _download_joinable_parts(archive, group, problems):

@@ -32,6 +32,7 @@ _DATABASE_ID_PATTERN: Final = re.compile(r"[A-Za-z0-9_-]{1,128}")
 _UPLOAD_ID_PATTERN: Final = re.compile(r"[0-9a-f]{16}")
 _TIMESTAMP_PATTERN: Final = re.compile(r"[0-9a-f]{16}")
 _IS_ENTRY_COMPLETE_BY_NAME_SUFFIX: Final = {"whole": True, "part": False}
+_TRIMMED_SUFFIX: Final = ".trimmed"
 
 
 def is_valid_database_id(text: str) -> bool:
@@ -127,7 +128,7 @@ class SegmentName(msgspec.Struct, frozen=True):
     """The object name of a log segment, which holds the log chunks that follow `after_position`, up to `last_position`.
 
     `last_timestamp_us` is the timestamp of the last log chunk, and `ends_with_complete_entry` says whether that chunk
-    completes its entry.
+    completes its entry. `is_trimmed` marks an erasure's copy of a part of another segment, which no merge deletes.
     """
 
     database_id: str
@@ -135,9 +136,11 @@ class SegmentName(msgspec.Struct, frozen=True):
     last_position: Bookmark
     last_timestamp_us: int
     ends_with_complete_entry: bool
+    is_trimmed: bool = False
 
     def __str__(self) -> str:
         end = "whole" if self.ends_with_complete_entry else "part"
+        end += _TRIMMED_SUFFIX if self.is_trimmed else ""
         folder = log_folder(self.database_id)
         return f"{folder}/{self.last_position}.{self.after_position}.{self.last_timestamp_us:016x}.{end}"
 
@@ -174,7 +177,7 @@ class SegmentName(msgspec.Struct, frozen=True):
     def parse(cls, name: str) -> SegmentName:
         """Parse the object name of a log segment. Raise `Corrupt` if it is invalid."""
         database_id, kind, rest = _split_object_name(name)
-        parts = rest.split(".")
+        parts = rest.removesuffix(_TRIMMED_SUFFIX).split(".")
         if kind != "log" or len(parts) != 4 or parts[3] not in _IS_ENTRY_COMPLETE_BY_NAME_SUFFIX:
             raise Corrupt("cold storage", name, "the object has an invalid name for a log segment")
         last = _parse_bookmark(parts[0], name)
@@ -189,6 +192,7 @@ class SegmentName(msgspec.Struct, frozen=True):
             last,
             _parse_hex_timestamp(parts[2], name),
             _IS_ENTRY_COMPLETE_BY_NAME_SUFFIX[parts[3]],
+            rest.endswith(_TRIMMED_SUFFIX),
         )
 
 

@@ -165,7 +165,7 @@ def _missing_error(name: SegmentName) -> Corrupt:
 
 def check_index_matches_name(index: SegmentIndex, name: SegmentName) -> None:
     """Raise `Corrupt` if an object holds another segment than its name says."""
-    if index.name != name:
+    if index.name != msgspec.structs.replace(name, is_trimmed=False):
         raise Corrupt(
             "cold storage", str(name), f"the object has the contents of another log segment, {index.name}"
         )

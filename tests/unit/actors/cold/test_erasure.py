@@ -1,12 +1,14 @@
 """An erased archive keeps what its forks inherit, and nothing that was written after them."""
 
+from contextlib import suppress
+from functools import partial
 from itertools import count
 
 import pytest
 from tests.marker_search import objects_with
-from tests.unit.cold_world import DATABASE, Crash, Log, begun, restored, snapshot_at, upload
+from tests.unit.cold_world import DATABASE, Crash, Log, begun, restored, run_within, snapshot_at, upload
 
-from raylite.actors.cold import erasure, folder_store, names
+from raylite.actors.cold import erasure, folder_store, merge, names
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.fork import fork
 from raylite.protocol.errors import Corrupt, Unreachable
@@ -114,3 +116,79 @@ def test_upload_that_a_killed_process_left_in_a_folder_is_erased(tmp_path, monke
         store.put(f"{names.snapshot_chunk_folder('another')}/0/0", b"kept")
     erasure.erase_archive(store, DATABASE, store.now())
     assert [one.read_bytes() for one in (tmp_path / "tmp").iterdir()] == [b"kept"]
+
+
+class LateDeletions:
+    """A store as a replaced process uses it: its deletions of log segments arrive only with `arrive`."""
+
+    def __init__(self, store):
+        self._store, self._pending = store, []
+
+    def __getattr__(self, name):
+        return getattr(self._store, name)
+
+    def delete(self, name):
+        (self._pending.append if "/log/" in name else self._store.delete)(name)
+
+    def arrive(self):
+        for name in self._pending:
+            self._store.delete(name)
+
+
+def erase(store, *database_ids):
+    for one in database_ids:
+        erasure.erase_archive(store, one, store.time)
+
+
+def attempt(work, *arguments):
+    """Run a job that the registry would repeat if it lost a race."""
+    with suppress(Corrupt, Unreachable):
+        work(*arguments)
+
+
+@pytest.mark.slow
+def test_former_registry_that_still_sees_an_erased_fork_damages_no_other(log, tmp_path):
+    """The fork "last" needs the whole segment, and "middle" a part of it."""
+    upload(archive := begun(), log, [8])
+    for name, entries in {"middle": 6, "last": 8}.items():
+        fork(archive, name, log.position(entries), float)
+    for at in count():
+        former, current = LateDeletions(store := archive.store.copy()), LateDeletions(store)
+        outer = partial(attempt, erase, former, DATABASE)
+        was_within = run_within(store, outer, partial(erase, current, "last", DATABASE), at)
+        current.arrive()
+        former.arrive()
+        check_forks(store, log, tmp_path, {"middle": 6})
+        erase(store, DATABASE)
+        assert [one.last_position for one, _ in Archive(store, DATABASE).list_segments()] == [log.position(6)]
+        if not was_within:
+            break
+    assert at > 20
+
+
+@pytest.mark.parametrize("entries", [4, 3], ids=["at the end of a merged segment", "inside one"])
+def test_late_merge_of_a_former_primary_damages_no_fork(log, tmp_path, entries):
+    upload(archive := begun(), log, [2, 4, 5, 6, 7, 8, 9, 10])
+    store, end = archive.store, {log.position(10)}
+    fork(archive, "fork", log.position(entries), float)
+    former = Archive(late := LateDeletions(store), DATABASE)
+    merge.merge_segments(former, former.list_segments(), end)
+    assert any(one.entry_count == 8 for one, _ in archive.list_segments())
+    erase(erasing := LateDeletions(store), DATABASE)
+    merge.merge_segments(former, former.list_segments(), end)
+    erasing.arrive()
+    late.arrive()
+    check_forks(store, log, tmp_path, {"fork": entries})
+    assert objects_with(SECRET, store) == []
+
+
+def test_abandoned_entries_between_inherited_ones_are_erased(log, tmp_path):
+    """A recovery continues after entry 6, so the secret is in no history that the fork has."""
+    upload(archive := begun(), log, [4, 8, 10])
+    with Log(tmp_path / "recovered", start=log.position(6), image=log.entries[5].image) as recovered:
+        recovered.empty(2)
+        upload(archive, recovered, [1])
+        fork(archive, "fork", recovered.end, float)
+    erase(archive.store, DATABASE)
+    assert objects_with(SECRET, archive.store) == []
+    check_forks(archive.store, log, tmp_path, {"fork": 6})
