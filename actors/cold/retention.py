@@ -378,9 +378,9 @@ def delete_archive(store: Store, database_id: str, now: float) -> bool:
     needed = NeededObjects()
     if archive.list_snapshots() or not needed.add_forks(store, database_id, now):
         return False
-    pins = {one.name for one in list_fork_retention_pins(store, database_id)}
+    pins = f"{names.fork_retention_pin_folder(database_id)}/"  # a fork of a fork can add one at any time
     for one in store.list(names.archive_folder(database_id)):
-        if one.name not in pins and one.name not in needed:
+        if not one.name.startswith(pins) and one.name not in needed:
             store.delete(one.name)
     if store.list(names.archive_folder(database_id)):
         return False

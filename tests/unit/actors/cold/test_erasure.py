@@ -11,6 +11,7 @@ from tests.unit.cold_world import DATABASE, Crash, Log, begun, restored, run_wit
 from raylite.actors.cold import erasure, folder_store, merge, names
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.fork import fork
+from raylite.actors.cold.retention import delete_archive
 from raylite.protocol.errors import Corrupt, Unreachable
 
 SECRET = "written-after-the-forks"
@@ -192,3 +193,26 @@ def test_abandoned_entries_between_inherited_ones_are_erased(log, tmp_path):
     erase(archive.store, DATABASE)
     assert objects_with(SECRET, archive.store) == []
     check_forks(archive.store, log, tmp_path, {"fork": 6})
+
+
+@pytest.mark.parametrize(
+    "remove", [pytest.param(erasure.erase_archive, marks=pytest.mark.slow), delete_archive]
+)
+def test_fork_of_a_fork_keeps_its_pin_while_their_ancestor_is_removed(store, log, tmp_path, remove):
+    for at in count():
+        middle = Archive(copy := store.copy(), "middle")
+        goal = middle.read_state().newest_restore_point.bookmark
+        outer = partial(attempt, remove, copy, DATABASE, copy.time)
+        was_within = run_within(copy, outer, partial(fork, middle, "grandchild", goal, float), at)
+        erase(copy, *FORKS, DATABASE)
+        check_forks(copy, log, tmp_path, {"grandchild": FORKS["middle"]})
+        if not was_within:
+            break
+
+
+def test_fork_restores_while_its_parent_is_erased(store, log, tmp_path):
+    for at in count():
+        copy = store.copy()
+        outer = partial(check_forks, copy, log, tmp_path, {"middle": FORKS["middle"]})
+        if not run_within(copy, outer, partial(erase, copy, DATABASE), at):
+            break
