@@ -15,6 +15,7 @@ from typing import Final
 from raylite.actors.cold.archive import Archive, ArchiveState, RestorePlan
 from raylite.actors.cold.chain import LogRangeInSegment
 from raylite.actors.cold.manifest import AncestorLogRange, SnapshotState
+from raylite.actors.cold.names import database_of_object
 from raylite.actors.cold.read_ahead import map_with_read_ahead
 from raylite.actors.cold.snapshot import read_snapshot_chunk
 from raylite.actors.core.idempotency import IdempotencyKeys
@@ -53,6 +54,7 @@ def restore(
         StorageFull: The disk is full.
     """
     corrupt: dict[str, str] = {}
+    retried = set[str]()
     while True:
         try:
             if known and not corrupt and goal == known.segment_chain.end_position:
@@ -69,7 +71,13 @@ def restore(
         except Corrupt as error:
             if error.where in corrupt:
                 raise
-            corrupt[error.where] = f"{error.where}: {error.reason}"
+            is_inherited = database_of_object(error.where) not in ("", archive.database_id)
+            if is_inherited and error.where not in retried:
+                # An erasure may have trimmed an ancestor's segment since the listing. The next one has the copy.
+                retried.add(error.where)
+                archive.segment_reader.clear_cache()
+            else:
+                corrupt[error.where] = f"{error.where}: {error.reason}"
 
 
 def restore_by_plan(archive: Archive, plan: RestorePlan, files: FileSystem, path: Path) -> SnapshotState:
