@@ -68,12 +68,14 @@ def fork(archive: Archive, fork_id: str, goal: Bookmark, clock: Callable[[], flo
         # Without the pin, retention would delete objects that the fork needs.
         fetch_object(archive.store, names.fork_retention_pin_name(owner, fork_id))
     _check_source_snapshot_exists(archive, plan)
-    if clock() > deadline:
-        raise Unreachable(
-            cold_storage_name(archive.store.path_or_url),
-            f"copying the database for a fork timed out after {COLD_SNAPSHOT_TIMEOUT_SECONDS:g} s",
-        )
-    return write_manifest(archive.store, manifest)
+    if clock() <= deadline:
+        written = write_manifest(archive.store, manifest)
+        if clock() <= deadline:  # retention deletes a pin whose manifest is a day late
+            return written
+    raise Unreachable(
+        cold_storage_name(archive.store.path_or_url),
+        f"copying the database for a fork timed out after {COLD_SNAPSHOT_TIMEOUT_SECONDS:g} s",
+    )
 
 
 def _build_fork_manifest(archive: Archive, plan: RestorePlan, fork_id: str) -> Manifest:

@@ -131,6 +131,16 @@ def test_a_fork_that_took_too_long_is_given_up(parent: Archive, log: Log) -> Non
     assert Archive(parent.store, FORK).read_state() is None
 
 
+def test_fork_fails_if_its_manifest_arrives_after_its_pin_could_expire(parent, log):
+    def delay_the_manifest(operation, name):
+        if operation == "put" and f"{FORK}/snapshots/" in name:
+            parent.store.time += 86_400
+
+    parent.store.fail = delay_the_manifest
+    with pytest.raises(Unreachable, match="for a fork timed out after"):
+        fork(parent, FORK, log.position(9), lambda: parent.store.time)
+
+
 def test_a_fork_whose_parent_s_snapshot_goes_meanwhile_is_refused(parent: Archive, log: Log) -> None:
     store = parent.store
     assert isinstance(store, MemoryStore)
