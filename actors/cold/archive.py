@@ -21,7 +21,13 @@ from raylite.actors.cold.names import SegmentName, SnapshotName
 from raylite.actors.cold.read_ahead import map_with_read_ahead
 from raylite.actors.cold.segment import EncodedSegment, LogChunkIndexRecord, encode_segment
 from raylite.actors.cold.segment_reader import SegmentReader
-from raylite.actors.cold.snapshot import EmptyDatabasePageSource, PageSource, write_snapshot
+from raylite.actors.cold.snapshot import (
+    NOT_SCRUBBED,
+    EmptyDatabasePageSource,
+    PageSource,
+    ScrubResult,
+    write_snapshot,
+)
 from raylite.actors.cold.store import PAGE_OBJECTS, ObjectInfo, Store
 from raylite.protocol import limits
 from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
@@ -155,7 +161,7 @@ class Archive:
             self.segment_reader.verify(segment.name)
 
     def upload_snapshot(
-        self, source: PageSource, corrupt: Collection[str] = (), scrubbed_sequence: int = 0
+        self, source: PageSource, corrupt: Collection[str] = (), scrubbed: ScrubResult = NOT_SCRUBBED
     ) -> Manifest:
         """Upload a snapshot of the database pages in `source`, and return its manifest.
 
@@ -167,7 +173,7 @@ class Archive:
         goal = source.snapshot_state.bookmark
         if corrupt or not newest or not self.find_segment_chain(newest.snapshot_state.bookmark, goal):
             self.plan_restore(goal, corrupt)
-        return write_snapshot(self.store, source, newest, corrupt, scrubbed_sequence)
+        return write_snapshot(self.store, source, newest, corrupt, scrubbed)
 
     # Reading
 
@@ -247,7 +253,12 @@ class Archive:
 
     def page_count_after(self, plan: RestorePlan) -> int:
         """Return the size in pages of the database that `plan` restores, from the newest log entry that wrote pages."""
-        ranges = plan.segment_chain.ranges[::-1]
+        last = self.find_last_entry_with_pages(plan.segment_chain)
+        return last.database_page_count if last else plan.manifest.snapshot_state.page_count
+
+    def find_last_entry_with_pages(self, chain: SegmentChain) -> LogChunkIndexRecord | None:
+        """Return the index record of the log chunk that completes the chain's last write of pages, or None."""
+        ranges = chain.ranges[::-1]
         segments, read = [one.segment for one in ranges], self.segment_reader.read_index
         # The last segment normally tells, but each wake without a write adds one that has no pages.
         indexes = itertools.chain(
@@ -258,8 +269,8 @@ class Archive:
             end = index.count_chunks_up_to(segment_range.last_position)
             for indexed in reversed(index.log_chunks[first:end]):
                 if indexed.is_last_in_entry and indexed.database_page_count:
-                    return indexed.database_page_count
-        return plan.manifest.snapshot_state.page_count
+                    return indexed
+        return None
 
     def find_last_complete_entry(
         self, ranges: Sequence[LogRangeInSegment], until_us: int | None = None

@@ -1,6 +1,7 @@
 """Forks: a new database starts from a past state of its parent, without copying any object.
 
-A fork's first manifest lists the parent's snapshot chunks and log segments. Before writing it, the fork puts
+A fork's first manifest lists the parent's snapshot chunks and log segments. A fork of a scrubbed state needs only the
+chunks. It inherits no deleted row, so it can share them for good. Before writing its manifest, the fork puts
 a *pin* into every database whose objects it needs, and then checks that its source snapshot still exists.
 Retention first deletes manifests, then lists pins, and then deletes the objects that no manifest lists. So
 either retention sees the pin, or the fork sees that its source was deleted.
@@ -83,6 +84,14 @@ def _build_fork_manifest(archive: Archive, plan: RestorePlan, fork_id: str) -> M
     ranges = plan.segment_chain.ranges
     last = archive.find_last_complete_entry(ranges)
     time_us = last.time_us if last else parent.snapshot_state.time_us
+    start = fork_start_position(fork_id, plan.target_position)
+    written = archive.find_last_entry_with_pages(plan.segment_chain)
+    page_count = written.database_page_count if written else parent.snapshot_state.page_count
+    state = SnapshotState(fork_id, start, time_us, page_count)
+    if parent.has_scrubbed_pages and not written:
+        return Manifest(
+            state, parent.chunks, (), str(plan.target_position), start.sequence, has_scrubbed_pages=True
+        )
     tails = [*parent.ancestor_log_ranges]
     part = dict[str, int]()
     after = plan.segment_chain.start_position
@@ -96,9 +105,6 @@ def _build_fork_manifest(archive: Archive, plan: RestorePlan, fork_id: str) -> M
             )
             after = segment_range.last_position
             part = {}
-    state = SnapshotState(
-        fork_id, fork_start_position(fork_id, plan.target_position), time_us, archive.page_count_after(plan)
-    )
     return Manifest(state, parent.chunks, tuple(tails), str(plan.target_position))
 
 

@@ -108,6 +108,8 @@ class Manifest(msgspec.Struct, frozen=True, array_like=True):
     """The parent's bookmark if this is a fork's first snapshot, for operators only."""
     scrubbed_sequence: int = 0
     """The snapshot has no bytes of rows that were deleted up to the entry with this sequence number."""
+    has_scrubbed_pages: bool = False
+    """The pages have no bytes of deleted rows. Stored results, which a fork does not inherit, can still have some."""
 
     @property
     def end_position_sort_key(self) -> LogPositionSortKey:

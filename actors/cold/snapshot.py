@@ -10,8 +10,10 @@ from __future__ import annotations
 
 import os
 import struct
-from collections.abc import Collection
+from bisect import bisect_left, bisect_right
+from collections.abc import Collection, Container, Iterator
 from hashlib import blake2b
+from itertools import accumulate, groupby, pairwise
 from pathlib import Path
 from typing import Final, Protocol, Self
 
@@ -37,6 +39,26 @@ _CHUNK_HEADER_STRUCT: Final = struct.Struct(f">4sBxxxI{CHECKSUM_BYTES}s")
 _CHUNK_MAGIC: Final = b"RLCC"
 _CHUNK_FORMAT_VERSION: Final = 1
 PAGES_PER_SNAPSHOT_CHUNK: Final = COLD_SNAPSHOT_CHUNK_BYTES // PAGE_SIZE
+_MAX_TEMPLATE_CHUNKS: Final = 64
+"""The number of chunks into which a template is cut, unless they would be larger than those of other snapshots."""
+_MIN_PAGES_PER_TEMPLATE_CHUNK: Final = 16
+
+
+class ScrubResult(msgspec.Struct, frozen=True):
+    """What scrubs have removed from a snapshot.
+
+    Attributes:
+        sequence: See `Manifest.scrubbed_sequence`.
+        has_scrubbed_pages: See `Manifest.has_scrubbed_pages`.
+        is_for_forks: Whether to write small chunks, so that a fork's write leaves most of them shared.
+    """
+
+    sequence: int = 0
+    has_scrubbed_pages: bool = False
+    is_for_forks: bool = False
+
+
+NOT_SCRUBBED: Final = ScrubResult()
 
 
 class PageSource(Protocol):
@@ -71,7 +93,7 @@ def write_snapshot(
     source: PageSource,
     basis: Manifest | None,
     corrupt: Collection[str] = (),
-    scrubbed_sequence: int = 0,
+    scrubbed: ScrubResult = NOT_SCRUBBED,
 ) -> Manifest:
     """Upload a snapshot of `source`, read back each new object, and return the manifest.
 
@@ -84,27 +106,65 @@ def write_snapshot(
     old = basis.chunks if basis else ()
     # A chunk without a label is written again, so that retention can delete the object whose name shows its digest.
     by_digest = {one.digest: one for one in old if one.label and str(one.name) not in corrupt}
+    old_starts = [*accumulate((one.page_count for one in old), initial=1)]
+    step = pages_per_template_chunk(state.page_count) if scrubbed.is_for_forks else PAGES_PER_SNAPSHOT_CHUNK
     deadline = boottime() + COLD_SNAPSHOT_TIMEOUT_SECONDS
     chunks: list[SnapshotChunkRef] = []
-    for first in range(1, state.page_count + 1, PAGES_PER_SNAPSHOT_CHUNK):
+    for first in range(1, state.page_count + 1, step):
         if boottime() > deadline:
             raise Unreachable(
                 cold_storage_name(store.path_or_url),
                 f"uploading a snapshot timed out after {COLD_SNAPSHOT_TIMEOUT_SECONDS:g} s",
             )
-        pages = _read_pages(source, first, min(PAGES_PER_SNAPSHOT_CHUNK, state.page_count + 1 - first))
-        digest = blake2b(pages, digest_size=SNAPSHOT_CHUNK_DIGEST_BYTES).digest()
-        if digest not in by_digest:
-            label = machine.current_machine.secure_random_bytes(SNAPSHOT_CHUNK_DIGEST_BYTES)
-            name = SnapshotChunkName(state.database_id, snapshot_upload_id(state.bookmark.sequence), label)
-            by_digest[digest] = _write_snapshot_chunk(store, name, pages, digest)
-        chunks.append(by_digest[digest])
+        end = min(first + step, state.page_count + 1)
+        cuts = old_starts[bisect_right(old_starts, first) : bisect_left(old_starts, end)]
+        part = _read_pages(source, first, end - first)
+        for pages, digest in _split(part, [one - first for one in cuts], by_digest):
+            if digest not in by_digest:
+                label = machine.current_machine.secure_random_bytes(SNAPSHOT_CHUNK_DIGEST_BYTES)
+                name = SnapshotChunkName(
+                    state.database_id, snapshot_upload_id(state.bookmark.sequence), label
+                )
+                by_digest[digest] = _write_snapshot_chunk(store, name, pages, digest)
+            chunks.append(by_digest[digest])
     if boottime() > deadline:
         raise Unreachable(
             cold_storage_name(store.path_or_url),
             f"uploading a snapshot timed out after {COLD_SNAPSHOT_TIMEOUT_SECONDS:g} s",
         )
-    return write_manifest(store, Manifest(state, tuple(chunks), scrubbed_sequence=scrubbed_sequence))
+    manifest = Manifest(
+        state,
+        tuple(chunks),
+        scrubbed_sequence=scrubbed.sequence,
+        has_scrubbed_pages=scrubbed.has_scrubbed_pages,
+    )
+    return write_manifest(store, manifest)
+
+
+def pages_per_template_chunk(page_count: int) -> int:
+    """Return the chunk size of a snapshot for forks. It is a power of two, so that it divides the ordinary size."""
+    wanted = 1 << ((page_count - 1) // _MAX_TEMPLATE_CHUNKS).bit_length()
+    return min(max(wanted, _MIN_PAGES_PER_TEMPLATE_CHUNK), PAGES_PER_SNAPSHOT_CHUNK)
+
+
+def _split(pages: bytes, cuts: list[int], stored: Container[bytes]) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the pages and the digest of each chunk for a part of the file, which the last snapshot split at `cuts`.
+
+    A piece whose digest is in `stored` remains a chunk. The changed pieces in between are joined.
+    """
+    ends = [0, *(one * PAGE_SIZE for one in cuts), len(pages)]
+    pieces = [(pages[start:end], _digest(pages[start:end])) for start, end in pairwise(ends)]
+    for is_stored, group in groupby(pieces, lambda piece: piece[1] in stored):
+        run = [*group]
+        if is_stored or len(run) == 1:
+            yield from run
+        else:
+            joined = b"".join(content for content, _ in run)
+            yield joined, _digest(joined)
+
+
+def _digest(pages: bytes) -> bytes:
+    return blake2b(pages, digest_size=SNAPSHOT_CHUNK_DIGEST_BYTES).digest()
 
 
 def read_snapshot_chunk(store: Store, ref: SnapshotChunkRef) -> bytes:
@@ -132,7 +192,7 @@ def read_snapshot_chunk(store: Store, ref: SnapshotChunkRef) -> bytes:
             "cold storage", where, "this chunk of a snapshot has an invalid header or a checksum mismatch"
         )
     pages = decompress(frame, raw, where)
-    if blake2b(pages, digest_size=SNAPSHOT_CHUNK_DIGEST_BYTES).digest() != ref.digest:
+    if _digest(pages) != ref.digest:
         raise Corrupt("cold storage", where, "checksum mismatch in the pages of this snapshot chunk")
     return pages
 

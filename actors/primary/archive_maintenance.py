@@ -22,7 +22,7 @@ from raylite.actors.cold.names import SegmentName, SnapshotName, is_manifest
 from raylite.actors.cold.restore import restore
 from raylite.actors.cold.retention import RetentionPass
 from raylite.actors.cold.schedule import start_delay_for_overdue_work
-from raylite.actors.cold.snapshot import FilePageSource
+from raylite.actors.cold.snapshot import FilePageSource, ScrubResult
 from raylite.actors.cold.uploader import Uploader
 from raylite.actors.core.idempotency import IdempotencyKeys
 from raylite.actors.primary.history_merge import HistoryMerge
@@ -69,6 +69,7 @@ class ArchiveMaintenance:
         self._small_segment_count = 0
         self._uploaded_fill = 0.0
         self._job_runner = ArchiveJobRunner(access, pools.create_maintenance_executor())
+        self._snapshot_lock = asyncio.Lock()
         self._schedule_changed = asyncio.Event()
         self._requested_sweep: asyncio.Future[str] | None = None
         self._next_retention_at = boottime() + limits.COLD_RETENTION_CHECK_SECONDS * (
@@ -229,19 +230,27 @@ class ArchiveMaintenance:
         """
         # Never delete from another system's store.
         archive = self._access.open_archive(marker_age_seconds=0.0)
-        held = await self._job_runner.run_in_thread(archive.read_state)
-        if not await self._uploader.archive_matches_own_log(held):
-            self.problem_message = ""  # the uploader reports it
-            return False
-        scrub_problem = ""
-        if runs_retention and scrub and held and not (held.first_segment_after_gap or self._snapshot_error):
-            try:
-                held = await self._scrub_and_snapshot_if_due(archive, held, scrub)
-            except Error as error:  # a full disk must not stop the deletion of older history
-                scrub_problem = f"deleted rows could not be overwritten: {describe_error_for_status(error)}"
-        problem_message = await self._job_runner.run_in_thread(
-            partial(self._merge_and_snapshot, archive, held)
-        )
+        async with self._snapshot_lock:
+            held = await self._job_runner.run_in_thread(archive.read_state)
+            if not await self._uploader.archive_matches_own_log(held):
+                self.problem_message = ""  # the uploader reports it
+                return False
+            scrub_problem = ""
+            if (
+                runs_retention
+                and scrub
+                and held
+                and not (held.first_segment_after_gap or self._snapshot_error)
+            ):
+                try:
+                    held = await self._scrub_and_snapshot_if_due(archive, held, scrub)
+                except Error as error:  # a full disk must not stop the deletion of older history
+                    scrub_problem = (
+                        f"deleted rows could not be overwritten: {describe_error_for_status(error)}"
+                    )
+            problem_message = await self._job_runner.run_in_thread(
+                partial(self._merge_and_snapshot, archive, held)
+            )
         problem_message = problem_message or scrub_problem
         if runs_retention:
             retention = RetentionPass(
@@ -266,13 +275,26 @@ class ArchiveMaintenance:
         run = self._job_runner.run_in_thread
         if await run(partial(next_scrub_time, archive, held, self._retention_seconds)) > wall_seconds():
             return held
+        await self._scrub_and_snapshot(archive, scrub, is_for_forks=False)
+        return await run(archive.read_state)
+
+    async def snapshot_for_forks(self, scrub: ScrubAndUpload) -> None:
+        """Scrub the database and take a snapshot now, without waiting for a sweep. Raises the errors of either."""
+        async with self._snapshot_lock:
+            if self._snapshot_error is None:  # the inspections repeat that attempt
+                archive = self._access.open_archive(marker_age_seconds=0.0)
+                await self._scrub_and_snapshot(archive, scrub, is_for_forks=True)
+
+    async def _scrub_and_snapshot(
+        self, archive: Archive, scrub: ScrubAndUpload, *, is_for_forks: bool
+    ) -> None:
+        run = self._job_runner.run_in_thread
         done = await scrub()
         scrubbed = await run(archive.read_state)
         if scrubbed is None or not await self._uploader.archive_matches_own_log(scrubbed):
             raise Error("cold storage does not have this primary's log")
         scrubbed.check_no_gap()
-        await run(partial(self._write_snapshot, archive, scrubbed, done))
-        return await run(archive.read_state)
+        await run(partial(self._write_snapshot, archive, scrubbed, done, is_for_forks=is_for_forks))
 
     def _merge_and_snapshot(self, archive: Archive, held: ArchiveState | None) -> str:
         """Merge the newest segments, and take a snapshot if one is due. Describe any problem, or return "".
@@ -305,7 +327,9 @@ class ArchiveMaintenance:
             self._write_snapshot(archive, held)
         return "; ".join(problems)
 
-    def _write_snapshot(self, archive: Archive, held: ArchiveState, scrub: Scrub | None = None) -> None:
+    def _write_snapshot(
+        self, archive: Archive, held: ArchiveState, scrub: Scrub | None = None, *, is_for_forks: bool = False
+    ) -> None:
         folder = new_scratch_folder_path(self._primary_directory)
         try:
             with translate_disk_full(folder):
@@ -316,15 +340,13 @@ class ArchiveMaintenance:
             keys = self._keys_for_retries(archive, held, state, is_scrubbed=scrub is not None)
             state = msgspec.structs.replace(state, encoded_idempotency_keys=keys.encode())
             if scrub is None:
-                scrubbed_sequence = held.manifest.scrubbed_sequence
-            elif (
-                not scrub.was_alone or keys.memory_bytes or has_pages_after(archive, held, scrub.end.sequence)
-            ):
-                scrubbed_sequence = scrub.start.sequence
+                scrubbed = ScrubResult(held.manifest.scrubbed_sequence)
             else:
-                scrubbed_sequence = state.bookmark.sequence
+                is_clean = scrub.was_alone and not has_pages_after(archive, held, scrub.end.sequence)
+                until = state.bookmark if is_clean and not keys.memory_bytes else scrub.start
+                scrubbed = ScrubResult(until.sequence, is_clean, is_for_forks and is_clean)
             with FilePageSource(folder / "database", state) as pages:
-                archive.upload_snapshot(pages, self._corrupt_object_names, scrubbed_sequence)
+                archive.upload_snapshot(pages, self._corrupt_object_names, scrubbed)
             self._corrupt_object_names = ()
             self._snapshot_error = None
         except (Corrupt, StorageFull) as error:  # the attempt was expensive, so do not repeat it soon

@@ -38,6 +38,7 @@ from raylite.actors.features.files.transfers import SnapshotWithLogPosition
 from raylite.actors.primary.archive_maintenance import ArchiveMaintenance
 from raylite.actors.primary.committed_log import CommittedLog
 from raylite.actors.primary.scrubbing import Scrub, scrub
+from raylite.actors.primary.templates import TemplateSnapshots
 from raylite.actors.scheduler.cursors import Cursor
 from raylite.actors.scheduler.past_read import run_time_travel_query
 from raylite.actors.sqlite.execution import ExecutionResult
@@ -122,6 +123,9 @@ class ArchiveManager:
         )
         self._maintenance = ArchiveMaintenance(access, self._uploader, directory, settings)
         self._uploader.archive_watcher = self._maintenance
+        self.templates = TemplateSnapshots(
+            directory, source.newest_position, self.upload_log_briefly, self.read
+        )
         self._reported_log_bytes = 0
         self._backlog_timer: asyncio.TimerHandle | None = None
         self._compaction_timer: asyncio.TimerHandle | None = None
@@ -186,6 +190,9 @@ class ArchiveManager:
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._uploader.run())
                 group.create_task(self._maintenance.run(partial(self._scrub, jobs) if jobs else None))
+                if jobs:
+                    snapshot = partial(self._maintenance.snapshot_for_forks, partial(self._scrub, jobs))
+                    group.create_task(self.templates.run(snapshot))
                 await self._run_archive_gap_repair_loop(take_snapshot)
         finally:
             self.fence()

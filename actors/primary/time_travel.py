@@ -279,6 +279,8 @@ class TimeTravel:
         """
         async with self._startup_gate.repeatable_request():
             with self._startup_gate.track_as_query_in_flight(self._database_id, bookmark):
+                if not bookmark:
+                    await self._require_archive_manager().templates.prepare_fork()
                 taken = await take_snapshot(self._startup_gate, self._database_id, bookmark)
                 goal = Bookmark.parse(bookmark) if bookmark else taken.bookmark
                 try:

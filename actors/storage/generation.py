@@ -6,6 +6,7 @@
     keys                     the recent idempotency keys, and the log position at which they were saved
     keys.added               the keys that a replica's checkpoints have added since
     drill, swept             when a primary last ran the restore check and retention on its archive
+    forked                   the log entry at which a primary last forked its current state
     transfers/               temporary files of imports and exports; emptied at startup
 
 SQLite recovers every complete transaction that it finds in a `-wal` file, even one that no quorum has stored. A process
