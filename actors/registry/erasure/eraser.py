@@ -187,4 +187,5 @@ class Eraser:
         store, now = await self._cold.open_for_deletion(self._settings.cold_store_of(database_id))
         ancestors = await asyncio.to_thread(archives.read_ancestor_ids, store, database_id)
         for one in (database_id, *await self._store.filter_erased(ancestors)):
-            await asyncio.to_thread(archives.erase_archive, store, one, now)
+            async with self._cold.lock_archive(one):
+                await asyncio.to_thread(archives.erase_archive, store, one, now)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Collection
 from functools import partial
+from weakref import WeakValueDictionary
 
 from raylite.actors.cold import encryption, marker
 from raylite.actors.cold.archive import Archive
@@ -139,6 +140,7 @@ class ColdStorageRemover:
         self._data_remover = removal
         self._settings = settings
         self._get_unix_time_us = clock_us
+        self._archive_locks = WeakValueDictionary[str, asyncio.Lock]()
 
     def start(self, queue: WorkQueue) -> None:
         """Remove expired data from each cold store once a day, and sooner after a failure."""
@@ -180,6 +182,10 @@ class ColdStorageRemover:
                 "cold storage holds a conflicting history of the catalogue. See docs/operations/conflicts.md"
             )
         return store, now
+
+    def lock_archive(self, database_id: str) -> asyncio.Lock:
+        """Return the lock that a task holds while it deletes from an archive. It does not stop a former registry."""
+        return self._archive_locks.setdefault(database_id, asyncio.Lock())
 
     async def fork_deleted_database(self, former: DeletedDatabase, fork_id: str) -> Fork:
         """Create the archive of a new database, `fork_id`, from a deleted database's last state in cold storage.
@@ -223,7 +229,9 @@ class ColdStorageRemover:
             deleted_by = now - self._settings.retention_seconds + MAX_OBJECT_STORE_CLOCK_SKEW_SECONDS
             if any(one.modified_at > deleted_by for _, one in segments):
                 return ""  # a clone's original still uploads to it, or the store was copied since
-            if await asyncio.to_thread(delete_archive, store, database_id, now):
+            async with self.lock_archive(database_id):
+                is_gone = await asyncio.to_thread(delete_archive, store, database_id, now)
+            if is_gone:
                 await self._catalogue.remove_tombstone(database_id)
         except Error as error:
             return f"database {database_id}: {error.summary}"
