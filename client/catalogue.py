@@ -153,7 +153,7 @@ def delete_database(
         name: The database's name or URL. It is never read as a pattern.
         missing_ok: Whether to do nothing if the database does not exist.
         erase: Whether to [remove its data](../guides/tenants.md#erase-a-tenant) from the nodes and cold storage now,
-            so that it cannot be undeleted. `name` can then also be an id, or the name of deleted databases.
+            so that it cannot be undeleted. `name` can then also be an id, or the name of a deleted database.
         force: Whether to delete the database even if its last writes cannot be uploaded to cold storage.
         token: The API token for a URL. The default is the environment variable `RAYLITE_TOKEN`.
 
@@ -162,7 +162,7 @@ def delete_database(
 
     Raises:
         DatabaseNotFound: The database does not exist, and `missing_ok` is false.
-        NotAllowed: The database is protected.
+        NotAllowed: The database is protected, or an erasure needs an id because several deleted databases had the name.
         Unavailable: raylite's registry of databases is not available, or the last writes could not be uploaded.
             Nothing was deleted.
         OutcomeUnknown: The database may or may not have been deleted.

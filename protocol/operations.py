@@ -167,7 +167,7 @@ class DeleteDatabase(Operation[None], frozen=True):
 class EraseDatabase(Operation[Erasure], frozen=True):
     """Remove an existing or deleted database from the nodes and from cold storage. It cannot be undeleted.
 
-    If no database has the name, all deleted databases that had it are erased. The result has the fields of Python's
+    A deleted database needs its id if other deleted or erased ones had its name. The result has the fields of Python's
     `Erasure`. Unless `is_complete` is true, the erasure continues in the background.
     """
 

@@ -291,7 +291,7 @@ def rename(name: str, new_name: str, data_dir: Path | None, as_json: bool) -> No
     "--erase",
     is_flag=True,
     help="Remove the data from the nodes and cold storage now, so that it cannot be undeleted. NAME can also be an "
-    "id. If no database has the name, all deleted databases that had it are erased.",
+    "id. A deleted database needs its id if other deleted or erased ones had its name.",
 )
 @click.option(
     "--force", is_flag=True, help="Delete even if the last writes cannot be uploaded to cold storage."

@@ -10,7 +10,7 @@ from typing import Final
 from raylite.actors.cold import erasure as archives
 from raylite.actors.registry.catalogue.catalogue import Catalogue
 from raylite.actors.registry.erasure.remains import Remains
-from raylite.actors.registry.erasure.store import COLD_STORAGE, STATISTICS, ErasureStore, Step
+from raylite.actors.registry.erasure.store import COLD_STORAGE, STATISTICS, Erased, ErasureStore, Step
 from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
 from raylite.actors.registry.lifecycle.deletion import DatabaseDeleter
 from raylite.actors.registry.lifecycle.removal import ColdStorageRemover, SendDropRequest
@@ -18,7 +18,7 @@ from raylite.actors.registry.repair.audit import member_follower_names
 from raylite.actors.registry.work_queue import WorkQueue
 from raylite.policies.backoff import Backoff
 from raylite.protocol import limits
-from raylite.protocol.errors import DatabaseNotFound, Error
+from raylite.protocol.errors import DatabaseNotFound, Error, NotAllowed
 from raylite.protocol.features.erasure import Erasure
 from raylite.protocol.replication import messages as m
 from raylite.protocol.system import Settings
@@ -82,15 +82,15 @@ class Eraser:
         queue.every(limits.REGISTRY_MAINTENANCE_INTERVAL_SECONDS, self._schedule_due_places, failure)
         queue.every(limits.UNREFERENCED_OBJECT_GRACE_SECONDS, self._repeat_in_cold_storage, failure)
 
-    async def begin(self, key: str, database_id: str) -> list[tuple[str, str]]:
-        """Record the erasure of the database with this name or id, or else of all deleted ones that had it.
+    async def begin(self, key: str, database_id: str) -> Erased:
+        """Record the erasure of the existing database with this name or id, or else of a deleted one.
 
-        Return their ids and names, the latest first. No undelete may run meanwhile. With `database_id`, only the
-        database of that id is erased, and not one that an undelete has made from it.
+        No undelete may run meanwhile. With `database_id`, only the database of that id is erased, and not one that an
+        undelete has made from it.
 
         Raises:
             DatabaseNotFound: No existing or deleted database matches.
-            NotAllowed: The database is protected.
+            NotAllowed: The database is protected, or several deleted databases had the name.
         """
         places = {COLD_STORAGE, STATISTICS, *(site.follower for site in self._nodes.follower_locations)}
         try:
@@ -101,25 +101,33 @@ class Eraser:
                 places.update(member_follower_names(entry.members))
                 record = self._store.begin(entry.database_id, places, self._clock_us())
                 await self._deleter.discard(entry, record)
-                return [(entry.database_id, entry.name)]
-            found = [one for one in await self._store.find_deleted(key) if database_id in ("", one[0])]
-            if not found:
-                raise DatabaseNotFound(key)
-            places |= await self._remains.last_members([one for one, _ in found])
-            await self._catalogue.run_statements(
-                *(part for one, _ in found for part in self._store.begin(one, places, self._clock_us()))
-            )
-            return found
+                return Erased(entry.database_id, entry.name)
+            erased = await self._find_deleted(key, database_id)
+            places |= await self._remains.last_members([erased.head])
+            await self._catalogue.run_statements(*self._store.begin(erased.head, places, self._clock_us()))
+            return erased
         finally:
             self._may_have_steps = True  # also after an unknown outcome
 
-    async def wait_and_report(self, erased: list[tuple[str, str]]) -> Erasure:
+    async def _find_deleted(self, key: str, database_id: str) -> Erased:
+        found = [one for one in await self._store.find_deleted(key) if database_id in ("", one.head)]
+        if not found:
+            raise DatabaseNotFound(key)
+        # An erased database counts too, because this call may repeat its erasure.
+        if len(found) > 1 and len(await self._store.filter_erased([one.head for one in found])) < len(found):
+            raise NotAllowed(
+                f"erasing {key!r} by its name, which {len(found):,} deleted or erased databases have had,",
+                f"Nothing was erased. Give an id instead. The last one to be deleted was {found[0].head}. "
+                "`raylite list --deleted` shows those that still have data. For a remote system, add `--url`.",
+            )
+        return found[0]
+
+    async def wait_and_report(self, erased: Erased) -> Erasure:
         """Wait a limited time for the places that can be reached, and return what remains."""
-        heads = [one for one, _ in erased]
         until = boottime() + limits.ERASE_WAIT_SECONDS
         await self._schedule_due_places()
         while True:
-            left = await self._store.unerased_places(heads)
+            left = await self._store.unerased_places(erased.head)
             reachable = await self._reachable_places()
             if reachable.isdisjoint(left) or boottime() >= until:
                 break

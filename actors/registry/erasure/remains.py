@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping
 from typing import Final
 
 import msgspec
 
 from raylite.actors.cold.erasure import list_fork_ids
 from raylite.actors.registry.catalogue.catalogue import Catalogue
-from raylite.actors.registry.erasure.store import COLD_STORAGE, ErasureStore, to_json
+from raylite.actors.registry.erasure.store import COLD_STORAGE, Erased, ErasureStore, to_json
 from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
 from raylite.actors.registry.lifecycle.removal import ColdStorageRemover
 from raylite.actors.registry.repair.audit import member_follower_names
@@ -100,12 +100,10 @@ class Remains:
             )
         return DeletedPage(tuple(found))
 
-    async def report(
-        self, erased: Sequence[tuple[str, str]], absent: Collection[str], problems: Mapping[str, str]
-    ) -> Erasure:
-        """Describe the erasure of some ids and names, which `absent` followers and places with `problems` lack."""
-        head, name = erased[0]
-        ids = await self._store.ids_of([one for one, _ in erased])
+    async def report(self, erased: Erased, absent: Collection[str], problems: Mapping[str, str]) -> Erasure:
+        """Describe an erasure, which `absent` followers and places with `problems` lack."""
+        head, name = erased
+        ids = await self._store.ids_of(head)
         retired = await self._find_retired({*absent} - await self.last_members(ids))
         nodes = {site.follower: site.node for site in self._nodes.follower_locations}
         absent_nodes = {nodes.get(one, one) for one in absent if one not in retired}

@@ -28,6 +28,13 @@ class Step(NamedTuple):
     due_us: int
 
 
+class Erased(NamedTuple):
+    """The newest id and the last name of a database to erase."""
+
+    head: str
+    name: str
+
+
 class ErasureStore:
     """Reads and writes erasures. An undeleted database has several ids, and the newest is its `head`."""
 
@@ -53,8 +60,8 @@ class ErasureStore:
             Statement("DELETE FROM former WHERE id = ?1 OR became = ?1", (head,)),
         ]
 
-    async def find_deleted(self, key: str) -> list[tuple[str, str]]:
-        """Return the head and name of the deleted databases that have this id or last name, the latest first."""
+    async def find_deleted(self, key: str) -> list[Erased]:
+        """Return the deleted and the erased databases that have this id or last name, the latest first."""
         rows = await self._run(
             """SELECT id, coalesce(former.name, erasures.name, '') AS last_name FROM (
               SELECT id FROM deleted UNION SELECT id FROM erasures
@@ -64,21 +71,21 @@ class ErasureStore:
             ORDER BY coalesce(deleted_us, erased_us) DESC""",
             key,
         )
-        return [(str(head), str(name)) for head, name in rows]
+        return [Erased(str(head), str(name)) for head, name in rows]
 
-    async def ids_of(self, heads: Collection[str]) -> list[str]:
-        return await self._column(f"SELECT id FROM erasures WHERE head {_IN_LIST}", to_json(heads))
+    async def ids_of(self, head: str) -> list[str]:
+        return await self._column("SELECT id FROM erasures WHERE head = ?", head)
 
     async def filter_erased(self, database_ids: Collection[str]) -> list[str]:
         return await self._column(
             f"SELECT id FROM erasures WHERE id {_IN_LIST} ORDER BY id", to_json(database_ids)
         )
 
-    async def unerased_places(self, heads: Collection[str]) -> list[str]:
+    async def unerased_places(self, head: str) -> list[str]:
         return await self._column(
             "SELECT DISTINCT place FROM erasures JOIN erasure_steps USING (id)"
-            f" WHERE head {_IN_LIST} AND NOT due_us ORDER BY place",
-            to_json(heads),
+            " WHERE head = ? AND NOT due_us ORDER BY place",
+            head,
         )
 
     async def next_due_times(self, places: Collection[str]) -> dict[str, int] | None:

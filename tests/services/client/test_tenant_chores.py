@@ -124,9 +124,26 @@ def test_erasure_by_name_prefers_the_existing_database(at, name, data):
     tenant(at(name))
     assert raylite.delete_database(at(name), erase=True).namesakes == tuple(sorted(ids))
     assert [one.database_id for one in raylite.list_deleted_databases(at(name))] == sorted(ids)
-    report = raylite.delete_database(at(name), erase=True)
-    assert (report.is_complete, report.namesakes) == (True, ())
+    for one in ids:
+        with pytest.raises(raylite.NotAllowed, match="Give an id"):
+            raylite.delete_database(at(name), erase=True)
+        assert raylite.delete_database(at(one), erase=True).is_complete
     assert raylite.list_deleted_databases(at(name)) == files_with(f"former-{name}", data) == []
+    report = raylite.delete_database(at(name), erase=True)  # no namesake is left to be spared
+    assert (report.is_complete, report.namesakes) == (True, ())
+
+
+@pytest.mark.slow
+def test_repeated_erasure_spares_a_deleted_namesake(at, name):
+    earlier = tenant(at(name)).info().database_id
+    raylite.delete_database(at(name))
+    raylite.create_database(at(name))
+    erased = raylite.delete_database(at(name), erase=True).database_id
+    with pytest.raises(raylite.NotAllowed, match=erased):
+        raylite.delete_database(at(name), erase=True, missing_ok=True)
+    assert erased in refusal("delete", at(name), "--erase", "--yes")
+    assert raylite.delete_database(at(erased), erase=True).namesakes == (earlier,)
+    assert notes(raylite.connect(at(raylite.undelete_database(at(name)).name))) == ["first"]
 
 
 def test_protected_or_unknown_database_is_not_erased(at, name):
