@@ -26,8 +26,9 @@ from raylite.actors.cold.retention import delete_archive, list_fork_retention_pi
 from raylite.actors.cold.segment import encode_segment
 from raylite.actors.cold.store import Store
 from raylite.protocol.bookmark import Bookmark
-from raylite.protocol.errors import Corrupt, Unreachable
+from raylite.protocol.errors import Corrupt, NotAllowed, Unreachable
 from raylite.protocol.errors.unavailable import cold_storage_name
+from raylite.protocol.limits import UNREFERENCED_OBJECT_GRACE_SECONDS
 
 
 def erase_archive(store: Store, database_id: str, now: float) -> None:
@@ -46,6 +47,22 @@ def erase_archive(store: Store, database_id: str, now: float) -> None:
         return
     _trim_log(Archive(store, database_id))
     delete_archive(store, database_id, now)  # the first call stopped early if a fork was unfinished then
+
+
+def is_leftover(store: Store, database_id: str, now: float) -> bool:
+    """Return whether an id that the catalogue lacks has objects. `now` is the store's time.
+
+    Raises:
+        NotAllowed: It may be a fork that is being created, whose manifest precedes its entry in the catalogue.
+    """
+    listed = store.list(names.archive_folder(database_id), one_page=True)
+    horizon = now - UNREFERENCED_OBJECT_GRACE_SECONDS
+    if len(listed) == 1 and names.is_manifest(listed[0].name) and listed[0].modified_at > horizon:
+        raise NotAllowed(
+            f"erasing {database_id}, which may be a fork that is still being created,",
+            "Nothing was erased. Try again when its object in cold storage is a day old.",
+        )
+    return bool(listed)
 
 
 def list_fork_ids(store: Store, database_id: str) -> list[str]:

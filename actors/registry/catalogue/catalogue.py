@@ -84,7 +84,7 @@ class Catalogue:
     """
 
     def __init__(self, database_id: str, run_query: CatalogueQueryRunner) -> None:
-        self._catalogue_id = database_id
+        self.database_id = database_id
         self._run_query = run_query
 
     async def migrate(self) -> None:
@@ -456,7 +456,7 @@ class Catalogue:
         """Run statements in one transaction, and return the rows of the last."""
         mode = Mode.RUN if len(statements) == 1 else Mode.BATCH
         seconds = DEFAULT_CONFIG.query_seconds
-        query = Query(self._catalogue_id, mode, statements, "", seconds, True, expect_read=expect_read)
+        query = Query(self.database_id, mode, statements, "", seconds, True, expect_read=expect_read)
         answer = await self._run_query(query)
         if expect_read and answer == RESEND_AS_WRITE_RESPONSE:
             return await self.run_statements(*statements)

@@ -19,6 +19,7 @@ from raylite.actors.registry.work_queue import WorkQueue
 from raylite.policies.backoff import Backoff
 from raylite.protocol import limits
 from raylite.protocol.errors import DatabaseNotFound, Error, NotAllowed
+from raylite.protocol.errors.name_rules import is_database_id
 from raylite.protocol.features.erasure import Erasure
 from raylite.protocol.replication import messages as m
 from raylite.protocol.system import Settings
@@ -85,12 +86,13 @@ class Eraser:
     async def begin(self, key: str, database_id: str) -> Erased:
         """Record the erasure of the existing database with this name or id, or else of a deleted one.
 
-        No undelete may run meanwhile. With `database_id`, only the database of that id is erased, and not one that an
-        undelete has made from it.
+        An id that has only objects in cold storage counts as deleted. No undelete may run meanwhile. With
+        `database_id`, only the database of that id is erased, and not one that an undelete has made from it.
 
         Raises:
             DatabaseNotFound: No existing or deleted database matches.
-            NotAllowed: The database is protected, or several deleted databases had the name.
+            NotAllowed: The database is protected, several deleted databases had the name, or the id is that of the
+                catalogue or of a fork that is being created.
         """
         places = {COLD_STORAGE, STATISTICS, *(site.follower for site in self._nodes.follower_locations)}
         try:
@@ -111,6 +113,9 @@ class Eraser:
 
     async def _find_deleted(self, key: str, database_id: str) -> Erased:
         found = [one for one in await self._store.find_deleted(key) if database_id in ("", one.head)]
+        if not found and database_id in ("", key) and await self._is_leftover(key):
+            await self._store.adopt_leftover(key, self._clock_us())
+            found = await self._store.find_deleted(key)
         if not found:
             raise DatabaseNotFound(key)
         # An erased database counts too, because this call may repeat its erasure.
@@ -121,6 +126,16 @@ class Eraser:
                 "`raylite list --deleted` shows those that still have data. For a remote system, add `--url`.",
             )
         return found[0]
+
+    async def _is_leftover(self, key: str) -> bool:
+        """Return whether cold storage has objects of this id, which is that of no existing or deleted database."""
+        # A folder can ignore case, so another spelling could lead to an existing database.
+        if not (self._settings.cold and is_database_id(key) and key == key.lower()):
+            return False
+        if key == self._catalogue.database_id:
+            raise NotAllowed("erasing the catalogue of databases", "That id belongs to raylite itself.")
+        store, now = await self._cold.open_for_deletion(self._settings.cold_store_of(key))
+        return await asyncio.to_thread(archives.is_leftover, store, key, now)
 
     async def wait_and_report(self, erased: Erased) -> Erasure:
         """Wait a limited time for the places that can be reached, and return what remains."""

@@ -73,6 +73,15 @@ class ErasureStore:
         )
         return [Erased(str(head), str(name)) for head, name in rows]
 
+    async def adopt_leftover(self, database_id: str, now_us: int) -> None:
+        """Let `find_deleted` find an id that it lacks, unless a database has taken the id meanwhile."""
+        await self._catalogue.add_abandoned_fork_tombstone(database_id, now_us)
+        # These rows can remain of an id that was undeleted, and point to a head that has expired since.
+        await self._catalogue.run_statements(
+            Statement("DELETE FROM former WHERE id = ?", (database_id,)),
+            Statement("UPDATE erasures SET head = id WHERE id = ?", (database_id,)),
+        )
+
     async def ids_of(self, head: str) -> list[str]:
         return await self._column("SELECT id FROM erasures WHERE head = ?", head)
 

@@ -22,7 +22,7 @@ from raylite.client.admin.by_registry import RegistryAdmin
 from raylite.client.handles import open_database_handle
 from raylite.protocol import operations as ops
 from raylite.protocol.config import Config
-from raylite.protocol.errors import DatabaseNotFound, Error, OutcomeUnknown, Unavailable
+from raylite.protocol.errors import DatabaseNotFound, Error, NotAllowed, OutcomeUnknown, Unavailable
 from raylite.runtime.platform.retry import retry
 
 DAY_US = 86_460 * 10**6
@@ -259,9 +259,9 @@ class Campaign:
         """Erase the copy that an interrupted fork or undelete left. A report has only its id."""
         if len(fork) < 32 or await self.find(fork):
             return
-        for days in (0, 2):  # it gets its tombstone within two days
+        for days in (0, 2):  # for a day, it may still be in creation
             await self.pass_days(days)
-            with suppress(DatabaseNotFound):
+            with suppress(DatabaseNotFound, NotAllowed):
                 await retry(lambda: self.send(ops.EraseDatabase(database=fork)), PATIENCE)
                 self.steps["erases abandoned forks"] += 1
                 return

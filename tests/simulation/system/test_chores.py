@@ -16,9 +16,17 @@ from raylite.actors.cold import erasure
 from raylite.actors.registry.catalogue.catalogue import Catalogue
 from raylite.actors.registry.erasure.eraser import Eraser
 from raylite.actors.registry.placement.reconciler import DatabaseActorReconciler
+from raylite.client.admin.primaries import PrimaryCaller
 from raylite.protocol import operations as ops
 from raylite.protocol.config import Config
-from raylite.protocol.errors import DatabaseExists, DatabaseNotFound, Error, NotChanged, Unreachable
+from raylite.protocol.errors import (
+    DatabaseExists,
+    DatabaseNotFound,
+    Error,
+    NotAllowed,
+    NotChanged,
+    Unreachable,
+)
 from raylite.runtime.ports import listing
 
 MARKER = "a-text-to-be-erased"
@@ -270,6 +278,71 @@ def test_late_upload_is_erased_too():
         system.kill("registry")
         await asyncio.sleep(20)
         assert places_with(system, MARKER) == []
+
+    used(use, config=SHARED)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("ending", ["erased", "undeleted", "undeleted and erased"])
+def test_id_that_only_cold_storage_has_is_erased_and_its_fork_is_spared(ending):
+    async def use(system, driver):
+        database, send = await shop_with(driver, 1), admin_of(driver).send
+        await database.fork("branch")
+        await database.exec(f"CREATE TABLE notes (body); INSERT INTO notes VALUES ('{MARKER}')")
+        await send(ops.DeleteDatabase(database="shop"))
+        old_id, objects = database.executor.database_id, dict(system.bucket.objects)
+        if ending != "erased":
+            await send(ops.UndeleteDatabase(database="shop"))
+            await send(ops.DeleteDatabase(database="shop"))
+        if ending != "undeleted":
+            await erase(driver)
+        await asyncio.sleep(80)
+        # The last id expires. A restore by 0.6.0 then brings back the objects of the first.
+        catalogue = system.service("registry")._catalogue
+        for one in await catalogue.tombstone_ids():
+            if one != old_id or ending != "undeleted and erased":
+                await catalogue.remove_tombstone(one)
+        system.bucket.objects.update({name: one for name, one in objects.items() if f"{old_id}/log" in name})
+        assert places_with(system, MARKER)
+        report = await erase(driver, old_id)
+        assert (report.is_complete, report.database_id, "branch" in report.forks) == (True, old_id, True)
+        for copy in {*report.forks} - {"branch"}:  # the undeleted database is a leftover too
+            assert (await erase(driver, copy)).is_complete
+        assert places_with(system, MARKER) == []
+        assert not (await (await driver.connect("branch")).verify()).problems
+
+    used(use, config=SHARED)
+
+
+@pytest.mark.slow
+def test_erasure_by_id_spares_the_catalogue_and_a_fork_that_is_being_created():
+    async def use(system, driver):
+        database, registry = await shop_with(driver, 1), system.service("registry")
+        parent_id = database.executor.database_id
+        with pytest.raises(NotAllowed, match="catalogue"):
+            await erase(driver, registry._catalogue_id)
+        fork_id, origin = await PrimaryCaller(driver._runtime, "shop", parent_id).fork("")
+        with pytest.raises(NotAllowed, match="being created"):
+            await erase(driver, fork_id)
+        # The fork is registered between the erasure's look at the catalogue and its first write.
+        is_leftover = registry._eraser._is_leftover
+
+        async def register_first(_):
+            await registry.create_fork("branch", parent_id, fork_id, origin, "auto", {})
+            return True
+
+        registry._eraser._is_leftover = register_first
+        with pytest.raises(DatabaseNotFound):
+            await erase(driver, fork_id)
+        registry._eraser._is_leftover = is_leftover
+        # A folder on macOS ignores case.
+        for name, one in [*system.bucket.objects.items()]:
+            system.bucket.objects[name.replace(parent_id, parent_id.upper())] = one
+        for unknown in (parent_id.upper(), "0" * 32):
+            with pytest.raises(DatabaseNotFound):
+                await erase(driver, unknown)
+        assert not await registry._catalogue.tombstone_ids()
+        assert not (await (await driver.connect("branch")).verify()).problems
 
     used(use, config=SHARED)
 
