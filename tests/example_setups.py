@@ -52,6 +52,18 @@ CANNOT_RUN = {
     ),
     "const source = new EventSource(`${url}/changes?after=now`, {": "It needs npm packages.",
     "PRAGMA foreign_keys = OFF;": "It is SQL. tests/services/test_entry_points.py runs it at every entry point.",
+    (
+        "aws s3api put-bucket-lifecycle-configuration --bucket other-bucket --lifecycle-configurati"
+        'on \'{"Rules": [{"ID": "raylite", "Status": "Enabled", "Filter": {"Prefix": "raylite/"}, "N'
+        'oncurrentVersionExpiration": {"NoncurrentDays": 30}, "Expiration": {"ExpiredObjectDeleteMa'
+        "rker\": true}}]}'"
+    ): "It needs the AWS CLI.",
+    (
+        'aws s3api list-object-versions --bucket other-bucket --prefix raylite/ --query "DeleteMark'
+        "ers[?LastModified>='2026-01-31T12:00:00'].[Key,VersionId]\" --output text | grep ^raylite/ "
+        '| xargs -r -n 2 -P 8 sh -c \'aws s3api delete-object --bucket other-bucket --key="$0" --ver'
+        'sion-id="$1"\''
+    ): "It needs the AWS CLI.",
     "spec:": "It needs Kubernetes.",
     '{"mcpServers": {"shop": {"command": "raylite", "args": ["mcp", "--url", "http://127.0.0.1:8787/db/shop"],': (
         "It configures an agent's host program. The examples of `raylite mcp` run the same command."

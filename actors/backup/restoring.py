@@ -3,25 +3,29 @@
 A recovery takes the end of each archive. Where that is not the recorded bookmark, the archive is *sealed* with a
 recovery entry after the bookmark. That entry outranks whatever an interrupted backup has added. If objects before it
 are missing, it makes them a gap, so the database cannot open with fewer rows.
+
+A backup keeps the databases that the system has erased or purged. The restored catalogue decides which are copied.
 """
 
 from __future__ import annotations
 
 from contextlib import suppress
-from functools import partial
+from pathlib import Path
 
 import msgspec
 
 from raylite.actors.backup import survey
 from raylite.actors.backup.transfer import Transfer
-from raylite.actors.cold import backup_records, copying, encryption, keys, marker
+from raylite.actors.backup.verified_copy import Ancestry, VerifiedCopy
+from raylite.actors.cold import backup_records, copying, encryption, keys, marker, names
 from raylite.actors.cold.archive import Archive, strip_corruption_message_prefix
-from raylite.actors.cold.backup_records import SavedState
-from raylite.actors.cold.listing import list_database_ids
+from raylite.actors.cold.backup_records import BackupRecord, SavedState
+from raylite.actors.cold.listing import has_objects, list_database_ids
 from raylite.actors.cold.recovery import RecoveryStagingStore, upload_epoch_start_entry
-from raylite.actors.cold.retention import verify_snapshot_objects
+from raylite.actors.cold.saved_catalogue import SavedCatalogue, read_saved_catalogue
+from raylite.actors.cold.store import Store
 from raylite.protocol.bookmark import Bookmark
-from raylite.protocol.errors import Corrupt, NotAllowed, Unreachable
+from raylite.protocol.errors import BookmarkError, Corrupt, NotAllowed, Unreachable
 from raylite.protocol.limits import EPOCHS_SKIPPED_ON_COLD_RECOVERY
 from raylite.protocol.rebuilt import RecoveryPoint
 
@@ -37,6 +41,7 @@ class RestoredBackup(msgspec.Struct, frozen=True):
         outdated: The databases that failed in that backup or had been erased, and have the state of an earlier one.
         truncated: The databases that were restored only up to a gap.
         damaged: Why each of these databases cannot be restored.
+        bypassed: A damaged object of each of these databases, whose states are restored without it.
     """
 
     location: str
@@ -45,112 +50,56 @@ class RestoredBackup(msgspec.Struct, frozen=True):
     outdated: list[str]
     truncated: list[str]
     damaged: dict[str, str]
+    bypassed: dict[str, str] = {}
 
 
 def restore_states(
-    transfer: Transfer, warn: survey.Warn, *, up_to_gap: bool = False, in_place: bool = False
+    transfer: Transfer,
+    folder: Path,
+    warn: survey.Warn,
+    *,
+    retention_seconds: float = 0.0,
+    up_to_gap: bool = False,
 ) -> RestoredBackup:
-    """Copy each database's state in the last completed backup, without its history. The call can be repeated.
+    """Copy and verify each database's state in the last completed backup, without its history.
 
-    With `in_place`, the source and the target are one copy of a backup, which is only sealed. If the target is already
-    the system's cold storage, it keeps its later writes.
+    The call can be repeated. If the target is already the system's cold storage, it keeps its later writes.
+
+    Args:
+        transfer: Leads from the backup to cold storage.
+        folder: Takes a temporary copy of the catalogue.
+        warn: Receives warnings about the backup as a whole.
+        retention_seconds: The retention that the operator has given, or 0.
+        up_to_gap: Whether a database whose log is incomplete gets the state before the gap.
 
     Raises:
         Corrupt: The catalogue of databases cannot be restored.
+        ParameterError: Neither the backup nor the operator gives a retention. Nothing was changed.
     """
     source, target = transfer.source, transfer.target
-    owner = marker.read_store_owner(source)
-    backup = encryption.unlock(source, owner)
-    record = survey.read_intact_record(source, owner.system_id, warn)
-    states = dict(record.states) if record else {}
-    database_ids = sorted(states) if record else list_database_ids(source)
-    if record and in_place:  # a recovery would find what an interrupted backup has left of newer databases
-        states = {one: survey.unknown_state(one) for one in list_database_ids(source)} | states
-        database_ids = sorted(states)
-    was_used = not in_place and marker.find_store_owner(target) is not None
-    is_repair = was_used and not backup_records.list_records(target)
-    if not in_place:
+    restore = _Restore(transfer, warn, up_to_gap=up_to_gap)
+    registry_id = restore.owner.registry_id
+    try:
+        catalogue = restore.read_catalogue(folder)
+        catalogue.choose_retention_seconds(retention_seconds)
         copying.prepare_target(source, target)
         keys.copy_keys(source, target)
-    cold = encryption.unlock(target, owner)
-    restored = RestoredBackup(
-        source.path_or_url, target.path_or_url, record.began_us if record else 0, [], [], {}
-    )
-
-    def keeps_own_end(database_id: str, goal: Bookmark) -> bool:
-        end = survey.find_state(Archive(cold, database_id)).bookmark
-        if end is None or end < goal:
-            return False
-        # A target with a record is a copy of the backup, unless the backup was copied over cold storage.
-        return is_repair or end > (survey.find_state(Archive(backup, database_id)).bookmark or goal)
-
-    def seal(database_id: str, state: SavedState, *, always: bool) -> None:
-        if was_used and state.bookmark and keeps_own_end(database_id, state.bookmark):
-            restored.damaged.pop(database_id, None)  # the recovery checks that archive
-            return
-        if state.backup_us:  # the recorded state needs none of them, and they may never have been committed
-            RecoveryStagingStore(cold, database_id).discard_staged_segments()
-        if goal := state.bookmark:
-            # The backup's later segments count too, because a fork may inherit them.
-            stores = (cold,) if always else (cold, backup)
-            later = [one for store in stores for one in _epochs_beyond(Archive(store, database_id), goal)]
-            if later or always:
-                epoch = max([goal.epoch, *later]) + EPOCHS_SKIPPED_ON_COLD_RECOVERY
-                point = RecoveryPoint(str(goal), state.time_us, (), epoch)
-                upload_epoch_start_entry(Archive(cold, database_id), point)
-
-    def copy_state(database_id: str, state: SavedState) -> None:
-        select = partial(copying.select_newest_state, backup, goal=state.bookmark)
-        transfer.copy(database_id, select if state.bookmark else copying.select_all)
-        seal(database_id, state, always=False)
-
-    def restore(database_id: str) -> None:
-        archive = Archive(backup, database_id)
-        if (state := states.get(database_id)) is None or state.bookmark is None:
-            state = states[database_id] = survey.find_state(archive)
-        try:
-            copy_state(database_id, state)
-        except Corrupt:
-            if not up_to_gap or (intact := archive.read_state()) is None:
-                if state == survey.unknown_state(database_id):
-                    raise Corrupt(
-                        "the backup", database_id, "no backup of this database has succeeded"
-                    ) from None
-                raise
-            end = intact.newest_restore_point
-            copy_state(database_id, SavedState(end.bookmark, end.time_us))
-            restored.truncated.append(database_id)
-        if state.backup_us != restored.began_us:
-            restored.outdated.append(database_id)
-
-    def keep_for_repair(database_id: str) -> None:
-        with suppress(NotAllowed, Unreachable):
-            transfer.copy(database_id, copying.select_all)
-        state = states.get(database_id)
-        seal(
-            database_id, state if state and state.bookmark else survey.unknown_state(database_id), always=True
+        restore.restore_database(registry_id, Ancestry(frozenset()))
+    except Corrupt as error:
+        advice = "Try `raylite cold extract --id` for each database." if up_to_gap else UP_TO_GAP_ADVICE
+        raise Corrupt("the backup's catalogue of databases", error.where, error.reason, advice) from error
+    if restore.was_used:  # its catalogue can be later than the backup's
+        catalogue = _read_newest_catalogue(target, folder)
+    restored = restore.restore_databases(catalogue, restore.result.began_us, retention_seconds)
+    if registry_id in restored.truncated and (
+        unknown := sorted(restore.dropped - catalogue.deleted_us.keys())
+    ):
+        warn(
+            f"the catalogue before the gap does not name the databases with the ids {', '.join(unknown)}. "
+            "`raylite cold extract --id` reads them from the backup."
         )
-
-    if owner.registry_id in database_ids:
-        database_ids.remove(owner.registry_id)
-        try:
-            restore(owner.registry_id)
-        except Corrupt as error:
-            advice = "Try `raylite cold extract --id` for each database." if up_to_gap else UP_TO_GAP_ADVICE
-            raise Corrupt("the backup's catalogue of databases", error.where, error.reason, advice) from error
-        try:
-            if opened := (catalogue := Archive(cold, owner.registry_id)).read_state():
-                verify_snapshot_objects(catalogue, opened.manifest)
-        except Corrupt:  # the system cannot start and wait for an earlier snapshot, as a database can
-            transfer.copy(owner.registry_id, copying.select_history)
-    _, failures = transfer.for_each("the newest states", database_ids, restore)
-    # The store may have been throttling, and a seal is final.
-    failures = transfer.for_each("the failed databases", failures, restore)[1]
-    restored.damaged.update({one: strip_corruption_message_prefix(why) for one, why in failures.items()})
-    if unsealed := transfer.for_each("damaged databases", failures, keep_for_repair)[1]:
-        raise Unreachable(f"cold storage {target.path_or_url}", next(iter(unsealed.values())))
     copying.copy_markers(source, target)
-    if is_repair:
+    if restore.is_repair:
         warn(
             f"{target.path_or_url} is already this system's cold storage, so the backup only adds what it lacks"
         )
@@ -158,10 +107,218 @@ def restore_states(
     return restored
 
 
+def restore_jurisdiction(
+    transfer: Transfer,
+    cold: Store,
+    began_us: int,
+    folder: Path,
+    warn: survey.Warn,
+    *,
+    retention_seconds: float = 0.0,
+    up_to_gap: bool = False,
+) -> RestoredBackup:
+    """Verify and seal a copy of a jurisdiction's backup, and remove from it what the system had erased or purged.
+
+    That copy is both ends of `transfer`. `restore_states` has filled `cold` from the backup that began at `began_us`.
+    """
+    restore = _Restore(transfer, warn, up_to_gap=up_to_gap)
+    return restore.restore_databases(_read_newest_catalogue(cold, folder), began_us, retention_seconds)
+
+
 def restore_history(transfer: Transfer) -> dict[str, str]:
-    """Copy the history that `restore_states` left out, and return the failures by database id."""
-    copy = partial(transfer.copy, select=copying.select_history)
-    return transfer.for_each("the history", list_database_ids(transfer.source), copy)[1]
+    """Copy and verify the history that `restore_states` left out, and return the failures by database id."""
+    target, is_encrypted = transfer.target, marker.read_store_owner(transfer.source).is_encrypted
+    has_snapshots, failures = transfer.for_each(
+        "the restored databases",
+        list_database_ids(target),
+        lambda one: has_objects(target, names.snapshot_folder(one)),
+    )
+    ancestry = Ancestry(frozenset(filter(has_snapshots.get, has_snapshots)))
+
+    def copy_history(database_id: str) -> None:
+        copy = VerifiedCopy(transfer, database_id, ancestry, is_encrypted=is_encrypted)
+        if end := copy.find_end_of_history():  # writes that the backup has gained since must stay out
+            copy.copy_history(end)
+            copy.raise_first_fault()
+
+    failures |= transfer.for_each("the history", sorted(ancestry.kept), copy_history)[1]
+    return {one: strip_corruption_message_prefix(why) for one, why in failures.items()}
+
+
+class _Restore:
+    """The restore of one store's newest states. If the source is the target, that store is a copy of the backup.
+
+    Attributes:
+        was_used: Whether a separate target already has an owner.
+        is_repair: Whether that target is the system's cold storage, rather than a copy of the backup.
+        dropped: The databases in the backup that are not restored.
+    """
+
+    def __init__(self, transfer: Transfer, warn: survey.Warn, *, up_to_gap: bool) -> None:
+        source, target = transfer.source, transfer.target
+        self._transfer = transfer
+        self._up_to_gap = up_to_gap
+        self.owner = marker.read_store_owner(source)
+        self._backup = encryption.unlock(source, self.owner)
+        self._cold = encryption.EncryptedStore(target) if self.owner.is_encrypted else target
+        record = survey.read_intact_record(source, self.owner.system_id, warn)
+        self._record = record or BackupRecord(self.owner.system_id, 0, {})
+        self._states = dict(self._record.states)
+        if record is None:
+            self._states = dict.fromkeys(list_database_ids(source), SavedState(None))
+        elif source is target:  # a recovery would find what an interrupted backup has left of newer databases
+            self._states = {
+                one: survey.unknown_state(one) for one in list_database_ids(source)
+            } | self._states
+        self.was_used = source is not target and marker.find_store_owner(target) is not None
+        self.is_repair = self.was_used and not backup_records.list_records(target)
+        self.dropped = set[str]()
+        self.result = RestoredBackup(
+            source.path_or_url, target.path_or_url, self._record.began_us, [], [], {}
+        )
+
+    def read_catalogue(self, folder: Path) -> SavedCatalogue:
+        """Read the catalogue that the backup restores. Raise `Corrupt` if it cannot be restored."""
+        archive = Archive(self._backup, self.owner.registry_id)
+        try:
+            return _read_catalogue(archive, self._find_state(archive.database_id).bookmark, folder)
+        except Corrupt:
+            if not self._up_to_gap or (intact := archive.read_state()) is None:
+                raise
+            return _read_catalogue(archive, intact.newest_restore_point.bookmark, folder)
+
+    def restore_databases(
+        self, catalogue: SavedCatalogue, began_us: int, retention_seconds: float
+    ) -> RestoredBackup:
+        """Restore what exists or can be undeleted in the catalogue of the backup that began at `began_us`."""
+        transfer = self._transfer
+        retention_us = 1e6 * (catalogue.retention_seconds or retention_seconds)
+        purged_until_us = max(began_us, catalogue.time_us) - retention_us
+        deleted = {one for one, time_us in catalogue.deleted_us.items() if time_us > purged_until_us}
+        kept = catalogue.database_ids | (deleted - catalogue.erased_ids)
+        ancestry = Ancestry(kept, frozenset(catalogue.deleted_us))
+        self.dropped = self._states.keys() - kept - {self.owner.registry_id}
+        failures = dict.fromkeys(sorted(kept & self._states.keys()), "")
+        # The store may have been throttling in the first round, and a seal is final.
+        for step in ("the newest states", "the failed databases"):
+            _, failures = transfer.for_each(step, failures, lambda one: self.restore_database(one, ancestry))
+        self.result.damaged.update(
+            {one: strip_corruption_message_prefix(why) for one, why in failures.items()}
+        )
+        unfinished = transfer.for_each(
+            "damaged databases", failures, lambda one: self._keep_for_repair(one, ancestry)
+        )[1]
+        unfinished = unfinished or self._remove_dropped(ancestry, began_us)
+        if unfinished:
+            raise Unreachable(f"cold storage {transfer.target.path_or_url}", next(iter(unfinished.values())))
+        return self.result
+
+    def restore_database(self, database_id: str, ancestry: Ancestry) -> None:
+        """Copy and seal a database's state. Raise `Corrupt` if it cannot be restored."""
+        state = self._find_state(database_id)
+        copy = VerifiedCopy(self._transfer, database_id, ancestry, is_encrypted=self.owner.is_encrypted)
+        copy.copy_pins_and_staged_segments()
+        if state.bookmark is None:  # a log without a snapshot must make the recovery fail
+            copy.copy_history(None)
+            copy.raise_first_fault()
+        reached = state
+        while reached.bookmark:
+            try:
+                copy.copy_state(reached.bookmark)
+                break
+            except Corrupt:
+                intact = copy.backup.read_state() if self._up_to_gap else None
+                if intact and (end := intact.newest_restore_point).bookmark != reached.bookmark:
+                    reached = SavedState(end.bookmark, end.time_us)
+                elif state == survey.unknown_state(database_id):
+                    raise Corrupt(
+                        "the backup", database_id, "no backup of this database has succeeded"
+                    ) from None
+                else:
+                    raise
+        self._seal(database_id, reached, always=False)
+        if reached != state:
+            self.result.truncated.append(database_id)
+        elif copy.faults:
+            self.result.bypassed[database_id] = ": ".join(min(copy.faults.items()))
+        if state.backup_us != self.result.began_us:
+            self.result.outdated.append(database_id)
+
+    def _find_state(self, database_id: str) -> SavedState:
+        if (state := self._states.get(database_id)) is None or state.bookmark is None:
+            state = self._states[database_id] = survey.find_state(Archive(self._backup, database_id))
+        return state
+
+    def _keep_for_repair(self, database_id: str, ancestry: Ancestry) -> None:
+        with suppress(Corrupt, NotAllowed, Unreachable):
+            copy = VerifiedCopy(self._transfer, database_id, ancestry, is_encrypted=self.owner.is_encrypted)
+            copy.copy_history(None)
+        state = self._states[database_id]
+        self._seal(database_id, state if state.bookmark else survey.unknown_state(database_id), always=True)
+
+    def _seal(self, database_id: str, state: SavedState, *, always: bool) -> None:
+        cold = self._cold
+        if self.was_used and state.bookmark and self._keeps_own_end(database_id, state.bookmark):
+            self.result.damaged.pop(database_id, None)  # the recovery checks that archive
+            return
+        if state.backup_us:  # the recorded state needs none of them, and they may never have been committed
+            RecoveryStagingStore(cold, database_id).discard_staged_segments()
+        if goal := state.bookmark:
+            # The backup's later segments count too, because a fork may inherit them.
+            stores = (cold,) if always else (cold, self._backup)
+            later = [one for store in stores for one in _epochs_beyond(Archive(store, database_id), goal)]
+            if later or always:
+                epoch = max([goal.epoch, *later]) + EPOCHS_SKIPPED_ON_COLD_RECOVERY
+                point = RecoveryPoint(str(goal), state.time_us, (), epoch)
+                upload_epoch_start_entry(Archive(cold, database_id), point)
+
+    def _keeps_own_end(self, database_id: str, goal: Bookmark) -> bool:
+        end = survey.find_state(Archive(self._cold, database_id)).bookmark
+        if end is None or end < goal:
+            return False
+        # A target with a record is a copy of the backup, unless the backup was copied over cold storage.
+        return self.is_repair or end > (
+            survey.find_state(Archive(self._backup, database_id)).bookmark or goal
+        )
+
+    def _remove_dropped(self, ancestry: Ancestry, began_us: int) -> dict[str, str]:
+        """Delete the dropped databases' keys, and their objects in a copy of the backup. Return the failures by id.
+
+        A database that a later backup than the catalogue's has saved may be new, and stays.
+        """
+        target = self._transfer.target
+        is_copy = bool(backup_records.list_records(target))
+
+        def remove(database_id: str) -> None:
+            folder, state = names.archive_folder(database_id), self._record.states.get(database_id)
+            if is_copy and (database_id in ancestry.tombstones or (state and state.backup_us < began_us)):
+                for one in target.list(folder):
+                    if one.name not in ancestry.inherited:
+                        target.delete(one.name)
+            if not has_objects(target, folder):
+                for one in target.list(names.data_key_folder(database_id)):
+                    target.delete(one.name)
+
+        for name in sorted(ancestry.expired) if is_copy else ():
+            target.delete(name)
+        dropped = sorted(self.dropped) if is_copy or self.owner.is_encrypted else []
+        return self._transfer.for_each("erased databases", dropped, remove)[1]
+
+
+def _read_newest_catalogue(cold: Store, folder: Path) -> SavedCatalogue:
+    owner = marker.read_store_owner(cold)
+    archive = Archive(encryption.unlock(cold, owner), owner.registry_id)
+    return _read_catalogue(archive, survey.find_state(archive).bookmark, folder)
+
+
+def _read_catalogue(archive: Archive, goal: Bookmark | None, folder: Path) -> SavedCatalogue:
+    where = names.archive_folder(archive.database_id)
+    if goal is None:
+        raise Corrupt("cold storage", where, "the catalogue of databases is missing")
+    try:
+        return read_saved_catalogue(archive, goal, folder)
+    except BookmarkError:
+        raise Corrupt("cold storage", where, f"the log has a gap before bookmark {goal}") from None
 
 
 def _epochs_beyond(archive: Archive, goal: Bookmark) -> list[int]:

@@ -30,7 +30,7 @@ class Transfer:
         self._copied_bytes = 0
 
     def copy(self, database_id: str, select: copying.Selection) -> None:
-        copying.copy_archive(self.source, self.target, database_id, select, self._count_bytes)
+        copying.copy_archive(self.source, self.target, database_id, select, self.count_bytes)
 
     def for_each(
         self, step: str, database_ids: Collection[str], job: Callable[[str], ResultT]
@@ -61,10 +61,10 @@ class Transfer:
         finished = map_with_read_ahead(run, database_ids, limits.BACKUP_CONCURRENT_DATABASES, retries=1)
         for count, _ in enumerate(finished, 1):
             self._progress = (step, count, len(database_ids))
-            self._count_bytes(0)
+            self.count_bytes(0)
         return results, failures
 
-    def _count_bytes(self, size: int) -> None:
+    def count_bytes(self, size: int) -> None:
         with self._lock:
             self._copied_bytes += size
         self._report_progress(*self._progress, self._copied_bytes)

@@ -1,4 +1,4 @@
-"""Copies a store a few archives at a time: all of it, what is new for a backup, or what a restore needs first.
+"""Copies a store a few archives at a time: all of it, or what is new for a backup.
 
 An archive's manifests are listed before its other objects and copied after them. A manifest in the target therefore
 has its snapshot chunks there, and the log that leads to it from the target's earlier manifests.
@@ -7,10 +7,10 @@ has its snapshot chunks there, and the log that leads to it from the target's ea
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import chain, groupby, takewhile
+from itertools import chain, takewhile
 from typing import Final
 
 import msgspec
@@ -20,8 +20,7 @@ from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.listing import has_objects, iterate_objects, list_database_ids
 from raylite.actors.cold.read_ahead import map_with_read_ahead
 from raylite.actors.cold.store import ObjectInfo, Store, copy_object
-from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
-from raylite.protocol.errors import BookmarkError, Corrupt, NotAllowed, Unreachable
+from raylite.protocol.errors import Corrupt, NotAllowed, Unreachable
 from raylite.protocol.errors.unavailable import cold_storage_name
 from raylite.protocol.limits import BACKUP_CONCURRENT_DATABASES
 
@@ -55,86 +54,6 @@ def select_new(source: Archive, target: Archive) -> tuple[Iterable[ObjectInfo], 
     ), manifests
 
 
-def select_newest_state(
-    unlocked: Store, source: Archive, target: Archive, goal: Bookmark | None = None
-) -> tuple[Iterable[ObjectInfo], Sequence[ObjectInfo]]:
-    """Choose what restores the entry `goal`, by default the last one. `unlocked` decrypts the source.
-
-    Raises `Corrupt` if the source's objects do not lead there.
-    """
-    archive = Archive(unlocked, source.database_id)
-    if goal is None and (state := archive.read_state()):
-        goal = state.newest_restore_point.bookmark
-    if goal is None or goal == empty_log_bookmark(source.database_id):
-        return _pins_and_staged_segments(source, target), ()
-    needed = _list_needed_objects(archive, goal)
-    held = {one.name for one in _list_among(target.store, needed)}
-    missing = [one for name, one in sorted(needed.items()) if name not in held]
-    others = (one for one in missing if not names.is_manifest(one.name))
-    manifests = [one for one in missing if names.is_manifest(one.name)]
-    return chain(_pins_and_staged_segments(source, target), others), manifests
-
-
-def _list_needed_objects(archive: Archive, goal: Bookmark) -> dict[str, ObjectInfo]:
-    """Return the objects of a restore by name. It begins at an earlier snapshot if one has lost an object."""
-    unusable = set[str]()
-    while True:
-        try:
-            plan = archive.plan_restore(goal, unusable)
-        except BookmarkError:
-            raise Corrupt(
-                "cold storage",
-                names.archive_folder(archive.database_id),
-                f"the log has a gap before bookmark {goal}",
-            ) from None
-        manifest, ranges = plan.manifest, plan.segment_chain.ranges
-        inherited = map(archive.find_inherited_ranges, manifest.ancestor_log_ranges)
-        wanted = {str(manifest.snapshot_state.name), *(str(one.name) for one in manifest.chunks)}
-        wanted |= {str(one.segment) for one in chain(*inherited, ranges)}
-        found = {one.name: one for one in _list_among(archive.store, wanted)}
-        lost = wanted - found.keys()
-        for last in ranges[-1:]:
-            try:
-                archive.segment_reader.verify(last.segment)  # as a recovery will
-            except Corrupt:
-                lost.add(str(last.segment))
-        if lost:
-            if lost <= unusable:
-                raise Corrupt("cold storage", min(lost), "object is missing")
-            unusable |= lost
-            continue
-        # A merged segment can be damaged while the segments that it replaced are intact.
-        return found | {
-            one.name: one
-            for name, one in archive.list_segments(manifest.snapshot_state.bookmark, goal)
-            if manifest.end_position_sort_key
-            < name.end_position_sort_key
-            <= plan.segment_chain.end_position_sort_key
-            and one.name not in unusable
-        }
-
-
-def select_history(source: Archive, target: Archive) -> tuple[Iterable[ObjectInfo], Sequence[ObjectInfo]]:
-    """Choose what `select_newest_state` left out. Writes that the source has gained since then must stay out."""
-    snapshots = source.list_snapshots()
-    held = {name for name, _ in target.list_snapshots()}
-    if not (end := max((name.end_position_sort_key for name, _ in snapshots if name in held), default=None)):
-        return (), ()
-    log = (
-        one
-        for one in _missing(source, target, names.log_folder(source.database_id))
-        if (name := names.SegmentName.try_parse(one.name))
-        and (
-            name.end_position_sort_key <= end
-            or (name.after_position.epoch, name.after_position.sequence) < end[:2]
-        )
-    )
-    return (
-        chain(log, _missing(source, target, names.snapshot_chunk_folder(source.database_id))),
-        [one for name, one in snapshots if name not in held and name.end_position_sort_key < end],
-    )
-
-
 def _all_but_manifests(source: Archive, target: Archive) -> Iterator[ObjectInfo]:
     missing = _missing(source, target, names.archive_folder(source.database_id))
     return (one for one in missing if not names.is_manifest(one.name))
@@ -143,17 +62,6 @@ def _all_but_manifests(source: Archive, target: Archive) -> Iterator[ObjectInfo]
 def _pins_and_staged_segments(source: Archive, target: Archive) -> Iterator[ObjectInfo]:
     for folder in (names.fork_retention_pin_folder, names.recovery_staging_folder):
         yield from _missing(source, target, folder(source.database_id))
-
-
-def _list_among(store: Store, wanted: Collection[str]) -> Iterator[ObjectInfo]:
-    """Yield those of the `wanted` objects that exist. They can lie in several archives."""
-    for folder, group in groupby(sorted(wanted), lambda name: "/".join(name.split("/")[:3])):
-        inside = [*group]
-        for one in iterate_objects(store, folder, inside[0][:-1]):
-            if one.name in wanted:
-                yield one
-            if one.name >= inside[-1]:
-                break
 
 
 def _missing(source: Archive, target: Archive, folder: str, after: str = "") -> Iterator[ObjectInfo]:

@@ -233,6 +233,13 @@ def verify(name: str, data_dir: Path | None, as_json: bool) -> None:
     help="Back up this jurisdiction's databases, which other backups omit. LOCATION must lie in the jurisdiction.",
 )
 @click.option(
+    "--exclude-jurisdiction",
+    "excluded",
+    multiple=True,
+    metavar="NAME",
+    help="Confirm that this backup leaves out a jurisdiction, which needs its own. Repeat the option for each.",
+)
+@click.option(
     "--retention",
     default=0.0,
     metavar="DAYS",
@@ -241,7 +248,14 @@ def verify(name: str, data_dir: Path | None, as_json: bool) -> None:
 )
 @data_dir_option
 @json_option
-def backup(place: str, jurisdiction: str, retention: float, data_dir: Path | None, as_json: bool) -> None:
+def backup(
+    place: str,
+    jurisdiction: str,
+    excluded: tuple[str, ...],
+    retention: float,
+    data_dir: Path | None,
+    as_json: bool,
+) -> None:
     """Back up all databases and verify the backup.
 
     The command copies the contents of cold storage to the backup location. The backup includes the time travel history
@@ -252,19 +266,35 @@ def backup(place: str, jurisdiction: str, retention: float, data_dir: Path | Non
     needs enough free space to hold the largest database. The exit status is 1 if a database is incomplete or corrupt in
     the backup. That database keeps its state from the previous backup, and the others are backed up. An inconsistency
     that SQL has caused, such as a stale full-text index, gets only a warning.
+
+    A jurisdiction's databases need a backup of their own, with --jurisdiction. The ordinary backup exits with 1 unless
+    --exclude-jurisdiction names each jurisdiction. It backs up the other databases all the same.
     """
     from raylite.cli.lifecycle.backup import back_up
     from raylite.client import api
+    from raylite.protocol.jurisdictions import find_jurisdiction
 
+    if jurisdiction and excluded:
+        raise click.UsageError("--jurisdiction and --exclude-jurisdiction cannot be used together.")
     with open_cli_session(data_dir):
         if not violated_name_rule(place) and not Path(place).exists() and api.list_databases(place):
             raise click.UsageError(
                 f"{place!r} is a database, but LOCATION is where to store the backup of all databases. "
                 f"Use `raylite export {place}` for one database, or ./{place} for a folder of that name."
             )
+        settings = api.settings()
+        accepted = [find_jurisdiction(settings.config.jurisdictions, name) for name in excluded]
+        omitted = (
+            [] if jurisdiction else [one.name for one in settings.cold_stores[1:] if one not in accepted]
+        )
         found = back_up(place, data_dir, jurisdiction, retention)
         output.print_table([msgspec.structs.asdict(one) for one in found], as_json=as_json)
-    if any(one.problem for one in found):
+    for name in omitted:
+        output.print_note(
+            f"The backup lacks the databases of the jurisdiction {name!r}. Back them up to a location inside it, with "
+            f"--jurisdiction {name}. Then add --exclude-jurisdiction {name} to this command."
+        )
+    if omitted or any(one.problem for one in found):
         raise SystemExit(EXIT_FAILED)
 
 
@@ -302,11 +332,13 @@ def restore(
 ) -> None:
     """Restore all databases from a backup and start raylite.
 
-    The command copies each database's state in the last completed backup into cold storage, and starts raylite. While
-    raylite serves, it copies the history for time travel. If it is interrupted, run it again. The data directory must
-    be empty. The backup is not modified. If an encryption key is set, the backup must be encrypted with it.
+    The command copies each database's state in the last completed backup into cold storage, and starts raylite with the
+    original's retention and settings. Databases that had been erased or purged are not copied. While raylite serves,
+    the command copies the history for time travel. If it is interrupted, run it again. The data directory must be
+    empty. The backup is not modified. If an encryption key is set, the backup must be encrypted with it.
 
-    The exit status is 1 if a database could not be restored. raylite then serves the others.
+    Every object is verified as it is copied. If one is damaged or missing, the command names its database, and the exit
+    status is 1. raylite serves the databases whose states are intact.
 
     First copy each jurisdiction's backup with `raylite cold copy` and no key, and give that copy with --jurisdiction.
 
@@ -329,11 +361,14 @@ def restore(
         )
     for name, warning in found.warnings.items():
         output.print_note(f"Warning: {name}: {warning}.")
+    for name, fault in found.faults.items():
+        output.print_note(f"The backup is damaged or unreadable for {name}: {fault}.")
     if failed := sum(bool(one.problem) for one in found.databases):
         output.print_note(
             f"{failed} of {len(found.databases)} databases could not be restored. raylite serves the others. "
             "For the state before a gap, run `raylite cold extract` or a new restore with --up-to-gap."
         )
+    if failed or found.faults:
         raise SystemExit(EXIT_FAILED)
 
 

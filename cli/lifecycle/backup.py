@@ -5,7 +5,6 @@ from __future__ import annotations
 import tempfile
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -122,10 +121,6 @@ def back_up(
                 report_progress("deleting expired history", 0, 0, 0)
                 # The next backup would copy again what cold storage still has.
                 _expire(source, target, results, max(kept_seconds, settings.retention_seconds))
-    for other in () if jurisdiction else settings.cold_stores[1:]:
-        output.print_note(
-            f"The jurisdiction {other.name!r} needs its own backup, with --jurisdiction {other.name}."
-        )
     return found
 
 
@@ -162,11 +157,14 @@ class RestoredSystem(cluster.RecoveredSystem, frozen=True):
 
     Attributes:
         backups: When the restored backup began, or "" if that is not recorded, by location.
-        warnings: Why a database has an earlier state than that or lacks history, by name.
+        warnings: Why a database has an earlier state than that, by name.
+        faults: What the backup could not give of a database that serves its restored state, by name. A deleted
+            database has its id as its name.
     """
 
     backups: dict[str, str]
     warnings: dict[str, str]
+    faults: dict[str, str]
 
 
 def restore(
@@ -189,7 +187,7 @@ def restore(
             f"there is no backup folder {place!r}",
             f"To return one database to an earlier state, run `raylite time-travel restore {place} --timestamp TIME`.",
         )
-    retention_days_to_seconds(retention)  # validate before the long copy
+    kept = retention_days_to_seconds(retention)
     path = data_directory(data_dir)
     for store in (cold, place):
         data_format.check_stored_format_versions(path, store)
@@ -224,12 +222,22 @@ def restore(
                 marker.check_jurisdiction(copy, found, one.name)
                 copies.append(copy)
         with database_progress_bar("Restoring") as report_progress:
-            restore_states = partial(restoring.restore_states, warn=_warn, up_to_gap=up_to_gap)
-            backups = backups or [restore_states(Transfer(source, target, report_progress))]
-            backups += [restore_states(Transfer(one, one, report_progress), in_place=True) for one in copies]
-        with translate_disk_full(path):
-            path.mkdir(mode=0o700, parents=True, exist_ok=True)
-            unfinished.write_bytes(msgspec.json.encode(backups))
+            if not backups:
+                transfer = Transfer(source, target, report_progress)
+                backups.append(
+                    restoring.restore_states(
+                        transfer, path, _warn, retention_seconds=kept, up_to_gap=up_to_gap
+                    )
+                )
+                _write_progress(unfinished, backups)
+            backups += [
+                restoring.restore_jurisdiction(
+                    Transfer(one, one, report_progress), target, backups[0].began_us, path, _warn,
+                    retention_seconds=kept, up_to_gap=up_to_gap,
+                )
+                for one in copies
+            ]  # fmt: skip
+        _write_progress(unfinished, backups)
     recovered = cluster.start_system_from_cold_storage(
         data_dir, regions, cold, "", wan=wan, retention=retention, overrides=overrides
     )
@@ -247,10 +255,16 @@ def restore(
     return _build_report(recovered, backups, failures)
 
 
+def _write_progress(path: Path, backups: Sequence[RestoredBackup]) -> None:
+    with translate_disk_full(path.parent):
+        path.write_bytes(msgspec.json.encode(backups))
+
+
 def _build_report(
     recovered: cluster.RecoveredSystem, backups: Sequence[RestoredBackup], history_failures: Mapping[str, str]
 ) -> RestoredSystem:
-    warnings = {one: f"its history is incomplete: {why}" for one, why in history_failures.items()}
+    faults = {one: f"its history is incomplete: {why}" for one, why in history_failures.items()}
+    warnings: dict[str, str] = {}
     damaged: dict[str, str] = {}
     for backup in backups:
         warnings |= dict.fromkeys(
@@ -259,7 +273,11 @@ def _build_report(
             "If it was erased, erase it again",
         )
         warnings |= dict.fromkeys(backup.truncated, "it is restored only up to a gap")
+        faults |= {one: f"it is restored without the object {why}" for one, why in backup.bypassed.items()}
         damaged |= backup.damaged
+    names = {one.id: one.name for one in recovered.databases}
+    faults = {one: why for one, why in faults.items() if one not in damaged}
+    faults |= {one: f"it cannot be undeleted: {why}" for one, why in damaged.items() if one not in names}
     databases = [
         cluster.RecoveredDatabase(one.name, one.id, "", "", damaged[one.id]) if one.id in damaged else one
         for one in recovered.databases
@@ -271,6 +289,7 @@ def _build_report(
         recovered.unnamed,
         {one.location: format_time_us(one.began_us) if one.began_us else "" for one in backups},
         {one.name: warnings[one.id] for one in databases if one.id in warnings},
+        {names.get(one, one): why for one, why in faults.items()},
     )
 
 

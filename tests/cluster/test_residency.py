@@ -32,7 +32,10 @@ def test_no_file_outside_has_the_marker_after_forks_a_lost_node_a_drain_and_a_ba
         assert write(db) == 3
         with pytest.warns(RuntimeWarning, match="fewer than three nodes"):
             raylite.connect("late", create=True, jurisdiction="eu")
-        assert [one["name"] for one in cluster.command("backup", str(tmp_path / "backup"))] == ["_registry"]
+        assert [
+            one["name"]
+            for one in cluster.command("backup", str(tmp_path / "backup"), "--exclude-jurisdiction=eu")
+        ] == ["_registry"]
         with pytest.raises(AssertionError, match="outside"):
             cluster.command("backup", str(tmp_path / "refused"), "--jurisdiction", "eu")
         with pytest.raises(raylite.Error, match="must stay in weur"):

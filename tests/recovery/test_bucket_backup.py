@@ -68,9 +68,9 @@ def test_backup_to_a_bucket_and_restore(servers, is_encrypted, tmp_path, monkeyp
         raylite("create", "patients", "--jurisdiction", "eu")
         for name in ("shop", "patients"):
             raylite("execute", name, "--command", f"CREATE TABLE t AS SELECT '{MARKER}' AS v")
-        results = raylite(*manual("operations/backups.md", "backup")) + raylite(
-            *eu_backup, eu_location + elsewhere
-        )
+        results = raylite(
+            *manual("operations/backups.md", "backup"), "--exclude-jurisdiction", "eu"
+        ) + raylite(*eu_backup, eu_location + elsewhere)
         assert {one["name"]: one["problem"] for one in results} == {
             "_registry": "",
             "shop": "",

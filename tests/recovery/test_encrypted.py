@@ -26,7 +26,9 @@ def test_recovery_and_a_restore_from_backups_work_after_a_rotation(tmp_path, mon
         for name in ("free", "bound"):
             raylite(data, "execute", name, "--command", f"CREATE TABLE t AS SELECT '{MARKER}' AS v")
         assert raylite(data, "move", "free", "apac")["region"] == "apac"
-        assert [one["name"] for one in raylite(data, "backup", f"{stores}/backup")] == ["_registry", "free"]
+        assert [
+            one["name"] for one in raylite(data, "backup", f"{stores}/backup", "--exclude-jurisdiction=eu")
+        ] == ["_registry", "free"]
         assert [one["name"] for one in raylite(data, "backup", f"{stores}/eu-backup", eu[0], "eu")] == [
             "bound"
         ]

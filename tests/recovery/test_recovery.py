@@ -26,7 +26,7 @@ ROWS = 40
 
 @pytest.fixture
 def directory(tmp_path: Path) -> Iterator[Path]:
-    raylite(tmp_path, "up")
+    raylite(tmp_path, "up", "--retention", "90", "--set", "functions=off")
     yield tmp_path
     raylite(tmp_path, "down")
 
@@ -73,8 +73,10 @@ def test_cold_storage_alone_has_all_that_was_uploaded_and_it_is_said_up_to_where
     verified: Any = raylite(directory, "verify", "shop")  # which uploads all that there is first
     catalogue_is_uploaded(directory)
     lose(directory, "cold")
-    recovered: Any = raylite(directory, "recover", "--retention", "90")
-    assert DataDirectory(directory).update_cold_retention_seconds(0) == 90 * 86_400
+    recovered: Any = raylite(directory, "recover")
+    raylite(directory, "up", "--retention", "90", "--set", "functions=off")  # it refuses other values
+    with pytest.raises(AssertionError, match="changing functions from off to on"):
+        raylite(directory, "recover", "--set", "functions=on")
     catalogue, shop = recovered["databases"]
     assert (catalogue["name"], shop["name"], shop["problem"]) == ("_registry", "shop", "")
     assert shop["bookmark"] == verified["bookmark"]
@@ -107,9 +109,9 @@ def test_a_backup_starts_another_system_and_both_go_on(
     with pytest.raises(AssertionError, match="Restoring into the data directory of a running system"):
         raylite(directory, "restore", str(place))
     assert before == sorted(path for path in (directory / "cold").rglob("*") if "successors" in path.parts)
-    raylite(other, "restore", str(place), "--retention", "90")
+    raylite(other, "restore", str(place), "--placement", "isolated")
     try:
-        assert DataDirectory(other).update_cold_retention_seconds(0) == 90 * 86_400
+        raylite(other, "up", "--retention", "90", "--set", "functions=off", "--placement", "isolated")
         raylite(other, "execute", "shop", "--command", "INSERT INTO t VALUES (3)")
         raylite(directory, "execute", "shop", "--command", "INSERT INTO t VALUES (4)")
         assert (rows(directory), rows(other)) == ([1, 2, 4], [1, 2, 3])

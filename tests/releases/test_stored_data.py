@@ -8,7 +8,7 @@ import pytest
 from tests.releases.stored import READ, RELEASES, rows_of, run, unpack
 
 import raylite
-from raylite.actors.backup.restoring import restore_states
+from raylite.actors.backup.restoring import restore_history, restore_states
 from raylite.actors.backup.transfer import Transfer
 from raylite.actors.cold import codec, marker
 from raylite.actors.cold.archive import Archive
@@ -22,7 +22,7 @@ from raylite.actors.startup.data_directory import DataDirectory
 from raylite.actors.storage.files import RealFileSystem
 from raylite.cli.lifecycle.extraction import extract_database
 from raylite.client.handles import open_database_handle
-from raylite.protocol.errors import NotAllowed
+from raylite.protocol.errors import NotAllowed, ParameterError
 from raylite.protocol.quorum import Members
 from raylite.protocol.tokens import parse_token
 from raylite.protocol.versions import DATA_FORMAT_VERSION
@@ -88,7 +88,12 @@ def test_backup_restores_every_database(release, tmp_path):
     expected = unpack(release, "backup", tmp_path)
     store = open_store(str(tmp_path / "copy"))
     transfer = Transfer(open_store(str(tmp_path / "cold")), store, lambda *_: None)
-    assert not restore_states(transfer, pytest.fail).damaged
+    if codec.envelope_version((tmp_path / "cold/system").read_bytes()) < 8:
+        with pytest.raises(ParameterError, match="--retention"):
+            restore_states(transfer, tmp_path, pytest.fail)
+        assert not store.list("databases")
+    assert not restore_states(transfer, tmp_path, pytest.fail, retention_seconds=30 * 86_400).damaged
+    assert not restore_history(transfer)
 
     def restored(database_id):
         archive, path = Archive(store, database_id), tmp_path / database_id

@@ -255,7 +255,7 @@ class Campaign:
         self.system.buckets[address] = cold
 
         def copy(_):
-            return restoring.restore_states(Transfer(self.backup, cold, ignore), print)
+            return restoring.restore_states(Transfer(self.backup, cold, ignore), self.system.directory, print)
 
         def take_over(_):
             (path := self.system.directory / "restored").mkdir()

@@ -14,7 +14,8 @@ from tests.simulation.system.workload import prepared
 
 from raylite.actors.backup import positions, restoring, survey
 from raylite.actors.backup.transfer import Transfer
-from raylite.actors.cold import copying, names, timeline
+from raylite.actors.backup.verified_copy import VerifiedCopy
+from raylite.actors.cold import names, timeline
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.folder_store import open_store
 from raylite.protocol.errors import Corrupt, NotPrimary
@@ -93,23 +94,12 @@ def seal_nothing(patch):
 
 
 def omit_segments_that_cross_a_snapshot(patch):
-    def copy(source, target, database_id, select, on_copied):
-        def without(archive, other):
-            ends = [name.bookmark for name, _ in archive.list_snapshots()]
-            others, manifests = select(archive, other)
-            segments = ((one, names.SegmentName.try_parse(one.name)) for one in others)
-            return [
-                one
-                for one, name in segments
-                if not (name and name.after_position < ends[-1] < name.last_position)
-            ], manifests
+    def without(copy, end):
+        segments = ((one, names.SegmentName.parse(one.name)) for one in list_log(copy, end))
+        return (one for one, name in segments if end is None or name.end_position_sort_key <= end)
 
-        copy_archive(
-            source, target, database_id, select if source.path_or_url == ADDRESS else without, on_copied
-        )
-
-    copy_archive = copying.copy_archive
-    patch.setattr(copying, "copy_archive", copy)
+    list_log = VerifiedCopy._list_log
+    patch.setattr(VerifiedCopy, "_list_log", without)
 
 
 def search_only_the_unbroken_log(patch):

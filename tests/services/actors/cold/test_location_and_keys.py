@@ -125,7 +125,7 @@ def test_stores_and_backups_of_jurisdictions_are_kept_apart(tmp_path, monkeypatc
         monkeypatch.setattr(ray_calls, "call", process.peers.call)
         filled("shop", jurisdiction="eu")
         for place, options, name in (
-            (everywhere, (), "_registry"),
+            (everywhere, ("--exclude-jurisdiction=eu", "--exclude-jurisdiction=us"), "_registry"),
             (in_eu, ("--jurisdiction", "eu"), "shop"),
         ):
             rows = json.loads(cli("backup", place, *options, "--data", data, "--json").stdout)

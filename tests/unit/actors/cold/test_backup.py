@@ -2,21 +2,24 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
-from functools import partial
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 from tests.unit.cold_world import DATABASE, Crash, Log, MemoryStore, begun, restored, snapshot_at, upload
 
+from raylite.actors.backup.restoring import restore_history
+from raylite.actors.backup.transfer import Transfer
 from raylite.actors.backup.verification import verify_backup
+from raylite.actors.backup.verified_copy import Ancestry, VerifiedCopy
 from raylite.actors.cold import copying, marker
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.copying import copy_store
 from raylite.actors.cold.fork import fork
-from raylite.actors.cold.listing import list_database_ids
 from raylite.actors.cold.marker import OwnerMarker
-from raylite.protocol.errors import BookmarkError, ForeignDirectory, NotAllowed, Unreachable
+from raylite.protocol.errors import BookmarkError, Corrupt, ForeignDirectory, NotAllowed, Unreachable
 
 
 @pytest.fixture(scope="module")
@@ -129,12 +132,62 @@ def test_a_backup_needs_no_permission_to_delete(log: Log, tmp_path: Path) -> Non
     assert not verify_backup(Archive(target, DATABASE), log.position(6), tmp_path).problem
 
 
+def copy_states(backup, cold, goals):
+    """Return the faults that the copies have found."""
+    ancestry, faults = Ancestry(frozenset(goals)), {}
+    for database_id, goal in goals.items():
+        copy = VerifiedCopy(Transfer(backup, cold, silent), database_id, ancestry, is_encrypted=False)
+        copy.copy_state(goal)
+        faults |= copy.faults
+    return faults
+
+
+def test_restore_finds_a_flipped_bit_in_any_object_and_never_stores_it(log, tmp_path):
+    intact = original(log)
+    upload(Archive(intact, DATABASE), log, [8, 9], 6)
+    for name in (one.name for one in intact.list("databases")):
+        data = intact.read(name)
+        for offset in (0, len(data) // 2, len(data) - 1):
+            backup, cold = MemoryStore(), MemoryStore()
+            copy_store(intact, backup, silent)
+            backup.change(name, data[:offset] + bytes([data[offset] ^ 1]) + data[offset + 1 :])
+            with suppress(Corrupt):
+                faults = copy_states(backup, cold, {DATABASE: log.position(9)})
+                assert (
+                    restored(Archive(cold, DATABASE), log.position(9), tmp_path / "r") == log.entries[8].image
+                )
+                faults |= restore_history(Transfer(backup, cold, silent))
+                assert faults, (name, offset)
+            assert name not in cold.objects
+
+
+def test_restore_downloads_each_chunk_once(log):
+    backup, cold, reads = original(log), MemoryStore(), Counter()
+    backup.fail = lambda operation, name: reads.update([name] if operation == "read" else [])
+    copy_states(backup, cold, {DATABASE: log.position(6)})
+    assert not restore_history(Transfer(backup, cold, silent))
+    assert {reads[one.name] for one in backup.list(f"databases/{DATABASE}/chunks")} == {1}
+
+
+def test_fork_of_a_removed_database_gets_only_its_part_of_a_merged_segment(log, tmp_path):
+    parent, cold = begun(), MemoryStore()
+    upload(parent, log, [8])
+    start = fork(parent, "fork", log.position(3), float).snapshot_state.bookmark
+    copy_states(parent.store, cold, {"fork": start})
+    assert restored(Archive(cold, "fork"), start, tmp_path / "r") == log.entries[2].image
+    left = Archive(cold, DATABASE)
+    assert [name.last_position for name, _ in left.list_segments()] == [log.position(3)]
+    assert not left.list_snapshots()
+    assert cold.list(f"databases/{DATABASE}/forks")
+
+
 def test_restore_copies_the_newest_states_first_and_no_later_write_with_the_history(log, tmp_path):
     backup, cold = original(log), MemoryStore()
     source, target = Archive(backup, DATABASE), Archive(cold, DATABASE)
     upload(source, log, [9], 6)
     start = fork(source, "fork", log.position(2), float).snapshot_state.bookmark
-    copy_store(backup, cold, silent, partial(copying.select_newest_state, backup))
+    copy_states(backup, cold, {DATABASE: log.position(9), "fork": start})
+    copying.copy_markers(backup, cold)
     assert restored(target, log.position(9), tmp_path / "r") == log.entries[8].image
     assert restored(Archive(cold, "fork"), start, tmp_path / "r") == log.entries[1].image
     assert [name.last_position.sequence for name, _ in target.list_segments()] == [3, 9]
@@ -145,7 +198,7 @@ def test_restore_copies_the_newest_states_first_and_no_later_write_with_the_hist
 
     upload(source, log, [12], 9)  # the original system is still being backed up
     snapshot_at(source, log, 12)
-    copying.copy_archives(backup, cold, list_database_ids(backup), silent, copying.select_history)
+    assert not restore_history(Transfer(backup, cold, silent))
     copy_store(cold, early_backup, silent, copying.select_new)
     for archive in (target, Archive(early_backup, DATABASE)):
         assert archive.read_state().newest_restore_point.bookmark == log.position(9)
@@ -158,8 +211,8 @@ def test_restore_of_a_database_with_a_lost_or_damaged_snapshot_chunk_uses_its_hi
         backup, cold = original(log), MemoryStore()
         name = str(Archive(backup, DATABASE).read_state().manifest.chunks[0].name)
         backup.delete(name) if is_lost else backup.change(name, b"damaged")
-        copy_store(backup, cold, silent, partial(copying.select_newest_state, backup))
-        copying.copy_archives(backup, cold, [DATABASE], silent, copying.select_history)
+        assert [*copy_states(backup, cold, {DATABASE: log.position(6)})] == [name]
+        assert name not in cold.objects
         assert restored(Archive(cold, DATABASE), log.position(6), tmp_path / "r") == log.entries[5].image
 
 
@@ -167,9 +220,9 @@ def test_restore_copies_a_segment_that_crosses_the_newest_snapshot(log, tmp_path
     backup, cold = begun(), MemoryStore()
     upload(backup, log, [3, 8])
     snapshot_at(backup, log, 7)
-    newest = partial(copying.select_newest_state, backup.store, goal=log.position(7))
-    for select in (newest, copying.select_history):
-        copying.copy_archives(backup.store, cold, [DATABASE], silent, select)
+    marker.claim_store(backup.store, OwnerMarker("first", DATABASE))
+    copy_states(backup.store, cold, {DATABASE: log.position(7)})
+    assert not restore_history(Transfer(backup.store, cold, silent))
     assert restored(Archive(cold, DATABASE), log.position(5), tmp_path / "r") == log.entries[4].image
 
 

@@ -1,0 +1,324 @@
+"""A restore gives the system that was backed up: its settings, nothing that it had removed, and verified states."""
+
+import shutil
+import time
+from unittest.mock import patch
+
+import pytest
+from tests.services.cli.lifecycle.backup_site import DAY, Site, read, registry
+from tests.services.local_cli import cli, refusal
+
+import raylite
+from raylite.actors.backup import taking
+from raylite.actors.cluster import recovery
+from raylite.actors.cold.archive import Archive
+from raylite.actors.cold.erasure import erase_archive
+from raylite.actors.cold.folder_store import open_store
+from raylite.actors.cold.restore import read_log
+from raylite.actors.registry import registry as registry_module
+from raylite.actors.registry.erasure.eraser import Eraser
+from raylite.actors.startup.data_directory import DataDirectory, DirectoryContents, StoredOptions
+from raylite.protocol import limits
+from raylite.protocol.config import Config
+from raylite.protocol.errors import Corrupt, ParameterError, StorageFull, Unreachable
+
+slow = pytest.mark.slow
+
+
+@pytest.fixture
+def site(tmp_path):
+    return Site(tmp_path)
+
+
+def set_retention(site, days):
+    (directory := DataDirectory(site.data)).ensure_exists()
+    directory.update_cold_retention_seconds(days * DAY)
+
+
+def without_recorded_settings():
+    """Let a system write the catalogue of release 0.6.0."""
+
+    async def nothing(*_):
+        pass
+
+    return patch.object(registry_module, "record_settings", nothing)
+
+
+def objects(site, name, cold="restored/cold"):
+    return [one for one in (site.folder / cold).glob(f"*/{site.ids[name]}/**/*") if one.is_file()]
+
+
+def flip_bit(path):
+    data = bytearray(path.read_bytes())
+    data[-1] ^= 1
+    path.chmod(0o600)
+    path.write_bytes(data)
+
+
+def test_restore_keeps_the_retention_and_settings(site):
+    set_retention(site, 90)
+    with site.running(functions="off", result_rows=7):
+        site.back_up()
+    site.restore()
+    assert site.settings.retention_seconds == 90 * DAY
+    assert site.settings.config == Config(placement="shared", functions="off", result_rows=7)
+
+
+@slow
+def test_restore_has_the_settings_of_the_backup_and_then_those_of_the_operator(site):
+    for days, rows in ((90, 7), (60, 8)):
+        set_retention(site, days)
+        with site.running(functions="off", result_rows=rows):
+            site.back_up()
+    with site.running(functions="on"):
+        site.interrupt_backup()
+    site.restore("--set", "query_seconds=9")
+    assert site.settings.retention_seconds == 60 * DAY
+    assert site.settings.config == Config(placement="shared", functions="off", result_rows=8, query_seconds=9)
+    site.restore("--retention", 5, "--set", "functions=on", into="again")
+    assert (site.settings.retention_seconds, site.settings.config.functions) == (5 * DAY, "on")
+
+
+@slow
+def test_recovery_prefers_cold_storage_to_the_nodes_and_takes_no_jurisdiction_from_it(site):
+    set_retention(site, 90)
+    with raylite.local(
+        site.data, placement="isolated", settings={"jurisdictions": f"eu=local@{site.folder}/eu"}
+    ):
+        registry("flush_to_cold_storage")
+    other = DirectoryContents(options=StoredOptions(1 << 60, DAY, Config(result_rows=1)))
+    head = DataDirectory(site.folder / "head")
+    recovery.begin_recovery_from_cold_storage(head, str(site.data / "cold"), [other])
+    head.adopt_options([other])  # as the start does that continues the recovery
+    options = head.read_contents().options
+    assert (options.retention_seconds, options.config) == (90 * DAY, Config(placement="isolated"))
+
+
+@slow
+def test_store_without_settings_needs_a_retention_until_its_system_is_upgraded(site):
+    set_retention(site, 90)
+    with without_recorded_settings(), site.running():
+        site.write("shop", 1)
+        site.back_up()
+    assert "Add --retention" in refusal("restore", site.backup, "--data", site.folder / "restored")
+    with pytest.raises(ParameterError, match="Add --retention"):
+        recovery.begin_recovery_from_cold_storage(
+            DataDirectory(site.folder / "restored"), str(site.data / "cold"), []
+        )
+    assert not [one for one in (site.folder / "restored").rglob("*") if one.is_file()]
+    site.restore("--retention", 45, "--set", "functions=off")
+    assert (site.settings.retention_seconds, site.settings.config.functions) == (45 * DAY, "off")
+    with site.running():
+        site.back_up()
+    site.restore(into="again")
+    assert site.settings.retention_seconds == 90 * DAY
+
+
+@slow
+def test_system_opens_on_a_full_disk_and_records_its_settings_later(site):
+    record, errors = registry_module.record_settings, [StorageFull("the journal", "it is full")]
+
+    async def failing(*arguments):
+        if errors:
+            raise errors.pop()
+        await record(*arguments)
+
+    with patch.object(registry_module, "record_settings", failing), site.running(functions="off"):
+        site.write("shop", 1)
+        site.back_up()
+    site.restore()
+    assert site.settings.config.functions == "off"
+
+
+@slow(except_first=True)
+@pytest.mark.parametrize("kind", ["plain", "encrypted", "unfinished", "no record"])
+def test_restore_copies_nothing_of_an_erased_database(site, kind, monkeypatch):
+    async def unreachable(*_):
+        raise Unreachable("cold storage", "503")
+
+    monkeypatch.setenv("RAYLITE_COLD_KEY", "0a" * 32 if kind == "encrypted" else "")
+    with site.running():
+        site.write("shop", 1)
+        site.ids["fork"] = raylite.connect("shop").fork("fork").info().database_id
+        site.write("fork", 2)
+        site.back_up()
+        if kind == "unfinished":
+            monkeypatch.setattr(limits, "ERASE_WAIT_SECONDS", 0.1)
+            monkeypatch.setattr(Eraser, "_erase_cold_storage", unreachable)
+        raylite.delete_database("fork", erase=True)
+        site.back_up()
+    if kind == "no record":
+        shutil.rmtree(site.backup / "backups")
+    monkeypatch.setattr(Eraser, "_erase_cold_storage", unreachable)  # it would hide what the restore copies
+    site.restore()
+    assert site.rows == {"shop": [1]}
+    assert objects(site, "fork", "backup")
+    assert not [one for one in site.folder.glob(f"restored/cold/**/{site.ids['fork']}") if one.is_file()]
+    assert not objects(site, "fork")
+
+
+@slow
+@pytest.mark.parametrize(("days", "is_copied"), [(29, True), (31, False)])
+def test_restore_copies_a_deleted_database_only_within_the_retention(site, days, is_copied):
+    with site.running():
+        site.write("gone", 1)
+        raylite.connect("gone").fork("fork")
+        site.write("gone", 2)
+        raylite.delete_database("gone")
+        with patch.object(taking, "wall_us", lambda: int((time.time() + days * DAY) * 1e6)):
+            site.back_up()
+    site.restore()
+    assert site.rows == {"fork": [1]}
+    assert any("snapshots" in one.parts for one in objects(site, "gone")) == is_copied
+    if is_copied:
+        with raylite.local(site.folder / "restored"):
+            raylite.undelete_database("gone")
+            assert read("gone") == [1, 2]
+
+
+def fork_and_erase_parent(site, back_up, cold, **options):
+    """Leave a backup that has the parent's later row in the segment that its fork inherits."""
+    raylite.create_database("parent", **options)
+    site.write("parent", 1)
+    raylite.connect("parent").fork("fork")
+    site.write("parent", "'personal'")
+    archive = Archive(open_store(str(cold)), site.ids["parent"])
+    state = archive.read_state()
+    log = read_log(archive, state.segment_chain.ranges)
+    archive.upload_segment(state.segment_chain.start_position, [one for _, chunks in log for one in chunks])
+    for _, one in state.listed_segments:
+        archive.store.delete(one.name)
+    site.write("fork", 2, 3)
+    bookmark = raylite.connect("fork").verify().bookmark
+    site.write("fork", 4)
+    site.take_snapshot("fork", cold)
+    back_up()
+    raylite.delete_database("parent", erase=True)
+    return bookmark, state.newest_restore_point.bookmark
+
+
+def check_only_inherited_part_is_left(site, cold, bookmark, erased):
+    assert site.rows == {"fork": [1, 2, 3, 4]}
+    parent = Archive(open_store(str(cold)), site.ids["parent"])
+    assert not parent.list_snapshots()
+    assert all(name.last_position < erased for name, _ in parent.list_segments())
+    erase_archive(parent.store, parent.database_id, parent.store.now() + 2 * DAY)
+    with raylite.local(site.folder / "restored"):
+        assert raylite.connect("fork").at(bookmark).execute("SELECT n FROM t").rows == [(1,), (2,), (3,)]
+
+
+@slow
+def test_fork_of_an_erased_database_keeps_its_history_and_no_later_row_of_the_parent(site):
+    with site.running():
+        bookmarks = fork_and_erase_parent(site, site.back_up, site.data / "cold")
+        site.back_up()
+    with patch.object(Eraser, "start"):
+        site.restore()
+    check_only_inherited_part_is_left(site, site.folder / "restored/cold", *bookmarks)
+
+
+@slow
+def test_restore_removes_erased_databases_from_the_copy_of_a_jurisdiction_s_backup(site):
+    def back_up():
+        cli("backup", site.backup, "--data", site.data, "--exclude-jurisdiction", "eu")
+        cli("backup", site.folder / "eu-backup", "--data", site.data, "--jurisdiction", "eu")
+
+    with site.running(jurisdictions=f"eu=local@{site.folder}/eu"):
+        raylite.create_database("purged", jurisdiction="eu")
+        site.write("purged", 1)
+        bookmarks = fork_and_erase_parent(site, back_up, site.folder / "eu", jurisdiction="eu")
+        raylite.delete_database("purged", erase=True)
+        site.forget("purged")
+        back_up()
+        raylite.create_database("new", jurisdiction="eu")
+        site.write("new", 1)
+        cli("backup", site.folder / "eu-backup", "--data", site.data, "--jurisdiction", "eu")
+    cli("cold", "copy", site.folder / "eu-backup", new := site.folder / "eu-new")
+    with patch.object(Eraser, "start"):
+        site.restore("--jurisdiction", f"eu=local@{new}")
+    assert not objects(site, "purged", "eu-new")
+    assert objects(site, "new", "eu-new")
+    check_only_inherited_part_is_left(site, new, *bookmarks)
+
+
+@slow
+def test_history_of_a_fork_brings_back_nothing_of_a_parent_that_the_catalogue_has_forgotten(site):
+    with site.running():
+        site.write("parent", 1)
+        raylite.connect("parent").fork("fork")
+        site.write("fork", 2)
+        raylite.connect("fork").exec("VACUUM")
+        site.write("fork", 3)
+        assert not site.take_snapshot("fork").read_state().manifest.fork_ancestor_database_ids
+        site.back_up()
+        raylite.delete_database("parent", erase=True)
+        site.forget("parent")
+        site.back_up()
+    site.restore()
+    assert site.rows == {"fork": [1, 2, 3]}
+    assert not objects(site, "parent")
+
+
+@slow
+def test_repair_of_cold_storage_from_a_backup_respects_a_later_erasure(site):
+    with site.running():
+        site.write("gone", 1)
+        site.back_up()
+        raylite.delete_database("gone", erase=True)
+    cli("cold", "copy", site.data / "cold", site.folder / "restored/cold")
+    with patch.object(Eraser, "start"):
+        assert "already this system's cold storage" in site.restore()
+    assert not objects(site, "gone")
+
+
+@slow(except_first=True)
+@pytest.mark.parametrize("key", ["", "0a" * 32], ids=["plain", "encrypted"])
+@pytest.mark.parametrize("folder", ["chunks", "log"])
+def test_flipped_bit_fails_the_restore_of_its_database(site, folder, key, monkeypatch):
+    monkeypatch.setenv("RAYLITE_COLD_KEY", key)
+    with site.running():
+        site.write("shop", 1, 2, 3)
+        site.write("blog", 1)
+        site.back_up()
+    flip_bit(min(one for one in objects(site, "shop", "backup") if folder in one.parts))
+    output = site.restore(status=1)
+    assert f"shop ({site.ids['shop']}): not recovered" in output
+    assert site.rows == {"blog": [1], "shop": Corrupt}
+
+
+@slow
+def test_up_to_gap_gives_the_state_before_a_damaged_segment(site):
+    with site.running():
+        site.write("shop", 1, 2, 3)
+        site.back_up()
+    flip_bit(site.segments("shop")[-2])
+    assert "shop: it is restored only up to a gap" in site.restore("--up-to-gap")
+    assert site.rows == {"shop": [1]}
+
+
+@slow
+def test_flipped_bit_in_the_history_or_in_a_deleted_database_is_reported(site):
+    with site.running():
+        site.write("shop", 1, 2)
+        site.take_snapshot("shop")
+        site.write("gone", 1)
+        raylite.delete_database("gone")
+        site.back_up()
+    for name in ("shop", "gone"):
+        flip_bit(site.segments(name)[0])
+    output = site.restore(status=1)
+    assert "for shop: its history is incomplete" in output
+    assert f"for {site.ids['gone']}: it cannot be undeleted" in output
+    assert site.rows == {"shop": [1, 2]}
+
+
+def test_backup_fails_if_it_leaves_out_a_jurisdiction_that_is_not_excluded(site):
+    command = ("backup", site.backup, "--data", site.data)
+    eu, us = ("--exclude-jurisdiction", "eu"), ("--exclude-jurisdiction", "us")
+    with site.running(jurisdictions=f"eu=local@{site.folder}/eu;us=local@{site.folder}/us"):
+        assert "undefined jurisdiction 'ue'" in refusal(*command, "--exclude-jurisdiction", "ue")
+        assert not site.backup.exists()
+        message = cli(*command, *eu, status=1).stderr
+        assert ("'us'" in message, "'eu'" in message) == (True, False)
+        assert [*site.backup.glob("backups/*")], "the other databases are backed up all the same"
+        cli(*command, *eu, *us)
