@@ -142,3 +142,8 @@ def format_period(since: Moment | None, until: Moment | None) -> tuple[str, str]
 def format_time_us(time_us: int) -> str:
     """Return a time in ISO 8601 format, in UTC."""
     return datetime.fromtimestamp(time_us / 1_000_000, UTC).isoformat(timespec="milliseconds")
+
+
+def format_restore_time(time_us: int) -> str:
+    """Return the time of a state with its microseconds, because a rounded time would select an earlier state."""
+    return datetime.fromtimestamp(time_us / 1_000_000, UTC).isoformat(timespec="microseconds")

@@ -180,4 +180,5 @@ def _oldest_restore_point(archive: Archive, name: SnapshotName, chain: SegmentCh
 
 
 def _format_time(time_us: int) -> str:
-    return datetime.fromtimestamp(time_us / 1_000_000, UTC).isoformat(timespec="seconds")
+    """Keep the microseconds, so that the user can pass the time back."""
+    return datetime.fromtimestamp(time_us / 1_000_000, UTC).isoformat()

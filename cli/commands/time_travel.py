@@ -29,7 +29,7 @@ from raylite.cli.commands.target import DatabaseCommand, open_target, target_arg
 from raylite.cli.exit_status import EXIT_FAILED
 from raylite.cli.lifecycle.settings import parse_setting_overrides
 from raylite.cli.printing import output
-from raylite.client.moments import format_time_us, parse_bookmark_or_none, parse_past_time_us
+from raylite.client.moments import format_restore_time, parse_bookmark_or_none, parse_past_time_us
 from raylite.protocol.database_limits import DatabaseLimits
 from raylite.protocol.errors.name_rules import violated_name_rule
 from raylite.router.remote.address import beside
@@ -104,7 +104,7 @@ def time_travel_info(name: str, timestamp: str | None, data_dir: Path | None, as
         facts: dict[str, object] = {
             "bookmark": bookmark,
             "oldest": span.oldest,
-            "oldest_time": format_time_us(span.oldest_us),
+            "oldest_time": format_restore_time(span.oldest_us),
         }
         output.print_key_value_pairs(facts, as_json=as_json)
 

@@ -25,7 +25,7 @@ from raylite.cli.lifecycle import cluster
 from raylite.cli.printing import output
 from raylite.cli.printing.progress import database_progress_bar
 from raylite.client import api
-from raylite.client.moments import format_time_us
+from raylite.client.moments import format_restore_time, format_time_us
 from raylite.client.regions import node_region
 from raylite.protocol.errors import NotAllowed, ParameterError
 from raylite.protocol.errors.name_rules import violated_name_rule
@@ -148,7 +148,7 @@ def _build_backup_result(result: DatabaseResult) -> BackupResult:
     name, found = result.position.name, result.verification
     if found.problem or not found.database_bytes:
         return BackupResult(name, "", "", 0.0, found.problem)
-    time = format_time_us(found.time_us) if found.time_us else ""
+    time = format_restore_time(found.time_us) if found.time_us else ""
     return BackupResult(name, str(result.position.bookmark), time, round(found.database_bytes / 1e6, 1), "")
 
 

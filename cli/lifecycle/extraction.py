@@ -23,7 +23,7 @@ from raylite.actors.cold.restore import restore
 from raylite.actors.cold.saved_catalogue import query_catalogue_file
 from raylite.actors.features.extensions import READ_CONNECTION_EXTENSIONS
 from raylite.actors.storage.files import RealFileSystem
-from raylite.client.moments import format_time_us, parse_bookmark_or_none, parse_past_time_us
+from raylite.client.moments import format_restore_time, parse_bookmark_or_none, parse_past_time_us
 from raylite.files.dumps import sqlite_files
 from raylite.files.local_files import ExportDestination
 from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
@@ -109,7 +109,7 @@ def extract_database(
         sqlite_files.prepare_exported_file(temporary, stop)
         size = destination.move_into_place(temporary)
     return Extracted(
-        database_id, str(state.bookmark), format_time_us(state.time_us), size, (*notes, *warnings)
+        database_id, str(state.bookmark), format_restore_time(state.time_us), size, (*notes, *warnings)
     )
 
 
