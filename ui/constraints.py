@@ -10,7 +10,7 @@ from typing import Final
 
 from raylite.protocol.query import Value
 from raylite.ui.location import Condition, Location
-from raylite.ui.table_sql import BoundSql, DatabaseOrPastState, fetch_rows
+from raylite.ui.table_sql import EXACT_OPERATOR, BoundSql, DatabaseOrPastState, fetch_rows
 from raylite.ui.values import format_value_for_editing
 
 # A REFERENCES clause can spell names in another case, and can omit the parent's primary key.
@@ -48,7 +48,7 @@ class ForeignKey:
             value = row.get(column)
             if value is None or (text := format_value_for_editing(value, is_text=False)) is None:
                 return None
-            conditions.append(Condition(parent_column, "=", text))
+            conditions.append(Condition(parent_column, EXACT_OPERATOR, text))
         return Location("tables", self.parent, tuple(conditions), at)
 
 

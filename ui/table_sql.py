@@ -6,18 +6,23 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
+from msgspec.structs import replace
+
+from raylite.client.statements import AsyncStatement
 from raylite.client.sync import Database, Past, Statement, Transaction
 from raylite.protocol.errors import StatementError
 from raylite.protocol.features.vectors import EXCLUDE_VECTOR_OBJECTS_SQL
 from raylite.protocol.query import RayliteGeneratedSql, Value
 from raylite.protocol.sql.redaction import UI_QUERY_MARKER_COMMENT
 from raylite.protocol.sql.tokens import quote_identifier
-from raylite.ui.values import MAX_CELL_LENGTH, parse_cell_input
+from raylite.ui.values import MAX_CELL_LENGTH, decode_stored_text, parse_cell_input, replace_invalid_text
 
 DatabaseOrPastState = Database | Past
 KeyAndCellValues = Sequence[Value]
 """A row of the table browser's page query: the values of the key columns, and then the values to display."""
 
+EXACT_OPERATOR: Final = "is exactly"
+"""The operator that tells 12 from '12'."""
 SQL_TEMPLATE_BY_FILTER_OPERATOR: Final = {
     "=": "{} IS ?",
     "≠": "{} IS NOT ?",
@@ -27,6 +32,7 @@ SQL_TEMPLATE_BY_FILTER_OPERATOR: Final = {
     "≥": "{} >= ?",
     "contains": "instr(lower({}), lower(?)) > 0",
     "starts with": "instr(lower({}), lower(?)) = 1",
+    EXACT_OPERATOR: "{} IS ?",
     "is NULL": "{} IS NULL",
     "is not NULL": "{} IS NOT NULL",
 }
@@ -70,6 +76,11 @@ class Column:
         declared = self.type.upper()
         return "INT" not in declared and any(word in declared for word in ("CHAR", "CLOB", "TEXT"))
 
+    @property
+    def has_number_type(self) -> bool:
+        """Whether the affinity is INTEGER or REAL. NUMERIC does not count, because dates have it."""
+        return any(word in self.type.upper() for word in ("INT", "REAL", "FLOA", "DOUB"))
+
 
 class SortOrder(NamedTuple):
     """How the table browser sorts rows: the index of the sort column, and the direction."""
@@ -101,6 +112,29 @@ class RowFilter:
             self.operand_text
             if self.operator in _TEXT_SEARCH_OPERATORS
             else parse_cell_input(self.operand_text, is_text=self.column.has_text_affinity),
+        )
+
+    @property
+    def condition(self) -> BoundSql:
+        """The SQL condition on the table `t`.
+
+        SQLite orders every text after every number, but the grid shows 2024 and '2024' alike. In a column that can
+        hold either, a typed number is therefore also compared with texts: as a number if they are one, or else as text.
+        """
+        template = SQL_TEMPLATE_BY_FILTER_OPERATOR[self.operator]
+        name, params = _qualify_column(self.column.name), self.params
+        is_number = bool(params) and isinstance(params[0], int | float)
+        if not is_number or self.column.has_number_type or self.operator == EXACT_OPERATOR:
+            return BoundSql(template.format(name), params)
+        number, text = params[0], self.operand_text
+        if self.operator in ("=", "≠"):
+            negation = " IS NOT 1" if self.operator == "≠" else ""
+            return BoundSql(f"({name} IN (?, ?)){negation}", (number, text))
+        as_number, as_text = template.format(f"CAST({name} AS NUMERIC)"), template.format(f"+{name}")
+        of_texts = f"iif({name} = CAST({name} AS NUMERIC), {as_number}, {as_text})"
+        return BoundSql(
+            f"({template.format(name)} AND {name} < '' OR {name} >= '' AND {of_texts})",
+            (number, number, text),
         )
 
 
@@ -177,11 +211,8 @@ class Table:
         return BoundSql(f"SELECT {', '.join(expressions)} {text}{order and f' ORDER BY {order}'}", params)
 
     def _from_where_clause(self, filters: Sequence[RowFilter]) -> BoundSql:
-        where = " AND ".join(
-            SQL_TEMPLATE_BY_FILTER_OPERATOR[one.operator].format(_qualify_column(one.column.name))
-            for one in filters
-        )
-        params = tuple(value for one in filters for value in one.params)
+        where = " AND ".join(one.condition.text for one in filters)
+        params = tuple(value for one in filters for value in one.condition.params)
         return BoundSql(f"FROM {quote_identifier(self.name)} AS t{where and f' WHERE {where}'}", params)
 
     def _same_row_condition(
@@ -197,27 +228,29 @@ class Table:
         cells = [*zip(self.columns, row[len(self.key_columns) :], strict=True)]
         compared = [cell for cell in cells if cell[0].primary_key_position] or cells
         compared = [cell for cell in cells if cell in compared or cell[0].name in unchanged]
-        marks: list[str] = []
-        for _, value in compared:
-            mark = f"?{len(params) + 1}"
-            if isinstance(value, str) and "\0" in value:  # such a string cannot be bound
-                marks.append(f"CAST({mark} AS TEXT)")
-                params.append(value.encode())
-            else:
-                marks.append(mark)
-                params.append(value)
+        marks = [_bind_stored_value(value, params) for _, value in compared]
         shown = ", ".join(_displayed_value_sql(column) for column, _ in compared)
         return f"{has_key} AND ({shown}) IS ({', '.join(marks)})"
 
     def _key_equals_condition(self, row: KeyAndCellValues, params: list[Value]) -> str:
         # A primary key can distinguish texts that its column's collation does not. The first test uses the index.
         assert self.key_columns, "only rows with a key can be changed"
-        first = len(params) + 1
-        params += row[: len(self.key_columns)]
+        marks = [_bind_stored_value(value, params) for value in row[: len(self.key_columns)]]
         return " AND ".join(
-            f"{name} = ?{number} AND {name} = ?{number} COLLATE BINARY"
-            for number, name in enumerate(map(_qualify_column, self.key_columns), first)
+            f"{name} = {mark} AND {name} = {mark} COLLATE BINARY"
+            for name, mark in zip(map(_qualify_column, self.key_columns), marks, strict=True)
         )
+
+
+def _bind_stored_value(value: Value, params: list[Value]) -> str:
+    """Append a value that was read to `params`, and return its SQL."""
+    if isinstance(value, str) and (
+        "\0" in value or replace_invalid_text(value) != value
+    ):  # it cannot be bound
+        params.append(value.encode(errors="surrogateescape"))
+        return f"+CAST(?{len(params)} AS TEXT)"
+    params.append(value)
+    return f"?{len(params)}"
 
 
 def _qualify_column(column: str) -> str:
@@ -269,6 +302,18 @@ def describe_table(source: DatabaseOrPastState, name: str) -> Table:
 def fetch_rows(source: DatabaseOrPastState, sql: BoundSql, timeout: float | None = None) -> list[list[Value]]:
     """Run a statement and return its rows."""
     return prepare(source, sql).raw(timeout=timeout)
+
+
+def fetch_stored_rows(source: DatabaseOrPastState, sql: BoundSql) -> list[list[Value]]:
+    """Run a SELECT whose texts need not be valid UTF-8. See `decode_stored_text`."""
+    return [[*map(decode_stored_text, row)] for row in prepare_for_stored_text(source, sql).raw()]
+
+
+def prepare_for_stored_text(source: DatabaseOrPastState, sql: BoundSql) -> Statement:
+    """Return a SELECT that gives each text with one character for each of its bytes."""
+    inner = prepare(source, sql).inner
+    text = replace(inner.text_for(inner.executor.database_id), raw_text=True)
+    return Statement(AsyncStatement(inner.executor, text), inner.executor.config.query_seconds)
 
 
 def prepare(source: DatabaseOrPastState | Transaction, sql: BoundSql) -> Statement:

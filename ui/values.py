@@ -18,6 +18,7 @@ _INTEGER_LITERAL_PATTERN: Final = re.compile(r"-?(?:0|[1-9][0-9]{0,18})")
 _REAL_LITERAL_PATTERN: Final = re.compile(
     r"-?(?:(?:0|[1-9][0-9]*)(?=[.eE])(?:\.[0-9]+)?(?:[eE][-+]?[0-9]+)?|Inf)"
 )
+_SURROGATE_PATTERN: Final = re.compile("[\ud800-\udfff]")
 _UNEDITABLE_CHARACTER_PATTERN: Final = re.compile("[\0\r\ud800-\udfff]")
 """Matches the characters that a browser's text field would change."""
 
@@ -38,6 +39,16 @@ def parse_cell_input(text: str, *, is_text: bool) -> Value:
     return float(text) if not is_text and _REAL_LITERAL_PATTERN.fullmatch(text) else text
 
 
+def decode_stored_text(value: Value) -> Value:
+    """Decode a text that has one character for each stored byte. Each invalid byte becomes a lone surrogate."""
+    return value.encode("latin-1").decode(errors="surrogateescape") if isinstance(value, str) else value
+
+
+def replace_invalid_text(text: str) -> str:
+    """Return a text with U+FFFD for each lone surrogate."""
+    return text if text.isascii() else _SURROGATE_PATTERN.sub("\N{REPLACEMENT CHARACTER}", text)
+
+
 def format_value_for_grid(value: Value) -> str:
     """Return the text that a grid cell shows for a SQLite value.
 
@@ -49,7 +60,7 @@ def format_value_for_grid(value: Value) -> str:
         return f"x'{value.hex()}'" if len(value) <= MAX_CELL_LENGTH else f"x'{value[:32].hex()}…"
     if isinstance(value, str):
         shown = value if len(value) <= MAX_CELL_LENGTH else f"{value[:MAX_CELL_LENGTH]}…"
-        return shown.encode(errors="replace").decode()
+        return replace_invalid_text(shown)
     return repr(value).title() if math.isinf(value) else repr(value)
 
 

@@ -4,10 +4,18 @@ import pytest
 
 import raylite
 from raylite.ui import difference
+from raylite.ui.downloads import write_table_to_file
 from raylite.ui.schema_tab import read_table_schema
 from raylite.ui.scripts import run_sql
-from raylite.ui.table_sql import RowFilter, SortOrder, describe_table, fetch_rows, list_tables
-from raylite.ui.values import MAX_CELL_LENGTH, format_value_for_editing
+from raylite.ui.table_sql import (
+    RowFilter,
+    SortOrder,
+    describe_table,
+    fetch_rows,
+    fetch_stored_rows,
+    list_tables,
+)
+from raylite.ui.values import MAX_CELL_LENGTH, format_value_for_editing, format_value_for_grid
 
 BIG = 2**53 + 1
 
@@ -51,14 +59,63 @@ def test_filters_distinguish_types_and_have_no_wildcards(db):
     values = [None, "", 1, "1", "50%_Off", "500 off", "'; DROP TABLE mixed; --", b"\x01\xff", BIG, BIG - 1]
     db.prepare("INSERT INTO mixed VALUES (?)").run_many([(one,) for one in values])
     expected = {
-        ("is NULL", "ignored"): [None], ("=", "NULL"): [None], ("=", "''"): [""], ("=", "1"): [1], ("=", "'1'"): ["1"],
+        ("is NULL", "ignored"): [None], ("=", "NULL"): [None], ("=", "''"): [""], ("=", "1"): [1, "1"], ("is exactly", "1"): [1],
+        ("=", "'1'"): ["1"],
         ("contains", "%_o"): ["50%_Off"], ("starts with", "500"): ["500 off"], ("=", values[6]): [values[6]],
-        ("=", "x'01FF'"): [b"\x01\xff"], ("=", str(BIG)): [BIG], ("≠", "1"): [None, "", *values[3:]],
+        ("=", "x'01FF'"): [b"\x01\xff"], ("=", str(BIG)): [BIG], ("≠", "1"): [None, "", *values[4:]],
     }  # fmt: skip
     for (operator, text), rows in expected.items():
         assert fetch_rows(db, table.matching_rows_sql([RowFilter(table.columns[0], operator, text)])) == [
             [one] for one in rows
         ]
+
+
+@pytest.mark.parametrize("source", ["untyped", "dated", "computed"])
+def test_typed_number_is_compared_with_texts_as_the_grid_shows_them(db, source):
+    values = "(9), ('9'), ('10'), ('2024'), ('2024-03-01'), (2031.5), (NULL)"
+    script = {
+        "untyped": f"CREATE TABLE untyped (v); INSERT INTO untyped VALUES {values}",
+        "dated": f"CREATE TABLE dated (v DATE); INSERT INTO dated VALUES {values}",
+        "computed": f"CREATE VIEW computed AS SELECT coalesce(column1, NULL) AS v FROM (VALUES {values})",
+    }
+    table = create(db, source, script[source])
+    expected = {
+        ("=", "2024"): ["2024"],
+        ("≠", "9"): ["10", "2024", "2024-03-01", "2031.5", "NULL"],
+        (">", "2030"): ["2031.5"],
+        ("≥", "10"): ["10", "2024", "2024-03-01", "2031.5"],
+        ("<", "10"): ["9", "9"],
+        ("≤", "2025"): ["9", "9", "10", "2024", "2024-03-01"],
+    }
+    for (operator, text), shown in expected.items():
+        rows = fetch_rows(db, table.matching_rows_sql([RowFilter(table.columns[0], operator, text)]))
+        assert [format_value_for_grid(value) for (value,) in rows] == shown, (operator, text)
+
+
+def test_text_that_is_not_utf8_is_shown_and_its_row_can_be_changed(db):
+    script = """CREATE TABLE broken (k TEXT PRIMARY KEY, v) WITHOUT ROWID;
+        INSERT INTO broken VALUES (CAST(x'61ff' AS TEXT), x'ff'), (CAST(x'61fe' AS TEXT), 'é'), ('z', 1.5)"""
+    table = create(db, "broken", script)
+    rows = fetch_stored_rows(db, table.select_page_sql((), SortOrder(0, descending=True), 9, 0))
+    shown = [[*map(format_value_for_grid, row[1:])] for row in rows]
+    assert shown == [["z", "1.5"], ["a\ufffd", "x'ff'"], ["a\ufffd", "é"]]
+    assert format_value_for_editing(rows[1][1], is_text=True) is None
+    assert db.execute(*table.update_sql(rows[1], {"v": 7})).meta.changes == 1
+    assert db.execute(*table.delete_sql(rows[2])).meta.changes == 1
+    assert db.execute("SELECT hex(k), v FROM broken").rows == [("61FF", 7), ("7A", 1.5)]
+
+
+@pytest.mark.slow
+def test_download_replaces_invalid_text_and_says_where(db, tmp_path):
+    script = """CREATE TABLE latin (n, v); WITH RECURSIVE s(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM s LIMIT 5000)
+        INSERT INTO latin SELECT n, iif(n IN (4000, 4001), CAST(x'636166e9' AS TEXT), printf('é%1000d', n)) FROM s"""
+    table, path = create(db, "latin", script), tmp_path / "rows.csv"
+    warning = write_table_to_file(db, table, table.matching_rows_sql(), "CSV", path)
+    assert warning.endswith("in 2 values, first in row 4,000, column v.")
+    lines = path.read_text().splitlines()
+    assert (len(lines), lines[4000], lines[5000][:6]) == (5001, "4000,caf\ufffd", "5000,é")
+    valid = table.matching_rows_sql([RowFilter(table.columns[0], "<", "9")])
+    assert write_table_to_file(db, table, valid, "JSON", path) == ""
 
 
 def test_odd_names_are_quoted_and_a_column_named_rowid_is_not_the_key(db):
