@@ -16,6 +16,7 @@ from raylite.client.sync import Database
 from raylite.protocol.errors import Error
 from raylite.protocol.tokens import Scope
 from raylite.ui.downloads import PendingDownloads
+from raylite.ui.edits import PendingEdits
 from raylite.ui.location import TAB_TITLES, TABS_WITH_A_TABLE, Location
 from raylite.ui.overview_tab import OverviewTab
 from raylite.ui.parts import add_page_header_and_layout, clear_error
@@ -53,10 +54,11 @@ class DatabasePage:
         self, database: Database, system: System, downloads: PendingDownloads, location: Location
     ) -> None:
         self._database = database
+        edits = PendingEdits()
         self._tab_makers: dict[str, Callable[[], _Tab]] = {
             "overview": lambda: OverviewTab(database, system, self._panels["overview"]),
-            "tables": lambda: TablesTab(database, system, downloads, self),
-            "schema": lambda: SchemaTab(database, system, downloads, self),
+            "tables": lambda: TablesTab(database, system, downloads, edits, self),
+            "schema": lambda: SchemaTab(database, system, downloads, edits, self),
             "sql": lambda: SqlTab(database, downloads, self),
             "queries": lambda: QueriesTab(database, self),
             "time-travel": lambda: TimeTravelTab(database, system, self),

@@ -9,7 +9,7 @@ from raylite.client.sync import Database
 from raylite.protocol.errors import ParameterError
 from raylite.protocol.query import Value
 from raylite.protocol.wording import count_with_noun
-from raylite.ui.table_sql import KeyAndCellValues, Table, prepare
+from raylite.ui.table_sql import KeyAndCellValues, Table, list_tables, prepare
 from raylite.ui.values import format_value_for_grid
 
 
@@ -36,11 +36,15 @@ class PendingEdits:
         self._rows: dict[str, _EditedRow] = {}
 
     @property
+    def tables(self) -> list[str]:
+        """The names of the tables that have edits."""
+        return [*dict.fromkeys(one.table.name for one in self._rows.values())]
+
+    @property
     def summary(self) -> str:
         """How many cells are edited and where, or "" if none are."""
         count = sum(len(one.new) for one in self._rows.values())
-        tables = dict.fromkeys(one.table.name for one in self._rows.values())
-        return f"{count_with_noun(count, 'unsaved change')} in {', '.join(tables)}" if count else ""
+        return f"{count_with_noun(count, 'unsaved change')} in {', '.join(self.tables)}" if count else ""
 
     def new_values(self, row_id: str) -> dict[str, Value]:
         """Return the unsaved values of a row, by column name."""
@@ -64,11 +68,21 @@ class PendingEdits:
         for one in [*(self._rows if row_ids is None else row_ids)]:
             self._rows.pop(one, None)
 
+    def discard_table(self, name: str) -> None:
+        """Forget the edits of one table."""
+        self.discard([key for key, one in self._rows.items() if one.table.name == name])
+
     def save(self, database: Database) -> int:
         """Commit all edits in one transaction, and return their number. After an error, they stay pending."""
         rows = [*self._rows.values()]
         if not rows:
             return 0
+        existing = list_tables(database)
+        if missing := [name for name in self.tables if name not in existing]:
+            raise ParameterError(
+                f"the table {missing[0]} has been renamed or dropped",
+                "Give it that name again, or discard its changes.",
+            )
         updates = [one.table.update_sql([*one.key, *one.seen.values()], one.new) for one in rows]
         with database.transaction() as transaction:
             results = transaction.batch([prepare(transaction, one) for one in updates])
@@ -76,7 +90,7 @@ class PendingEdits:
                 if not result.meta.changes:
                     raise ParameterError(
                         f"{row} has been changed or deleted, or the table ignored the edit",
-                        "Discard your changes to see the current values.",
+                        f"Discard your changes in {row.table.name} to see the current values.",
                     )
         self.discard()
         return sum(len(one.new) for one in rows)

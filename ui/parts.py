@@ -12,6 +12,7 @@ from typing import Final, TypeVar
 from nicegui import app, ui
 
 from raylite.protocol.errors import Error
+from raylite.ui.advice import reword_advice
 
 ResultT = TypeVar("ResultT")
 LOADING_TEXT: Final = "Loading…"
@@ -48,6 +49,11 @@ def add_toolbar() -> ui.row:
 def add_toolbar_button(title: str, icon: str, on_click: Callable[[], object] | None) -> ui.button:
     """Add a button to a toolbar."""
     return ui.button(title, icon=icon, on_click=on_click).props("flat dense no-caps").classes("px-2")
+
+
+def text_of(field: ui.input) -> str:
+    """Return the text of a field, without its outer spaces."""
+    return str(field.value or "").strip()
 
 
 def add_heading(text: str = "") -> ui.label:
@@ -97,7 +103,9 @@ def show_error_messages(place: ui.column, problems: Sequence[str]) -> None:
     place.clear()
     with place:
         for one in problems[:10]:
-            ui.label(one).classes("w-full rounded px-3 py-1 bg-negative text-white [overflow-wrap:anywhere]")
+            ui.label(reword_advice(one)).classes(
+                "w-full rounded px-3 py-1 bg-negative text-white [overflow-wrap:anywhere]"
+            )
 
 
 def clear_error() -> None:
@@ -110,15 +118,17 @@ async def run_or_show_error(work: Callable[[], ResultT]) -> ResultT | None:
 
     After an error, return None. The error stays at the top of the page until the user's next action.
     """
-    banner = app.storage.client["error"]
-    banner.clear()
+    clear_error()
     try:
         return await asyncio.to_thread(work)
     except (Error, OSError) as error:
-        with (
-            banner,
-            ui.row(wrap=False).classes("w-full items-center rounded px-3 py-1 bg-negative text-white"),
-        ):
-            ui.label(str(error)).props("role=alert").classes("flex-1 [overflow-wrap:anywhere]")
-            ui.button("Close", color=None, on_click=banner.clear).props("flat dense no-caps")
+        show_error(str(error))
         return None
+
+
+def show_error(message: str) -> None:
+    """Show an error at the top of the page, until the user's next action."""
+    banner = app.storage.client["error"].clear()
+    with banner, ui.row(wrap=False).classes("w-full items-center rounded px-3 py-1 bg-negative text-white"):
+        ui.label(reword_advice(message)).props("role=alert").classes("flex-1 [overflow-wrap:anywhere]")
+        ui.button("Close", color=None, on_click=banner.clear).props("flat dense no-caps")

@@ -16,16 +16,21 @@ from raylite.protocol.errors import ParameterError
 from raylite.protocol.sql.tokens import quote_identifier
 from raylite.ui.deletion import cascading_tables
 from raylite.ui.dialogs import FormDialog
+from raylite.ui.edits import PendingEdits
 from raylite.ui.location import Location
-from raylite.ui.parts import INPUT_FIELD_STYLE_PROPS, add_warning, run_or_show_error
+from raylite.ui.parts import INPUT_FIELD_STYLE_PROPS, add_warning, run_or_show_error, show_error
 
 
 class _Change(NamedTuple):
-    """A statement whose placeholders are the form's fields, and the placeholder of the table to show afterwards."""
+    """A statement whose placeholders are the form's fields, and the placeholder of the table to show afterwards.
+
+    `removes_name` says that unsaved edits could no longer find their table or column.
+    """
 
     template: str
     warning: str = ""
     shows: str = "table"
+    removes_name: bool = False
 
 
 CREATE_TABLE: Final = "Create table"
@@ -33,11 +38,15 @@ _DROP_TABLE: Final = "Drop table"
 SCHEMA_CHANGES: Final = {
     CREATE_TABLE: _Change("CREATE TABLE {name} ({definitions})", shows="name"),
     "Add column": _Change("ALTER TABLE {table} ADD COLUMN {name} {type}"),
-    "Rename column": _Change("ALTER TABLE {table} RENAME COLUMN {column} TO {name}"),
-    "Drop column": _Change("ALTER TABLE {table} DROP COLUMN {column}", "This deletes the column's values."),
+    "Rename column": _Change("ALTER TABLE {table} RENAME COLUMN {column} TO {name}", removes_name=True),
+    "Drop column": _Change(
+        "ALTER TABLE {table} DROP COLUMN {column}", "This deletes the column's values.", removes_name=True
+    ),
     "Create index": _Change("CREATE INDEX {name} ON {table} ({column})"),
-    "Rename table": _Change("ALTER TABLE {table} RENAME TO {name}", shows="name"),
-    _DROP_TABLE: _Change("DROP TABLE {table}", "This deletes all of the table's rows.", shows=""),
+    "Rename table": _Change("ALTER TABLE {table} RENAME TO {name}", shows="name", removes_name=True),
+    _DROP_TABLE: _Change(
+        "DROP TABLE {table}", "This deletes all of the table's rows.", shows="", removes_name=True
+    ),
 }
 _SQL_FIELDS: Final = {
     "definitions": ("Columns", "id INTEGER PRIMARY KEY"),
@@ -47,10 +56,13 @@ _SQL_FIELDS: Final = {
 
 
 async def change_schema(
-    database: Database, title: str, table: str, columns: Sequence[str]
+    database: Database, title: str, table: str, columns: Sequence[str], edits: PendingEdits
 ) -> Location | None:
     """Ask for the details of one of `SCHEMA_CHANGES`, and apply it. Return what to show next, or None on cancel."""
     change = SCHEMA_CHANGES[title]
+    if change.removes_name and table in edits.tables:
+        show_error(f"{table} has unsaved changes. Save or discard them in the Tables tab first.")
+        return None
     children = (
         await run_or_show_error(partial(cascading_tables, database, table)) if title == _DROP_TABLE else []
     )
@@ -59,7 +71,10 @@ async def change_schema(
     fields: dict[str, ui.input | ui.select] = {}
 
     def entered() -> dict[str, str]:
-        return {"table": table} | {key: str(one.value or "") for key, one in fields.items()}
+        values = {key: str(one.value or "") for key, one in fields.items()}
+        if "name" in values:
+            values["name"] = values["name"].strip()
+        return {"table": table} | values
 
     def build_sql() -> str:
         return change.template.format_map(

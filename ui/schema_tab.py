@@ -20,6 +20,7 @@ from raylite.protocol.tokens import Scope
 from raylite.ui.constraints import read_foreign_keys, read_unique_keys
 from raylite.ui.dialogs import FormDialog
 from raylite.ui.downloads import PendingDownloads, add_download_button
+from raylite.ui.edits import PendingEdits
 from raylite.ui.grids import Grid, make_text_column_definition
 from raylite.ui.location import Location, Navigator
 from raylite.ui.parts import (
@@ -89,8 +90,14 @@ class SchemaTab:
     """The tab that shows and changes the schema of one table at a time, and offers the whole database for download."""
 
     def __init__(
-        self, database: Database, system: System, downloads: PendingDownloads, navigator: Navigator
+        self,
+        database: Database,
+        system: System,
+        downloads: PendingDownloads,
+        edits: PendingEdits,
+        navigator: Navigator,
     ) -> None:
+        self._edits = edits
         self._database = database
         self._pending_downloads = downloads
         self._navigator = navigator
@@ -138,7 +145,9 @@ class SchemaTab:
                 item.enabled = title == CREATE_TABLE or bool(schema.columns)
 
     async def _change(self, title: str) -> None:
-        shown = await change_schema(self._database, title, self._table_name or "", self._column_names)
+        shown = await change_schema(
+            self._database, title, self._table_name or "", self._column_names, self._edits
+        )
         if shown:
             await self._navigator.go_to(shown)
             await self._navigator.reload()  # for the row counts

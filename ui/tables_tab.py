@@ -11,7 +11,6 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
 from typing import Any, Final
 
 from nicegui import ui
@@ -28,7 +27,7 @@ from raylite.ui.downloads import (
     SUFFIXES_BY_DOWNLOAD_FORMAT,
     PendingDownloads,
     add_download_button,
-    write_rows_to_file,
+    write_table_to_file,
 )
 from raylite.ui.edits import PendingEdits
 from raylite.ui.filter_bar import FilterBar
@@ -43,16 +42,16 @@ from raylite.ui.parts import (
     run_or_show_error,
     show_error_messages,
 )
+from raylite.ui.schema_editor import CREATE_TABLE, change_schema
 from raylite.ui.system import System
 from raylite.ui.table_sql import (
-    BoundSql,
     DatabaseOrPastState,
     SortOrder,
     Table,
     describe_table,
     fetch_rows,
+    fetch_stored_rows,
     list_tables,
-    prepare,
 )
 from raylite.ui.values import CELL_INPUT_HINT, parse_cell_input
 
@@ -67,7 +66,12 @@ class TablesTab:
     """The tab that browses and edits a table. It can also show an earlier state, which is read-only."""
 
     def __init__(
-        self, database: Database, system: System, downloads: PendingDownloads, navigator: Navigator
+        self,
+        database: Database,
+        system: System,
+        downloads: PendingDownloads,
+        edits: PendingEdits,
+        navigator: Navigator,
     ) -> None:
         self._database = database
         self._pending_downloads = downloads
@@ -81,8 +85,9 @@ class TablesTab:
         self._total_row_count: int | None = None
         self._selected_row_ids: list[str] = []
         self._has_columns = False
+        self._discard_titles: list[str] = []
         self._may_write = system.has_scope(Scope.WRITE)
-        self._edits = PendingEdits()
+        self._edits = edits
         self._user_action_lock = asyncio.Lock()  # requests take effect in the order of the clicks
         with add_toolbar():
             self._heading = add_heading()
@@ -95,6 +100,7 @@ class TablesTab:
             )
             self._as_of_time_input.on("keydown.enter", self._go_to_moment).on("clear", self._go_to_moment)
             ui.space()
+            self._create_table_button = add_toolbar_button(CREATE_TABLE, "table_chart", self._create_table)
             self._add_row_button = add_toolbar_button("Add row", "add", self._add_row)
             self._delete_button = add_toolbar_button("Delete rows", "delete", self._delete_selected_rows)
             self._download_button = add_download_button(SUFFIXES_BY_DOWNLOAD_FORMAT, self._download_rows)
@@ -113,7 +119,7 @@ class TablesTab:
             self._unsaved_label = (
                 ui.label().props("role=status").classes("unsaved-edits flex-1 [overflow-wrap:anywhere]")
             )
-            self._grid.on_click_after_edit(ui.button("Discard").props("flat no-caps"), self._discard_edits)
+            self._discard_buttons = ui.row().classes("gap-0")
             self._grid.on_click_after_edit(ui.button("Save").props("unelevated no-caps"), self._save_edits)
         save_bar.bind_visibility_from(self._unsaved_label, "text", bool)
         ui.run_javascript(_WARN_BEFORE_LEAVING_JS)
@@ -174,6 +180,7 @@ class TablesTab:
             self._has_columns = False
             self._pager.reset_to_first_page()
             self._grid.show_note(LOADING_TEXT)
+        self._create_table_button.visible = False
         self._add_row_button.enabled = self._is_editable
         self._download_button.enabled = table is not None
         self._on_rows_selected(self._selected_row_ids)
@@ -213,7 +220,11 @@ class TablesTab:
     async def _load_page(self) -> None:
         show_error_messages(self._error_panel, [])
         if (table := self._selected_table) is None:
-            self._grid.show_note("This database has no tables. Create one in the SQL tab.")
+            self._create_table_button.visible = may_create = (
+                self._may_write and self._source is self._database
+            )
+            advice = f' Click "{CREATE_TABLE}", or use the SQL tab.' if may_create else ""
+            self._grid.show_note(f"This database has no tables.{advice}")
             return
         offset = self._pager.offset
         found = []
@@ -221,7 +232,7 @@ class TablesTab:
             sql = table.select_page_sql(
                 self._filter_bar.active_filters, self._sort_order, ROWS_PER_PAGE + 1, offset
             )
-            found = await asyncio.to_thread(fetch_rows, self._source, sql)
+            found = await asyncio.to_thread(fetch_stored_rows, self._source, sql)
         except Error as error:
             show_error_messages(self._error_panel, [str(error)])
             self._total_row_count = None
@@ -296,23 +307,45 @@ class TablesTab:
         value = parse_cell_input(event.args.get("newValue") or "", is_text=column.has_text_affinity)
         async with self._user_action_lock:
             self._edits.stage(table, row_id, row, column.name, value)
-            self._unsaved_label.text = self._edits.summary
+            self._show_unsaved()
             if table == self._selected_table:
                 self._draw_rows(table)
 
     async def _save_edits(self) -> None:
         async with self._user_action_lock:
             saved = await run_or_show_error(partial(self._edits.save, self._database))
-            self._unsaved_label.text = self._edits.summary
+            self._show_unsaved()
         if saved:
             ui.notify(f"Saved {count_with_noun(saved, 'change')}")
             await self._navigator.reload()
 
-    async def _discard_edits(self) -> None:
-        async with self._user_action_lock:
-            self._edits.discard()
-            self._unsaved_label.text = ""
-        await self._navigator.reload()
+    async def _discard_edits(self, table: str | None) -> None:
+        with self._error_panel:  # this handler's button is replaced
+            async with self._user_action_lock:
+                if table is None:
+                    self._edits.discard()
+                else:
+                    self._edits.discard_table(table)
+                self._show_unsaved()
+            await self._navigator.reload()
+
+    def _show_unsaved(self) -> None:
+        """Update the bar of unsaved edits. With edits in several tables, each table's can be discarded alone."""
+        self._unsaved_label.text = self._edits.summary
+        tables = self._edits.tables
+        choices: dict[str, str | None] = {"Discard": None}
+        if len(tables) > 1:
+            choices = {**{f"Discard in {one}": one for one in tables}, "Discard all": None}
+        if [*choices] != self._discard_titles:  # a click that ends an edit must still find its button
+            self._discard_titles = [*choices]
+            with self._discard_buttons.clear():
+                for title, table in choices.items():
+                    button = ui.button(title).props("flat no-caps")
+                    self._grid.on_click_after_edit(button, partial(self._discard_edits, table))
+
+    async def _create_table(self) -> None:
+        if shown := await change_schema(self._database, CREATE_TABLE, "", (), self._edits):
+            await self._navigator.go_to(replace(shown, tab="tables"))
 
     async def _add_row(self) -> None:
         if (table := self._selected_table) is None:
@@ -340,7 +373,7 @@ class TablesTab:
         if effect is not None:
             async with self._user_action_lock:
                 self._edits.discard(rows)
-                self._unsaved_label.text = self._edits.summary
+                self._show_unsaved()
             ui.notify(f"{count_with_noun(effect.changes, 'row')} affected.")
             await self._navigator.reload()
 
@@ -361,23 +394,11 @@ class TablesTab:
 
     async def _download_rows(self, form: str) -> None:
         if (table := self._selected_table) is not None:
-            write = partial(
-                _write_table_to_file,
-                self._source,
-                table,
-                table.matching_rows_sql(self._filter_bar.active_filters, self._sort_order),
-                form,
-            )
+            sql = table.matching_rows_sql(self._filter_bar.active_filters, self._sort_order)
             await self._pending_downloads.start_download(
-                f"{table.name}.{SUFFIXES_BY_DOWNLOAD_FORMAT[form]}", write
+                f"{table.name}.{SUFFIXES_BY_DOWNLOAD_FORMAT[form]}",
+                partial(write_table_to_file, self._source, table, sql, form),
             )
-
-
-def _write_table_to_file(
-    source: DatabaseOrPastState, table: Table, sql: BoundSql, form: str, path: Path
-) -> None:
-    with prepare(source, sql).stream() as stream:
-        write_rows_to_file(path, form, [column.name for column in table.columns], stream)
 
 
 def _grid_row_id(table: str, key: object) -> str:

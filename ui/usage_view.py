@@ -55,7 +55,9 @@ class UsageView:
             self._measure.props(INPUT_FIELD_STYLE_PROPS).classes("w-44")
             self._period = ui.toggle([*PERIODS], value="24 hours", on_change=self._on_choice)
             self._period.props("no-caps unelevated")
-        with ui.element().classes("w-full grid grid-cols-1 xl:grid-cols-[3fr_2fr] gap-3"):
+        with ui.element().classes(
+            "w-full grid grid-cols-1 xl:grid-cols-[minmax(0,3fr)_minmax(29rem,2fr)] gap-3"
+        ):
             self._chart = Chart("")
             self._grid = Grid(_GRID_COLUMNS, _NO_USAGE)
 

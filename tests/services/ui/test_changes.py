@@ -74,6 +74,19 @@ def test_edit_does_not_overwrite_a_value_that_the_user_never_saw(db):
     assert stored(db) == [(1, "x", 0), (2, "y", 0)]
 
 
+def test_edits_of_a_renamed_table_are_discarded_alone(db):
+    db.exec("CREATE TABLE u (v); INSERT INTO u VALUES (1)")
+    edits = PendingEdits()
+    for name, column in (("t", "b"), ("u", "v")):
+        table, rows = page(db, name)
+        edits.stage(table, name, rows[0], column, 5)
+    db.execute("ALTER TABLE u RENAME TO w")
+    with pytest.raises(raylite.Error, match="the table u has been renamed or dropped"):
+        edits.save(db)
+    edits.discard_table("u")
+    assert (edits.save(db), stored(db)) == (1, [(1, "x", 5), (2, "y", 0)])
+
+
 def test_deletion_counts_each_cascaded_row_once_and_needs_that_effect(db):
     db.exec("""CREATE TABLE "o'dd" (k COLLATE NOCASE, n, t REFERENCES T ON DELETE CASCADE, PRIMARY KEY (k, n))
             WITHOUT ROWID;
