@@ -13,11 +13,13 @@ from nicegui import ui
 from raylite.client.moments import format_time_us
 from raylite.client.monitoring.erasure import describe_outcome, describe_remains
 from raylite.protocol import operations as ops
+from raylite.protocol.catalogue import DatabaseInfo
 from raylite.protocol.errors import ParameterError
 from raylite.protocol.features.erasure import DeletedDatabaseInfo, Erasure
 from raylite.protocol.names import checked_database_name
-from raylite.protocol.patterns import glob_for_names_containing
+from raylite.ui.database_list import search_pattern
 from raylite.ui.dialogs import FormDialog, await_answer
+from raylite.ui.location import database_path
 from raylite.ui.parts import INPUT_FIELD_STYLE_PROPS, add_heading, add_warning, run_or_show_error
 from raylite.ui.system import System
 
@@ -37,7 +39,7 @@ class DeletedList:
 
     async def _show(self) -> None:
         text = self._search.value
-        listing = ops.ListDeletedDatabases(glob_for_names_containing(text or ""), limit=_MAX_ROWS + 1)
+        listing = ops.ListDeletedDatabases(search_pattern(text or ""), limit=_MAX_ROWS + 1)
         page = await run_or_show_error(partial(self._system.send, listing))
         if page is None or text != self._search.value:
             return
@@ -65,28 +67,28 @@ class DeletedList:
             ui.button("Erase", color="negative", on_click=partial(self._erase, one)).props("no-caps outline")
 
     async def _undelete(self, one: DeletedDatabaseInfo) -> None:
-        def undelete() -> str:
+        def undelete() -> DatabaseInfo:
             name = checked_database_name((typed.value or "").strip())
-            return self._system.send(ops.UndeleteDatabase(name, database=one.database_id)).name
+            return self._system.send(ops.UndeleteDatabase(name, database=one.database_id))
 
         form = FormDialog(f"Undelete {one.name}")
         with form.fields:
             typed = form.add_input("Name")
             typed.value = one.name
-        if name := await form.ask("Undelete", undelete):
-            ui.navigate.to(f"/database/{name}")
+        if info := await form.ask("Undelete", undelete):
+            ui.navigate.to(database_path(info.name, info.database_id))
 
     async def _erase(self, one: DeletedDatabaseInfo) -> None:
         def erase() -> Erasure:
             if typed.value != one.name:
                 raise ParameterError("the name does not match", f"Type {one.name} to erase this database.")
-            # The id also leads to the database if it has been undeleted since the list was shown.
+            # The registry checks too, but its error does not say what has happened.
             listed = self._system.send(ops.ListDeletedDatabases(one.name)).databases
             if one.database_id not in {other.database_id for other in listed}:
                 raise ParameterError(
                     "the database has been undeleted or erased meanwhile", "Reload the page."
                 )
-            return self._system.send(ops.EraseDatabase(database=one.database_id))
+            return self._system.send(ops.EraseDatabase(database=one.database_id, database_id=one.database_id))
 
         form = FormDialog(f"Erase {one.name}")
         with form.fields:

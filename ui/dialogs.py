@@ -9,8 +9,9 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import TypeVar, cast
 
-from nicegui import ui
+from nicegui import app, ui
 
+from raylite.protocol.catalogue import DatabaseInfo
 from raylite.protocol.errors import Error
 from raylite.protocol.names import checked_database_name
 from raylite.protocol.operations import CreateDatabase
@@ -28,7 +29,7 @@ class FormDialog:
 
     def __init__(self, title: str) -> None:
         self._inputs: list[ui.input] = []
-        with ui.dialog().props("no-backdrop-dismiss") as self._dialog:
+        with ui.dialog() as self._dialog:
             self.fields = ui.card().classes("w-[32rem] gap-3 flex-nowrap")
         with self.fields:
             add_heading(title).classes("shrink-0")
@@ -71,14 +72,6 @@ async def confirm(question: str, verb: str, warnings: Sequence[str] = ()) -> boo
     return bool(await await_answer(dialog))
 
 
-async def ask_for_text(label: str, verb: str) -> str:
-    """Return the text that the user enters, or "" if the user cancels."""
-    with ui.dialog() as dialog, ui.card():
-        field = ui.input(label).props(f"{INPUT_FIELD_STYLE_PROPS} autofocus").classes("w-64")
-        _add_cancel_and_submit_buttons(dialog, verb, lambda: dialog.submit(field.value))
-    return str(await await_answer(dialog) or "")
-
-
 async def ask_for_new_row_and_insert(table: Table, insert: Callable[[dict[str, Value]], int]) -> int | None:
     """Ask the user for the values of a new row, and pass them to `insert`. Return its result, or None on cancel.
 
@@ -105,14 +98,14 @@ async def ask_for_new_row_and_insert(table: Table, insert: Callable[[dict[str, V
     return await form.ask("Add", insert_row)
 
 
-async def ask_for_database_and_create(system: System) -> str:
-    """Ask the user for the settings of a new database, and create it. Return its name, or "" on cancel."""
+async def ask_for_database_and_create(system: System) -> DatabaseInfo | None:
+    """Ask the user for the settings of a new database, and create it. Return None on cancel."""
 
-    def create() -> str:
+    def create() -> DatabaseInfo:
         checked = checked_database_name((name.value or "").strip())
         return system.send(
             CreateDatabase(checked, region.value or "", "auto" if replicated.value else "disabled")
-        ).name
+        )
 
     form = FormDialog("Create a database")
     with form.fields:
@@ -126,7 +119,7 @@ async def ask_for_database_and_create(system: System) -> str:
         else:
             region = form.add_input("Primary region", "Nearest")
         replicated = ui.switch("Read replication", value=True)
-    return await form.ask("Create", create) or ""
+    return await form.ask("Create", create)
 
 
 def _add_cancel_and_submit_buttons(
@@ -138,8 +131,27 @@ def _add_cancel_and_submit_buttons(
 
 
 async def await_answer(dialog: ui.dialog) -> object:
-    """Open a dialog, wait for its result, and remove it from the page."""
-    answer = await dialog
-    if not dialog.is_deleted:
-        dialog.delete()
-    return answer
+    """Open a dialog, wait for its result, and remove it from the page.
+
+    The second click of a double click neither dismisses the dialog nor opens another: while one dialog is open, any
+    other returns None at once.
+    """
+    page = app.storage.client
+    try:
+        if page.setdefault("dialog", dialog.id) != dialog.id:
+            return None
+        try:
+            return await dialog.props("no-backdrop-dismiss")
+        finally:
+            page.pop("dialog", None)
+    finally:
+        if not dialog.is_deleted:
+            dialog.delete()
+
+
+async def ask_for_text(label: str, verb: str) -> str:
+    """Return the text that the user enters, or "" if the user cancels."""
+    with ui.dialog() as dialog, ui.card():
+        field = ui.input(label).props(f"{INPUT_FIELD_STYLE_PROPS} autofocus").classes("w-64")
+        _add_cancel_and_submit_buttons(dialog, verb, lambda: dialog.submit(field.value))
+    return str(await await_answer(dialog) or "")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from typing import Final, NamedTuple, Protocol
-from urllib.parse import parse_qs, urlencode
+from urllib.parse import parse_qs, quote, urlencode
 
 from raylite.ui.table_sql import SQL_TEMPLATE_BY_FILTER_OPERATOR
 
@@ -18,6 +18,11 @@ TAB_TITLES: Final = {
     "settings": "Settings",
 }
 TABS_WITH_A_TABLE: Final = ("tables", "schema")
+
+
+def database_path(name: str, database_id: str) -> str:
+    """Return the path of a database's page. With the id in it, no reload can lead to a later database of that name."""
+    return f"/database/{quote(name, safe='')}/{quote(database_id, safe='')}"
 
 
 class Condition(NamedTuple):

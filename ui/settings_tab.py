@@ -19,7 +19,7 @@ from raylite.protocol.tokens import Scope
 from raylite.router.remote.address import DatabaseUrl
 from raylite.ui.deleted_list import show_erasure
 from raylite.ui.dialogs import FormDialog
-from raylite.ui.location import Location
+from raylite.ui.location import Location, database_path
 from raylite.ui.parts import (
     INPUT_FIELD_STYLE_PROPS,
     LOADING_TEXT,
@@ -30,7 +30,7 @@ from raylite.ui.parts import (
     run_or_show_error,
     show_error_messages,
 )
-from raylite.ui.system import System
+from raylite.ui.system import System, id_of
 from raylite.ui.token_list import TokenList
 
 
@@ -123,7 +123,7 @@ class SettingsTab:
             add_warning("Clients must connect again with the new name. The history and the tokens stay.")
             typed = form.add_input("New name")
         if name := await form.ask("Rename", rename):
-            ui.navigate.to(f"/database/{name}")
+            ui.navigate.to(database_path(name, id_of(self._database)))
 
     async def _delete(self) -> None:
         name = self._database.name

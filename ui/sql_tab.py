@@ -23,6 +23,7 @@ from raylite.ui.parts import add_toolbar, add_toolbar_button, show_error_message
 from raylite.ui.result_view import ResultView
 from raylite.ui.scripts import run_sql
 from raylite.ui.sql_editor import add_sql_editor, offer_completions, pass_sql_on_click, read_completions
+from raylite.ui.system import id_of
 
 _INITIAL_EDITOR_SQL: Final = "SELECT name, sql FROM sqlite_schema"
 _HINT: Final = (
@@ -37,7 +38,7 @@ class SqlTab:
         self._database = database
         self._navigator = navigator
         self._results: list[Result] = []
-        add_sql_editor(_INITIAL_EDITOR_SQL, database.inner.executor.database_id, self._run_editor_sql)
+        add_sql_editor(_INITIAL_EDITOR_SQL, id_of(database), self._run_editor_sql)
         with add_toolbar():
             self._run_button = ui.button("Run", icon="play_arrow").props("no-caps")
             plan_button = add_toolbar_button("Show query plan", "account_tree", None)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TypeVar
 
@@ -12,8 +13,10 @@ from raylite.client import api
 from raylite.client.admin.port import Admin
 from raylite.client.catalogue import choose_admin
 from raylite.client.sync import Database
+from raylite.protocol.catalogue import DatabaseInfo
+from raylite.protocol.errors import DatabaseNotFound, Error, Unauthorized
 from raylite.protocol.names import checked_database_name
-from raylite.protocol.operations import GetAccess, Operation
+from raylite.protocol.operations import GetAccess, GetStatus, Operation
 from raylite.protocol.patterns import is_glob_pattern
 from raylite.protocol.regions import Regions
 from raylite.protocol.tokens import Grant, Rule, Scope
@@ -55,7 +58,7 @@ class System:
 
     @property
     def only_database(self) -> str:
-        """The name of the user's only database, or "" if the user has a pattern or all databases."""
+        """The name that the user's only database had at the start, or "" for a pattern or all databases."""
         return "" if is_glob_pattern(self.grant.database) else self.grant.database
 
     @property
@@ -87,9 +90,25 @@ class System:
             return False
         return not rule.on_database or any(map(self.has_scope, rule.on_database))
 
-    def connect(self, name: str) -> Database:
-        """Open a database. A name from the browser must not pass as a URL, which would be sent the token."""
-        return api.connect(beside(self.url, checked_database_name(name)))
+    def find_only_database(self) -> str:
+        """Return the current name of the user's only database. This blocks."""
+        with suppress(Unauthorized):  # a custom authorizer answers only for a given name
+            return self.send(GetAccess()).database or self.only_database
+        return self.only_database
+
+    def connect(self, name: str, database_id: str = "") -> Database:
+        """Open a database. With `database_id`, raise `DatabaseNotFound` if the name belongs to another one."""
+        # A name from the browser must not pass as a URL, which would be sent the token.
+        database = api.connect(beside(self.url, checked_database_name(name)))
+        if database_id not in ("", id_of(database)):
+            raise DatabaseNotFound(name, id_of(database))
+        return database
+
+    def find_by_id(self, database_id: str) -> DatabaseInfo | None:
+        """Return the database with this id or former id, or None if the user can reach none. This blocks."""
+        with suppress(Error):
+            return self.send(GetStatus(database=database_id))
+        return None
 
     def send(self, operation: Operation[ResultT]) -> ResultT:
         """Perform an operation. This blocks."""
@@ -97,6 +116,9 @@ class System:
 
     def send_to(self, database: Database, operation: Operation[ResultT]) -> ResultT:
         """Perform an operation on the database that a page shows, and never on a later one of the same name."""
-        return self.send(
-            replace(operation, database=database.name, database_id=database.inner.executor.database_id)
-        )
+        return self.send(replace(operation, database=database.name, database_id=id_of(database)))
+
+
+def id_of(database: Database) -> str:
+    """Return the id to which a handle is bound."""
+    return database.inner.executor.database_id

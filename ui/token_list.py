@@ -6,15 +6,18 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from functools import partial
 from typing import Final, TypeVar
 
 from msgspec.structs import replace
 from nicegui import ui
 
+from raylite.client.moments import parse_time_us
 from raylite.client.sync import Database
 from raylite.protocol import operations as ops
 from raylite.protocol.errors import Error, ParameterError
+from raylite.protocol.errors.name_rules import is_database_id
 from raylite.protocol.tokens import NewToken, Scope, TokenInfo
 from raylite.ui.dialogs import FormDialog, await_answer, confirm
 from raylite.ui.parts import (
@@ -33,6 +36,7 @@ from raylite.ui.system import System
 ResultT = TypeVar("ResultT")
 
 _MAX_LISTED_TOKENS: Final = 200
+_MAX_PAGES_OF_DELETED: Final = 10
 
 
 class TokenList:
@@ -65,29 +69,28 @@ class TokenList:
         listing = ops.ListTokens(limit=_MAX_LISTED_TOKENS + 1)
         try:
             tokens = await asyncio.to_thread(self._send, listing)
+            deleted = await asyncio.to_thread(describe_deleted_databases, self._system, tokens)
         except Error as error:
             show_error_messages(self._list, [str(error)])
             return
         with self._list.clear():
             for one in tokens[:_MAX_LISTED_TOKENS]:
-                self._add_entry(one)
+                self._add_entry(one, deleted.get(one.database, one.database))
             if not tokens:
                 ui.label("No tokens").classes("muted")
             elif len(tokens) > _MAX_LISTED_TOKENS:
                 ui.label("There are more. See `raylite token list`.").classes("muted")
 
-    def _add_entry(self, token: TokenInfo) -> None:
+    def _add_entry(self, token: TokenInfo, covered: str) -> None:
         expiry = (
             f"valid until {token.expires[:16].replace('T', ' ')} UTC" if token.expires else "never expires"
         )
-        scope = token.scope if self._database else f"{token.scope} for {token.database or 'all databases'}"
+        scope = token.scope if self._database else f"{token.scope} for {covered or 'all databases'}"
         with add_toolbar().props("role=listitem"):
             with ui.column().classes("flex-1 gap-0 [overflow-wrap:anywhere]"):
                 ui.label(token.name).classes("font-medium")
                 ui.label(f"{scope} · created {token.created[:10]} · {expiry}").classes("muted text-xs")
-            ui.button("Revoke", color="negative", on_click=partial(self._revoke, token.name)).props(
-                "flat no-caps"
-            )
+            ui.button("Revoke", color="negative", on_click=partial(self._revoke, token)).props("flat no-caps")
 
     async def _create(self) -> None:
         def create() -> NewToken:
@@ -120,7 +123,22 @@ class TokenList:
             await await_answer(dialog)
         await self.refresh()
 
-    async def _revoke(self, name: str) -> None:
-        if await confirm(f"Revoke {name}, and the tokens derived from it? You cannot undo this.", "Revoke"):
-            await run_or_show_error(lambda: self._send(ops.RevokeToken(name)))
+    async def _revoke(self, token: TokenInfo) -> None:
+        question = f"Revoke {token.name}, and the tokens derived from it? You cannot undo this."
+        if await confirm(question, "Revoke"):
+            operation = ops.RevokeToken(token.name, parse_time_us(token.created) // 1000)
+            await run_or_show_error(partial(self._send, operation))
             await self.refresh()
+
+
+def describe_deleted_databases(system: System, tokens: Sequence[TokenInfo]) -> dict[str, str]:
+    """Return a description of each deleted database of these tokens, by its id. This blocks."""
+    ids = {one.database for one in tokens if is_database_id(one.database)}
+    names: dict[str, str] = {}
+    listing = ops.ListDeletedDatabases()
+    for _ in range(_MAX_PAGES_OF_DELETED if system.permits(listing.rule) else 0):
+        if ids <= names.keys() or not (page := system.send(listing).databases):
+            break
+        names |= {one.database_id: one.name for one in page}
+        listing = ops.ListDeletedDatabases("", page[-1].name, page[-1].database_id)
+    return {one: f"the deleted database {names.get(one) or one}" for one in ids}

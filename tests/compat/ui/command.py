@@ -9,9 +9,9 @@ from contextlib import contextmanager
 
 
 @contextmanager
-def running_ui(folder, *arguments, **environment):
+def running_ui(folder, *arguments, port=0, **environment):
     """Yield the URL that the command prints. Fail if it logs an exception."""
-    command = [sys.executable, "-m", "raylite.cli.main", "ui", "--port", "0", *arguments]
+    command = [sys.executable, "-m", "raylite.cli.main", "ui", "--port", str(port), *arguments]
     log, until = folder / "stderr", time.monotonic() + 120
     with (
         log.open("w") as stderr,

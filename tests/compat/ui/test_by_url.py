@@ -105,7 +105,7 @@ def test_admin_token_finds_a_full_tenant_and_manages_it(page, gateway, open_ui, 
     click(page, "Create database")
     page.get_by_label("Name", exact=True).fill("tenant-new")
     click(page, "Create")
-    page.wait_for_url("**/database/tenant-new")
+    page.wait_for_url("**/database/tenant-new/*")
     assert raylite.list_databases("tenant-*") == ["tenant-acme", "tenant-large", "tenant-new"]
 
 

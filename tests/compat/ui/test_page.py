@@ -117,7 +117,7 @@ def test_all_that_the_page_does(request: pytest.FixtureRequest, page: Page, addr
     page.get_by_role("button", name="Fork from before them").click()
     page.get_by_label("Name of the new database").fill(fork)
     page.get_by_role("button", name="Fork", exact=True).click()
-    page.wait_for_url(f"**/database/{fork}", timeout=60_000)
+    page.wait_for_url(f"**/database/{fork}/*", timeout=60_000)
     with pytest.raises(raylite.Error, match="dismissed"):
         raylite.connect("dismissed")
     assert raylite.connect(fork).prepare("SELECT count(*) AS n FROM cities").first("n") == 5000
