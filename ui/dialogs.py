@@ -147,11 +147,3 @@ async def await_answer(dialog: ui.dialog) -> object:
     finally:
         if not dialog.is_deleted:
             dialog.delete()
-
-
-async def ask_for_text(label: str, verb: str) -> str:
-    """Return the text that the user enters, or "" if the user cancels."""
-    with ui.dialog() as dialog, ui.card():
-        field = ui.input(label).props(f"{INPUT_FIELD_STYLE_PROPS} autofocus").classes("w-64")
-        _add_cancel_and_submit_buttons(dialog, verb, lambda: dialog.submit(field.value))
-    return str(await await_answer(dialog) or "")

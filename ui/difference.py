@@ -6,10 +6,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import Final
 
-from nicegui import ui
+from nicegui import background_tasks, ui
 
 from raylite.client.features.undo.wording import (
     describe_counts,
@@ -19,6 +20,7 @@ from raylite.client.features.undo.wording import (
 from raylite.protocol.errors import Error, UndoConflict
 from raylite.protocol.features.undo import Difference, RowDifference, TableDifference
 from raylite.ui.dialogs import await_answer
+from raylite.ui.history import find_tables_to_leave_out
 from raylite.ui.parts import add_heading, add_warning, show_error_messages
 from raylite.ui.values import format_value_for_grid, mark_line_breaks
 
@@ -89,64 +91,93 @@ def format_row(table: TableDifference, row: RowDifference) -> list[str]:
     return cells
 
 
-async def confirm_with_preview(
-    question: str, verb: str, preview: Callable[[], Difference], excluded: list[str] | None = None
-) -> bool:
+class _PreviewDialog:
+    """Asks whether to make the changes that it shows. The button that confirms is disabled until they are known."""
+
+    def __init__(self, question: str, verb: str, warning: str = "") -> None:
+        with ui.dialog() as self.dialog, ui.card().classes("w-[60rem] !max-w-[95vw] gap-3 flex-nowrap"):
+            add_heading(question).classes("shrink-0 [overflow-wrap:anywhere]", remove="truncate")
+            self.warning = add_warning(warning)
+            self.problems = ui.column().classes("w-full empty:hidden")
+            self._lead = ui.label(f"The {verb.lower()} makes these changes to the current database:").classes(
+                "muted"
+            )
+            with ui.element().classes("w-full overflow-y-auto"):
+                self._view = DifferenceView()
+            with ui.row().classes("w-full justify-end shrink-0"):
+                ui.button("Cancel", on_click=lambda: self.dialog.submit(None)).props("flat no-caps")
+                self.button = ui.button(verb, on_click=lambda: self.dialog.submit(True), color="negative")
+        self.button.props("no-caps").disable()
+        self._view.show_note("Comparing…")
+
+    def show(self, changes: Difference | None) -> None:
+        """Show the changes, or nothing after an error."""
+        self._lead.visible = changes is not None
+        if changes is None:
+            self._view.show_note("")
+        else:
+            self._view.show(changes)
+
+    async def ask(self, load: Callable[[], Awaitable[None]]) -> bool:
+        """Open the dialog, run `load` while it is open, and return whether the user confirms."""
+        loading = background_tasks.create(load())
+        try:
+            return bool(await await_answer(self.dialog))
+        finally:
+            loading.cancel()
+
+
+async def confirm_restore(question: str, warning: str, preview: Callable[[], Difference]) -> bool:
     """Show the changes that `preview` finds on another thread, and return whether the user confirms them.
 
-    Args:
-        question: The dialog's heading.
-        verb: The text of the button that confirms.
-        preview: Returns the changes.
-        excluded: For an undo, the list to which the user can add the table of a conflict. `preview` is then called
-            again. Without it, the user can confirm even if the preview fails, as it does for a corrupt database.
+    The user can confirm even if the preview fails, as it does for a corrupt database.
     """
 
     async def load() -> None:
-        button.disable()
-        problems.clear()
-        lead.visible = True
-        view.show_note("Comparing…")
         try:
-            found = await asyncio.to_thread(preview)
+            form.show(await asyncio.to_thread(preview))
         except Error as error:
-            if not dialog.is_deleted:
-                show_failure(error)
-            return
-        if not dialog.is_deleted:
-            view.show(found)
-            button.enabled = bool(found) or excluded is None
-
-    def show_failure(error: Error) -> None:
-        view.show_note("")
-        lead.visible = False
-        if excluded is None:
-            with problems:
+            form.show(None)
+            with form.problems:
                 add_warning(f"The changes could not be listed: {error.summary}")
-            button.enable()
-            return
-        show_error_messages(problems, [str(error)])
-        if isinstance(error, UndoConflict) and (table := error.table) and table not in excluded:
+        form.button.enable()
 
-            async def leave_out() -> None:
-                excluded.append(table)
-                remark.text = f"These tables stay as they are: {', '.join(excluded)}"
-                with dialog:  # `load` deletes this handler's button
-                    await load()
+    form = _PreviewDialog(question, "Restore", warning)
+    return await form.ask(load)
 
-            with problems:
-                ui.button(f"Leave out {table}", on_click=leave_out).props("flat dense no-caps")
 
-    with ui.dialog() as dialog, ui.card().classes("w-[60rem] !max-w-[95vw] gap-3 flex-nowrap"):
-        add_heading(question).classes("shrink-0 [overflow-wrap:anywhere]", remove="truncate")
-        lead = ui.label(f"The {verb.lower()} makes these changes to the current database:").classes("muted")
-        remark = add_warning("")
-        problems = ui.column().classes("w-full empty:hidden")
-        with ui.element().classes("w-full overflow-y-auto"):
-            view = DifferenceView()
-        with ui.row().classes("w-full justify-end shrink-0"):
-            ui.button("Cancel", on_click=lambda: dialog.submit(None)).props("flat no-caps")
-            button = ui.button(verb, on_click=lambda: dialog.submit(True), color="negative").props("no-caps")
-        button.disable()
-        ui.timer(0, load, once=True)
-    return bool(await await_answer(dialog))
+async def confirm_undo(question: str, dry_run: Callable[[Sequence[str]], Difference]) -> list[str] | None:
+    """Preview an undo. Return the tables that the user leaves out of it, or None on cancel.
+
+    Args:
+        question: The dialog's heading.
+        dry_run: Tries the undo without some tables, and returns its changes. It runs on another thread.
+    """
+    excluded: list[str] = []
+
+    def offer(tables: list[str], changes: Difference) -> None:
+        excluded[:] = tables
+        form.warning.text = f"These tables stay as they are: {', '.join(tables)}" if tables else ""
+        form.problems.clear()
+        form.show(changes)
+        form.button.enabled = bool(changes)
+
+    async def load() -> None:
+        try:
+            offer([], await asyncio.to_thread(dry_run, ()))
+        except UndoConflict as conflict:
+            found = await asyncio.to_thread(find_tables_to_leave_out, dry_run, conflict)
+            if found is None and conflict.advice == UndoConflict.advice:
+                conflict.advice = "Fork from before the changes, and copy the rows that you need."
+            form.show(None)
+            show_error_messages(form.problems, [str(conflict)])
+            if found:
+                with form.problems:
+                    button = ui.button(f"Leave out {', '.join(found[0])}", on_click=partial(offer, *found))
+                    button.props("flat dense no-caps")
+        except Error as error:
+            form.show(None)
+            show_error_messages(form.problems, [str(error)])
+
+    form = _PreviewDialog(question, "Undo")
+    return excluded if await form.ask(load) else None

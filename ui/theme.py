@@ -33,6 +33,10 @@ body, .bg-primary, .q-header { --q-primary: #1a5599 !important; --q-negative: #b
 .table-link { display: flex; gap: 8px; padding: 6px 8px; border-radius: 6px; color: inherit; text-decoration: none }
 .table-link:hover, .table-link[aria-current] { background: var(--selected); opacity: 1 }
 .table-link[aria-current] { font-weight: 500 }
+.table-link.commit {
+  width: 100%; flex-wrap: wrap; row-gap: 0; padding-block: 3px; text-align: left; cursor: pointer;
+  font-variant-numeric: tabular-nums;
+}
 @media (max-width: 639px) {
   .q-page .q-space { display: none }
   .q-page .q-btn--dense { font-size: 13px; padding-inline: 2px }

@@ -10,85 +10,29 @@ from functools import partial
 from typing import Final
 
 from nicegui import ui
-from rich.filesize import decimal
 
 from raylite.client.features.undo.wording import format_commit_time
-from raylite.client.moments import describe_point_in_time, format_time_us
+from raylite.client.moments import describe_point_in_time, format_restore_time
 from raylite.client.sync import Database
 from raylite.protocol.errors import ParameterError
 from raylite.protocol.features.undo import Commit
 from raylite.protocol.operations import Fork
-from raylite.ui.dialogs import ask_for_text
-from raylite.ui.difference import SAMPLE_ROWS, DifferenceView, confirm_with_preview
-from raylite.ui.location import Location, Navigator
+from raylite.ui.commit_list import CommitList
+from raylite.ui.dialogs import FormDialog
+from raylite.ui.difference import SAMPLE_ROWS, DifferenceView, confirm_restore, confirm_undo
+from raylite.ui.location import Location, Navigator, database_path
 from raylite.ui.parts import (
     INPUT_FIELD_STYLE_PROPS,
     add_heading,
     add_toolbar,
     add_toolbar_button,
     run_or_show_error,
+    text_of,
 )
-from raylite.ui.system import System
+from raylite.ui.system import System, id_of
 
 _INSTRUCTION: Final = "Click a commit to see what it changed, or type a time and compare."
-_COMMITS_PER_PAGE: Final = 15
-
-
-class CommitList:
-    """One page of a database's commits. Those in the compared range are marked."""
-
-    def __init__(self, database: Database, on_click: Callable[[Commit], Awaitable[None]]) -> None:
-        self._database = database
-        self._on_click = on_click
-        self._commits: list[Commit] = []
-        self._range = ("", "")
-        add_heading("Commits")
-        self._until = ui.input("Up to (UTC time or bookmark)", placeholder="Now")
-        self._until.props(f"{INPUT_FIELD_STYLE_PROPS} stack-label").classes("w-full").on(
-            "keydown.enter", self.load
-        )
-        self._list = ui.column().classes("w-full gap-0").props('role=group aria-label="Commits"')
-        with add_toolbar():
-            add_toolbar_button("Newest", "first_page", partial(self.go_to, ""))
-            self._older = add_toolbar_button(
-                "Older", "chevron_right", lambda: self.go_to(self._commits[-1].previous)
-            )
-        self._older.disable()
-
-    async def go_to(self, until: str) -> None:
-        """Show the commits up to a time or bookmark, or the newest for ""."""
-        self._until.value = until
-        await self.load()
-
-    async def load(self) -> None:
-        """Read the page again."""
-        until = _text_of(self._until)
-        found = await run_or_show_error(
-            lambda: self._database.commits(until=until or None, limit=_COMMITS_PER_PAGE + 1)
-        )
-        if found is not None and until == _text_of(self._until):
-            self._commits = found[:_COMMITS_PER_PAGE]
-            self._older.enabled = len(found) > _COMMITS_PER_PAGE
-            self._draw()
-
-    def mark(self, start: str, end: str) -> None:
-        """Mark the commits between two bookmarks."""
-        self._range = (min(start, end), max(start, end))
-        for button, commit in zip(self._list, self._commits, strict=False):
-            is_marked = self._range[0] < commit.bookmark <= self._range[1]
-            button.props(**{"add" if is_marked else "remove": "aria-current=true"})
-
-    def _draw(self) -> None:
-        with self._list.clear():
-            for commit in self._commits:
-                with ui.element("button").classes("table-link w-full tabular-nums cursor-pointer") as button:
-                    ui.label(format_commit_time(commit).replace("T", " ").removesuffix("Z"))
-                    ui.label(decimal(commit.size_bytes)).classes("muted ml-auto")
-                button.props["title"] = commit.bookmark
-                button.on("click", partial(self._on_click, commit))
-            if not self._commits:
-                ui.label("No commits").classes("muted")
-        self.mark(*self._range)
+_DISCARDS: Final = "The restore discards all later writes, also those that arrive while this dialog is open."
 
 
 class TimeTravelTab:
@@ -134,12 +78,12 @@ class TimeTravelTab:
     async def show(self, location: Location) -> None:
         """Read the commits and the range of restore points again."""
         if (span := await run_or_show_error(self._database.span)) is not None:
-            self._range_label.text = f"The earliest restore point is\n{format_time_us(span.oldest_us)}."
+            self._range_label.text = f"The earliest restore point is\n{format_restore_time(span.oldest_us)}"
             await self._commits.load()
 
     @property
     def _points(self) -> tuple[str, str]:
-        return _text_of(self._start), _text_of(self._end)
+        return text_of(self._start), text_of(self._end)
 
     def _resolve(self, start: str, end: str = "") -> tuple[str, str]:
         """Return two bookmarks, because "10 minutes ago" must not move while a question waits. Blocks."""
@@ -174,35 +118,58 @@ class TimeTravelTab:
     async def _fork(self) -> None:
         if not (points := await run_or_show_error(partial(self._resolve, self._points[0]))):
             return
-        name = await ask_for_text("Name of the new database", "Fork")
-        if name and (fork := await run_or_show_error(partial(self._database.fork, name, points[0]))):
-            ui.navigate.to(f"/database/{fork.name}")
+        form = FormDialog(f"Fork {self._database.name}")
+        with form.fields:
+            name = form.add_input("Name of the new database")
+        if fork := await form.ask("Fork", lambda: self._database.fork(text_of(name), points[0])):
+            ui.navigate.to(database_path(fork.name, id_of(fork)))
 
     async def _undo(self, start: str, end: str) -> None:
         if not (points := await run_or_show_error(partial(self._resolve, start, end))):
             return
-        excluded: list[str] = []
-        undo = partial(self._database.undo, *points, exclude=excluded, rows=SAMPLE_ROWS)
+        undo = partial(self._database.undo, *points, rows=SAMPLE_ROWS)
         question = f"Undo the changes in {self._database.name}, and keep the later writes?"
-        if await confirm_with_preview(question, "Undo", lambda: undo(dry_run=True).changes, excluded) and (
-            done := await run_or_show_error(undo)
-        ):
+        excluded = await confirm_undo(question, lambda tables: undo(exclude=tables, dry_run=True).changes)
+        if excluded is not None and (done := await run_or_show_error(partial(undo, exclude=excluded))):
+            exception = f", except in {', '.join(excluded)}" if excluded else ""
             reverse = partial(self._undo, done.previous, done.bookmark)
             await self._report(
-                "The changes were undone. Later writes were kept.", "Reverse the undo", reverse
+                f"The changes were undone{exception}. Later writes were kept.", "Reverse the undo", reverse
             )
 
     async def _restore(self, point: str) -> None:
+        database = self._database
         if not (points := await run_or_show_error(partial(self._resolve, point))):
             return
-        goal, now = points
-        question = f"Restore all tables of {self._database.name} to {describe_point_in_time(point)}?"
-        preview = partial(self._database.diff, now, goal, rows=SAMPLE_ROWS)
-        if await confirm_with_preview(question, "Restore", preview) and (
-            done := await run_or_show_error(partial(self._database.restore, goal))
+        goal, previewed = points
+        question = f"Restore all tables of {database.name} to {describe_point_in_time(point)}?"
+        if not await confirm_restore(
+            question, _DISCARDS, partial(database.diff, previewed, goal, rows=SAMPLE_ROWS)
         ):
+            return
+        # A second question is the last one, because a busy database changes during each.
+        if (newer := await run_or_show_error(partial(database.commits, previewed, limit=1))) is None:
+            return
+        if newer:
+            previewed = newer[0].bookmark
+            warning = f"Nothing was restored, because the data has changed. {_DISCARDS}"
+            if not await confirm_restore(
+                question, warning, partial(database.diff, previewed, goal, rows=SAMPLE_ROWS)
+            ):
+                return
+        if done := await run_or_show_error(partial(database.restore, goal)):
             text = f"The database was restored. Its previous state has the bookmark {done.undo}."
             await self._report(text, "Undo the restore", partial(self._restore, done.undo))
+            await self._show_unlisted_writes(previewed, done.undo)
+
+    async def _show_unlisted_writes(self, previewed: str, replaced: str) -> None:
+        """Show the writes that a restore has discarded, although they came after its preview."""
+        compare = partial(self._database.diff, previewed, replaced, rows=SAMPLE_ROWS)
+        if previewed != replaced and (found := await run_or_show_error(compare)):
+            self._notice_label.text += (
+                " The restore also discarded the writes below, which came after its preview."
+            )
+            self._view.show(found)
 
     async def _report(self, text: str, title: str, reverse: Callable[[], Awaitable[None]]) -> None:
         self._notice_label.text, self._reverse_button.text = text, title
@@ -216,7 +183,3 @@ class TimeTravelTab:
     async def _reverse(self) -> None:
         if self._reverse_last_change is not None:
             await self._reverse_last_change()
-
-
-def _text_of(field: ui.input) -> str:
-    return str(field.value or "").strip()

@@ -349,7 +349,7 @@ def test_sql_schema_and_queries(page, shop, screenshot):
     page.get_by_role("link", name="raylite").click()
     expect(cell(page, "shop").first).to_be_visible()
     page.get_by_role("link", name="shop").first.click()
-    page.wait_for_url("**/database/shop")
+    page.wait_for_url("**/database/shop/*")
 
 
 def test_mistake_is_found_previewed_and_undone(page, shop, address, screenshot):
@@ -383,6 +383,7 @@ def test_mistake_is_found_previewed_and_undone(page, shop, address, screenshot):
     screenshot("undo-restore-preview")
     click(page, "Cancel")
 
+    expect(commits.nth(2)).to_contain_text("5 rows deleted, 1 updated in invoices, customers, stats")
     commits.nth(2).click()
     expect(page.locator("button[aria-current]")).to_have_count(1)
     expect(shown(page, "invoices: 3 rows deleted")).to_be_visible()
@@ -397,7 +398,7 @@ def test_mistake_is_found_previewed_and_undone(page, shop, address, screenshot):
     assert db.execute("SELECT * FROM invoices").rows == []
     screenshot("undo-preview")
     click(page, "Undo")
-    expect(shown(page, "The changes were undone")).to_be_visible()
+    expect(shown(page, "The changes were undone, except in stats.")).to_be_visible()
     expect(table_link(page, "invoices")).to_contain_text("3")
     counts = "SELECT (SELECT count(*) FROM invoices), (SELECT count(*) FROM notes), writes FROM stats"
     assert db.execute(counts).rows == [(3, 1, 10)]
@@ -450,7 +451,7 @@ def test_bookmark_can_be_browsed_compared_restored_and_undone(page, shop, screen
     click(page, "Fork from before them")
     page.get_by_label("Name of the new database").fill("earlier")
     click(page, "Fork")
-    page.wait_for_url("**/database/earlier")
+    page.wait_for_url("**/database/earlier/*")
     assert raylite.connect("earlier").prepare("SELECT count(*) AS n FROM notes").first("n") == 2
 
 
@@ -459,7 +460,8 @@ def test_url_holds_the_tab_and_the_table(page, shop, address):
     expect(table_link(page, "rich")).to_have_text("richview")
     open_table(page, "mixed")
     open_tab(page, "Schema")
-    expect(page).to_have_url(f"{address}/database/shop?tab=schema&table=mixed")
+    path = f"{address}/database/shop/{shop.info().database_id}"
+    expect(page).to_have_url(f"{path}?tab=schema&table=mixed")
     expect(cell(page, "UNIQUE")).to_be_visible()
     page.go_back()
     expect(cell(page, "even")).to_be_visible()
@@ -474,7 +476,7 @@ def test_url_holds_the_tab_and_the_table(page, shop, address):
     expect(page.locator("nav a")).not_to_be_in_viewport()
     page.goto(f"{address}/database/shop?tab=tables&key=key&table=orders")
     expect(page.get_by_role("columnheader", name="qty")).to_be_visible()
-    expect(page).to_have_url(f"{address}/database/shop?tab=tables&table=orders")
+    expect(page).to_have_url(f"{path}?tab=tables&table=orders")
 
 
 def test_stale_url_says_what_is_missing(page, shop, address):
@@ -501,7 +503,7 @@ def test_foreign_key_links_to_its_parent_row(page, shop):
     save(page)
     cell(page, re.compile("^2600")).get_by_role("link", name="Open the row in customers").click()
     expect_first_row(page, 1, "customer 2599")
-    expect(shown(page, "id = 2600")).to_be_visible()
+    expect(shown(page, "id is exactly 2600")).to_be_visible()
     expect(shown(page, re.compile("Rows 1.1 of 1$"))).to_be_visible()
     page.go_back()
     expect(page.get_by_role("columnheader", name="qty")).to_be_visible()
@@ -571,7 +573,7 @@ def test_database_is_created_and_its_replication_switched(page, shop):
     page.get_by_label("Name", exact=True).fill("fresh")
     switch.click()
     click(page, "Create")
-    page.wait_for_url("**/database/fresh")
+    page.wait_for_url("**/database/fresh/*")
     fresh = raylite.connect("fresh")
     expect(shown(page, "No replicas")).to_be_visible()
     assert fresh.info().replicas == ()

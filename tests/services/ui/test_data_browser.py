@@ -59,8 +59,8 @@ def test_filters_distinguish_types_and_have_no_wildcards(db):
     values = [None, "", 1, "1", "50%_Off", "500 off", "'; DROP TABLE mixed; --", b"\x01\xff", BIG, BIG - 1]
     db.prepare("INSERT INTO mixed VALUES (?)").run_many([(one,) for one in values])
     expected = {
-        ("is NULL", "ignored"): [None], ("=", "NULL"): [None], ("=", "''"): [""], ("=", "1"): [1, "1"], ("is exactly", "1"): [1],
-        ("=", "'1'"): ["1"],
+        ("is NULL", "ignored"): [None], ("=", "NULL"): [None], ("=", "''"): [""], ("=", "1"): [1, "1"],
+        ("is exactly", "1"): [1], ("=", "'1'"): ["1"],
         ("contains", "%_o"): ["50%_Off"], ("starts with", "500"): ["500 off"], ("=", values[6]): [values[6]],
         ("=", "x'01FF'"): [b"\x01\xff"], ("=", str(BIG)): [BIG], ("≠", "1"): [None, "", *values[4:]],
     }  # fmt: skip
