@@ -96,14 +96,17 @@ class Eraser:
         """
         places = {COLD_STORAGE, STATISTICS, *(site.follower for site in self._nodes.follower_locations)}
         try:
+            entry = None
             with contextlib.suppress(DatabaseNotFound):
                 entry = await self._catalogue.get_by_id_or_name(key)
-                if database_id not in ("", entry.database_id):
-                    raise DatabaseNotFound(key)
-                places.update(member_follower_names(entry.members))
-                record = self._store.begin(entry.database_id, places, self._clock_us())
-                await self._deleter.discard(entry, record)
-                return Erased(entry.database_id, entry.name)
+                if database_id in ("", entry.database_id):
+                    places.update(member_follower_names(entry.members))
+                    record = self._store.begin(entry.database_id, places, self._clock_us())
+                    await self._deleter.discard(entry, record)
+                    return Erased(entry.database_id, entry.name)
+            # The former id of an undeleted database must not pass for a leftover.
+            if entry is not None and database_id not in ("", entry.database_id):
+                raise DatabaseNotFound(key)
             erased = await self._find_deleted(key, database_id)
             places |= await self._remains.last_members([erased.head])
             await self._catalogue.run_statements(*self._store.begin(erased.head, places, self._clock_us()))
@@ -112,11 +115,11 @@ class Eraser:
             self._may_have_steps = True  # also after an unknown outcome
 
     async def _find_deleted(self, key: str, database_id: str) -> Erased:
-        found = [one for one in await self._store.find_deleted(key) if database_id in ("", one.head)]
+        found = await self._store.find_deleted(key)
         if not found and database_id in ("", key) and await self._is_leftover(key):
             await self._store.adopt_leftover(key, self._clock_us())
             found = await self._store.find_deleted(key)
-        if not found:
+        if not (found := [one for one in found if database_id in ("", one.head)]):
             raise DatabaseNotFound(key)
         # An erased database counts too, because this call may repeat its erasure.
         if len(found) > 1 and len(await self._store.filter_erased([one.head for one in found])) < len(found):

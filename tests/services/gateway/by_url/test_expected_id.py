@@ -70,6 +70,8 @@ def test_erasure_of_a_deleted_id_spares_the_undeleted_database(send):
         send(ops.EraseDatabase(database=seen, database_id=seen))
     assert raylite.connect("returned").execute("SELECT n FROM t").rows == [(1,)]
     raylite.delete_database("returned")
+    with pytest.raises(raylite.DatabaseNotFound):
+        send(ops.EraseDatabase(database=seen, database_id=seen))
     assert send(ops.EraseDatabase(database=current, database_id=current)).name == "returned"
 
 
