@@ -15,13 +15,18 @@ from raylite.runtime.ports.listing import list_databases
 
 pytestmark = [pytest.mark.slow, pytest.mark.release]
 
+AGE_SECONDS = 10 * 86_400
+
 
 @pytest.mark.parametrize("release", RELEASES)
 def test_hibernating_databases_of_a_release_are_scrubbed(release, tmp_path, monkeypatch):
-    monkeypatch.setattr(expiry, "_SECONDS_BETWEEN_INSPECTIONS_OF_USED_DATABASE", 0.0)
+    list_due = expiry.ExpirySchedule.list_due  # a release may have stored the time of the next inspection
+    monkeypatch.setattr(
+        expiry.ExpirySchedule, "list_due", lambda self, now, *rest: list_due(self, now + AGE_SECONDS, *rest)
+    )
     unpack(release, "stopped", tmp_path)
     for path in (tmp_path / "cold").rglob("*"):
-        os.utime(path, (time.time() - 10 * 86_400,) * 2)
+        os.utime(path, (time.time() - AGE_SECONDS,) * 2)
     store = open_store(str(tmp_path / "cold"))
 
     def is_scrubbed(entry):
