@@ -15,7 +15,7 @@ from raylite.actors.cold.past import copy_live_database
 from raylite.actors.features.files.imports import take_snapshot
 from raylite.actors.features.files.transfers import SnapshotWithLogPosition
 from raylite.actors.features.undo.apply import UndoJob
-from raylite.actors.features.undo.log import find_commit_after, list_commits
+from raylite.actors.features.undo.log import find_commit_after, has_at_most_one_commit, list_commits
 from raylite.actors.features.undo.plan import PastStates, compare_states, plan_undo
 from raylite.actors.primary.archiving import ArchiveManager
 from raylite.actors.primary.opening import StartupRequestGate
@@ -215,8 +215,9 @@ class TimeTravel:
                 archive = self._require_archive_manager()
                 folder = await stack.enter_async_context(archive.temporary_folder())
                 async with self._hold_states(start, end, folder) as states:
+                    is_one_commit = await archive.read(lambda one: has_at_most_one_commit(one, start, end))
                     plan = await archive.run_on_past_states(
-                        partial(plan_undo, states, exclude, rows, folder / "plan")
+                        partial(plan_undo, states, is_one_commit, exclude, rows, folder / "plan")
                     )
             job = UndoJob(plan, dry_run, key, since)
             result, position = await self._startup_gate.run(self._database_id, job)

@@ -117,10 +117,10 @@ def _overflow_chains(page: bytes, kind: int, cells: tuple[int, ...]) -> Iterator
     max_local = _MAX_LOCAL_TABLE_BYTES if kind == _TABLE_LEAF else _MAX_LOCAL_INDEX_BYTES
     child_bytes = 4 if kind == _INDEX_INTERIOR else 0
     for cell in [one for one in cells if page[one + child_bytes] & 0x80]:
-        size_bytes, at = _read_varint(page, cell + child_bytes)
+        size_bytes, at = read_varint(page, cell + child_bytes)
         if size_bytes > max_local:
             if kind == _TABLE_LEAF:
-                _, at = _read_varint(page, at)  # the rowid
+                _, at = read_varint(page, at)  # the rowid
             local = _MIN_LOCAL_BYTES + (size_bytes - _MIN_LOCAL_BYTES) % _OVERFLOW_BYTES
             local = local if local <= max_local else _MIN_LOCAL_BYTES
             yield struct.unpack_from(">I", page, at + local)[0], size_bytes - local
@@ -141,7 +141,7 @@ def _read_last_overflow_page(
     raise ValueError
 
 
-def _read_varint(page: bytes, at: int) -> tuple[int, int]:
+def read_varint(page: bytes, at: int) -> tuple[int, int]:
     """Return a variable-length integer and the offset after it."""
     value = 0
     for end in range(at, at + 8):

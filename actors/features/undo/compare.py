@@ -16,6 +16,8 @@ from typing import Any, Final, NamedTuple
 import apsw
 
 from raylite.actors.features.undo.schema import (
+    NEW,
+    OLD,
     Definition,
     Table,
     TableKind,
@@ -28,7 +30,6 @@ from raylite.actors.features.undo.schema import (
     select,
     table_kind,
 )
-from raylite.actors.features.undo.triggers import Step, parse_trigger
 from raylite.actors.sqlite.apsw_types import Row
 from raylite.actors.sqlite.connection import immutable_uri_and_flags, load_regexp_extension
 from raylite.actors.sqlite.errors import translate_error
@@ -37,8 +38,6 @@ from raylite.protocol.features.undo import RowDifference, SchemaDifference, Show
 from raylite.protocol.query import Value
 from raylite.protocol.sql.tokens import quote_identifier
 
-OLD: Final = "main"
-NEW: Final = "later"
 _VM_STEPS_PER_POLL: Final = 100_000
 _SHOWN_VALUE_CHARACTERS: Final = 200
 _SHOWN_SQL_CHARACTERS: Final = 4000
@@ -72,18 +71,25 @@ RowSink = Callable[[Table, Change, Row | None, Row | None], None]
 
 
 @contextlib.contextmanager
-def open_states(old: Path, new: Path, poll: Callable[[], None]) -> Generator[apsw.Connection]:
+def connect_to_states(old: Path, new: Path, poll: Callable[[], None]) -> Generator[apsw.Connection]:
     """Open two files that never change, as the schemas `OLD` and `NEW`. `poll` raises to stop a statement."""
 
     def should_stop() -> bool:
         poll()
         return False
 
+    with contextlib.closing(apsw.Connection(*immutable_uri_and_flags(old))) as connection:
+        load_regexp_extension(connection)
+        select(connection, f"ATTACH ? AS {NEW}", immutable_uri_and_flags(new)[0])
+        connection.set_progress_handler(should_stop, _VM_STEPS_PER_POLL)
+        yield connection
+
+
+@contextlib.contextmanager
+def open_states(old: Path, new: Path, poll: Callable[[], None]) -> Generator[apsw.Connection]:
+    """Like `connect_to_states`, for a block that uses no other connection. It raises raylite's errors."""
     try:
-        with contextlib.closing(apsw.Connection(*immutable_uri_and_flags(old))) as connection:
-            load_regexp_extension(connection)
-            select(connection, f"ATTACH ? AS {NEW}", immutable_uri_and_flags(new)[0])
-            connection.set_progress_handler(should_stop, _VM_STEPS_PER_POLL)
+        with connect_to_states(old, new, poll) as connection:
             yield connection
     except UnicodeDecodeError:
         raise NotAllowed(
@@ -112,16 +118,6 @@ class Comparison:
         both = self.old_schema | self.new_schema
         self.tables = sorted(one for one in both.values() if one.kind == "table")
         self._shadows = read_shadow_tables(connection, NEW)
-        self._virtual = {fold(one.name) for one in self.tables if table_kind(one.sql) is TableKind.VIRTUAL}
-        self._steps_to_virtual: dict[str, list[Step]] = {}
-        for one in self.new_schema.values():
-            if one.kind == "trigger":
-                steps = parse_trigger(one.sql).keeping(self._virtual).steps
-                self._steps_to_virtual.setdefault(fold(one.table), []).extend(steps)
-
-    def steps_to_virtual_tables(self, table: str) -> Sequence[Step]:
-        """Return the statements of a table's triggers that write a virtual table which stores rows."""
-        return self._steps_to_virtual.get(fold(table), ())
 
     def compare_schemas(self) -> tuple[SchemaDifference, ...]:
         """Return the objects whose definitions differ."""
@@ -135,19 +131,14 @@ class Comparison:
             if (old := self.old_schema.get(key)) != (new := self.new_schema.get(key))
         )
 
-    def has_index_changed(self, definition: Definition, suffix: str = "") -> bool:
-        """Return whether the storage differs of a virtual table that has no rows to compare.
-
-        `suffix` selects one of its shadow tables.
-        """
+    def has_index_changed(self, definition: Definition) -> bool:
+        """Return whether the storage differs of a virtual table that has no rows to compare."""
         key = definition.kind, definition.name
         if table_kind(definition.sql) not in (TableKind.INDEX, TableKind.UNSUPPORTED):
             return False
         if self.old_schema.get(key) != self.new_schema.get(key):
             return False  # the schema's difference has it
         for name in self._shadows.get(fold(definition.name), ()):
-            if not name.endswith(suffix):
-                continue
             pair = TablePair(*(read_table(self._connection, schema, name, "") for schema in (OLD, NEW)))
             for change in Change:
                 if (rows := _changed_rows_sql(pair, change)) and select(
@@ -159,7 +150,7 @@ class Comparison:
     def compare_table(self, name: str, sink: RowSink | None = None) -> TableDifference | None:
         """Count and sample a table's changed rows, and pass all of them to `sink`. Return None if there are none.
 
-        With `sink`, this raises `UnicodeDecodeError` for text that is not valid UTF-8.
+        With `sink`, a new rowid alone changes a row, and text that is not valid UTF-8 raises `UnicodeDecodeError`.
         """
         pair = self._read_pair(name)
         if (table := pair.new or pair.old) is None:
@@ -168,7 +159,7 @@ class Comparison:
         sample: list[RowDifference] = []
         for change in Change:
             counts[change] = 0
-            if not (rows_sql := _changed_rows_sql(pair, change)):
+            if not (rows_sql := _changed_rows_sql(pair, change, compares_rowids=sink is not None)):
                 continue
             is_complete = bool(table.key)
             try:
@@ -207,8 +198,8 @@ class Comparison:
                 )
             )
 
-        # A trigger may have copied the rowid into a full-text index, and a key with NULL identifies no row.
-        pair = read(by_rowid=bool(self.steps_to_virtual_tables(name)))
+        pair = read(by_rowid=False)
+        # A key with NULL identifies no row.
         has_null = any(self._has_null_key(schema, one) for schema, one in zip((OLD, NEW), pair, strict=True))
         return read(by_rowid=True) if has_null else pair
 
@@ -243,7 +234,7 @@ class Comparison:
         return RowDifference(before, after, changed)
 
 
-def _changed_rows_sql(pair: TablePair, change: Change) -> str:
+def _changed_rows_sql(pair: TablePair, change: Change, *, compares_rowids: bool = False) -> str:
     """Return the FROM and WHERE clauses that select the rows with this change as `a`, or "" if there can be none."""
     own, other = (NEW, OLD) if change is Change.INSERT else (OLD, NEW)
     table, other_table = pair[::-1] if change is Change.INSERT else pair
@@ -273,7 +264,8 @@ def _changed_rows_sql(pair: TablePair, change: Change) -> str:
     matches += f" AND NOT {join_balanced('OR', [*map(differs, table.key)])}"
     if change is not Change.UPDATE:
         return f"{source} WHERE NOT EXISTS (SELECT 1 FROM {other_source} AS b WHERE {matches})"
-    others = [differs(name) for name in pair.columns if name not in (*table.key, table.rowid)]
+    ignored = table.key if compares_rowids else (*table.key, table.rowid)
+    others = [differs(name) for name in pair.columns if name not in ignored]
     return (
         f"{source} CROSS JOIN {other_source} AS b ON {matches} WHERE {join_balanced('OR', others)}"
         if others

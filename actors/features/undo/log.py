@@ -29,6 +29,14 @@ def find_commit_after(archive: Archive, previous: str, until: Bookmark) -> str:
     )
 
 
+def has_at_most_one_commit(archive: Archive, start: str, end: str) -> bool:
+    """Return whether the history shows that no two commits lie between two bookmarks."""
+    commits = [*islice(_commits_backwards(archive, Bookmark.parse(end)), 2)]
+    return any(one.previous <= start for one in commits[:1]) or any(
+        one.bookmark <= start for one in commits[1:]
+    )
+
+
 def _commits_backwards(archive: Archive, until: Bookmark) -> Iterator[Commit]:
     """Yield the entries that wrote pages. Others, such as the first of an epoch, change no data."""
     archive.plan_restore(until)  # rejects a bookmark that is not in the history

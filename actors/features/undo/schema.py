@@ -5,7 +5,7 @@ from __future__ import annotations
 import enum
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from itertools import pairwise
+from itertools import groupby, pairwise
 from typing import Any, Final, NamedTuple
 
 import apsw
@@ -15,6 +15,12 @@ from raylite.protocol.features.feed import FEED_TABLE_PREFIX
 from raylite.protocol.features.vectors import VECTOR_SCHEMA_OBJECT_PREFIX
 from raylite.protocol.sql.tokens import quote_identifier, tokens, unquote_token
 
+OLD: Final = "main"
+NEW: Final = "later"
+"""The schemas of a comparison's connection."""
+END: Final = OLD
+START: Final = NEW
+"""The same schemas in an undo, which compares the end of a mistake with its start."""
 _INTERNAL_PREFIXES: Final = ("sqlite_", FEED_TABLE_PREFIX, VECTOR_SCHEMA_OBJECT_PREFIX)
 _HEADER_PRAGMAS: Final = ("user_version", "application_id")
 _FULL_TEXT_MODULES: Final = ("fts3", "fts4", "fts5")
@@ -75,6 +81,29 @@ def read_schema(connection: apsw.Connection, schema: str) -> dict[tuple[str, str
     }
 
 
+class ForeignKey(NamedTuple):
+    """A foreign key. `parent` is "" if that table does not exist, and a column of it is "" if its key does not fit."""
+
+    child: str
+    parent: str
+    child_columns: tuple[str, ...]
+    parent_columns: tuple[str, ...]
+
+
+def read_foreign_keys(connection: apsw.Connection, schema: str) -> list[ForeignKey]:
+    """Return the foreign keys of all tables."""
+    sql = f"""SELECT child.name, ifnull(parent.name, ''), key.id, key."from", coalesce(
+            key."to", (SELECT name FROM temp.pragma_table_info(parent.name, ?1) WHERE pk = key.seq + 1), '')
+        FROM {schema}.sqlite_schema AS child, temp.pragma_foreign_key_list(child.name, ?1) AS key
+        LEFT JOIN {schema}.sqlite_schema AS parent
+            ON parent.type = 'table' AND parent.name = key."table" COLLATE NOCASE
+        WHERE child.type = 'table' ORDER BY child.name, key.id, key.seq"""
+    return [
+        ForeignKey(child, parent, *zip(*(row[3:] for row in rows), strict=True))
+        for (child, parent, _), rows in groupby(select(connection, sql, schema), lambda row: row[:3])
+    ]
+
+
 def read_shadow_tables(connection: apsw.Connection, schema: str) -> dict[str, list[str]]:
     """Return the tables in which each virtual table keeps its data, by its folded name."""
     found: dict[str, list[str]] = {}
@@ -125,9 +154,9 @@ class Table:
         key: The columns that identify a row. It is empty if the table's own columns hide every name of its rowid.
         key_collations: The collations of the index on `key`.
         rowid: The name under which `columns` has the rowid, or "".
+        has_rowid_column: Whether a declared column stands for the rowid.
         untyped: The columns without an affinity, in which 1 and 1.0 are different values that compare equal.
-        is_plain: Whether the session extension handles the table correctly. It compares values by their collation,
-            and lets an ON CONFLICT clause replace another row.
+        has_conflict_clause: Whether an ON CONFLICT clause could let a write replace another row.
     """
 
     name: str
@@ -135,14 +164,18 @@ class Table:
     key: tuple[str, ...]
     key_collations: tuple[str, ...]
     rowid: str
-    is_virtual: bool
+    has_rowid_column: bool
     untyped: frozenset[str]
-    is_plain: bool
     has_conflict_clause: bool
 
     @property
     def quoted(self) -> str:
         return quote_identifier(self.name)
+
+    @property
+    def is_keyed_by_rowid(self) -> bool:
+        """Whether the key is the rowid, under its own name or as an INTEGER PRIMARY KEY."""
+        return self.key == (self.rowid,) or self.has_rowid_column
 
     def key_condition(self, values: Iterable[str] | None = None, prefix: str = "") -> str:
         """Return SQL that uses the key's index to match these expressions, or else one parameter for each column."""
@@ -185,16 +218,13 @@ def read_table(
         rowid = next((alias for alias in ROWID_ALIASES if alias not in taken), "")
     if rowid and (by_rowid or not declared):
         key = {rowid: "BINARY"}
-    words = [one.text.upper() for one in tokens(sql)]
-    has_conflict_clause = ("ON", "CONFLICT") in pairwise(words)
     return Table(
         name,
         (rowid, *columns) if rowid else columns,
         tuple(key),
         tuple(key.values()),
         rowid,
-        bool(module),
+        bool(declared) and not index,
         frozenset(one[0] for one in info if one[1].upper() in ("", "ANY") or "BLOB" in one[1].upper()),
-        not (module or has_conflict_clause or "COLLATE" in words or rowid in key),
-        has_conflict_clause,
+        ("ON", "CONFLICT") in pairwise(one.text.upper() for one in tokens(sql)),
     )

@@ -1,4 +1,4 @@
-"""Finds the parts of triggers that write to virtual tables.
+"""Splits triggers into their statements.
 
 An undo runs with triggers off, because their effects are among the changes that it reverses. An index that stores no
 rows is the exception: its changes cannot be compared, so the statements that maintain it must run.
@@ -7,28 +7,26 @@ rows is the exception: its changes cannot be compared, so the statements that ma
 from __future__ import annotations
 
 from collections.abc import Container
-from itertools import islice, pairwise
+from itertools import pairwise
 from typing import Final, NamedTuple
 
 from raylite.actors.features.undo.schema import fold
+from raylite.actors.sqlite.schema import ROWID_ALIASES
 from raylite.protocol.sql.tokens import Token, tokens, unquote_token
 
 _STATEMENT_KEYWORDS: Final = frozenset({"INSERT", "REPLACE", "UPDATE", "DELETE", "SELECT", "WITH", "VALUES"})
 
 
 class Step(NamedTuple):
-    """A statement of a trigger.
-
-    Attributes:
-        target: The folded name of the table that it writes, or "".
-        reads_tables: Whether it, or the trigger's WHEN clause, reads rows other than the changed one.
-        is_conditional: Whether it may write nothing for some rows.
-    """
+    """A statement of a trigger. `target` is the folded name of the table that it writes, or ""."""
 
     sql: str
     target: str
-    reads_tables: bool
-    is_conditional: bool
+
+    @property
+    def names_rowid(self) -> bool:
+        """Whether the statement may read or give a rowid that no column stands for."""
+        return any(fold(unquote_token(one)) in (*ROWID_ALIASES, "docid") for one in tokens(self.sql))
 
 
 class Trigger(NamedTuple):
@@ -40,12 +38,6 @@ class Trigger(NamedTuple):
     def keeping(self, targets: Container[str]) -> Trigger:
         """Return the trigger with only the statements that write these tables."""
         return Trigger(self.event, tuple(one for one in self.steps if one.target in targets))
-
-    @property
-    def moment(self) -> tuple[bool, str]:
-        """Whether the trigger runs after the write, and the write's keyword, such as UPDATE."""
-        first, second = (one.text.upper() for one in islice(tokens(self.event), 2))
-        return first == "AFTER", second if first in ("BEFORE", "AFTER") else first
 
     @property
     def definition(self) -> str:
@@ -62,16 +54,10 @@ def parse_trigger(sql: str) -> Trigger:
         n for n in range(3, len(words)) if words[n] == "BEGIN" and words[n + 1] in _STATEMENT_KEYWORDS
     )
     ends = [n for n in range(begin, len(words)) if words[n] == ";"]
-    steps = []
-    for before, end in pairwise([begin, *ends]):
-        step = words[before + 1 : end]
-        reads_tables = any(
-            word == "FROM" and previous not in ("DELETE", "DISTINCT")
-            for previous, word in pairwise([*words[:begin], *step])
-        )
-        is_conditional = "WHEN" in words[:begin] or "SELECT" in step or "AND" in step
-        text = sql[parts[before + 1].start : parts[end].end]
-        steps.append(Step(text, _target(parts[before + 1 : end]), reads_tables, is_conditional))
+    steps = [
+        Step(sql[parts[before + 1].start : parts[end].end], _target(parts[before + 1 : end]))
+        for before, end in pairwise([begin, *ends])
+    ]
     return Trigger(sql[parts[3].start : parts[begin - 1].end], tuple(steps))
 
 

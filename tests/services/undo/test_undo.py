@@ -6,6 +6,7 @@ import threading
 
 import apsw
 import pytest
+from tests.services.undo.helpers import assert_refused, mistake, rows
 from tests.vector_data import vectors
 
 import raylite
@@ -30,25 +31,6 @@ FTS5_TRIGGERS = """
 CREATE TRIGGER a AFTER INSERT ON t BEGIN INSERT INTO f (rowid, v) VALUES (new.rowid, {new}); END;
 CREATE TRIGGER d AFTER DELETE ON t BEGIN INSERT INTO f (f, rowid, v) VALUES ('delete', old.rowid, {old}); END;
 """
-
-
-def mistake(db, sql):
-    """Run a script, and return the bookmarks around it."""
-    start = db.span().newest
-    db.exec(sql)
-    return start, db.span().newest
-
-
-def rows(db, sql):
-    return db.execute(sql if " " in sql else f"SELECT * FROM {sql}").rows
-
-
-def assert_refused(db, points, reason, kind=UndoConflict):
-    newest = db.span().newest
-    for dry_run in (True, False):
-        with pytest.raises(kind, match=reason):
-            db.undo(*points, dry_run=dry_run)
-    assert db.span().newest == newest
 
 
 # The log
@@ -383,7 +365,7 @@ REFUSED = {
         "CREATE TABLE t (v); CREATE VIRTUAL TABLE f USING fts5(v, content=t)",
         "INSERT INTO t VALUES ('a'); INSERT INTO f (rowid, v) VALUES (1, 'a')",
         "SELECT 1",
-        "index 'f' has changed, but not through a trigger",
+        "index 'f' would not match the rows",
     ),
     "emptied index": (
         "CREATE TABLE t (v); CREATE VIRTUAL TABLE f USING fts5(v, content=t);"
@@ -391,7 +373,7 @@ REFUSED = {
         + "INSERT INTO t VALUES ('a')",
         "INSERT INTO f (f) VALUES ('delete-all')",
         "SELECT 1",
-        "index 'f' has changed, but not through a trigger",
+        "index 'f' would not match the rows",
     ),
     "order of triggers": (
         """CREATE TABLE t (v); CREATE VIRTUAL TABLE f USING fts5(v, content=t);
@@ -400,7 +382,7 @@ REFUSED = {
         INSERT INTO t VALUES ('a'); INSERT INTO f (f) VALUES ('rebuild')""",
         "UPDATE t SET v = 'a b'",
         "SELECT 1",
-        "'a' and 'b' write the index 'f' in no defined order",
+        "index 'f' would not match the rows",
     ),
     "index of some rows": (
         """CREATE TABLE t (id INTEGER PRIMARY KEY, v, shown); CREATE VIRTUAL TABLE f USING fts5(v);
@@ -419,7 +401,7 @@ REFUSED = {
         + "INSERT INTO u VALUES ('a'); INSERT INTO t VALUES (1)",
         "DELETE FROM t; DELETE FROM u",
         "SELECT 1",
-        "index 'f' would not keep it right",
+        "index 'f' would not match the rows",
     ),
 }
 
@@ -462,7 +444,7 @@ def test_rows_whose_rowids_were_reused_come_back_once(db):
 @pytest.mark.slow
 @pytest.mark.parametrize("key", ["PRIMARY KEY", ""])
 def test_shift_of_a_unique_column_is_reversed_across_batches(db, monkeypatch, key):
-    monkeypatch.setattr(plan, "_BATCH_ROWS", 4)
+    monkeypatch.setattr(plan, "_BATCH_BYTES", 100)
     db.execute(f"CREATE TABLE t (id INTEGER {key}, position UNIQUE)")
     db.executemany("INSERT INTO t VALUES (?1, ?1)", [(n,) for n in range(10)])
     db.undo(*mistake(db, "UPDATE t SET position = position - 1"))
