@@ -1,237 +1,377 @@
-"""Undo against a model: a three-way merge of the rows before a mistake, after it, and now."""
+"""Undo on generated schemas, against a model in which each row has an identity that the undo cannot see.
+
+The model is a plain SQLite database that gets the same writes, and whose tables have one more column. The right result
+is the three-way merge, by that column, of the rows before a mistake, after it, and now. An undo may always refuse,
+unless nothing at all is in its way. `pytest -s` shows how often it does.
+"""
 
 import random
 from collections import Counter
+from contextlib import suppress
+from dataclasses import dataclass
 from itertools import count
 
+import apsw
 import pytest
 
-from raylite.actors.features.undo import apply, foreign_keys, plan
-from raylite.protocol.errors import ConstraintError, UndoConflict
+import raylite
+from raylite.actors.features.undo import apply, foreign_keys, indexes, plan
+from raylite.actors.features.undo.identity import Identities
 
 pytestmark = pytest.mark.slow
 
-SCHEMA = """
-CREATE TABLE customers (id INTEGER PRIMARY KEY AUTOINCREMENT, email UNIQUE, name, invoices DEFAULT 0);
-CREATE TABLE invoices (
-    id INTEGER PRIMARY KEY, customer REFERENCES customers ON DELETE CASCADE, total, doubled AS (2 * total) STORED);
-CREATE TABLE tags (
-    invoice REFERENCES invoices ON DELETE CASCADE ON UPDATE CASCADE, tag TEXT, label TEXT COLLATE NOCASE,
-    PRIMARY KEY (invoice, tag)) WITHOUT ROWID;
-CREATE TABLE notes (slug TEXT PRIMARY KEY, customer REFERENCES customers ON DELETE SET NULL, title, body);
-CREATE TABLE audit (event);
-CREATE TABLE visits (page, number);
-CREATE VIRTUAL TABLE external USING fts5(title, body, content=notes);
-CREATE VIRTUAL TABLE contentless USING fts5(body, content='');
-CREATE VIRTUAL TABLE stored USING fts5(name);
-
-CREATE TRIGGER invoiced AFTER INSERT ON invoices BEGIN
-    UPDATE customers SET invoices = invoices + 1 WHERE id = new.customer;
-    INSERT INTO audit VALUES ('invoiced ' || new.total);
-END;
-CREATE TRIGGER cancelled AFTER DELETE ON invoices BEGIN
-    UPDATE customers SET invoices = invoices - 1 WHERE id = old.customer;
-    INSERT INTO audit VALUES ('cancelled ' || old.total);
-END;
-CREATE TRIGGER joined AFTER INSERT ON customers BEGIN INSERT INTO stored (rowid, name) VALUES (new.id, new.name); END;
-CREATE TRIGGER left AFTER DELETE ON customers BEGIN DELETE FROM stored WHERE rowid = old.id; END;
-CREATE TRIGGER renamed AFTER UPDATE OF name ON customers BEGIN
-    UPDATE stored SET name = new.name WHERE rowid = new.id;
-END;
-CREATE TRIGGER noted AFTER INSERT ON notes BEGIN
-    INSERT INTO external (rowid, title, body) VALUES (new.rowid, new.title, new.body);
-    INSERT INTO audit VALUES ('noted ' || new.slug);
-    INSERT INTO contentless (rowid, body) VALUES (new.rowid, new.body);
-END;
-CREATE TRIGGER removed AFTER DELETE ON notes BEGIN
-    INSERT INTO external (external, rowid, title, body) VALUES ('delete', old.rowid, old.title, old.body);
-    INSERT INTO contentless (contentless, rowid, body) VALUES ('delete', old.rowid, old.body);
-END;
-CREATE TRIGGER edited AFTER UPDATE OF title, body ON notes BEGIN
-    INSERT INTO external (external, rowid, title, body) VALUES ('delete', old.rowid, old.title, old.body);
-    INSERT INTO external (rowid, title, body) VALUES (new.rowid, new.title, new.body);
-    INSERT INTO contentless (contentless, rowid, body) VALUES ('delete', old.rowid, old.body);
-    INSERT INTO contentless (rowid, body) VALUES (new.rowid, new.body);
-END;
-"""
-WORDS = ("ant", "bee", "cat", "dog", "eel")
+WORDS = ("ant", "bee", "cat")
 KEYS = {
-    "customers": ("id", "email, name, invoices"),
-    "invoices": ("id", "customer, total"),
-    "tags": ("invoice, tag", "label"),
-    "notes": ("slug", "customer, title, body"),
-    "audit": ("rowid", "event"),
-    "visits": ("rowid", "page, number"),
+    "integer": ("id INTEGER PRIMARY KEY", "", ""),
+    "autoincrement": ("id INTEGER PRIMARY KEY AUTOINCREMENT", "", ""),
+    "text": ("id TEXT PRIMARY KEY", "", ""),
+    "without rowid": ("id TEXT PRIMARY KEY", "", "WITHOUT ROWID"),
+    "unique": ("id TEXT UNIQUE", "", ""),
+    "composite": ("id TEXT", ", PRIMARY KEY (parent, id)", ""),
+    "none": ("id TEXT", "", ""),
 }
-KEYLESS = ("audit", "visits")
-REFERENCES = (("invoices", "customers"), ("notes", "customers"))
+REFERABLE = tuple(KEYS)[:5]
+INDEXES = {
+    "external": "word, content={table}",
+    "partial": "word, content={table}",
+    "later": "word, content={table}",
+    "contentless": "word, content=''",
+    "deletable": "word, content='', contentless_delete=1",
+    "by rowid": "word",
+    "by key": "id UNINDEXED, word",
+}
+EVENTS = ("INSERT", "UPDATE", "DELETE")
+COLUMNS = ("id", "parent", "name", "word", "flag")
+_names = count()
 
 
-class Conflict(Exception):
+class NoRightResult(Exception):
     pass
 
 
-def read(db):
-    """Return each table's values by key."""
-    results = db.batch([f"SELECT {key}, {values} FROM {table}" for table, (key, values) in KEYS.items()])
-    state = {}
-    for (table, (key, _)), result in zip(KEYS.items(), results, strict=True):
-        size = key.count(",") + 1
-        state[table] = {tuple(row[:size]): tuple(row[size:]) for row in result.rows}
-    return state
+@dataclass
+class Table:
+    """A table of the chain a, b, c. Without names, a new row can equal a deleted one."""
+
+    name: str
+    parent: str
+    key: str
+    has_names: bool
+    on_delete: str
+    index: str
+    triggers: tuple[str, ...]
+    writes: tuple[str, ...]
+
+    @classmethod
+    def generate(cls, rng, name, parent, is_parent):
+        key = rng.choice(REFERABLE if is_parent else tuple(KEYS))
+        index = rng.choice([*INDEXES, *[""] * 7])
+        if (key == "without rowid" and index != "by key") or (index == "by key" and key not in REFERABLE):
+            index = ""
+        triggers = tuple(one for one in EVENTS if rng.random() < 0.8) if index not in ("", "later") else ()
+        writes = triggers if triggers and rng.random() < 0.7 else EVENTS
+        on_delete = rng.choice(("CASCADE", "CASCADE", "SET NULL"))
+        return cls(name, parent, key, not parent or rng.random() < 0.5, on_delete, index, triggers, writes)
+
+    def definition(self, more=""):
+        key, constraint, options = KEYS[self.key]
+        reference = (
+            self.parent and f"REFERENCES {self.parent} (id) ON DELETE {self.on_delete} ON UPDATE CASCADE"
+        )
+        columns = f"{key}, parent {reference}, name UNIQUE, word, flag{more}"
+        return f"CREATE TABLE {self.name} ({columns}{constraint}) {options}"
+
+    def index_definitions(self):
+        index, document = f"{self.name}_words", "id" if self.index == "by key" else "rowid"
+        yield f"CREATE VIRTUAL TABLE {index} USING fts5({INDEXES[self.index].format(table=self.name)})"
+        shown = "WHERE {}.flag" if self.index == "partial" else ""
+        add = f"INSERT INTO {index} ({document}, word) SELECT new.{document}, new.word {shown.format('new')};"
+        remove = f"DELETE FROM {index} WHERE {document} = old.{document};"
+        if self.index in ("external", "partial", "contentless"):
+            values = f"SELECT 'delete', old.rowid, old.word {shown.format('old')}"
+            remove = f"INSERT INTO {index} ({index}, rowid, word) {values};"
+        bodies = {"INSERT": add, "UPDATE": remove + add, "DELETE": remove}
+        for event in self.triggers:
+            yield f"CREATE TRIGGER {index}_{event} AFTER {event} ON {self.name} BEGIN {bodies[event]} END"
 
 
-def merge(start, end, now):
-    merged = {table: merge_table(table, start[table], end[table], now[table]) for table in KEYS}
-    emails = [row[0] for row in merged["customers"].values()]
-    orphans = [key for key in merged["tags"] if key[:1] not in merged["invoices"]]
-    for child, parent in REFERENCES:
-        orphans += [row for row in merged[child].values() if row[0] and row[:1] not in merged[parent]]
-    if orphans or len({*emails}) < len(emails):
-        raise Conflict
-    return merged
+class World:
+    def __init__(self, seed):
+        self.rng = rng = random.Random(seed)
+        names = "abc"[: rng.randint(1, 3)]
+        self.tables = [
+            Table.generate(rng, name, names[n - 1] if n else "", name != names[-1])
+            for n, name in enumerate(names)
+        ]
+        self.numbers = numbers = count(1)
+        self.model = apsw.Connection(":memory:")
+        self.model.create_scalar_function("birth", lambda: next(numbers))
+        self.model.execute("PRAGMA foreign_keys = ON")
+        self.db = raylite.connect(f"model-{next(_names)}", create=True)
+        self.indexed = [one for one in self.tables if one.index not in ("", "later")]
+        self.pending = [one.definition() for one in self.tables]
+        for one in self.tables:
+            self.model.execute(one.definition(", identity DEFAULT (birth())"))
+        self.run(*(sql for one in self.indexed for sql in one.index_definitions()))
+        for one in self.tables:
+            # Two equal rows keep the other columns from telling a table's rows apart by accident.
+            for fixed in (-2, -1):
+                self.run(f"INSERT INTO {one.name} (id, word, flag, name) VALUES ({fixed}, 'ant', 0, {fixed})")
+            for _ in range(3):
+                self.run(self.insert(one))
+        self.commit()
+
+    def run(self, *statements):
+        """Run statements in the model, and keep them for the next commit unless one fails."""
+        with suppress(apsw.ConstraintError, apsw.CorruptError), self.model:
+            for sql in statements:
+                self.model.execute(sql)
+            self.pending += statements
+
+    def commit(self):
+        if self.pending:
+            self.db.batch(self.pending)
+        self.pending = []
+
+    def ids(self, table):
+        sql = f"SELECT quote(id) FROM {table} WHERE CAST(id AS INT) >= 0 ORDER BY identity"
+        return [one for (one,) in self.model.execute(sql)]
+
+    def insert(self, table, verb="INSERT", key=None):
+        rng = self.rng
+        if key is None:
+            free = [f"'k{n}'" for n in range(30) if f"'k{n}'" not in self.ids(table.name)]
+            key = "NULL" if table.key in ("integer", "autoincrement") else rng.choice(free[:2])
+            if table.key == "integer" and rng.random() < 0.3:  # the application reuses an id
+                key = next(n for n in count(0) if str(n) not in self.ids(table.name))
+        parents = table.parent and self.ids(table.parent)
+        parent = rng.choice([*parents, parents[-1]]) if parents else "NULL"
+        name = next(self.numbers) if table.has_names else "NULL"
+        word, flag = (rng.choice(WORDS), rng.randrange(2)) if table.has_names else ("ant", 0)
+        values = f"{key}, {parent}, {name}, '{word}', {flag}"
+        return f"{verb} INTO {table.name} ({', '.join(COLUMNS)}) VALUES ({values})"
+
+    def write(self):
+        rng = self.rng
+        table = rng.choice(self.tables)
+        ids, event = self.ids(table.name), rng.choice(table.writes)
+        if event == "INSERT" or not ids:
+            return self.run(self.insert(table))
+        chosen = rng.choice([*ids, ids[-1]])
+        where = f"WHERE id = {chosen}" if rng.random() < 0.7 else "WHERE CAST(id AS INT) >= 0"
+        if event == "DELETE":
+            self.run(f"DELETE FROM {table.name} {where}")
+            for one in self.tables[self.tables.index(table) :] if rng.random() < 0.5 else ():
+                self.run(self.insert(one))  # a newcomer takes the keys
+            return None
+        changes = [f"word = '{rng.choice(WORDS)}'", "flag = 1 - flag", "flag = 0"]
+        if table.parent and (parents := self.ids(table.parent)):
+            changes.append(f"parent = {rng.choice(parents)}")
+        if rng.random() < 0.8 or not table.has_names:
+            return self.run(f"UPDATE {table.name} SET {rng.choice(changes)} {where}")
+        one, other = (
+            self.model.execute(f"SELECT name FROM {table.name} WHERE id = {n}").fetchall()[0][0]
+            for n in (chosen, ids[0])
+        )
+        swaps = ((one, 0), (other, one), (0, other))
+        if rng.random() < 0.5 or table.key == "autoincrement" or table.index:
+            return self.run(
+                *(f"UPDATE {table.name} SET name = {new} WHERE name = {old}" for old, new in swaps)
+            )
+        return self.run(self.insert(table, "REPLACE", chosen))
+
+    def read(self, *earlier):
+        """Return each table's rows by identity. A row refers to its parent's identity.
+
+        A new row that equals an earlier one in its key, its values and its parent counts as that row.
+        """
+        state = {}
+        for one in self.tables:
+            parent = f"(SELECT identity FROM {one.parent} WHERE id = t.parent)" if one.parent else "NULL"
+            sql = f"SELECT identity, id, {parent}, name, word, flag FROM {one.name} AS t"
+            rows = {row[0]: row[1:] for row in self.model.execute(sql)}
+            for past in earlier:
+                gone = {row: identity for identity, row in past[one.name].items() if identity not in rows}
+                for identity, row in [*rows.items()]:
+                    if all(identity not in other[one.name] for other in earlier) and row in gone:
+                        rows[twin := gone.pop(row)] = rows.pop(identity)
+                        self.model.execute(
+                            f"UPDATE {one.name} SET identity = {twin} WHERE identity = {identity}"
+                        )
+            state[one.name] = rows
+        return state
+
+    def stored(self):
+        results = self.db.batch([f"SELECT {', '.join(COLUMNS)} FROM {one.name}" for one in self.tables])
+        return {
+            one.name: Counter(map(tuple, found.rows)) for one, found in zip(self.tables, results, strict=True)
+        }
+
+    def searches(self):
+        """Return for each index what its searches find, and what they should."""
+        found = {}
+        for one in self.indexed:
+            document = "id" if one.index == "by key" else "rowid"
+            shown = " AND flag" if one.index == "partial" else ""
+            sources = (f"{one.name}_words('{{}}')", f"{one.name} WHERE word = '{{}}'{shown}")
+            queries = [
+                " UNION ALL ".join(f"SELECT '{w}', {document} FROM {source.format(w)}" for w in WORDS)
+                for source in sources
+            ]
+            found[one.name] = [Counter(map(tuple, result.rows)) for result in self.db.batch(queries)]
+        return found
 
 
-def merge_table(table, start, end, now):
+def merge_table(start, end, now):
     merged = dict(now)
-    for key in {*start, *end}:
-        before, after, current = start.get(key), end.get(key), now.get(key)
+    for identity in {*start, *end}:
+        before, after, current = start.get(identity), end.get(identity), now.get(identity)
         if before == after:
             continue
-        if after is None:
-            if current is not None and (table not in KEYLESS or before in now.values()):
-                raise Conflict
-            merged[key if current is None else ("moved", key)] = before
-        elif current is None or ((before is None or table in KEYLESS) and current != after):
-            raise Conflict
+        if after is None and current is None:
+            merged[identity] = before
         elif before is None:
-            del merged[key]
+            if current not in (after, None):
+                raise NoRightResult
+            merged.pop(identity, None)
+        elif (
+            after is None
+            or current is None
+            or any(a != b != c for a, b, c in zip(before, after, current, strict=True))
+        ):
+            raise NoRightResult
         else:
-            if any(a != b != c for a, b, c in zip(before, after, current, strict=True)):
-                raise Conflict
-            merged[key] = tuple(c if a == b else a for a, b, c in zip(before, after, current, strict=True))
+            merged[identity] = tuple(
+                c if a == b else a for a, b, c in zip(before, after, current, strict=True)
+            )
     return merged
 
 
-def comparable(state):
-    return {table: Counter(rows.values()) if table in KEYLESS else rows for table, rows in state.items()}
+def merge(tables, states, excluded):
+    """Return the rows that the database should have after the undo."""
+    merged, stored = {}, {}
+    for one in tables:
+        versions = [state[one.name] for state in states]
+        rows = merged[one.name] = versions[-1] if one.name in excluded else merge_table(*versions)
+        if any(row[1] is not None and row[1] not in merged[one.parent] for row in rows.values()):
+            raise NoRightResult
+        values = [(row[0], row[1] and merged[one.parent][row[1]][0], *row[2:]) for row in rows.values()]
+        keys = [row[:2] if one.key == "composite" else row[:1] for row in values if one.key != "none"]
+        for unique in (keys, [row[2:3] for row in values]):
+            if any(n > 1 and None not in key for key, n in Counter(unique).items()):
+                raise NoRightResult
+        stored[one.name] = Counter(values)
+    return stored
 
 
-def random_write(rng, numbers, *, only_adds=False):
-    def some(table, column="id"):
-        return f"(SELECT {column} FROM {table} LIMIT 1 OFFSET {rng.randrange(99)} % (SELECT count(*) + 1 FROM {table}))"
+def play(seed):
+    """Make a mistake in a new database, write some more, and undo the mistake. Return the outcome."""
+    world = World(seed)
+    rng, db = world.rng, world.db
+    states, searches, points = [], [], []
 
-    n, word, other = next(numbers), rng.choice(WORDS), rng.choice(WORDS)
-    additions = [
-        f"INSERT INTO customers (email, name) VALUES ('e{rng.randrange(25)}', '{word}')",
-        f"INSERT INTO invoices (customer, total) SELECT id, {n} FROM customers WHERE id = {some('customers')}",
-        f"INSERT INTO tags SELECT id, '{word}', '{other}' FROM invoices WHERE id = {some('invoices')}",
-        f"INSERT INTO notes VALUES ('n{n}', {some('customers')}, '{word}', '{other}')",
-        f"INSERT INTO visits VALUES ('{word}', {n})",
-    ]
-    changes = [
-        f"DELETE FROM customers WHERE id = {some('customers')}",
-        f"DELETE FROM customers WHERE name = '{word}'",
-        f"DELETE FROM invoices WHERE id = {some('invoices')}",
-        "DELETE FROM notes WHERE rowid = (SELECT max(rowid) FROM notes)",
-        f"DELETE FROM notes WHERE title = '{word}'",
-        f"DELETE FROM visits WHERE rowid > {some('visits', 'rowid')}",
-        f"UPDATE customers SET name = '{word}' WHERE name = '{other}'",
-        f"UPDATE customers SET email = 'e{rng.randrange(25)}' WHERE id = {some('customers')}",
-        f"UPDATE invoices SET id = id + 100, total = {n} WHERE id = {some('invoices')}",
-        f"UPDATE tags SET label = {rng.choice(('upper', 'lower'))}(label)",
-        f"UPDATE notes SET {rng.choice(('title', 'body'))} = '{word}' WHERE body = '{other}'",
-        f"UPDATE visits SET page = '{word}' WHERE page = '{other}'",
-    ]
-    return rng.choice(additions if only_adds or rng.random() < 0.45 else changes)
+    def observe():
+        world.commit()
+        states.append(world.read(*states[::-1]))
+        searches.append(world.searches())
+        points.append(db.span().newest)
+
+    observe()
+    is_one_commit = rng.random() < 0.6
+    while not world.pending:
+        for _ in range(rng.randint(1, 2)):
+            if not is_one_commit:
+                world.commit()
+            world.write()
+    observe()
+    for _ in range(later := rng.randint(0, 3)):
+        world.write()
+    for one in world.tables:
+        if one.index == "later":
+            world.pending += [
+                *one.index_definitions(),
+                f"INSERT INTO {one.name}_words ({one.name}_words) VALUES ('rebuild')",
+            ]
+            world.indexed.append(one)
+    observe()
+    left_out = rng.choice(world.tables) if len(world.tables) > 1 and rng.random() < 0.25 else None
+    excluded = [left_out.name] if left_out else []
+    if left_out and left_out.index not in ("", "later"):
+        excluded.append(f"{left_out.name}_words")
+    try:
+        expected = merge(world.tables, states, excluded)
+    except NoRightResult:
+        expected = None
+    now = world.stored()
+    refusal = ""
+    try:
+        db.undo(*points[:2], exclude=excluded)
+    except raylite.UndoConflict as error:
+        refusal = error.reason
+    if refusal:
+        if not (later or excluded):
+            assert not all(one.triggers == EVENTS for one in world.indexed), (
+                f"nothing is in the way: {refusal}"
+            )
+            assert "later" not in refusal
+        assert (world.stored(), world.searches()) == (now, searches[-1])
+        return "no right result" if expected is None else "refused"
+    assert world.stored() == expected
+    for name, (found, right) in world.searches().items():
+        seen = [one[name] for one in searches if name in one]
+        if all(was_found == was_right for was_found, was_right in seen):
+            assert found == right, name
+        elif found != right and name not in excluded:  # the application had let the index go stale
+            start, end, before = (was_found for was_found, _ in seen)
+            assert found + end == before + start, name
+    return "undone"
 
 
-def check_indexes_and_keys(db):
-    db.execute("INSERT INTO external (external, rank) VALUES ('integrity-check', 1)")
-    db.execute("INSERT INTO stored (stored) VALUES ('integrity-check')")
-    assert db.execute("PRAGMA foreign_key_check").rows == []
-    for index, source in (
-        ("external", "notes WHERE ?1 IN (title, body)"),
-        ("contentless", "notes WHERE body = ?1"),
-        ("stored", "customers WHERE name = ?1"),
-    ):
-        queries = (f"SELECT rowid FROM {index}(?1) ORDER BY 1", f"SELECT rowid FROM {source} ORDER BY 1")
-        results = db.batch([db.prepare(sql).bind(word) for word in WORDS for sql in queries])
-        assert [one.rows for one in results[::2]] == [one.rows for one in results[1::2]], index
-
-
-def play(db, seed, rounds):
-    rng, numbers, outcomes = random.Random(seed), count(1), Counter()
-
-    def write(times, **options):
-        for _ in range(times):
-            try:
-                db.execute(random_write(rng, numbers, **options))
-            except ConstraintError:
-                continue
-
-    db.exec(SCHEMA)
-    write(40, only_adds=True)
-    for _ in range(rounds):
-        write(4, only_adds=True)
-        start, before = db.span().newest, read(db)
-        write(rng.randint(1, 3))
-        end, after = db.span().newest, read(db)
-        write(rng.randint(0, 5))
-        now = read(db)
+def play_all(seeds):
+    outcomes = Counter()
+    for seed in seeds:
         try:
-            expected = merge(before, after, now)
-        except Conflict:
-            expected = None
-        try:
-            changes = db.undo(start, end).changes
-        except UndoConflict as error:
-            refusal = str(error)
-        else:
-            refusal = ""
-            counts = {one.table: (one.inserted, one.deleted) for one in changes.tables}
-            for table in KEYS:
-                old, new = before[table].keys(), after[table].keys()
-                assert counts.get(table, (0, 0)) == (len(old - new), len(new - old)), table
-        assert bool(refusal) == (expected is None), refusal
-        assert comparable(read(db)) == comparable(expected or now)
-        check_indexes_and_keys(db)
-        outcomes["refused" if refusal else "undone" if expected != now else "empty"] += 1
-    assert not db.verify().problems
+            outcomes[play(seed)] += 1
+        except BaseException as error:
+            error.add_note(f"seed {seed}")
+            raise
     return outcomes
 
 
-@pytest.mark.parametrize("seed", [1, *(pytest.param(n, marks=pytest.mark.release) for n in range(2, 8))])
-def test_undo_matches_the_model(db, seed, monkeypatch):
-    monkeypatch.setattr(plan, "_BATCH_ROWS", 2 if seed % 2 else 1000)
-    outcomes = play(db, seed, 20 if seed == 1 else 40)
-    assert outcomes["undone"] >= 5
-    assert outcomes["refused"] >= 1
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize(
+    "first", [0, *(pytest.param(n, marks=pytest.mark.release) for n in range(100, 1000, 100))]
+)
+def test_undo_matches_the_model(system, first, monkeypatch):
+    monkeypatch.setattr(plan, "_BATCH_BYTES", 100)
+    outcomes = play_all(range(first, first + 100))
+    print(dict(outcomes))
+    assert outcomes["undone"] > outcomes["refused"]
+    assert outcomes["no right result"]
 
 
 def keep_on(option):
-    def mutate(patch):
-        configured = apply.configured
-        patch.setattr(
-            apply, "configured", lambda connection, options: configured(connection, {**options, option: 1})
-        )
+    configured = apply.configured
+    return apply, "configured", lambda connection, options: configured(connection, {**options, option: 1})
 
-    return mutate
+
+MUTANTS = {
+    "triggers run": keep_on(apsw.SQLITE_DBCONFIG_ENABLE_TRIGGER),
+    "cascades run": keep_on(apsw.SQLITE_DBCONFIG_ENABLE_FKEY),
+    "every key is permanent": (Identities, "has_permanent_keys", lambda *_: True),
+    "twins are not doubted": (Identities, "find_doubtful_ancestor", lambda *_: ""),
+    "no check of orphans": (foreign_keys.ForeignKeyCheck, "_check_orphans", lambda *_: None),
+    "no check of returning rows": (foreign_keys.ForeignKeyCheck, "_check_returning_rows", lambda *_: None),
+    "no check of later rows": (foreign_keys.ForeignKeyCheck, "_check_later_rows", lambda *_: None),
+    "no check of indexes": (indexes.IndexCheck, "require_match_with_content", lambda *_: None),
+}
 
 
 @pytest.mark.release
-@pytest.mark.timeout(600)
-@pytest.mark.parametrize(
-    "mutate",
-    [
-        keep_on(apply.apsw.SQLITE_DBCONFIG_ENABLE_TRIGGER),
-        keep_on(apply.apsw.SQLITE_DBCONFIG_ENABLE_FKEY),
-        lambda patch: patch.setattr(foreign_keys.ForeignKey, "check", lambda *_: None),
-        lambda patch: patch.setattr(plan, "_plan_index_maintenance", lambda *_: None),
-    ],
-    ids=["triggers run", "cascades run", "no check of foreign keys", "no index triggers"],
-)
-def test_model_detects(db, mutate, monkeypatch):
-    mutate(monkeypatch)
-    with pytest.raises((AssertionError, ConstraintError, apply.Error)):
-        play(db, 1, 300)
+@pytest.mark.timeout(1200)
+@pytest.mark.parametrize("mutant", MUTANTS)
+def test_model_detects(system, mutant, monkeypatch):
+    monkeypatch.setattr(*MUTANTS[mutant])
+    with pytest.raises((AssertionError, raylite.Error)) as failure:
+        play_all(range(2000))
+    print(failure.value.__notes__)
