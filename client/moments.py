@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from datetime import UTC, datetime
+from time import localtime
 from typing import Any, Final
 
 from raylite.protocol.bookmark import Bookmark
@@ -14,7 +15,7 @@ from raylite.runtime.platform.signals import reraise_if_from_signal_handler
 Moment = str | int | float | datetime
 """A point in a database's history: a bookmark, a time as text, a Unix timestamp, or a datetime.
 
-A time without a zone is UTC.
+Text without a zone is UTC. A datetime needs a zone, unless the process's local zone is UTC.
 """
 
 MAX_CLOCK_SKEW_SECONDS: Final = 5.0
@@ -49,12 +50,13 @@ def parse_bookmark_or_none(moment: Moment) -> str | None:
 
 def parse_time_us(moment: Moment) -> int:
     """Convert a timestamp, datetime or time string to Unix microseconds. Raise `ParameterError` if it is not a time."""
+    _check_zone_is_known(moment)
     given: Any = moment
     try:
         if isinstance(moment, str):
             given = _parse_time_text(" ".join(moment.split()))
         if isinstance(given, datetime):
-            seconds = (given if given.tzinfo else given.replace(tzinfo=UTC)).timestamp()
+            seconds = (given.replace(tzinfo=UTC) if given.utcoffset() is None else given).timestamp()
         else:
             seconds = (
                 given / 1000
@@ -70,6 +72,22 @@ def parse_time_us(moment: Moment) -> int:
             "Give a time in ISO 8601 format, such as 2026-01-31T12:00:00Z, in seconds since 1970, "
             "or as in '10 minutes ago'. A time zone must be UTC or an offset such as +01:00.",
         ) from None
+
+
+def _check_zone_is_known(moment: Moment) -> None:
+    """Raise `ParameterError` for a naive datetime, unless `datetime.now` and `datetime.utcnow` mean the same here.
+
+    A zone that equals UTC only in winter is refused all year, so that a program does not begin to fail in spring.
+    """
+    if not isinstance(moment, datetime) or moment.utcoffset() is not None:
+        return
+    now = wall_us() // 1_000_000
+    if any(localtime(now + days * 86_400).tm_gmtoff for days in range(-371, 372, 7)):
+        raise ParameterError(
+            f"the datetime {moment.isoformat(' ')} has no time zone, and this process's local zone is not UTC",
+            "Nothing was changed. For a local time, pass `when.astimezone()`. For a time in UTC, pass "
+            "`when.replace(tzinfo=UTC)`. For the present, use `datetime.now(UTC)`.",
+        )
 
 
 def _parse_time_text(text: str) -> float | datetime:
@@ -105,7 +123,7 @@ def parse_past_time_us(moment: Moment) -> int:
         raise ParameterError(
             f"the requested time {format_time_us(time)} is in the future: this "
             f"machine's clock reads {format_time_us(now)}",
-            "A time without a zone is read as UTC, and a number as seconds since 1970. "
+            "Text without a zone is read as UTC, and a number as seconds since 1970. "
             "To give a local time, add its UTC offset, as in 2026-01-31T12:00:00+01:00.",
         )
     return time
@@ -115,6 +133,7 @@ def parse_period_us(since: Moment | None, until: Moment | None) -> tuple[int | N
     """Convert the optional ends of a period to Unix microseconds. Raise `ParameterError` unless they are in order."""
 
     def parse(moment: Moment) -> int:
+        _check_zone_is_known(moment)
         try:
             return parse_time_us(moment)
         except ParameterError as error:

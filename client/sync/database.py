@@ -287,7 +287,7 @@ class Database(DatabaseOrSession):
         Args:
             moment: A bookmark or a time. A time is a `datetime`, an ISO 8601 string, a Unix timestamp in seconds or
                 milliseconds, or a phrase such as `"10 minutes ago"`. It selects the last write at or before that
-                time. A time without a time zone is read as UTC.
+                time. Text without a time zone is read as UTC. A `datetime` needs a zone, unless the local zone is UTC.
             anywhere: Whether to run the view's queries on the nearest replica instead of the primary. The replica's
                 node builds the past state from cold storage and caches it.
 

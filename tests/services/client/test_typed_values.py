@@ -3,6 +3,7 @@
 import asyncio
 import json
 from datetime import UTC, datetime, timedelta, timezone
+from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
 import msgspec
@@ -14,7 +15,7 @@ from tests.services.local_cli import cli, refusal
 import raylite
 from raylite import http
 from raylite.actors.cluster.backend import RayConnection
-from raylite.client import api, regions
+from raylite.client import api, moments, regions
 from raylite.client.process import process
 from raylite.gateway import gateway
 from raylite.protocol.errors import DatabaseNotFound, InvalidName, ParameterError
@@ -33,8 +34,27 @@ def soon():
     return datetime.now(UTC).replace(tzinfo=None) + timedelta(minutes=10)
 
 
+def test_every_call_refuses_a_naive_datetime_outside_utc(shop, monkeypatch):
+    monkeypatch.setattr(moments, "localtime", lambda _: SimpleNamespace(tm_gmtoff=-8 * 3600))
+    newest = shop.span().newest
+    for operation in (
+        shop.at,
+        shop.restore,
+        shop.commits,
+        shop.diff,
+        shop.usage,
+        lambda moment: shop.commits(until=moment),
+        lambda moment: shop.undo(newest, moment),
+        lambda moment: shop.fork("copy", moment),
+        lambda moment: raylite.usage(since=moment),
+    ):
+        with pytest.raises(ParameterError, match="has no time zone"):
+            operation(datetime.now(UTC).replace(tzinfo=None))
+    assert shop.span().newest == newest
+
+
 def test_future_times_are_refused(shop):
-    for moment in (soon(), str(soon()), "2162-01-01T00:00:00Z", "202612250348"):
+    for moment in (soon().replace(tzinfo=UTC), str(soon()), "2162-01-01T00:00:00Z", "202612250348"):
         for operation in (shop.at, shop.restore, lambda moment: shop.fork("copy", moment)):
             with pytest.raises(ParameterError, match=r"in the future.*without a zone is read as UTC"):
                 operation(moment)
