@@ -33,6 +33,7 @@ from raylite.actors.registry.followers.calls import FollowerClient
 from raylite.actors.registry.followers.rebuilding import DatabaseRebuilder
 from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
 from raylite.actors.registry.followers.vacancies import Vacancies
+from raylite.actors.registry.lifecycle.archive_check import is_fully_archived
 from raylite.actors.registry.lifecycle.deletion import DatabaseDeleter
 from raylite.actors.registry.lifecycle.expiry import HistoryExpirer
 from raylite.actors.registry.lifecycle.gateways import GatewayKeeper
@@ -290,7 +291,12 @@ class Registry:
             GatewayStore(catalogue.run_statement), cluster, lambda: surveyor.follower_locations, settings
         )
         self._deleter = DatabaseDeleter(
-            databases, reconciler, cluster, catalogue_primary.quorum_unix_time_us, cold=bool(settings.cold)
+            databases,
+            reconciler,
+            cluster,
+            catalogue_primary.quorum_unix_time_us,
+            self._waker,
+            partial(is_fully_archived, followers, settings) if settings.cold else None,
         )
         self._data_remover = FollowerDataRemover(catalogue, followers.send_request, cold=bool(settings.cold))
         self._cold_remover = ColdStorageRemover(

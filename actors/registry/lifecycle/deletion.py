@@ -5,16 +5,17 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
 from raylite.actors.registry.lifecycle.hibernation import quiesce_primary
+from raylite.actors.registry.lifecycle.waking import DatabaseWaker
 from raylite.actors.registry.placement.reconciler import DatabaseActorReconciler
 from raylite.protocol import limits
 from raylite.protocol.catalogue import DatabaseEntry, DatabaseState
 from raylite.protocol.database_limits import check_not_protected
-from raylite.protocol.errors import Error, NotChanged
+from raylite.protocol.errors import DatabaseNotFound, Error, NotChanged
 from raylite.protocol.query import Statement
 from raylite.protocol.system import primary_actor_name
 from raylite.runtime.platform.machine import boottime
@@ -24,7 +25,8 @@ from raylite.runtime.ports.cluster import Cluster
 class DatabaseDeleter:
     """Deletes databases: replaces their catalogue entries with tombstones, and stops their actors.
 
-    `FollowerDataRemover` and `ColdStorageRemover` remove their data later.
+    `FollowerDataRemover` and `ColdStorageRemover` remove their data later. `is_fully_archived` tells whether
+    cold storage has the last writes of a database that is not active. It is None if cold storage is off.
     """
 
     def __init__(
@@ -33,25 +35,29 @@ class DatabaseDeleter:
         reconciler: DatabaseActorReconciler,
         cluster: Cluster,
         clock_us: Callable[[], int],
-        *,
-        cold: bool,
+        waker: DatabaseWaker,
+        is_fully_archived: Callable[[DatabaseEntry], Awaitable[bool]] | None,
     ) -> None:
         self._databases = databases
         self._reconciler = reconciler
         self._cluster = cluster
         self._get_unix_time_us = clock_us
-        self._has_cold_storage = cold
+        self._waker = waker
+        self._is_fully_archived = is_fully_archived
 
     async def delete(self, name: str, database_id: str, *, force: bool = False) -> None:
-        """Delete a database once its primary has uploaded its last writes. See `Registry.delete`."""
+        """Delete a database once cold storage has its last writes. See `Registry.delete`."""
+        deadline = boottime() + limits.LAST_UPLOAD_SECONDS
         while True:
             seen = await self._databases.get(name, database_id)
             check_not_protected(name, seen.limits, "deleting")
             database_id = seen.database_id
             instance = self._reconciler.find_tracked_primary_actor(name)
             until = math.inf
-            if self._has_cold_storage and seen.state is DatabaseState.ACTIVE:
-                until = await self._quiesce_primary_and_upload_log(seen, force=force)
+            if self._is_fully_archived and seen.state is DatabaseState.ACTIVE:
+                until = await self._quiesce_primary_and_upload_log(seen, deadline, force=force)
+            elif await self._wake_unless_archived(seen, deadline, force=force):
+                continue
             async with self._databases.lock_and_get_current_entry(seen) as entry:
                 has_woken = entry.state is DatabaseState.ACTIVE and seen.state is not entry.state
                 has_moved = (
@@ -77,7 +83,37 @@ class DatabaseDeleter:
         with contextlib.suppress(Error):  # it goes on in the background
             await self._reconciler.reconcile(entry.name)
 
-    async def _quiesce_primary_and_upload_log(self, entry: DatabaseEntry, *, force: bool) -> float:
+    async def _wake_unless_archived(self, entry: DatabaseEntry, deadline: float, *, force: bool) -> bool:
+        """Wake a database if cold storage lacks its last writes. Return whether the caller must start over.
+
+        Raises:
+            NotChanged: Neither the check nor the wake has succeeded in time, and `force` is false.
+        """
+        if self._is_fully_archived is None:
+            return False
+        reason = ""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(deadline - boottime()):
+                while True:
+                    try:
+                        if await self._databases.get(entry.name, entry.database_id) != entry:
+                            return True
+                        if await self._is_fully_archived(entry):
+                            return False
+                        await self._waker.wake(entry.name, briefly=True)
+                        return True
+                    except DatabaseNotFound:
+                        raise
+                    except Error as error:
+                        reason = error.summary
+                    await asyncio.sleep(limits.RETRY_DELAY_SECONDS)
+        if force:
+            return False
+        raise _not_deleted_error(entry, reason)
+
+    async def _quiesce_primary_and_upload_log(
+        self, entry: DatabaseEntry, deadline: float, *, force: bool
+    ) -> float:
         """Have a database's primary stop serving and upload its last writes to cold storage.
 
         Returns:
@@ -88,10 +124,10 @@ class DatabaseDeleter:
         Raises:
             NotChanged: The upload did not finish in time, and `force` is false.
         """
-        reason = f"the upload did not finish within {limits.LAST_UPLOAD_SECONDS:g} s"
+        reason = ""
         may_have_stopped = False
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(limits.LAST_UPLOAD_SECONDS):
+            async with asyncio.timeout(deadline - boottime()):
                 while True:
                     current = self._databases.awake_databases.find_by_id(entry.database_id)
                     if current is None or current.name != entry.name:
@@ -111,13 +147,17 @@ class DatabaseDeleter:
         if may_have_stopped:
             async with self._databases.lock_and_get_current_entry(entry):
                 self._reconciler.restart_database_actors(entry.name)
-        raise NotChanged(
-            f"database {entry.name!r} was not deleted, because an undelete would lack its last writes",
-            reason,
-            "Try again when the database and cold storage are available. To give up those writes, "
-            "delete it with the option `force` or `erase`.",
-        )
+        raise _not_deleted_error(entry, reason)
 
     def _primary(self, entry: DatabaseEntry) -> Primary:
         actor, seconds = primary_actor_name(entry.name), limits.LAST_UPLOAD_SECONDS
         return self._cluster.actor_proxy(Primary, actor, host=entry.primary_host_actor, seconds=seconds)
+
+
+def _not_deleted_error(entry: DatabaseEntry, reason: str) -> NotChanged:
+    return NotChanged(
+        f"database {entry.name!r} was not deleted, because an undelete would lack its last writes",
+        reason or f"the upload did not finish within {limits.LAST_UPLOAD_SECONDS:g} s",
+        "Try again when the database and cold storage are available. To give up those writes, "
+        "delete it with the option `force` or `erase`.",
+    )
