@@ -177,7 +177,8 @@ async def select_pending_migrations(
 ) -> tuple[list[Migration], list[str]]:
     """Return the migrations in `found` that the database has yet to apply, and a list of warnings.
 
-    Each warning names a file that is left out because it must not run, such as a down migration.
+    Each warning names a file that is no migration, such as a down migration. Raises `ParameterError` for a file that
+    may be a pending migration, but cannot be applied.
     """
     applied = await _fetch_applied_names(database)
     names = {one.name for one in found}
@@ -188,9 +189,10 @@ async def select_pending_migrations(
     for migration in found:
         if migration.name in applied:
             continue
-        if reason := _reason_to_skip_migration(migration.name, known, newest):
+        if reason := _reason_to_skip_migration(migration.name, known):
             warnings.append(f"Warning: skipped {migration.name!r}: {reason}.")
         else:
+            _check_can_be_applied(migration.name, newest)
             missing.append(migration)
     if _SQL_FILE_NAME_IN_SUBFOLDER in applied - names and any("/" in one.name for one in missing):
         raise ParameterError(
@@ -391,17 +393,12 @@ def _is_top_level_sql_file(name: str) -> bool:
     return "/" not in name and name.endswith(SQL_FILE_SUFFIX)
 
 
-def _reason_to_skip_migration(name: str, known: frozenset[str], newest: str | None) -> str | None:
-    """Return why a file that is not recorded as applied must not run, or None if it should be applied.
-
-    Down migrations and misnamed files are skipped. A file such as `NAME/migration.sql` is also skipped if
-    `NAME.sql` is known or a later migration is applied. raylite 0.1, like wrangler by default, sees only
-    top-level `NAME.sql` files, so the user may have applied such a file as a copy or by hand.
+def _reason_to_skip_migration(name: str, known: frozenset[str]) -> str | None:
+    """Return why a file that is not recorded as applied is no migration of its own, or None if it may be one.
 
     Args:
         name: The file's path relative to the migrations folder.
         known: The names of all migration files and of all applied migrations.
-        newest: The last top-level `NAME.sql` file that the database has applied, or None.
     """
     if name.lower().endswith(_DOWN_MIGRATION_SUFFIX):
         base = name[: -len(_DOWN_MIGRATION_SUFFIX)]
@@ -411,16 +408,32 @@ def _reason_to_skip_migration(name: str, known: frozenset[str], newest: str | No
     if _is_top_level_sql_file(name):
         return None
     stem = _name_without_suffix(name)
-    if "/" in stem:
-        return f"a migration must be named NAME{SQL_FILE_SUFFIX} or NAME/{_SQL_FILE_NAME_IN_SUBFOLDER}"
-    if stem + SQL_FILE_SUFFIX in known:
+    if "/" in stem and (owner := f"{name.partition('/')[0]}/{_SQL_FILE_NAME_IN_SUBFOLDER}") in known:
+        return f"the file belongs to the migration {owner!r}"
+    if "/" not in stem and stem + SQL_FILE_SUFFIX in known:
         return f"the file counts as a duplicate of the migration {stem + SQL_FILE_SUFFIX!r}"
-    if newest is not None and _natural_sort_key(name) < _natural_sort_key(newest):
-        return (
-            f"the later migration {newest!r} is already applied. "
-            f"To apply the skipped file anyway, rename it to {stem + SQL_FILE_SUFFIX!r}"
-        )
     return None
+
+
+def _check_can_be_applied(name: str, newest: str | None) -> None:
+    """Raise `ParameterError` if a pending file is misnamed, or may have been applied in another way.
+
+    wrangler by default sees only top-level `NAME.sql` files, so the user may have applied another file by hand.
+    `newest` is the last top-level file that the database has applied, or None.
+    """
+    stem = _name_without_suffix(name)
+    if "/" in stem:
+        raise ParameterError(
+            f"the file {name!r} is not named NAME{SQL_FILE_SUFFIX} or NAME/{_SQL_FILE_NAME_IN_SUBFOLDER}",
+            "Nothing was applied. If it is a migration, rename it. Otherwise move it out of the migrations folder, "
+            "or into a subfolder whose name starts with a dot.",
+        )
+    if newest and not _is_top_level_sql_file(name) and _natural_sort_key(name) < _natural_sort_key(newest):
+        raise ParameterError(
+            f"the migration {name!r} is not recorded as applied, but the later migration {newest!r} is",
+            f"Nothing was applied. To apply it now, rename it to {stem + SQL_FILE_SUFFIX!r}. "
+            "If it was applied in another way, move it out of the migrations folder.",
+        )
 
 
 def _write_copy_with_bookkeeping_sql(migration: Migration, target: Path) -> Migration:

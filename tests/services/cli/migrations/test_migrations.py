@@ -239,20 +239,28 @@ def test_names_sort_as_text_with_every_number_by_value(tmp_path, ordered):
 
 
 def test_other_sql_files_are_named_and_not_applied(migrate, capsys):
-    others = ["1_a/down.sql", "archive/0_x/migration.sql", "2_b/migration.sql"]
+    others = ["1_a/down.sql", "2_b/migration.sql"]
     assert migrate("1_a/migration.sql", "2_b.sql", *others) == ["1_a/migration.sql", "2_b.sql"]
     warnings = capsys.readouterr().err
     assert all(f"skipped {name!r}" in warnings for name in others)
 
 
-def test_files_that_earlier_releases_passed_over_do_not_run_late_or_twice(migrate, tmp_path, capsys):
+def test_copied_migration_does_not_run_twice(migrate, tmp_path, capsys):
     before = migrate("10_c.sql", "11_copy.sql")
     (tmp_path / "11_copy.sql").unlink()
-    skipped = ["1_a/migration.sql", "2_B.SQL", "11_copy/migration.sql"]
     new = ["9_b.sql", "12_d/migration.sql"]
-    assert migrate(*skipped, *new) == before + new
-    warnings = capsys.readouterr().err
-    assert all(f"skipped {name!r}" in warnings for name in skipped)
+    assert migrate("11_copy/migration.sql", *new) == before + new
+    assert "skipped '11_copy/migration.sql'" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("name", ["1_a/migration.sql", "2_B.SQL", "12_d/up.sql", "archive/0_x/migration.sql"])
+def test_pending_file_that_cannot_be_applied_is_an_error(migrate, tmp_path, name):
+    before = migrate("10_c.sql")
+    with pytest.raises(ParameterError, match=f"{name}.*Nothing was applied"):
+        migrate("0_first.sql", name)
+    (tmp_path / "0_first.sql").unlink()
+    (tmp_path / name).unlink()
+    assert migrate() == before
 
 
 def test_migration_recorded_without_its_folder_does_not_run_twice(migrate, database):
