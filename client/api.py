@@ -3,13 +3,12 @@
 from raylite.client.catalogue import (
     create_database,
     delete_database,
-    fetch_database_list_page,
     list_databases,
     list_deleted_databases,
     rename_database,
     undelete_database,
 )
-from raylite.client.connecting import connect, connect_async, open_database_from_entry
+from raylite.client.connecting import connect, connect_async
 from raylite.client.in_process import Running, local
 from raylite.client.lifecycle import init, join_running_system, settings, shutdown, uses_in_process_system
 
@@ -19,13 +18,11 @@ __all__ = [
     "connect_async",
     "create_database",
     "delete_database",
-    "fetch_database_list_page",
     "init",
     "join_running_system",
     "list_databases",
     "list_deleted_databases",
     "local",
-    "open_database_from_entry",
     "rename_database",
     "settings",
     "shutdown",

@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from typing import Final
 
 from raylite.client import known_databases
-from raylite.client.admin.by_registry import RegistryAdmin, ask_registry
+from raylite.client.admin.by_registry import RegistryAdmin
 from raylite.client.admin.port import Admin
 from raylite.client.lifecycle import init, system_settings_async
 from raylite.client.process import process
 from raylite.client.runtime import Runtime
 from raylite.policies.placement.location import LocationRequest
 from raylite.protocol import operations as ops
-from raylite.protocol.catalogue import DatabaseInfo, PageOfDatabaseEntries
+from raylite.protocol.catalogue import DatabaseInfo
 from raylite.protocol.database_limits import DatabaseLimits, limits_of_new_database
 from raylite.protocol.errors import DatabaseNotFound, ParameterError
 from raylite.protocol.features.erasure import DeletedDatabaseInfo, Erasure
@@ -21,9 +20,6 @@ from raylite.protocol.hosting import PlacementMode
 from raylite.protocol.names import checked_database_name
 from raylite.router.background import background
 from raylite.router.remote.address import DatabaseUrl, is_url
-
-DATABASES_PER_PAGE: Final = 500
-"""The number of databases that a client fetches from the registry in one request, and keeps in memory at a time."""
 
 
 def list_databases(pattern: str = "*", *, token: str | None = None) -> list[str]:
@@ -276,18 +272,6 @@ def _admin_and_name(target: str, token: str | None) -> tuple[Admin, str]:
 async def joined_runtime() -> Runtime:
     """Return the running event loop's connections to this process's system. Join or start one if necessary."""
     return await process.runtime_for_running_loop(await system_settings_async())
-
-
-async def fetch_database_list_page(
-    pattern: str, after: str, limit: int, offset: int = 0
-) -> PageOfDatabaseEntries:
-    """Fetch up to `limit` catalogue entries, from which a client in the cluster opens handles without a lookup.
-
-    Only names that match a GLOB pattern and sort after `after` count, and the first `offset` of those are skipped.
-    """
-    return await ask_registry(
-        await joined_runtime(), lambda registry: registry.list_database_page(pattern, after, limit, offset)
-    )
 
 
 def uses_gateway(name: str, token: str | None) -> bool:

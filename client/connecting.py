@@ -22,7 +22,7 @@ from raylite.policies.placement.location import (
     jurisdiction_name,
     may_have_warning,
 )
-from raylite.protocol.catalogue import DatabaseEntry, DatabaseState
+from raylite.protocol.catalogue import DatabaseState
 from raylite.protocol.database_limits import DatabaseLimits, limits_of_new_database
 from raylite.protocol.errors import NotAllowed, ParameterError, Unavailable
 from raylite.protocol.hosting import PlacementMode
@@ -180,9 +180,3 @@ def connect_in_cluster(database: str | Database, operation: str) -> Database:
     if database.url if isinstance(database, Database) else is_url(database):
         raise NotAllowed(f"{operation} with a database's URL", "Connect by name, or use `stream` or `load`.")
     return database if isinstance(database, Database) else connect(database)
-
-
-async def open_database_from_entry(entry: DatabaseEntry) -> AsyncDatabase:
-    """Return an `AsyncDatabase` for a catalogue entry that was already fetched, without a call to the registry."""
-    joined = await system_settings_async()
-    return open_database_handle(await process.runtime_for_running_loop(joined), entry, client_region(joined))

@@ -1,24 +1,35 @@
-"""Runs an operation on every database whose name matches a GLOB pattern, with bounded concurrency and memory."""
+"""Runs an operation on every database whose name matches a GLOB pattern, with bounded concurrency.
+
+The pattern selects ids when the operation begins. A name is only a label, which a rename can give to another database.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Iterable
 from functools import partial
 from itertools import count
-from typing import Final, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 from raylite.client import api
-from raylite.client.catalogue import DATABASES_PER_PAGE, check_is_string, uses_gateway
+from raylite.client.catalogue import check_is_string, choose_admin, uses_gateway
 from raylite.client.database import AsyncDatabase
 from raylite.policies.backoff import Backoff
 from raylite.protocol import limits
-from raylite.protocol.catalogue import DatabaseEntry
-from raylite.protocol.errors import OutcomeUnknown, ParameterError, StorageFull, Unauthorized, Unavailable
+from raylite.protocol import operations as ops
+from raylite.protocol.errors import (
+    DatabaseNotFound,
+    OutcomeUnknown,
+    ParameterError,
+    StorageFull,
+    Unauthorized,
+    Unavailable,
+    Unreachable,
+)
 from raylite.protocol.patterns import is_glob_pattern as is_glob_pattern  # noqa: PLC0414
 from raylite.router.background import background
-from raylite.router.remote.address import DatabaseUrl, database_name, is_url
+from raylite.router.remote.address import beside, database_name
 from raylite.runtime.platform import machine
 
 _DatabaseT = TypeVar("_DatabaseT")
@@ -30,14 +41,27 @@ RETRY_DEADLINE_SECONDS: Final = 60.0
 It is longer than a failover, and than the restart of a host actor that is full of databases.
 """
 RETRY_BACKOFF: Final = Backoff(0.1, 5.0)
+_MAX_RENAMES_FOLLOWED: Final = 4
+
+
+class DatabaseMatch(NamedTuple):
+    """A database that a pattern has selected, with its last known name. The pattern may be the end of a URL."""
+
+    pattern: str
+    name: str
+    database_id: str
+
+    @property
+    def target(self) -> str:
+        """The database's name or URL."""
+        return beside(self.pattern, self.name)
 
 
 async def count_matching_databases(pattern: str, token: str | None = None) -> int:
     """Return the number of databases whose names match a GLOB pattern. Raise `ParameterError` if none does."""
-    if is_url(pattern):
-        total = len(await asyncio.to_thread(api.list_databases, pattern, token=token))
-    else:  # the registry reads "" as "*"
-        total = (await api.fetch_database_list_page(pattern, "", 1)).total_matches if pattern else 0
+    admin, selected = await asyncio.to_thread(choose_admin, pattern, token)
+    # The registry reads "" as "*".
+    total = (await admin.send(ops.ListDatabases(selected, limit=1))).total if pattern else 0
     if not total:
         raise no_match_error(pattern)
     return total
@@ -58,42 +82,68 @@ def check_pattern(pattern: str, token: str | None) -> None:
         raise ParameterError("no pattern was given", "Write tenant-*, or end the URL with /db/tenant-*.")
 
 
-async def matching_databases(pattern: str, token: str | None) -> AsyncGenerator[DatabaseEntry | DatabaseUrl]:
-    """Yield the databases that match a pattern, which may be the end of a URL."""
-    if is_url(pattern):
-        for name in await asyncio.to_thread(api.list_databases, pattern, token=token):
-            yield DatabaseUrl(DatabaseUrl.parse(pattern).gateway, name)
-    else:
-        async for entry in iterate_databases_matching_glob(pattern):
-            yield entry
+async def matching_databases(pattern: str, token: str | None) -> list[DatabaseMatch]:
+    """Return the databases that match a pattern, in the order of their names."""
+    first = await _list_matches(pattern, token)
+    names, ids = {one.name for one in first}, {one.database_id for one in first}
+    # A listing has several pages, so it can miss a database if one is renamed or deleted meanwhile.
+    second = await _list_matches(pattern, token)
+    missed = [one for one in second if one.name not in names and one.database_id not in ids]
+    return sorted({one.database_id: one for one in (*first, *missed)}.values())
 
 
-async def open_match(match: DatabaseEntry | DatabaseUrl, token: str | None) -> AsyncDatabase:
-    """Return a handle for a database that `matching_databases` has yielded."""
-    if isinstance(match, DatabaseUrl):
-        return await with_retries(partial(api.connect_async, str(match), token=token))
-    return await api.open_database_from_entry(match)
+async def _list_matches(pattern: str, token: str | None) -> list[DatabaseMatch]:
+    admin, selected = await asyncio.to_thread(choose_admin, pattern, token)
+    found = (await admin.send(ops.ListDatabases(selected))).databases if pattern else ()
+    return [DatabaseMatch(pattern, one.name, one.database_id) for one in found]
 
 
-async def iterate_databases_matching_glob(
-    pattern: str, after: str = "", last: str | None = None
-) -> AsyncGenerator[DatabaseEntry]:
-    """Yield the databases that match a GLOB pattern, in name order, limited to `after` < name <= `last`."""
-    if is_url(pattern):
-        raise ParameterError("this operation needs a pattern of names, not a URL")
-    while True:
-        entries = (await api.fetch_database_list_page(pattern, after, DATABASES_PER_PAGE)).entries
-        if not entries:
-            return
-        for entry in entries:
-            if last is not None and entry.name > last:
-                return
-            yield entry
-        after = entries[-1].name
+async def open_match(match: DatabaseMatch, token: str | None) -> AsyncDatabase:
+    """Return a handle for a database. Raise `DatabaseNotFound` unless that database still has its name."""
+    database = await with_retries(partial(api.connect_async, match.target, token=token))
+    check_is_match(database, match)
+    return database
+
+
+def check_is_match(database: AsyncDatabase, match: DatabaseMatch) -> None:
+    """Raise `DatabaseNotFound` if a handle that was opened by name has reached a namesake."""
+    if database.executor.database_id != match.database_id:
+        raise DatabaseNotFound(match.name, database.executor.database_id)
+
+
+async def following_renames(
+    work: Callable[[DatabaseMatch], Awaitable[_ResultT]], match: DatabaseMatch, token: str | None
+) -> _ResultT:
+    """Run `work`. If it raises `DatabaseNotFound`, find the database by its id, and repeat the work under its new name.
+
+    Raises:
+        DatabaseNotFound: The database has been deleted, or has left the pattern of the token.
+        Unreachable: The database keeps changing its name.
+    """
+    for _ in range(1 + _MAX_RENAMES_FOLLOWED):
+        with contextlib.suppress(DatabaseNotFound):
+            return await work(match)
+        match = await with_retries(partial(_find_by_id, match, token))
+    raise Unreachable(f"database {match.name!r}", "it keeps being renamed")
+
+
+async def _find_by_id(match: DatabaseMatch, token: str | None) -> DatabaseMatch:
+    """Return a database's current name. If it was deleted and undeleted, it also has a new id."""
+    admin, _ = await asyncio.to_thread(choose_admin, match.pattern, token)
+    try:
+        info = await admin.send(ops.GetStatus(database=match.database_id))
+    except (
+        Unauthorized
+    ):  # a token for a pattern may not ask for a deleted id, and an authorizer may know only names
+        for one in await _list_matches(match.pattern, token):
+            if one.database_id == match.database_id:
+                return one
+        raise DatabaseNotFound(match.name) from None
+    return DatabaseMatch(match.pattern, info.name, info.database_id)
 
 
 async def map_databases_concurrently(
-    entries: AsyncGenerator[_DatabaseT],
+    entries: Iterable[_DatabaseT],
     work: Callable[[_DatabaseT], Coroutine[object, object, _ResultT]],
     concurrency: int,
 ) -> AsyncGenerator[_ResultT]:
@@ -111,7 +161,7 @@ async def map_databases_concurrently(
         return task.result()
 
     try:
-        async for entry in entries:
+        for entry in entries:
             running.append(asyncio.create_task(work(entry)))
             if len(running) >= concurrency:
                 yield await next_result()
@@ -121,7 +171,6 @@ async def map_databases_concurrently(
         for task in running:
             task.cancel()
         await asyncio.gather(*running, return_exceptions=True)
-        await entries.aclose()
 
 
 async def with_retries(attempt: Callable[[], Awaitable[_ResultT]]) -> _ResultT:

@@ -24,7 +24,12 @@ from django.db.models import signals
 from django.dispatch import Signal
 
 from raylite.client import api
-from raylite.client.matching import iterate_async_generator_blocking, no_match_error
+from raylite.client.matching import (
+    DatabaseMatch,
+    check_is_match,
+    iterate_async_generator_blocking,
+    no_match_error,
+)
 from raylite.integrations.dbapi.django_backend import changing_schema
 from raylite.integrations.dbapi.errors import translate_to_dbapi_errors
 from raylite.integrations.django_tenants.current import TEMPLATE, current_tenant, visiting
@@ -33,6 +38,7 @@ from raylite.integrations.migrations.frameworks import Attempt, roll_out_with_fr
 from raylite.integrations.migrations.report import MigrationReport, build_report
 from raylite.integrations.migrations.rollout import MigrationOutcome, check_parallel
 from raylite.protocol import limits
+from raylite.protocol.errors import ParameterError
 from raylite.router.remote.address import database_name
 
 
@@ -93,7 +99,7 @@ class MigrateCommand(migrate.Command):
 
 
 def migrate_tenant(
-    names: dict[str, str], labels: list[str], options: dict[str, Any], target: str, attempt: Attempt
+    names: dict[str, str], labels: list[str], options: dict[str, Any], match: DatabaseMatch, attempt: Attempt
 ) -> None:
     """Migrate one database. `names` has the NAME of each alias, because a test run changes those of the settings."""
     if not apps.ready:
@@ -101,11 +107,22 @@ def migrate_tenant(
             connections.settings[alias]["NAME"] = name
         django.setup()
     databases = configured_databases()
-    is_template = database_name(target) == database_name(databases.target(TEMPLATE))
+    name = (
+        TEMPLATE
+        if match.name == database_name(databases.target(TEMPLATE))
+        else databases.tenant_of(match.target)
+    )
+    if database_name(databases.target(name)) != match.name:
+        raise ParameterError(
+            f"the database was renamed to {match.name!r}, which is not the name of a tenant",
+            "It was not migrated. If it is still a tenant, rename it to match the NAME in DATABASES.",
+        )
+    check_is_match(databases.look_up(name).inner, match)
     _unload_migrations()
     command = MigrateCommand()
     command.attempt = attempt
-    with visiting(TEMPLATE if is_template else databases.tenant_of(target)):
+    with visiting(name) as visit:
+        visit.database_id = match.database_id
         try:
             call_command(command, *labels, database=tenant_alias(), interactive=False, verbosity=0, **options)
         except SystemExit:

@@ -20,6 +20,9 @@ from alembic.runtime.migration import MigrationContext, RevisionStep
 from alembic.script import ScriptDirectory
 from alembic.util import CommandError
 
+from raylite.client import api
+from raylite.client.matching import DatabaseMatch, check_is_match
+from raylite.client.sync import Database
 from raylite.integrations.migrations.frameworks import Attempt, raylite_cause
 from raylite.integrations.migrations.listeners import (
     count_listeners,
@@ -82,7 +85,7 @@ class AlembicRunner:
         self.token = token
         self.is_check = check
         self.source_id: str | None = None
-        run = _Run(self, None, "", Attempt(), None)
+        run = _Run(self, None, None, Attempt(), None)
         try:
             copy_context().run(run.run_env)
         except CommandError as error:
@@ -94,7 +97,9 @@ class AlembicRunner:
         self._source = run.source
         self._first_listeners = {os.getpid(): run.listeners}
 
-    def __call__(self, target: str, attempt: Attempt) -> None:
+    def __call__(self, match: DatabaseMatch, attempt: Attempt) -> None:
+        target = api.connect(match.target, token=self.token)
+        check_is_match(target.inner, match)
         while True:  # each round has at least one revision less to run
             if has_leftover_listeners():
                 attempt.needs_new_process = True
@@ -129,7 +134,7 @@ class _Run:
         self,
         runner: AlembicRunner,
         source: str | None,
-        target: str,
+        target: Database | None,
         attempt: Attempt,
         first_listeners: Listeners | None,
     ) -> None:
@@ -143,7 +148,6 @@ class _Run:
         self._redirection = Redirection(
             source,
             target,
-            runner.token,
             self._record_listeners,
             is_dry_run=runner.is_check or source is None,
             source_id=runner.source_id,

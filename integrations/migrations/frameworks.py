@@ -23,14 +23,15 @@ import cloudpickle
 from raylite.client import api
 from raylite.client.lifecycle import join_system_of_unpickled_handle
 from raylite.client.matching import (
+    DatabaseMatch,
+    following_renames,
     map_databases_concurrently,
     matching_databases,
     with_retries,
 )
 from raylite.integrations.migrations.rollout import MigrationOutcome
-from raylite.protocol.catalogue import DatabaseEntry
 from raylite.protocol.errors import DatabaseNotFound, Error
-from raylite.router.remote.address import DatabaseUrl, is_url
+from raylite.router.remote.address import is_url
 from raylite.runtime.platform.executor import run_in_daemon_thread
 from raylite.runtime.platform.green_threads import refuse_greenlets
 
@@ -60,8 +61,8 @@ class Attempt:
     cause: Error | None = None
 
 
-Migrate = Callable[[str, Attempt], None]
-"""Migrates the database that has a name or URL, and keeps the `Attempt` current."""
+Migrate = Callable[[DatabaseMatch, Attempt], None]
+"""Migrates a database, and keeps the `Attempt` current. Raises `DatabaseNotFound` if the database has lost its name."""
 
 
 async def roll_out_with_framework(
@@ -72,17 +73,17 @@ async def roll_out_with_framework(
     data_dir = "" if is_url(pattern) else (await run_in_daemon_thread(api.settings)).data_dir
     is_reachable = not (data_dir and api.uses_in_process_system())  # from other processes
     workers = [_Worker(migrate, data_dir, starts_here=parallel == 1) for _ in range(parallel * is_reachable)]
-    idle: list[Callable[[str], Attempt]] = [one.run for one in workers] or [partial(_run, migrate)]
+    idle: list[Callable[[DatabaseMatch], Attempt]] = [one.run for one in workers] or [partial(_run, migrate)]
 
-    async def migrate_on_idle_worker(match: DatabaseEntry | DatabaseUrl) -> MigrationOutcome:
+    async def migrate_on_idle_worker(match: DatabaseMatch) -> MigrationOutcome:
         run = idle.pop()
         try:
-            return await _migrate_with_retries(run, match)
+            return await _migrate_with_retries(run, match, token)
         finally:
             idle.append(run)
 
     outcomes = map_databases_concurrently(
-        matching_databases(pattern, token), migrate_on_idle_worker, len(idle)
+        await matching_databases(pattern, token), migrate_on_idle_worker, len(idle)
     )
     try:
         async with aclosing(outcomes):
@@ -94,29 +95,38 @@ async def roll_out_with_framework(
 
 
 async def _migrate_with_retries(
-    run: Callable[[str], Attempt], match: DatabaseEntry | DatabaseUrl
+    run: Callable[[DatabaseMatch], Attempt], match: DatabaseMatch, token: str | None
 ) -> MigrationOutcome:
     attempts: list[Attempt] = []
 
-    async def attempt() -> None:
-        target = str(match) if isinstance(match, DatabaseUrl) else match.name
-        attempts.append(latest := await run_in_daemon_thread(partial(run, target)))
+    async def attempt(current: DatabaseMatch) -> None:
+        attempts.append(latest := await run_in_daemon_thread(partial(run, current)))
         if latest.cause is not None and latest.is_repeatable:
             raise latest.cause
 
-    with suppress(Error):
-        await with_retries(attempt)
-    last = attempts[-1]
-    outcome = MigrationOutcome(match.name, [name for one in attempts for name in one.applied], last.pending)
-    if isinstance(last.cause, DatabaseNotFound) and last.cause.name == match.name and not last.cause.other:
+    async def migrate(current: DatabaseMatch) -> None:
+        if attempts and not attempts[-1].is_repeatable:  # it was renamed halfway, and the failure stands
+            return
+        with suppress(Error):
+            await with_retries(partial(attempt, current))
+        if isinstance(cause := attempts[-1].cause, DatabaseNotFound) and cause.name == current.name:
+            raise cause
+
+    outcome = MigrationOutcome(match.name)
+    try:
+        await following_renames(migrate, match, token)
+        outcome.error = attempts[-1].error
+    except DatabaseNotFound:
         outcome.was_database_deleted = True
-    elif last.error is not None:
-        outcome.pending_migrations = [last.running] if last.running else []
-        outcome.error = last.error
+    except Error as error:
+        outcome.error = type(error).__name__, str(error)
+    last = attempts[-1]
+    outcome.applied_migrations = [name for one in attempts for name in one.applied]
+    outcome.pending_migrations = [last.running] if outcome.error and last.running else last.pending
     return outcome
 
 
-def _run(migrate: Migrate, target: str) -> Attempt:
+def _run(migrate: Migrate, target: DatabaseMatch) -> Attempt:
     attempt = Attempt()
     try:
         migrate(target, attempt)
@@ -144,7 +154,7 @@ class _Worker:
         self._is_stopped = False
         self._process: Any = None
 
-    def run(self, target: str) -> Attempt:
+    def run(self, target: DatabaseMatch) -> Attempt:
         """Migrate a database. Its queries and transactions have time limits, but the migration's own code has none."""
         attempt = _run(self._migrate, target) if self._is_here else self._run_in_process(target)
         if attempt.needs_new_process and not self._is_stopped:
@@ -154,7 +164,7 @@ class _Worker:
             attempt.applied[:0] = applied
         return attempt
 
-    def _run_in_process(self, target: str) -> Attempt:
+    def _run_in_process(self, target: DatabaseMatch) -> Attempt:
         messages: list[object] = [target]
         if self._process is None:
             messages.insert(0, (self._data_dir, cloudpickle.dumps(self._migrate)))
@@ -200,7 +210,7 @@ def serve() -> None:
     if data_dir:
         join_system_of_unpickled_handle(data_dir)
     migrate: Any = cloudpickle.loads(pickled)
-    targets = queue.SimpleQueue[str]()  # the parent sends one at a time
+    targets = queue.SimpleQueue[DatabaseMatch]()  # the parent sends one at a time
 
     def receive() -> None:
         try:

@@ -18,6 +18,7 @@ from sqlalchemy import event, exc
 from sqlalchemy.pool import ConnectionPoolEntry
 
 from raylite import dbapi
+from raylite.client.sync import Database
 from raylite.integrations.dbapi.sqlalchemy_dialect import RayliteDialect
 from raylite.integrations.migrations.shared_transaction import SharedTransaction, SharingConnection
 from raylite.policies.session import FIRST_PRIMARY
@@ -43,8 +44,7 @@ class Redirection:
     def __init__(
         self,
         source: str | None,
-        target: str,
-        token: str | None,
+        target: Database | None,
         on_connect: Callable[[sqlalchemy.Connection], object],
         *,
         is_dry_run: bool,
@@ -56,7 +56,6 @@ class Redirection:
         self.transactions: dict[str, SharedTransaction] = {}
         self._source = source
         self._target = target
-        self._token = token
         self._on_connect = on_connect
         self._is_dry_run = is_dry_run
         self._renewed: set[ConnectionPoolEntry] = set()
@@ -87,8 +86,7 @@ class Redirection:
             if not is_raylite:  # its own method asks for temporary tables
                 dialect._get_table_pragma = partial(RayliteDialect._get_table_pragma, dialect)
                 self._cleanup.callback(vars(dialect).pop, "_get_table_pragma", None)
-            real = {"name": self._target, "token": self._token, "region": options.get("region")}
-            connection = self._connect_sharing(source, real, options)
+            connection = self._connect_sharing(source, {"name": self._target}, options)
         elif self._source is None and is_raylite:
             connection = self._connect_sharing(source, options, options)
         else:

@@ -7,10 +7,13 @@ table's unique index rejects a second copy. A rollout can therefore be killed, r
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Sequence
+from contextlib import aclosing
 from dataclasses import dataclass, field
 from functools import partial
 
 from raylite.client.matching import (
+    DatabaseMatch,
+    following_renames,
     map_databases_concurrently,
     matching_databases,
     open_match,
@@ -19,9 +22,7 @@ from raylite.client.matching import (
 from raylite.integrations.migrations import migrations
 from raylite.integrations.migrations.migrations import Migration
 from raylite.protocol import limits
-from raylite.protocol.catalogue import DatabaseEntry
 from raylite.protocol.errors import DatabaseNotFound, Error, ParameterError
-from raylite.router.remote.address import DatabaseUrl
 
 
 @dataclass(slots=True)
@@ -29,7 +30,7 @@ class MigrationOutcome:
     """The result of a migration rollout for one database.
 
     Attributes:
-        database: The database's name.
+        database: The database's name when the rollout began.
         applied_migrations: The migrations that this rollout applied.
         pending_migrations: The migrations that the database is still known to lack. After an error, the first one has
             failed.
@@ -53,18 +54,18 @@ class MigrationOutcome:
         self.is_over_limit = True
 
 
-def roll_out_migrations(
+async def roll_out_migrations(
     pattern: str, staged: Sequence[Migration], parallel: int, *, apply: bool, token: str | None = None
 ) -> AsyncGenerator[MigrationOutcome]:
     """Apply the pending migrations to each database that matches `pattern`, and yield each database's result.
 
     Without `apply`, only find the pending migrations.
     """
-    return map_databases_concurrently(
-        matching_databases(pattern, token),
-        partial(_migrate_database, staged=staged, apply=apply, token=token),
-        parallel,
-    )
+    migrate = partial(_migrate_database, staged=staged, apply=apply, token=token)
+    matches = await matching_databases(pattern, token)
+    async with aclosing(map_databases_concurrently(matches, migrate, parallel)) as outcomes:
+        async for outcome in outcomes:
+            yield outcome
 
 
 def check_parallel(parallel: int) -> None:
@@ -76,11 +77,12 @@ def check_parallel(parallel: int) -> None:
 
 
 async def _migrate_database(
-    entry: DatabaseEntry | DatabaseUrl, staged: Sequence[Migration], *, apply: bool, token: str | None
+    match: DatabaseMatch, staged: Sequence[Migration], *, apply: bool, token: str | None
 ) -> MigrationOutcome:
-    outcome = MigrationOutcome(entry.name)
-    try:
-        database = await open_match(entry, token)
+    outcome = MigrationOutcome(match.name)
+
+    async def migrate(current: DatabaseMatch) -> None:
+        database = await open_match(current, token)
         missing, outcome.warnings = await with_retries(
             partial(migrations.select_pending_migrations, database, staged)
         )
@@ -94,6 +96,9 @@ async def _migrate_database(
             ):
                 outcome.applied_migrations.append(migration.name)
             outcome.pending_migrations.remove(migration.name)
+
+    try:
+        await following_renames(migrate, match, token)
     except DatabaseNotFound:
         outcome.was_database_deleted = True
     except Error as error:

@@ -1,4 +1,4 @@
-"""Runs one read-only query on a range of databases, and packs the rows into chunks of bounded size. Needs no Ray."""
+"""Runs one read-only query on some databases, and packs the rows into chunks of bounded size. Needs no Ray."""
 
 from __future__ import annotations
 
@@ -9,23 +9,22 @@ from typing import Final
 
 import msgspec
 
-from raylite.client import api
 from raylite.client.execution.executors import PrimaryExecutor
 from raylite.client.execution.parameters import resolve_timeout_seconds
 from raylite.client.execution.results import response_or_raise
 from raylite.client.matching import (
-    count_matching_databases,
+    DatabaseMatch,
+    following_renames,
     iterate_async_generator_blocking,
-    iterate_databases_matching_glob,
     map_databases_concurrently,
+    matching_databases,
+    no_match_error,
     open_match,
     with_retries,
 )
 from raylite.integrations.ray_data.schema import FanOutSummary, check_distinct_column_names
-from raylite.protocol.catalogue import DatabaseEntry
 from raylite.protocol.errors import DatabaseNotFound, Error
 from raylite.protocol.query import Mode, Query, Rows, Statement, Value
-from raylite.router.remote.address import DatabaseUrl
 
 MAX_RESULT_CHUNK_BYTES: Final = 4 << 20
 """The maximum size of the encoded rows in one `EncodedResultChunk`, unless a single row is larger.
@@ -50,16 +49,6 @@ class FanOutQuery(msgspec.Struct, frozen=True):
     skip_failed_databases: bool = False
 
 
-class DatabaseNameRange(msgspec.Struct, frozen=True):
-    """The database names that sort after `start_exclusive`, up to and including `end_inclusive`.
-
-    If `end_inclusive` is None, the range has no upper bound.
-    """
-
-    start_exclusive: str
-    end_inclusive: str | None
-
-
 class RowsFromOneDatabase(msgspec.Struct, frozen=True, array_like=True):
     """A consecutive slice of the rows that one database returned."""
 
@@ -80,28 +69,20 @@ class EncodedResultChunk(msgspec.Struct, frozen=True):
     encoded_rows: bytes
 
 
-async def split_into_name_ranges(pattern: str, parallelism: int) -> list[DatabaseNameRange]:
-    """Split the names of the matching databases into at most `parallelism` ranges of about equal size.
+async def split_among_tasks(pattern: str, parallelism: int) -> list[list[DatabaseMatch]]:
+    """Split the matching databases into at most `parallelism` shares of about equal size.
 
     Raises:
         ParameterError: No database name matches the pattern.
     """
-    total = await count_matching_databases(pattern)
-    tasks = max(1, min(parallelism, total // MIN_DATABASES_PER_TASK))
-    found: set[str] = set()
-    for index in range(1, tasks):
-        page = await api.fetch_database_list_page(pattern, "", 1, total * index // tasks - 1)
-        found.update(entry.name for entry in page.entries)
-    bounds = sorted(found)
-    return [
-        DatabaseNameRange(after, last) for after, last in zip(["", *bounds], [*bounds, None], strict=True)
-    ]
+    if not (matches := await matching_databases(pattern, None)):
+        raise no_match_error(pattern)
+    tasks = max(1, min(parallelism, len(matches) // MIN_DATABASES_PER_TASK))
+    return [matches[index::tasks] for index in range(tasks)]
 
 
-def query_databases_in_name_range(
-    fan_out: FanOutQuery, names: DatabaseNameRange
-) -> Generator[EncodedResultChunk]:
-    """Query the databases in a range of names, and yield their rows as chunks. The last one may have no rows.
+def query_databases(fan_out: FanOutQuery, matches: Sequence[DatabaseMatch]) -> Generator[EncodedResultChunk]:
+    """Query one task's share of the databases, and yield their rows as chunks. The last one may have no rows.
 
     A database's error is recorded in a chunk's summary instead of being raised. The remaining databases
     are then left out, unless `fan_out.skip_failed_databases` is set.
@@ -109,12 +90,9 @@ def query_databases_in_name_range(
     summary = FanOutSummary()
     pieces = list[msgspec.Raw]()
     size = 0
-    entries = iterate_databases_matching_glob(
-        fan_out.database_name_pattern, names.start_exclusive, names.end_inclusive
-    )
     with closing(
         iterate_async_generator_blocking(
-            map_databases_concurrently(entries, partial(query_database, fan_out), CONCURRENT_QUERIES_PER_TASK)
+            map_databases_concurrently(matches, partial(query_database, fan_out), CONCURRENT_QUERIES_PER_TASK)
         )
     ) as results:
         for database, result in results:
@@ -143,9 +121,9 @@ def decode_rows(encoded: bytes) -> list[RowsFromOneDatabase]:
 
 
 async def query_database(
-    fan_out: FanOutQuery, match: DatabaseEntry | DatabaseUrl, token: str | None = None
+    fan_out: FanOutQuery, match: DatabaseMatch, token: str | None = None
 ) -> tuple[str, Rows | Error]:
-    """Return a database's name, and its rows or its error."""
+    """Return the name under which a database was selected, and its rows or its error."""
 
     async def attempt(executor: PrimaryExecutor) -> Rows:
         seconds = resolve_timeout_seconds(
@@ -159,8 +137,11 @@ async def query_database(
         check_distinct_column_names(rows.columns)
         return rows
 
+    async def run(current: DatabaseMatch) -> Rows:
+        return await with_retries(partial(attempt, (await open_match(current, token)).executor))
+
     try:
-        return match.name, await with_retries(partial(attempt, (await open_match(match, token)).executor))
+        return match.name, await following_renames(run, match, token)
     except Error as error:
         return match.name, error
 

@@ -16,12 +16,12 @@ import ray.data
 from ray.data.block import BlockMetadata
 from ray.data.datasource import Datasource, ReadTask
 
+from raylite.client.matching import DatabaseMatch
 from raylite.integrations.ray_data.dataset import rows_to_arrow_table
 from raylite.integrations.ray_data.fan_out import (
-    DatabaseNameRange,
     FanOutQuery,
     decode_rows,
-    query_databases_in_name_range,
+    query_databases,
 )
 from raylite.integrations.ray_data.partitions import TypedResultColumn
 from raylite.integrations.ray_data.schema import FanOutSummary
@@ -29,12 +29,12 @@ from raylite.protocol.query import Value
 
 
 class FanOutSource(Datasource):
-    """A Ray datasource that queries many databases, with one read task for each range of database names."""
+    """A Ray datasource that queries many databases, with one read task for each share of them."""
 
-    def __init__(self, fan_out: FanOutQuery, ranges: Sequence[DatabaseNameRange]) -> None:
+    def __init__(self, fan_out: FanOutQuery, shares: Sequence[Sequence[DatabaseMatch]]) -> None:
         super().__init__()  # type: ignore[no-untyped-call] # Ray leaves it untyped
         self._query = fan_out
-        self._ranges = ranges
+        self._shares = shares
 
     def get_name(self) -> str:
         """Return the name that Ray's progress bars and dashboard show."""
@@ -45,21 +45,21 @@ class FanOutSource(Datasource):
         return None
 
     def get_read_tasks(self, parallelism: int, *_: Any, **__: Any) -> list[ReadTask]:
-        """Return one Ray read task for each range of database names."""
+        """Return one Ray read task for each share of the databases."""
         metadata = BlockMetadata(num_rows=None, size_bytes=None, input_files=None, exec_stats=None)
-        return [ReadTask(partial(read_result_chunks, self._query, names), metadata) for names in self._ranges]
+        return [ReadTask(partial(read_result_chunks, self._query, one), metadata) for one in self._shares]
 
 
 def execute(
-    fan_out: FanOutQuery, ranges: Sequence[DatabaseNameRange], options: dict[str, Any]
+    fan_out: FanOutQuery, shares: Sequence[Sequence[DatabaseMatch]], options: dict[str, Any]
 ) -> tuple[ray.data.Dataset, FanOutSummary]:
-    """Run the query on all ranges of databases as Ray tasks.
+    """Run the query on all shares of databases as Ray tasks.
 
     Return a materialized dataset of encoded result chunks, and the merged summary of all databases.
     """
-    source = FanOutSource(fan_out, ranges)
+    source = FanOutSource(fan_out, shares)
     chunks: ray.data.Dataset = ray.data.read_datasource(
-        source, override_num_blocks=len(ranges), **options
+        source, override_num_blocks=len(shares), **options
     ).materialize()
     summary = FanOutSummary()
     for row in _map_arrow_blocks(chunks, _select_fan_out_summary_column, options).iter_rows():
@@ -79,9 +79,9 @@ def result_chunks_to_row_dataset(
     return _map_arrow_blocks(chunks, partial(result_chunks_to_arrow_tables, columns), options)
 
 
-def read_result_chunks(fan_out: FanOutQuery, names: DatabaseNameRange) -> Iterator[pa.Table]:
-    """Query one range of databases, and yield each encoded result chunk as a one-row Arrow table."""
-    for chunk in query_databases_in_name_range(fan_out, names):
+def read_result_chunks(fan_out: FanOutQuery, matches: Sequence[DatabaseMatch]) -> Iterator[pa.Table]:
+    """Query one share of databases, and yield each encoded result chunk as a one-row Arrow table."""
+    for chunk in query_databases(fan_out, matches):
         arrays = [pa.array([one], pa.large_binary()) for one in (chunk.encoded_summary, chunk.encoded_rows)]
         yield pa.Table.from_arrays(arrays, ["summary", "pieces"])
 

@@ -28,7 +28,7 @@ async def collect(
     errors: dict[str, Error] = {}
     count = size = 0
     results = map_databases_concurrently(
-        matching_databases(fan_out.database_name_pattern, token),
+        await matching_databases(fan_out.database_name_pattern, token),
         partial(query_database, fan_out, token=token),
         min(concurrency, limits.URL_CLIENT_QUERIES),
     )

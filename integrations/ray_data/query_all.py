@@ -20,7 +20,7 @@ from raylite.integrations.ray_data import fan_out_result
 from raylite.integrations.ray_data.fan_out import (
     CONCURRENT_QUERIES_PER_TASK,
     FanOutQuery,
-    split_into_name_ranges,
+    split_among_tasks,
 )
 from raylite.protocol.errors import Error, NotAllowed, ParameterError
 from raylite.protocol.errors.extras import require_extra
@@ -58,7 +58,8 @@ def query_all(
     needs no Ray, and can have the default `result_rows` and `result_bytes` in all.
 
     Each database is read in one snapshot, which includes every write acknowledged before the call. There is no common
-    snapshot across databases. A database that is created or deleted during the call may be left out.
+    snapshot across databases. A database that is created or deleted during the call may be left out. One that is
+    renamed is read, and keeps its earlier name in the result.
 
     Columns are matched by name, and a column that a database does not return is NULL in that database's rows. In a
     Dataset, each column must have one type in all databases, but NULL fits any type, and integers and reals may mix.
@@ -122,11 +123,11 @@ def query_all(
             "calling `raylite.query_all` with `raylite.local()`",
             "Ray tasks cannot reach a local system. Use `raylite.init()` instead.",
         )
-    ranges = background.run(split_into_name_ranges(pattern, parallelism))
+    shares = background.run(split_among_tasks(pattern, parallelism))
 
     from raylite.integrations.ray_data import fan_out_dataset  # noqa: PLC0415 - Ray Data is an extra, and slow to import
 
-    chunks, summary = fan_out_dataset.execute(fan_out, ranges, options)
+    chunks, summary = fan_out_dataset.execute(fan_out, shares, options)
     _raise_or_warn_about_failures(
         summary.decode_errors_by_database(), skip=skip_failed and bool(summary.columns)
     )

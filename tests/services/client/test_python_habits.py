@@ -9,7 +9,7 @@ import pytest
 
 import raylite
 from raylite import dbapi
-from raylite.client import catalogue
+from raylite.runtime.ports import listing
 
 
 @pytest.fixture(scope="module")
@@ -69,7 +69,7 @@ def test_traceback_of_an_sql_error_omits_the_event_loop(shop):
 
 
 def test_databases_are_listed_across_pages_and_deleted(shop, monkeypatch):
-    monkeypatch.setattr(catalogue, "DATABASES_PER_PAGE", 1)
+    monkeypatch.setattr(listing, "DATABASES_PER_LISTING_PAGE", 1)
     raylite.connect("other", create=True)
     assert raylite.list_databases() == ["other", "shop"]
     assert (raylite.list_databases("s*"), raylite.list_databases("")) == (["shop"], [])

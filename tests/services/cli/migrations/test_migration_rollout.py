@@ -16,6 +16,7 @@ from raylite.integrations.migrations.rollout import roll_out_migrations
 from raylite.policies.backoff import Backoff
 from raylite.protocol.errors import OutcomeUnknown, Overloaded
 from raylite.router.background import background
+from raylite.runtime.ports import listing
 
 TENANTS = ["tenant-a", "tenant-b", "tenant-c"]
 
@@ -34,7 +35,7 @@ def folder(system, tmp_path, monkeypatch):
     for name in TENANTS:
         raylite.connect(name).exec("DROP TABLE IF EXISTS log; DROP TABLE IF EXISTS d1_migrations")
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(matching, "DATABASES_PER_PAGE", 2)
+    monkeypatch.setattr(listing, "DATABASES_PER_LISTING_PAGE", 2)
     monkeypatch.setattr(matching, "RETRY_BACKOFF", Backoff(0.001, 0.01))
     made = tmp_path / "migrations"
     made.mkdir()
@@ -228,16 +229,12 @@ def test_down_migration_is_skipped_with_one_warning(folder):
 def test_concurrency_is_bounded():
     started = []
 
-    async def entries():
-        for number in range(10):
-            yield number
-
     async def work(number):
         started.append(number)
         return number
 
     results = matching.iterate_async_generator_blocking(
-        matching.map_databases_concurrently(entries(), work, 3)
+        matching.map_databases_concurrently(range(10), work, 3)
     )
     for consumed, _ in enumerate(results):
         assert len(started) == min(10, consumed + 3)

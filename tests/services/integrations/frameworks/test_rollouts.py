@@ -8,6 +8,7 @@ import pytest
 from tests.services.integrations.frameworks.projects import RAYLITE
 
 import raylite
+from raylite.protocol import limits
 
 LOSE_THE_FIRST_ATTEMPT = """
 if body == "flaky!" and not os.path.exists("failed"):
@@ -44,6 +45,56 @@ def test_failures_are_rolled_back_and_reported_and_a_second_run_resumes(project)
     assert [*map(len, project.migrate("--parallel=1")["applied"].values())] == [0, 1, 1, 0]
     assert project.bodies(tenants) == ["a!", "a!", "crash!", "flaky!"]
     assert good.execute("SELECT * FROM child").rows == [(1,)]
+
+
+RENAME = """
+if body == "renames!" and not os.path.exists("renamed"):
+    open("renamed", "w").close()
+    raylite = __import__("raylite")
+    url = os.environ["RAYLITE_URL"] + "/db/"
+    raylite.rename_database(url + "tenant-001", "tenant-000-b")
+    raylite.rename_database(url + "spare", "tenant-001")
+    raylite.rename_database(url + "tenant-002", "former")
+    raylite.delete_database(url + "tenant-003")
+"""
+
+
+@pytest.mark.slow
+def test_renamed_tenant_is_followed_and_its_namesake_is_spared(project):
+    first, *_ = project.create_tenants(4)
+    first.fork("spare")
+    first.execute(f"UPDATE {project.table} SET body = 'renames'")
+    project.add_migration(RENAME)
+    is_django = project.template != "template"  # it can migrate only a database with a tenant's name
+    report = project.migrate("--parallel=1", status=int(is_django))
+    assert report["applied"]["tenant-001"] == [project.second_name]
+    assert (report["deleted"], [*report["failed"]]) == (["tenant-003"], ["tenant-002"] * is_django)
+    bodies = project.bodies(map(raylite.connect, ["tenant-000-b", "tenant-001", "former"]))
+    assert bodies == ["a!", "a", "a" if is_django else "a!"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("atomic", [True, False])
+def test_rename_during_a_migration_repeats_it_only_if_it_was_rolled_back(project, monkeypatch, atomic):
+    monkeypatch.setattr(limits, "DRAIN_TRANSACTION_SECONDS", 0.05)
+    [tenant] = project.create_tenants(1)
+    tenant.fork("spare")
+    tenant.execute(f"UPDATE {project.table} SET body = 'renames'")
+    project.add_migration(
+        """
+if body == "renames!" and not os.path.exists("renamed"):
+    open("renamed", "w").close()
+    raylite, url = __import__("raylite"), os.environ["RAYLITE_URL"] + "/db/"
+    raylite.rename_database(url + "tenant-000", "tenant-new")
+    raylite.rename_database(url + "spare", "tenant-000")
+    sql("SELECT 1")
+""",
+        atomic=atomic,
+    )
+    report = project.migrate("--parallel=2", status=int(not atomic))
+    assert (report["deleted"], [*report["failed"]]) == ([], [] if atomic else ["tenant-000"])
+    tenants = [*map(raylite.connect, ["tenant-new", "tenant-000"])]
+    assert (project.bodies(tenants), has_rank(project, tenants)) == (["renames!", "a"], [True, False])
 
 
 @pytest.mark.release

@@ -75,7 +75,7 @@ def query(*arguments, **options):
 @pytest.mark.slow
 @pytest.mark.parametrize("parallelism", [1, 2, 64])
 def test_each_database_is_read_once(parallelism):
-    assert len(background.run(fan_out.split_into_name_ranges("tenant-*", parallelism))) == min(parallelism, 5)
+    assert len(background.run(fan_out.split_among_tasks("tenant-*", parallelism))) == min(parallelism, 5)
     found = query("tenant-*", "SELECT ? AS n", [7], parallelism=parallelism)
     assert found.to_pydict() == {"database": [*VALUES, "tenant-e"], "n": [7] * 5}
 
@@ -150,14 +150,15 @@ def test_failure_names_the_database_or_is_skipped():
 
 def test_deleted_database_is_left_out(monkeypatch):
     raylite.connect("tenant-gone", create=True)
-    open_entry = api.open_database_from_entry
+    open_match = fan_out.open_match
 
-    async def delete_first(entry):
-        if entry.name == "tenant-gone":
-            await process.peers.registry_proxy(60).delete(entry.name)
-        return await open_entry(entry)
+    async def open_and_delete(match, token):
+        database = await open_match(match, token)
+        if match.name == "tenant-gone":
+            await process.peers.registry_proxy(60).delete(match.name)
+        return database
 
-    monkeypatch.setattr(api, "open_database_from_entry", delete_first)
+    monkeypatch.setattr(fan_out, "open_match", open_and_delete)
     monkeypatch.setattr(limits, "CONFIRM_SECONDS", 0.01)
     assert query("tenant-[ag]*", "SELECT 1")["database"].to_pylist() == ["tenant-a"]
 
