@@ -192,8 +192,9 @@ class _Restore:
     ) -> RestoredBackup:
         """Restore what exists or can be undeleted in the catalogue of the backup that began at `began_us`."""
         transfer = self._transfer
-        retention_us = 1e6 * (catalogue.retention_seconds or retention_seconds)
-        purged_until_us = max(began_us, catalogue.time_us) - retention_us
+        # The original's retention says what it had purged, whatever the new system's is.
+        seconds = catalogue.retention_seconds or catalogue.choose_retention_seconds(retention_seconds)
+        purged_until_us = max(began_us, catalogue.time_us) - 1e6 * seconds
         deleted = {one for one, time_us in catalogue.deleted_us.items() if time_us > purged_until_us}
         kept = catalogue.database_ids | (deleted - catalogue.erased_ids)
         ancestry = Ancestry(kept, frozenset(catalogue.deleted_us))

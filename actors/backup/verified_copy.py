@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -59,7 +59,6 @@ class _BackupView:
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        self.path_or_url = store.path_or_url
         self.downloaded: dict[str, bytes] = {}
         self.unusable = set[str]()
 
@@ -73,17 +72,8 @@ class _BackupView:
         listed = self._store.list(prefix, after, one_page=one_page and not self.unusable)
         return [one for one in listed if one.name not in self.unusable]
 
-    def put(self, name: str, data: bytes) -> bool:
-        raise NotImplementedError
-
-    def ensure_object_durable(self, name: str) -> None:
-        raise NotImplementedError
-
-    def delete(self, name: str) -> None:
-        raise NotImplementedError
-
-    def now(self) -> float:
-        raise NotImplementedError
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._store, name)
 
 
 class VerifiedCopy:

@@ -106,6 +106,7 @@ def plan_system(
     saved = read_saved_catalogue(archive, Bookmark.parse(rebuilt.bookmark), directory.path)
     # The nodes' options may be those of another system, so they only supply what cold storage lacks.
     left = max((one.options for one in held), key=lambda one: one.revision)
+    # With the recorded jurisdictions, a system that starts from a copy would take over the original's stores.
     config = msgspec.structs.replace(saved.config or left.config, jurisdictions=left.config.jurisdictions)
     options = StoredOptions(
         max(left.revision + 1, wall_us()),

@@ -30,7 +30,7 @@ class SavedCatalogue(msgspec.Struct, frozen=True):
         deleted_us: When each database with a tombstone was deleted, by id.
         erased_ids: The databases whose erasure has begun.
         retention_seconds: The system's retention, or 0 before format 8.
-        config: The system's settings without its jurisdictions, or None before format 8.
+        config: The system's settings, or None before format 8.
     """
 
     time_us: int

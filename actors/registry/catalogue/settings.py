@@ -15,9 +15,6 @@ from raylite.protocol.system import Settings
 
 async def record_settings(run: SqlStatementRunner, settings: Settings) -> None:
     """Store the retention and the settings, unless the catalogue has them already."""
-    changed = non_default_settings(settings.config)
-    # A system that is restored from a copy would take over the original's stores.
-    changed.pop("jurisdictions", None)
-    row = settings.retention_seconds, msgspec.json.encode(changed).decode()
+    row = settings.retention_seconds, msgspec.json.encode(non_default_settings(settings.config)).decode()
     if row not in map(tuple, await run("SELECT retention_seconds, changed FROM settings")):
         await run("INSERT OR REPLACE INTO settings VALUES (1, ?, ?)", *row)

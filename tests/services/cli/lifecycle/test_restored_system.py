@@ -9,7 +9,7 @@ from tests.services.cli.lifecycle.backup_site import DAY, Site, read, registry
 from tests.services.local_cli import cli, refusal
 
 import raylite
-from raylite.actors.backup import taking
+from raylite.actors.backup import restoring, taking
 from raylite.actors.cluster import recovery
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.erasure import erase_archive
@@ -100,7 +100,7 @@ def test_store_without_settings_needs_a_retention_until_its_system_is_upgraded(s
     with without_recorded_settings(), site.running():
         site.write("shop", 1)
         site.back_up()
-    assert "Add --retention" in refusal("restore", site.backup, "--data", site.folder / "restored")
+    assert "Add --retention" in site.restore(status=3)
     with pytest.raises(ParameterError, match="Add --retention"):
         recovery.begin_recovery_from_cold_storage(
             DataDirectory(site.folder / "restored"), str(site.data / "cold"), []
@@ -284,6 +284,35 @@ def test_flipped_bit_fails_the_restore_of_its_database(site, folder, key, monkey
     output = site.restore(status=1)
     assert f"shop ({site.ids['shop']}): not recovered" in output
     assert site.rows == {"blog": [1], "shop": Corrupt}
+
+
+@slow
+def test_flipped_bit_in_a_jurisdiction_s_backup_fails_the_restore(site):
+    with site.running(jurisdictions=f"eu=local@{site.folder}/eu"):
+        raylite.create_database("patients", jurisdiction="eu")
+        site.write("patients", 1, 2, 3)
+        site.back_up()
+        cli("backup", site.folder / "eu-backup", "--data", site.data, "--jurisdiction", "eu")
+    cli("cold", "copy", site.folder / "eu-backup", new := site.folder / "eu-new")
+    flip_bit(min(one for one in objects(site, "patients", "eu-new") if "log" in one.parts))
+    with patch("tests.services.cli.lifecycle.backup_site.read"):
+        output = site.restore("--jurisdiction", f"eu=local@{new}", status=1)
+    assert f"patients ({site.ids['patients']}): not recovered" in output
+
+
+@slow
+def test_repeated_restore_of_a_store_without_settings_guesses_no_retention(site):
+    with without_recorded_settings(), site.running(jurisdictions=f"eu=local@{site.folder}/eu"):
+        raylite.create_database("gone", jurisdiction="eu")
+        site.write("gone", 1)
+        raylite.delete_database("gone")
+        site.back_up()
+        cli("backup", site.folder / "eu-backup", "--data", site.data, "--jurisdiction", "eu")
+    cli("cold", "copy", site.folder / "eu-backup", new := site.folder / "eu-new")
+    with patch.object(restoring, "restore_jurisdiction", side_effect=Unreachable("the copy", "503")):
+        site.restore("--jurisdiction", f"eu=local@{new}", "--retention", 30, status=None)
+    assert "Add --retention" in site.restore("--jurisdiction", f"eu=local@{new}", status=3)
+    assert objects(site, "gone", "eu-new")
 
 
 @slow
