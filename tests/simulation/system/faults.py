@@ -25,6 +25,8 @@ WAKING = ("registry killed", "bucket away", "bucket refuses", "bucket slow")
 OF_HOSTS = ("guest crashed", "host killed", "host stopped")
 DRAINS = 0.3
 """The share of runs with harmful faults in which nodes are also drained."""
+REORDERS = 0.3
+"""The share of runs with harmful faults, and with faults of the bucket, in which it also reorders requests."""
 DISKS = 2
 """At most so many followers lose what they have: more than two of five may lose acknowledged writes."""
 
@@ -85,6 +87,11 @@ class Faults:
         draining = Random(f"drains {self._system.seed}")
         if not {*kinds} <= {*HARMLESS} and draining.random() < DRAINS:
             self._drains = self._system.driver("drainer", "enam").start(self._drain_nodes(draining))
+        reordering = Random(f"reordering {self._system.seed}")
+        has_bucket_faults = any(kind.startswith("bucket") for kind in kinds)
+        if has_bucket_faults and not {*kinds} <= {*HARMLESS} and reordering.random() < REORDERS:
+            self._system.bucket.reordering = reordering
+            self.happened["bucket reorders"] += 1
         others = [kind for kind in kinds if kind in self._kinds] or ["follower killed"]
         for _ in range(times):
             await asyncio.sleep(self._chance.uniform(0.05, 2.5))
@@ -99,7 +106,7 @@ class Faults:
             self._drains.cancel()
         system.drains.clear()
         system.network.heal()
-        system.bucket.error, system.bucket.seconds = None, 0.02
+        system.bucket.error, system.bucket.seconds, system.bucket.reordering = None, 0.02, None
         for node in system.nodes.values():
             if not node.up:
                 system.power_on(node.name)

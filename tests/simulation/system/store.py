@@ -1,9 +1,12 @@
-"""A bucket behind the port to object stores: it can be away, refuse, hang, or be out of some nodes' reach."""
+"""A bucket behind the port to object stores: it can be away, refuse, hang, reorder, or be out of some nodes' reach."""
 
 from __future__ import annotations
 
+import contextvars
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Iterator, MutableMapping
+from random import Random
+from typing import TypeVar
 
 from greenlet import getcurrent
 from tests.simulation.system.loop import Device, Loop, running
@@ -15,6 +18,13 @@ from raylite.protocol.errors import Error, Unreachable
 ADDRESS = "simulated://bucket"
 LISTED_OBJECT_BYTES = 300
 """What one object adds to the response to a listing."""
+LATE_WRITES, LATE_READS = 0.5, 0.03
+"""While a bucket reorders, these shares of the requests are late, by up to `Bucket.late_seconds`.
+
+Many late writes keep a view current for long, and a rare late read makes one stale. Equal shares find fewer races.
+"""
+
+ResultT = TypeVar("ResultT")
 
 
 class Objects(MutableMapping[str, tuple[bytes, float]]):
@@ -54,6 +64,7 @@ class Bucket:
 
     request_seconds = 0.0002
     bytes_per_second = 100e6
+    late_seconds = 2.0
 
     def __init__(self, loop: Loop, clock: Callable[[], float], address: str = ADDRESS) -> None:
         self.path_or_url = address
@@ -67,47 +78,64 @@ class Bucket:
         """The nodes whose requests get no response until the store's timeout."""
         self.round_trips: dict[str, float] = {}
         """The seconds that a request from each distant node takes in addition."""
+        self.reordering: Random | None = None
+        """If it is set, it chooses the requests that are late, so that whole series of others overtake them."""
         self.objects = Objects()
         self._loop, self._clock = loop, clock
 
     def put(self, name: str, data: bytes) -> bool:
         self._wait()
         self._serve(len(data))
-        is_new = name not in self.objects
-        self.objects.setdefault(name, (bytes(data), self._clock()))
+        new = (bytes(data), self._clock())
+        is_new = self._arrive(lambda: self.objects.setdefault(name, new) is new, LATE_WRITES)
         self._wait()
         return is_new
 
     def ensure_object_durable(self, name: str) -> None:
         self._wait()
         self._serve()
+        self._arrive(lambda: None)
 
     def read(self, name: str, first: int = 0, size: int | None = None) -> bytes | None:
         self._wait()
-        found = self.objects.get(name)
+        found = self._arrive(lambda: self.objects.get(name))
         data = found and found[0][first : None if size is None else first + size]
         self.bytes_read += len(data or b"")
         self._serve(len(data or b""))
         return data
 
     def list(self, prefix: str, after: str = "", *, one_page: bool = False) -> list[ObjectInfo]:
+        def look() -> list[ObjectInfo]:
+            names = self.objects.names(f"{prefix}/" if prefix else "", after)
+            page = names[:PAGE_OBJECTS] if one_page else names
+            return [ObjectInfo(name, len(self.objects[name][0]), self.objects[name][1]) for name in page]
+
         self._wait()
-        names = self.objects.names(f"{prefix}/" if prefix else "", after)[
-            : PAGE_OBJECTS if one_page else None
-        ]
-        listed = [ObjectInfo(name, len(self.objects[name][0]), self.objects[name][1]) for name in names]
+        listed = self._arrive(look)
         self._serve(LISTED_OBJECT_BYTES * len(listed))
         return listed
 
     def delete(self, name: str) -> None:
         self._wait()
         self._serve()
-        self.objects.pop(name, None)
+        self._arrive(lambda: self.objects.pop(name, None), LATE_WRITES)
 
     def now(self) -> float:
         self._wait()
         self._serve()
         return self._clock()
+
+    def _arrive(self, effect: Callable[[], ResultT], late_share: float = LATE_READS) -> ResultT:
+        """Let a request take effect. A late one does so even if its process has been stopped or killed since."""
+        chance = self.reordering
+        if chance is None or getcurrent() is self._loop.hub or chance.random() >= late_share:
+            return effect()
+        seconds, results = chance.uniform(0, self.late_seconds), []
+        arrival = chance.choice((seconds, seconds, 0.0))  # if the response is late instead, it is stale
+        self._loop.call_later(arrival, lambda: results.append(effect()), context=contextvars.Context())
+        while not results:
+            self._loop.park(seconds)
+        return results[0]
 
     def _serve(self, size: int = 0) -> None:
         self.requests += 1

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import inspect
 import os
@@ -18,6 +19,7 @@ import pytest
 from tests.simulation.system import (
     test_calls,
     test_cold_storage,
+    test_erasure_races,
     test_feed,
     test_followers,
     test_hibernation,
@@ -30,6 +32,7 @@ from tests.simulation.system.checker import CheckFailed, checker
 from tests.unit.actors.writer import test_file as primary_file
 from tests.unit.actors.writer.test_file import Copy
 
+from raylite.actors.cold import erasure
 from raylite.actors.core.leader import MembershipChange
 from raylite.actors.core.log import StoredLog
 from raylite.actors.core.log_effects import StoreInitialMembers
@@ -43,6 +46,7 @@ from raylite.actors.primary.archiving import ArchiveManager
 from raylite.actors.primary.dispatcher import QueryDispatcher
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.followers.bootstrap import LogBootstrapper, log_start_after_fork_or_recovery
+from raylite.actors.registry.lifecycle.removal import ColdStorageRemover
 from raylite.actors.registry.repair.audit import FollowerLogAudit
 from raylite.actors.replica import database as replica_copy
 from raylite.actors.scheduler.read_pool import ReadPool
@@ -305,6 +309,32 @@ def _replays_discarded_recordings(patch: Patch) -> None:
     )
 
 
+def _deletes_segments_for_listed_ones(patch: Patch) -> None:
+    def trim(archive: Any) -> None:
+        tails = erasure._read_inherited_tails(archive)
+        ranges = [one for tail in tails for one in archive.find_inherited_ranges(tail)]
+        kept = set()
+        for segment in dict.fromkeys(one.segment for one in ranges):
+            after = min(one.after_position for one in ranges if one.segment == segment)
+            last = max(one.last_position for one in ranges if one.segment == segment)
+            chunks = [*archive.segment_reader.read_log_chunks(segment, after, last)]
+            is_whole = (after, last) == (segment.after_position, segment.last_position)
+            kept.add(segment if is_whole else archive.upload_segment(after, chunks))
+        listed = [name for name, _ in archive.list_segments()]
+        if not kept <= {*listed}:
+            raise Unreachable("the bucket", "a segment that was to be kept is gone")
+        for name in listed:
+            if name not in kept:
+                archive.store.delete(str(name))
+
+    patch.setattr(erasure, "_trim_log", trim)
+
+
+def _erases_an_archive_twice_at_once(patch: Patch) -> None:
+    _deletes_segments_for_listed_ones(patch)
+    patch.setattr(ColdStorageRemover, "lock_archive", lambda *_: asyncio.Lock())
+
+
 DEFECTS: list[Defect] = [
     Defect(
         "a follower that is told late who the members are forgets what it holds",
@@ -446,6 +476,18 @@ DEFECTS: list[Defect] = [
         _replays_discarded_recordings,
         test_calls.test_call_that_is_too_large_to_record_runs_again_after_a_rollback_by_the_next_call,
         "the call runs again",
+    ),
+    Defect(
+        "two erasures each delete the segment that the other one keeps",
+        _erases_an_archive_twice_at_once,
+        partial(test_erasure_races.test_concurrent_erasures_spare_a_fork_while_the_bucket_reorders, 60),
+        "the fork survives",
+    ),
+    Defect(
+        "only a lock protects a fork from the erasure of a former registry",
+        _deletes_segments_for_listed_ones,
+        test_erasure_races.test_former_registry_beside_the_new_one_spares_a_fork,
+        "the fork survives",
     ),
 ]
 
