@@ -6,6 +6,7 @@ from collections.abc import Collection, Mapping
 
 from raylite.actors.cold import backup_records, names
 from raylite.actors.cold.archive import Archive
+from raylite.actors.cold.erasure import read_ancestor_ids
 from raylite.actors.cold.listing import has_objects, iterate_objects, list_database_ids
 from raylite.actors.cold.read_ahead import map_with_read_ahead
 from raylite.actors.cold.retention import (
@@ -44,6 +45,14 @@ def delete_expired_backup_history(
         retention = RetentionPass(archive, clock, seconds)
         return database_id, retention.delete_history_expired_at(now).failure_reason
 
+    def pin_ancestors(database_id: str) -> None:
+        """The backup lacks a fork's pin if it copied the ancestor before the fork was made."""
+        for ancestor in sorted(read_ancestor_ids(backup, database_id)):
+            if backup.read(pin := names.fork_retention_pin_name(ancestor, database_id)) is None:
+                backup.put(pin, b"")
+
+    for _ in map_with_read_ahead(pin_ancestors, verified, BACKUP_CONCURRENT_DATABASES):
+        pass
     results = map_with_read_ahead(expire, verified, BACKUP_CONCURRENT_DATABASES)
     if problems := {one: reason for one, reason in results if reason}:
         return problems

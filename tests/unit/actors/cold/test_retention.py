@@ -406,6 +406,13 @@ def test_backup_keeps_its_recorded_state_although_a_later_snapshot_has_aged(stor
     assert restored(Archive(store, DATABASE), goal, tmp_path / "r") == log.entries[1].image
 
 
+def test_backup_keeps_what_a_fork_needs_although_it_has_not_copied_its_pin(store, log, tmp_path):
+    start = fork(Archive(store, DATABASE), FORK, log.position(3), lambda: 0.0).snapshot_state.bookmark
+    store.delete(fork_retention_pin_name(DATABASE, FORK))
+    assert expire_backup(MemoryStore(), store, [DATABASE, FORK]) == {}
+    assert restored(Archive(store, FORK), start, tmp_path / "fork") == log.entries[2].image
+
+
 def test_backup_loses_old_records_but_never_the_last(store):
     for name in ("backups/00000000", "backups/00000001"):
         store.put(name, b"")
