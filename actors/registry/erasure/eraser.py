@@ -18,6 +18,7 @@ from raylite.actors.registry.repair.audit import member_follower_names
 from raylite.actors.registry.work_queue import WorkQueue
 from raylite.policies.backoff import Backoff
 from raylite.protocol import limits
+from raylite.protocol.catalogue import DatabaseEntry
 from raylite.protocol.errors import DatabaseNotFound, Error, NotAllowed
 from raylite.protocol.errors.name_rules import is_database_id
 from raylite.protocol.features.erasure import Erasure
@@ -96,23 +97,26 @@ class Eraser:
         """
         places = {COLD_STORAGE, STATISTICS, *(site.follower for site in self._nodes.follower_locations)}
         try:
-            entry = None
-            with contextlib.suppress(DatabaseNotFound):
-                entry = await self._catalogue.get_by_id_or_name(key)
-                if database_id in ("", entry.database_id):
-                    places.update(member_follower_names(entry.members))
-                    record = self._store.begin(entry.database_id, places, self._clock_us())
+            while entry := await self._find_existing(key):
+                if database_id not in ("", entry.database_id):
+                    raise DatabaseNotFound(key)
+                places.update(member_follower_names(entry.members))
+                record = self._store.begin(entry.database_id, places, self._clock_us())
+                with contextlib.suppress(DatabaseNotFound):
                     await self._deleter.discard(entry, record)
                     return Erased(entry.database_id, entry.name)
-            # The former id of an undeleted database must not pass for a leftover.
-            if entry is not None and database_id not in ("", entry.database_id):
-                raise DatabaseNotFound(key)
+                key = entry.database_id  # it has just been renamed or deleted, so its name may mean another
             erased = await self._find_deleted(key, database_id)
             places |= await self._remains.last_members([erased.head])
             await self._catalogue.run_statements(*self._store.begin(erased.head, places, self._clock_us()))
             return erased
         finally:
             self._may_have_steps = True  # also after an unknown outcome
+
+    async def _find_existing(self, key: str) -> DatabaseEntry | None:
+        with contextlib.suppress(DatabaseNotFound):
+            return await self._catalogue.get_by_id_or_name(key)
+        return None
 
     async def _find_deleted(self, key: str, database_id: str) -> Erased:
         found = await self._store.find_deleted(key)

@@ -348,6 +348,26 @@ def test_erasure_by_id_spares_the_catalogue_and_a_fork_that_is_being_created():
 
 
 @pytest.mark.slow
+def test_erasure_follows_a_database_that_is_renamed_meanwhile_and_spares_its_namesake():
+    async def use(system, driver):
+        earlier = (await shop_with(driver, 1)).executor.database_id
+        send, registry = admin_of(driver).send, system.service("registry")
+        await send(ops.DeleteDatabase(database="shop"))
+        current, discard = (await shop_with(driver, 2)).executor.database_id, registry._deleter.discard
+
+        async def rename_first(*arguments):
+            registry._deleter.discard = discard
+            await registry.rename("shop", "store")
+            await discard(*arguments)
+
+        registry._deleter.discard = rename_first
+        assert (await erase(driver)).database_id == current
+        assert [one.database_id for one in (await send(ops.ListDeletedDatabases())).databases] == [earlier]
+
+    used(use, config=SHARED)
+
+
+@pytest.mark.slow
 def test_archive_stays_until_cold_storage_knows_of_the_erasure():
     """Otherwise a recovery from cold storage would find a database without data."""
 
