@@ -15,7 +15,7 @@ from tests.simulation.system.workload import prepared
 from raylite.actors.backup import positions, restoring, survey
 from raylite.actors.backup.transfer import Transfer
 from raylite.actors.backup.verified_copy import VerifiedCopy
-from raylite.actors.cold import names, timeline
+from raylite.actors.cold import timeline
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.folder_store import open_store
 from raylite.protocol.errors import Corrupt, NotPrimary
@@ -94,12 +94,17 @@ def seal_nothing(patch):
 
 
 def omit_segments_that_cross_a_snapshot(patch):
-    def without(copy, end):
-        segments = ((one, names.SegmentName.parse(one.name)) for one in list_log(copy, end))
-        return (one for one, name in segments if end is None or name.end_position_sort_key <= end)
+    def without(copy, *arguments, **options):
+        create(copy, *arguments, **options)
+        for snapshot, _ in copy.backup.list_snapshots()[-1:]:
+            copy._view.unusable.update(
+                one.name
+                for name, one in copy.backup.list_segments()
+                if name.after_position < snapshot.bookmark < name.last_position
+            )
 
-    list_log = VerifiedCopy._list_log
-    patch.setattr(VerifiedCopy, "_list_log", without)
+    create = VerifiedCopy.__init__
+    patch.setattr(VerifiedCopy, "__init__", without)
 
 
 def search_only_the_unbroken_log(patch):
