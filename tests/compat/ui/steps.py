@@ -69,6 +69,11 @@ def download(page, choice):
     return started.value.suggested_filename, Path(started.value.path()).read_bytes()
 
 
+def change_schema(page, title):
+    page.locator(".q-btn-dropdown:visible", has_text="Change").click()
+    page.get_by_text(title, exact=True).filter(visible=True).click()
+
+
 def write_sql(page, sql):
     # `fill` selects through the DOM, and the editor drops that selection when its language has loaded.
     page.locator(".cm-content:visible").press("Control+a")

@@ -18,6 +18,7 @@ from rich.filesize import decimal
 from tests.compat.ui.contrast import faint_texts
 from tests.compat.ui.steps import (
     cell,
+    change_schema,
     choose,
     click,
     download,
@@ -289,10 +290,6 @@ def test_editor_runs_the_selection_and_keeps_its_text(page, people, address, scr
 
 
 def test_schema_is_changed_through_forms(page, people, screenshot):
-    def start(title):
-        page.locator(".q-btn-dropdown:visible", has_text="Change").click()
-        page.get_by_text(title, exact=True).click()
-
     open_tab(page, "Schema")
     for title, column, name, expected in [
         ("Create table", "", 'a "b"', 'CREATE TABLE "a ""b""" (id INTEGER PRIMARY KEY);'),
@@ -302,7 +299,7 @@ def test_schema_is_changed_through_forms(page, people, screenshot):
         ("Drop column", "rank", "", "(id INTEGER PRIMARY KEY);"),
         ("Rename table", "", "tags", 'CREATE TABLE "tags"'),
     ]:
-        start(title)
+        change_schema(page, title)
         if column:
             choose(page, "Column", column)
         if name:
@@ -310,7 +307,7 @@ def test_schema_is_changed_through_forms(page, people, screenshot):
         click(page, "Apply")
         expect(shown(page, expected)).to_be_visible()
     open_table(page, "people")
-    start("Drop table")
+    change_schema(page, "Drop table")
     expect(shown(page, "The deletion cascades to posts")).to_be_visible()
     screenshot("drop-table")
     click(page, "Apply")

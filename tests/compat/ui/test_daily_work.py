@@ -8,6 +8,7 @@ from tests.compat.ui.command import running_ui
 from tests.compat.ui.contrast import faint_texts
 from tests.compat.ui.steps import (
     cell,
+    change_schema,
     choose,
     click,
     download,
@@ -52,11 +53,6 @@ def create(name, script=SHOP):
 
 def commit(page, summary):
     return page.get_by_role("group", name="Commits").get_by_role("button").filter(has_text=summary)
-
-
-def change(page, title):
-    page.locator(".q-btn-dropdown:visible", has_text="Change").click()
-    page.get_by_text(title, exact=True).click()
 
 
 def test_undo_never_gives_an_invoice_to_the_customer_who_took_the_id(page, visit, screenshot):
@@ -179,7 +175,7 @@ def test_renamed_table_does_not_cost_the_other_edits(page, visit, screenshot):
     edit(page, "15", "16")
     open_tab(page, "Schema")
     expect(shown(page, "CREATE TABLE invoices")).to_be_visible()
-    change(page, "Rename table")
+    change_schema(page, "Rename table")
     expect(page.get_by_role("alert")).to_contain_text("invoices has unsaved changes")
     open_tab(page, "Tables")
     open_table(page, "customers")
