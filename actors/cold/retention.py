@@ -45,6 +45,7 @@ UnixSecondsClock = Callable[[], float]
 
 _OLDEST_MANIFESTS_READ: Final = 8
 """How many of the oldest manifests are read. Each primary that took a snapshot at the same time needs one more."""
+_MAX_PIN_LISTINGS: Final = 8
 
 
 class RetentionResult(msgspec.Struct, frozen=True):
@@ -284,20 +285,25 @@ class NeededObjects:
         Also deletes each old pin whose fork needs none of the database's objects. `now` is the store's time. Raises
         `Corrupt` if a manifest cannot be read.
         """
-        pins = list_fork_retention_pins(store, database_id)
-        for pin in pins:
-            fork = Archive(store, names.fork_id_of_retention_pin(pin.name))
-            ancestors = set[str]()
-            for name in _oldest_and_newest([name for name, _ in fork.list_snapshots()]):
-                ancestors |= self.add_manifest(store, name).fork_ancestor_database_ids
-            if database_id not in ancestors:
-                if pin.modified_at > now - UNREFERENCED_OBJECT_GRACE_SECONDS:
-                    return False
-                store.delete(pin.name)
-        # A fork that wrote its pin meanwhile may depend on a manifest that was read above, or was just deleted.
-        return {one.name for one in list_fork_retention_pins(store, database_id)} <= {
-            one.name for one in pins
-        }
+        seen = set[str]()
+        # A fork that wrote its pin meanwhile may depend on a manifest that was read here, or was just deleted. A
+        # template gains such forks all the time, so they are read too.
+        for _ in range(_MAX_PIN_LISTINGS):
+            if not (
+                pins := [one for one in list_fork_retention_pins(store, database_id) if one.name not in seen]
+            ):
+                return True
+            for pin in pins:
+                seen.add(pin.name)
+                fork = Archive(store, names.fork_id_of_retention_pin(pin.name))
+                ancestors = set[str]()
+                for name in _oldest_and_newest([name for name, _ in fork.list_snapshots()]):
+                    ancestors |= self.add_manifest(store, name).fork_ancestor_database_ids
+                if database_id not in ancestors:
+                    if pin.modified_at > now - UNREFERENCED_OBJECT_GRACE_SECONDS:
+                        return False
+                    store.delete(pin.name)
+        return False
 
 
 def _may_precede(one: Bookmark, other: Bookmark) -> bool:

@@ -274,6 +274,22 @@ def test_a_fork_keeps_what_it_needs_of_its_parent_and_no_more(
     check_kept(store, log, path, days=10)
 
 
+def test_fork_that_appears_while_the_others_are_read_does_not_stop_the_pass(store, log, tmp_path):
+    parent = Archive(store, DATABASE)
+    goal = parent.read_state().newest_restore_point.bookmark
+    fork(parent, "first", goal, lambda: 0.0)
+    made = []
+
+    def fork_meanwhile(operation, name):
+        if (operation, name) == ("list", "databases/first/snapshots") and not made:
+            made.append(fork(parent, "second", goal, lambda: 0.0))
+
+    store.fail = fork_meanwhile
+    assert retention(store).delete_expired_history().deleted_segment_count
+    image = restored(Archive(store, "second"), made[0].snapshot_state.bookmark, tmp_path / "fork")
+    assert image == restored(parent, goal, tmp_path / "parent")
+
+
 def test_what_a_fork_needs_no_more_goes_with_its_pin(store: MemoryStore, log: Log, tmp_path: Path) -> None:
     goal = 11 * PER_DAY
     made = fork(Archive(store, DATABASE), FORK, log.position(goal), lambda: 0.0)
