@@ -60,7 +60,7 @@ def is_leftover(store: Store, database_id: str, now: float) -> bool:
     if len(listed) == 1 and names.is_manifest(listed[0].name) and listed[0].modified_at > horizon:
         raise NotAllowed(
             f"erasing {database_id}, which may be a fork that is still being created,",
-            "Nothing was erased. Try again when its object in cold storage is a day old.",
+            "Try again when its object in cold storage is a day old.",
         )
     return bool(listed)
 

@@ -129,7 +129,7 @@ class Eraser:
         if len(found) > 1 and len(await self._store.filter_erased([one.head for one in found])) < len(found):
             raise NotAllowed(
                 f"erasing {key!r} by its name, which {len(found):,} deleted or erased databases have had,",
-                f"Nothing was erased. Give an id instead. The last one to be deleted was {found[0].head}. "
+                f"Give an id instead. The last one to be deleted was {found[0].head}. "
                 "`raylite list --deleted` shows those that still have data. For a remote system, add `--url`.",
             )
         return found[0]
