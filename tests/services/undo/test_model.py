@@ -151,6 +151,18 @@ class World:
         values = f"{key}, {parent}, {name}, '{word}', {flag}"
         return f"{verb} INTO {table.name} ({', '.join(COLUMNS)}) VALUES ({values})"
 
+    def successors(self, table, condition):
+        """Yield the inserts of new rows that take the keys of some rows and of their descendants."""
+        sql = f"SELECT quote(id), quote(parent), quote(word), flag FROM {table.name} WHERE {condition}"
+        for key, parent, word, flag in self.model.execute(sql).fetchall():
+            is_reused = table.key != "autoincrement"
+            name = next(self.numbers) if table.has_names else "NULL"
+            values = f"{key if is_reused else 'NULL'}, {parent}, {name}, {word}, {flag}"
+            yield f"INSERT INTO {table.name} ({', '.join(COLUMNS)}) VALUES ({values})"
+            for child in self.tables:
+                if is_reused and child.parent == table.name and child.on_delete == "CASCADE":
+                    yield from self.successors(child, f"parent = {key}")
+
     def write(self):
         rng = self.rng
         table = rng.choice(self.tables)
@@ -159,11 +171,11 @@ class World:
             return self.run(self.insert(table))
         chosen = rng.choice([*ids, ids[-1]])
         where = f"WHERE id = {chosen}" if rng.random() < 0.7 else "WHERE CAST(id AS INT) >= 0"
+        if event == "DELETE" and rng.random() < 0.5:
+            return self.run(f"DELETE FROM {table.name} {where}")
         if event == "DELETE":
-            self.run(f"DELETE FROM {table.name} {where}")
-            for one in self.tables[self.tables.index(table) :] if rng.random() < 0.5 else ():
-                self.run(self.insert(one))  # a newcomer takes the keys
-            return None
+            successors = [*self.successors(table, f"id = {chosen}")]
+            return self.run(f"DELETE FROM {table.name} WHERE id = {chosen}", *successors)
         changes = [f"word = '{rng.choice(WORDS)}'", "flag = 1 - flag", "flag = 0"]
         if table.parent and (parents := self.ids(table.parent)):
             changes.append(f"parent = {rng.choice(parents)}")
@@ -264,6 +276,16 @@ def merge(tables, states, excluded):
     return stored
 
 
+def check_indexes(after, earlier, excluded):
+    for name, (found, right) in after.items():
+        seen = [one[name] for one in earlier if name in one]
+        if all(was_found == was_right for was_found, was_right in seen):
+            assert found == right, name
+        elif found != right and name not in excluded:  # the application had let the index go stale
+            start, end, before = (was_found for was_found, _ in seen)
+            assert found + end == before + start, name
+
+
 def play(seed):
     """Make a mistake in a new database, write some more, and undo the mistake. Return the outcome."""
     world = World(seed)
@@ -317,13 +339,7 @@ def play(seed):
         assert (world.stored(), world.searches()) == (now, searches[-1])
         return "no right result" if expected is None else "refused"
     assert world.stored() == expected
-    for name, (found, right) in world.searches().items():
-        seen = [one[name] for one in searches if name in one]
-        if all(was_found == was_right for was_found, was_right in seen):
-            assert found == right, name
-        elif found != right and name not in excluded:  # the application had let the index go stale
-            start, end, before = (was_found for was_found, _ in seen)
-            assert found + end == before + start, name
+    check_indexes(world.searches(), searches, excluded)
     return "undone"
 
 
