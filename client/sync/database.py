@@ -409,7 +409,8 @@ class Database(DatabaseOrSession):
             rows: The size of the result's samples, as for `Database.diff`.
 
         Raises:
-            UndoConflict: A later write conflicts, the schema has changed, or a changed table is not supported.
+            UndoConflict: A later write conflicts, a key may have passed to another row, a full-text index would be
+                wrong, the schema has changed, or a changed table is not supported.
             NotAllowed: The database is protected.
             OutcomeUnknown: The undo may or may not have been committed.
             Error: A past state could not be read, or the write failed, for example at the size limit.
