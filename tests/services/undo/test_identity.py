@@ -5,8 +5,6 @@ from tests.services.undo.helpers import assert_refused, mistake, rows
 
 from raylite.protocol.errors import UndoConflict
 
-pytestmark = pytest.mark.slow(except_first=True)
-
 SHOP = """
 CREATE TABLE customers (id {key}, name, plan DEFAULT 'free');
 CREATE TABLE invoices (id INTEGER PRIMARY KEY, customer REFERENCES customers ON DELETE CASCADE, total);
@@ -148,6 +146,7 @@ REFUSED = {
 }
 
 
+@pytest.mark.slow(except_first=True)
 @pytest.mark.parametrize("case", REFUSED)
 def test_undo_refuses_what_it_cannot_show_to_be_right(db, case):
     setup, sql, later, reason = REFUSED[case]
@@ -224,6 +223,7 @@ UNDONE = {
 }
 
 
+@pytest.mark.slow(except_first=True)
 @pytest.mark.parametrize("case", UNDONE)
 def test_undo_beside_later_writes_gives_the_right_rows(db, case):
     setup, sql, later, query, expected = UNDONE[case]
@@ -234,6 +234,7 @@ def test_undo_beside_later_writes_gives_the_right_rows(db, case):
     assert sorted(rows(db, query)) == expected
 
 
+@pytest.mark.slow
 def test_rows_do_not_return_to_a_replaced_parent_that_is_left_out(db):
     db.exec(REUSING)
     points = mistake(db, "DELETE FROM customers WHERE id = 2")
@@ -243,6 +244,7 @@ def test_rows_do_not_return_to_a_replaced_parent_that_is_left_out(db):
     assert (refusal.value.table, rows(db, "invoices")) == ("invoices", [(1, 1, 10)])
 
 
+@pytest.mark.slow
 def test_reload_in_one_transaction_is_no_update(db):
     db.exec(REUSING)
     start = db.span().newest
@@ -257,6 +259,7 @@ def test_reload_in_one_transaction_is_no_update(db):
     assert_refused(db, points, "could pass to another parent")
 
 
+@pytest.mark.slow
 def test_value_that_is_distinct_by_accident_does_not_join_two_commits(db):
     db.exec(REUSING + "UPDATE customers SET plan = 'free' WHERE id = 2")
     start, _ = mistake(db, "DELETE FROM customers WHERE id = 2")
@@ -265,6 +268,7 @@ def test_value_that_is_distinct_by_accident_does_not_join_two_commits(db):
     assert_refused(db, (start, end), "could pass to another parent")
 
 
+@pytest.mark.slow
 def test_restore_lets_autoincrement_reuse_an_id(db):
     db.exec(COUNTING)
     early = db.span().newest
@@ -275,6 +279,7 @@ def test_restore_lets_autoincrement_reuse_an_id(db):
     assert_refused(db, points, "may be another row")
 
 
+@pytest.mark.slow
 def test_search_table_is_not_undone_without_its_source(db):
     db.exec(NOTES)
     points = mistake(db, "DELETE FROM notes")
