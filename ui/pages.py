@@ -162,11 +162,14 @@ class WebPages:
         if isinstance(error, DatabaseNotFound | Unauthorized) and is_database_id(database_id):
             found = await asyncio.to_thread(self._system.find_by_id, database_id)
         if found and (found.name, found.database_id) != (name, database_id):
-            event = "renamed" if found.database_id == database_id else "deleted, and then undeleted"
-            self._add_refusal(name, f"The database that this tab showed as {name} was {event}.")
+            # The user may also have edited the name in the address.
+            state = (
+                f"is named {found.name}, not {name}" if found.name != name else "was deleted and undeleted"
+            )
+            self._add_refusal(name, f"This tab's database {state}.")
             ui.link(f"Open it as {found.name}", database_path(found.name, found.database_id))
         elif isinstance(error, DatabaseNotFound):
-            self._add_refusal(name, f"The database that this tab showed as {name} was deleted or renamed.")
+            self._add_refusal(name, "This tab's database was deleted or renamed.")
         else:
             self._add_refusal(name, str(error))
         if isinstance(error, DatabaseNotFound) and error.other not in ("", found and found.database_id):

@@ -2,6 +2,7 @@
 
 import re
 from contextlib import ExitStack
+from urllib.parse import urljoin
 
 import pytest
 from playwright.sync_api import expect
@@ -132,7 +133,7 @@ def test_write_token_of_a_tenant_changes_only_its_rows(page, open_ui, screenshot
     expect(shown(page, "/db/tenant-acme")).to_be_visible()
     expect_no_buttons(page, "Save limits", "Create token", "Delete database")
     screenshot("url-tenant-settings")
-    page.goto(page.url.replace("acme", "large"))
+    page.goto(urljoin(page.url, "/database/tenant-large"))
     expect(shown(page, "denied access")).to_be_visible()
 
 

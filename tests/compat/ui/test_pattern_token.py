@@ -1,5 +1,7 @@
 """Tokens for a pattern in Chromium: creating one, and using the web UI with it."""
 
+from urllib.parse import urljoin
+
 import pytest
 from playwright.sync_api import expect
 from tests.compat.ui.command import running_ui
@@ -50,5 +52,5 @@ def test_token_for_a_pattern_is_created_and_sees_only_its_databases(page, tmp_pa
             page.get_by_role("link", name="tenant-acme").click()
             open_table(page, "people")
             expect(cell(page, "Ada")).to_be_visible()
-            page.goto(page.url.replace("tenant-acme", "accounts"))
+            page.goto(urljoin(page.url, "/database/accounts"))
             expect(shown(page, "denied access")).to_be_visible()

@@ -33,8 +33,8 @@ def pass_name_on():
     raylite.rename_database("tenant-16", "tenant-15")
 
 
-def expect_refusal(page, event):
-    expect(shown(page, f"The database that this tab showed as tenant-15 was {event}.")).to_be_visible()
+def expect_refusal(page, state):
+    expect(shown(page, f"This tab's database {state}.")).to_be_visible()
     expect(page.get_by_role("tab")).to_have_count(0)
     expect(page.get_by_role("button")).to_have_count(0)
 
@@ -48,7 +48,7 @@ def test_tab_that_reconnects_refuses_the_namesake(page, gateway, tmp_path, scree
         pass_name_on()
         page.wait_for_timeout(65_000)  # the server forgets the page
         page.context.set_offline(False)
-        expect_refusal(page, "renamed")
+        expect_refusal(page, "is named fifteen, not tenant-15")
         screenshot("stale-tab")
         page.get_by_role("link", name="Open it as fifteen").click()
         page.wait_for_url(f"**/database/fifteen/{raylite.connect('fifteen').info().database_id}")
@@ -65,7 +65,7 @@ def test_tab_of_an_erased_database_refuses_after_a_restart_and_a_reload(page, ga
     with running_ui(*arguments, **options) as address:
         page.context.new_page().goto(address)  # for the new key
         page.reload()
-        expect_refusal(page, "deleted or renamed")
+        expect_refusal(page, "was deleted or renamed")
         page.get_by_role("link", name="Open the other database").click()
         open_tab(page, "Tables")
         expect(cell(page, "Ada")).to_be_visible()
@@ -95,7 +95,7 @@ def test_token_for_one_database_follows_a_rename(page, gateway, tmp_path):
         expect(shown(page, "Usage by region")).to_be_visible()
         pass_name_on()
         page.reload()
-        expect_refusal(page, "renamed")
+        expect_refusal(page, "is named fifteen, not tenant-15")
         page.get_by_role("link", name="raylite").click()
         page.wait_for_url("**/database/fifteen/*")
         raylite.delete_database("fifteen")
