@@ -9,6 +9,7 @@ import codecs
 import secrets
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from functools import partial
+from itertools import count
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import BinaryIO, Final
@@ -18,8 +19,8 @@ from starlette.responses import PlainTextResponse, Response, StreamingResponse
 
 from raylite.files.tables.row_text import deduplicate_column_names
 from raylite.files.tables.writers import CsvWriter, JsonWriter, Rows, TableWriter
+from raylite.protocol.errors import NotAllowed
 from raylite.protocol.query import Value
-from raylite.protocol.wording import count_with_noun
 from raylite.ui.parts import run_or_show_error
 from raylite.ui.table_sql import BoundSql, DatabaseOrPastState, Table, prepare_for_stored_text
 from raylite.ui.values import decode_stored_text, replace_invalid_text
@@ -50,14 +51,11 @@ class PendingDownloads:
     async def start_download(self, filename: str, write: Callable[[Path], object]) -> None:
         """Write a file on another thread, and make the browser download it.
 
-        If writing fails, show the error instead. If `write` returns a text, show it as a warning.
+        If writing fails, show the error instead.
         """
-        written = await run_or_show_error(partial(_write_temporary_file, filename.rpartition(".")[2], write))
-        if written is None:
+        file = await run_or_show_error(partial(_write_temporary_file, filename.rpartition(".")[2], write))
+        if file is None:
             return
-        file, warning = written
-        if isinstance(warning, str) and warning:
-            ui.notify(warning, type="warning", timeout=0, close_button="Close", multi_line=True)
         if len(self._files) >= MAX_PENDING_DOWNLOADS:
             self._files.pop(next(iter(self._files))).close()
         token = secrets.token_urlsafe(16)
@@ -72,11 +70,11 @@ class PendingDownloads:
         return StreamingResponse(_read_chunks(file), media_type="application/octet-stream")
 
 
-def _write_temporary_file(suffix: str, write: Callable[[Path], object]) -> tuple[BinaryIO, object]:
+def _write_temporary_file(suffix: str, write: Callable[[Path], object]) -> BinaryIO:
     with TemporaryDirectory(prefix="raylite-") as folder:
         path = Path(folder, f"download.{suffix}")
-        result = write(path)
-        return path.open("rb"), result
+        write(path)
+        return path.open("rb")
 
 
 def _read_chunks(file: BinaryIO) -> Iterator[bytes]:
@@ -86,29 +84,23 @@ def _read_chunks(file: BinaryIO) -> Iterator[bytes]:
 
 def write_table_to_file(
     source: DatabaseOrPastState, table: Table, sql: BoundSql, form: str, path: Path
-) -> str:
-    """Write the rows that `sql` selects. Return a warning if some text was not valid UTF-8, or else ""."""
+) -> None:
+    """Write the rows that `sql` selects. Raise `NotAllowed` at the first text that is not valid UTF-8."""
     columns = [column.name for column in table.columns]
-    row_number = replaced = 0
-    first = ""
+    row_numbers = count(1)
 
     def decode(row: Sequence[Value]) -> tuple[Value, ...]:
-        nonlocal row_number, replaced, first
-        row_number += 1
-        values = [*map(decode_stored_text, row)]
-        for index, value in enumerate(values):
-            if isinstance(value, str) and (valid := replace_invalid_text(value)) != value:
-                values[index] = valid
-                replaced += 1
-                first = first or f"row {row_number:,}, column {columns[index]}"
-        return tuple(values)
+        number, values = next(row_numbers), tuple(map(decode_stored_text, row))
+        for column, value in zip(columns, values, strict=True):
+            if isinstance(value, str) and (shown := replace_invalid_text(value)) != value:
+                raise NotAllowed(
+                    f"downloading text that is not valid UTF-8 (row {number:,}, column {column}: {shown[:40]!r})",
+                    "Correct the value or filter the row out. The Schema tab's downloads keep the exact bytes.",
+                )
+        return values
 
     with prepare_for_stored_text(source, sql).stream() as stream:
         write_rows_to_file(path, form, columns, ([*map(decode, rows)] for rows in stream))
-    return first and (
-        f"The file has \N{REPLACEMENT CHARACTER} for the bytes that are not valid UTF-8 in "
-        f"{count_with_noun(replaced, 'value')}, first in {first}."
-    )
 
 
 def write_rows_to_file(path: Path, form: str, columns: Sequence[str], batches: Iterable[Rows]) -> None:

@@ -11,7 +11,6 @@ from tests.compat.ui.steps import (
     change_schema,
     choose,
     click,
-    download,
     edit,
     expect_first_row,
     open_tab,
@@ -189,10 +188,11 @@ def test_renamed_table_does_not_cost_the_other_edits(page, visit, screenshot):
     assert db.execute("SELECT name FROM customers").rows == [("Lovelace",), ("Grace",)]
 
 
-def test_invalid_text_is_shown_and_downloaded(page, visit, screenshot):
+def test_invalid_text_is_shown_and_its_download_names_it(page, visit, screenshot):
     create("latin", "CREATE TABLE t (v); INSERT INTO t VALUES ('thé'), (CAST(x'636166e9' AS TEXT))")
     visit("/database/latin", "tables")
     expect(cell(page, "caf\ufffd")).to_be_visible()
-    assert download(page, "CSV")[1].decode().split() == ["v", "thé", "caf\ufffd"]
-    expect(shown(page, "first in row 2, column v")).to_be_visible()
+    page.locator(".q-btn-dropdown:visible", has_text="Download").click()
+    page.get_by_text("CSV", exact=True).click()
+    expect(shown(page, "row 2, column v")).to_be_visible()
     screenshot("invalid-text")

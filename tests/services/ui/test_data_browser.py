@@ -106,16 +106,16 @@ def test_text_that_is_not_utf8_is_shown_and_its_row_can_be_changed(db):
 
 
 @pytest.mark.slow
-def test_download_replaces_invalid_text_and_says_where(db, tmp_path):
+def test_download_refuses_invalid_text_and_says_where(db, tmp_path):
     script = """CREATE TABLE latin (n, v); WITH RECURSIVE s(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM s LIMIT 5000)
         INSERT INTO latin SELECT n, iif(n IN (4000, 4001), CAST(x'636166e9' AS TEXT), printf('é%1000d', n)) FROM s"""
     table, path = create(db, "latin", script), tmp_path / "rows.csv"
-    warning = write_table_to_file(db, table, table.matching_rows_sql(), "CSV", path)
-    assert warning.endswith("in 2 values, first in row 4,000, column v.")
+    with pytest.raises(raylite.NotAllowed, match="row 4,000, column v: 'caf\ufffd'"):
+        write_table_to_file(db, table, table.matching_rows_sql(), "CSV", path)
+    valid = table.matching_rows_sql([RowFilter(table.columns[0], ">", "4001")])
+    write_table_to_file(db, table, valid, "CSV", path)
     lines = path.read_text().splitlines()
-    assert (len(lines), lines[4000], lines[5000][:6]) == (5001, "4000,caf\ufffd", "5000,é")
-    valid = table.matching_rows_sql([RowFilter(table.columns[0], "<", "9")])
-    assert write_table_to_file(db, table, valid, "JSON", path) == ""
+    assert (len(lines), lines[-1][:6]) == (1000, "5000,é")
 
 
 def test_odd_names_are_quoted_and_a_column_named_rowid_is_not_the_key(db):
