@@ -85,11 +85,11 @@ def check_pattern(pattern: str, token: str | None) -> None:
 async def matching_databases(pattern: str, token: str | None) -> list[DatabaseMatch]:
     """Return the databases that match a pattern, in the order of their names."""
     first = await _list_matches(pattern, token)
-    names, ids = {one.name for one in first}, {one.database_id for one in first}
     # A listing has several pages, so it can miss a database if one is renamed or deleted meanwhile.
     second = await _list_matches(pattern, token)
-    missed = [one for one in second if one.name not in names and one.database_id not in ids]
-    return sorted({one.database_id: one for one in (*first, *missed)}.values())
+    names = {one.name for one in second}
+    missed = [one for one in first if one.name not in names]
+    return sorted({one.database_id: one for one in (*missed, *second)}.values())
 
 
 async def _list_matches(pattern: str, token: str | None) -> list[DatabaseMatch]:

@@ -142,3 +142,22 @@ def test_rename_between_two_pages_neither_hides_nor_repeats_a_tenant(gateway, mo
     matches = background.run(matching.matching_databases(fleet.pattern, None))
     assert not pending
     assert sorted(one.database_id for one in matches) == sorted(ids)
+
+
+@pytest.mark.slow
+def test_listing_finds_a_database_that_takes_a_listed_name(gateway, monkeypatch):
+    fleet = Fleet(gateway, "name")
+    ids = {raylite.connect(fleet.prefix + one).info().database_id for one in "ab"}
+    pending, list_page = [("a", "c"), ("b", "a")], Registry.list_database_page
+
+    async def list_and_rename(registry, *arguments):
+        page = await list_page(registry, *arguments)
+        while pending:
+            await registry.rename(*(fleet.prefix + one for one in pending.pop(0)))
+        return page
+
+    monkeypatch.setattr(listing, "DATABASES_PER_LISTING_PAGE", 1)
+    monkeypatch.setattr(Registry, "list_database_page", list_and_rename)
+    matches = background.run(matching.matching_databases(fleet.pattern, None))
+    assert [one.name for one in matches] == [fleet.prefix + one for one in "ac"]
+    assert {one.database_id for one in matches} == ids
