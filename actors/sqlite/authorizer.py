@@ -329,7 +329,8 @@ class Authorizer:
 
 
 def _is_statistics_table(table: str | None, database: str | None) -> bool:
-    return database == "main" and (table or "").lower().startswith("sqlite_stat")
+    """A client's write of the AUTOINCREMENT counters counts too, so that the schema's version shows their reset."""
+    return database == "main" and (table or "").lower().startswith(("sqlite_stat", "sqlite_sequence"))
 
 
 def _check_d1_rules(action: int, first: str, second: str | None) -> NotAllowed | None:

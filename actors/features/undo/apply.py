@@ -10,12 +10,11 @@ import apsw
 
 from raylite.actors.features.undo.compare import connect_to_states
 from raylite.actors.features.undo.foreign_keys import plan_foreign_key_checks
-from raylite.actors.features.undo.identity import Identities
+from raylite.actors.features.undo.identity import FORK_ADVICE, Identities
 from raylite.actors.features.undo.indexes import (
     IndexCheck,
     index_conflict,
     read_content_tables,
-    read_reversal,
 )
 from raylite.actors.features.undo.plan import UndoPlan
 from raylite.actors.features.undo.rows import RowWriter
@@ -30,7 +29,7 @@ from raylite.actors.sqlite.internal_sql import mark_as_cacheable_internal_sql
 from raylite.actors.sqlite.schema import configured
 from raylite.actors.writer.file import JobResult, PrimaryDatabaseFile
 from raylite.actors.writer.history_job import HistoryJob
-from raylite.protocol.errors import Interrupted, UndoConflict
+from raylite.protocol.errors import Interrupted, ParameterError, UndoConflict
 from raylite.protocol.features.vectors import VECTOR_SCHEMA_OBJECT_PREFIX
 from raylite.runtime.platform.machine import boottime, token_hex
 
@@ -55,7 +54,7 @@ class UndoJob(HistoryJob):
 
         def apply() -> None:
             file.engine.query_tracer.raise_if_writes_are_refused()
-            if self._plan.rows.batches or self._plan.changed_indexes:
+            if self._plan.rows.batches or self._plan.changed_indexes or self._plan.excluded_later:
                 _Applier(file.engine, self._plan).run()
             if self._is_dry_run:
                 raise rehearsed
@@ -88,6 +87,9 @@ class _Applier:
                 self._write_and_check(past)
             except UnicodeDecodeError:
                 raise UndoConflict("a row that must be compared has text that is not valid UTF-8") from None
+            except apsw.SQLError as error:  # such as a trigger's, or one that names a renamed column
+                reason = f"the rows cannot be written and checked with today's schema ({error})"
+                raise UndoConflict(reason, advice=FORK_ADVICE) from None
 
     def _write_and_check(self, past: apsw.Connection) -> None:
         connection, plan = self._connection, self._plan
@@ -100,12 +102,14 @@ class _Applier:
         for writer in writers:
             writer.check_parents()
         indexes = [
-            IndexCheck(connection, one, plan.schema.get(key) == one)
+            IndexCheck(connection, past if plan.schema.get(key) == one else None, one)
             for key, one in schema.items()
             if self._is_affected_index(one)
         ]
         prefix = f"undo_{token_hex(8)}_"  # a temporary table would hide a table of the same name
-        replaced = {one for one in plan.replaced if not identities.has_permanent_keys(one)}
+        replaced = {
+            one for one in plan.replaced if not identities.has_permanent_keys(one, within_mistake=True)
+        }
         keys = plan_foreign_key_checks(connection, self._tables, replaced, prefix)
         triggers = [
             *(parse_trigger(sql).definition for (sql,) in select(connection, _VECTOR_TRIGGERS_SQL)),
@@ -130,9 +134,7 @@ class _Applier:
             key.run(connection, identities)
             select(connection, f"DROP TABLE temp.{key.notes}")
         for check in indexes:
-            change = check.read_change()
-            if change is None or change != self._read_reversal(past, check.index):
-                check.require_match_with_content()
+            check.run(plan.reversals.get(fold(check.index.name)))
 
     def _is_affected_index(self, one: Definition) -> bool:
         """Return whether this is a full-text index without text that the mistake changed, or the undo can."""
@@ -144,10 +146,6 @@ class _Applier:
             or any(trigger.keeping({name}).steps for trigger in self._plan.index_triggers)
             or not read_content_tables(self._connection, one).isdisjoint(self._tables)
         )
-
-    def _read_reversal(self, past: apsw.Connection, index: Definition) -> int:
-        name = fold(index.name)
-        return self._plan.reversals[name] if name in self._plan.reversals else read_reversal(past, index)
 
     def _poll(self) -> None:
         self._engine.deadline.raise_if_expired_or_interrupted(boottime())
@@ -182,6 +180,9 @@ class _Applier:
     def _check_schema(self, now: dict[tuple[str, str], Definition]) -> None:
         """Raise if a changed table or its triggers were altered later. Indexes and other tables do not matter."""
         then = self._plan.schema
+        for name in self._plan.excluded_later:
+            if not name or fold(name) not in {fold(one.table) for one in now.values()}:
+                raise ParameterError(f"there is no table {name!r} to leave out of the undo")
         for key, one in (then | now).items():
             if one.kind != "index" and fold(one.table) in self._tables and then.get(key) != now.get(key):
                 verb = "created" if key not in then else "dropped" if key not in now else "changed"

@@ -20,11 +20,13 @@ from raylite.actors.features.undo.schema import (
     END,
     START,
     ForeignKey,
+    Table,
     column_list,
     fold,
     read_foreign_keys,
     select,
 )
+from raylite.actors.sqlite.apsw_types import Row
 from raylite.protocol.errors import UndoConflict
 from raylite.protocol.sql.tokens import quote_identifier
 
@@ -133,7 +135,11 @@ class ForeignKeyCheck:
     def _check_returning_rows(self, connection: apsw.Connection, identities: Identities) -> None:
         """Require each restored reference to lead to the row to which it led before the mistake."""
         parent = identities.table(START, self._key.parent)
-        assert parent is not None, "a written table's references have not changed since"
+        if parent is None:
+            if select(connection, f"{self._noted('is_reference')} LIMIT 1"):
+                reason = f"the schema has changed since: the table {self._key.parent!r} was created"
+                raise UndoConflict(reason, self._key.child)
+            return
         if identities.has_permanent_keys(parent.name) and parent.key == self._key.parent_columns:
             return
         noted = f"SELECT DISTINCT * FROM ({self._noted('is_reference')})"
@@ -145,12 +151,13 @@ class ForeignKeyCheck:
                         f"{self._describe_child(values)} had no parent before the changes, and would get one"
                     )
                     raise UndoConflict(reason, self._key.child, DOUBTFUL_PARENT_ADVICE)
+                doubtful: tuple[Table, Row] | None = parent, past
                 if identities.is_same(parent, past, identities.read_live(parent, self._is_parent, values)):
                     doubtful = identities.find_doubtful_ancestor(START, parent, past)
-                else:
-                    doubtful = describe_row(parent, past)
                 if doubtful:
-                    raise doubtful_parent_conflict(self._describe_child(values), self._key.child, doubtful)
+                    raise doubtful_parent_conflict(
+                        identities, self._describe_child(values), self._key.child, *doubtful
+                    )
 
     def _check_later_rows(self, connection: apsw.Connection, identities: Identities) -> None:
         """Where a key passes back to an earlier parent, require its children to be those from before the mistake."""
@@ -183,16 +190,20 @@ class ForeignKeyCheck:
                 reference = values[: len(key.child_columns)]
                 if (self._may_be_replaced or not has_kept_key(*reference)) and not is_earlier_child(values):
                     raise UndoConflict(
-                        f"{self._describe_child(reference)} was written later, and could pass to another parent: "
+                        f"{self._describe_child(reference)} is new or has changed, and could pass to another parent: "
                         f"the changes may have given that key to another row of {key.parent!r}",
                         key.parent,
-                        "Undo one commit at a time, newest first, or fork the earlier state and copy its rows.",
+                        "If the changes are several commits, undo one at a time, newest first. "
+                        "Otherwise fork the earlier state, and copy its rows.",
                     )
 
 
-def doubtful_parent_conflict(row: str, table: str, parent: str) -> UndoConflict:
-    """Return the error for a row whose parent may have been replaced. `row` and `parent` describe the two."""
-    reason = f"{row} belongs to {parent}, which has changed and may be another row with the same key"
+def doubtful_parent_conflict(
+    identities: Identities, row: str, table: str, parent: Table, past: Row
+) -> UndoConflict:
+    """Return the error for a row whose parent may have been replaced. `row` describes that row of `table`."""
+    doubt = identities.describe_doubt(parent.name)
+    reason = f"{row} belongs to {describe_row(parent, past)}, which has changed and {doubt}"
     return UndoConflict(reason, table, DOUBTFUL_PARENT_ADVICE)
 
 

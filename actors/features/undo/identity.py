@@ -19,7 +19,6 @@ from raylite.actors.features.undo.compare import changed_positions, show_value
 from raylite.actors.features.undo.schema import (
     END,
     START,
-    ForeignKey,
     Table,
     column_list,
     fold,
@@ -28,8 +27,10 @@ from raylite.actors.features.undo.schema import (
     select,
 )
 from raylite.actors.sqlite.apsw_types import Row
+from raylite.protocol.errors import UndoConflict
 from raylite.protocol.sql.tokens import quote_identifier
 
+FORK_ADVICE: Final = "Fork the earlier state, and copy its rows."
 _SAMPLE_ROWS: Final = 1000
 _MAX_REMEMBERED_PARENTS: Final = 100_000
 
@@ -38,11 +39,12 @@ Execute = Callable[[str, Sequence[Any]], list[Row]]
 
 
 class _Reference(NamedTuple):
-    """A foreign key that is part of a row's identity. `positions` are those of its values in the row."""
+    """A foreign key that is part of a row's identity, with the positions of its values in the row and the parent."""
 
     parent: Table
     condition: str
     positions: tuple[int, ...]
+    parent_positions: frozenset[int]
 
 
 def describe_row(table: Table, row: Sequence[Any]) -> str:
@@ -53,20 +55,32 @@ def describe_row(table: Table, row: Sequence[Any]) -> str:
     )
 
 
-def read_distinct_columns(past: apsw.Connection, schema: str, table: Table) -> set[int]:
-    """Return the positions of the columns besides the key that tell a table's rows apart, such as a name.
+def read_distinct_columns(past: apsw.Connection, table: Table) -> set[int]:
+    """Return the positions of the columns besides the key that tell a table's rows apart in both past states.
 
     Two states look alike after an UPDATE, and after a DELETE and an INSERT that reuses the key. But a new row would
-    not have the old one's value in such a column.
+    not have the old one's value in such a column, for example a name.
     """
-    sample = f"FROM {schema}.{table.quoted} LIMIT {_SAMPLE_ROWS}"
-    is_distinct = "SELECT count(DISTINCT one) = count(*) FROM (SELECT {} AS one {})"
+
+    def is_distinct(schema: str, name: str) -> bool:
+        sample = (
+            f"SELECT a.{quote_identifier(name)} AS one FROM {schema}.{table.quoted} AS a LIMIT {_SAMPLE_ROWS}"
+        )
+        try:
+            return bool(select(past, f"SELECT count(DISTINCT one) = max(2, count(*)) FROM ({sample})")[0][0])
+        except apsw.SQLError:  # the mistake has altered an excluded table
+            return False
+
     return {
         position
         for position, name in enumerate(table.columns)
-        if name not in (*table.key, table.rowid)
-        and select(past, is_distinct.format(quote_identifier(name), sample))[0][0]
+        if name not in (*table.key, table.rowid) and is_distinct(START, name) and is_distinct(END, name)
     }
+
+
+def keeps_most(distinct: set[int], changed: set[int]) -> bool:
+    """Return whether most of a table's distinct columns are unchanged. One alone, such as a position, can be reused."""
+    return len(distinct - changed) > len(distinct & changed)
 
 
 def equal_to(columns: Sequence[str]) -> str:
@@ -89,10 +103,15 @@ class Identities:
     def __init__(
         self, live: apsw.Connection, execute: Execute, past: apsw.Connection, written: Collection[str]
     ) -> None:
+        self._live = live
         self._execute = execute
         self._past = past
         self._written = written
-        self._permanent = _read_tables_with_permanent_keys((past, START), (past, END), (live, "main"))
+        states = (past, START), (past, END), (live, "main")
+        self._counted = _read_tables_with_rising_counters(*states)
+        # A counter can also go back and rise again. A restore, a rebuild and a write of `sqlite_sequence` can cause
+        # that, and each changes the schema's version.
+        self._versions = [select(one, f"PRAGMA {schema}.schema_version")[0][0] for one, schema in states]
         self._checked_parents: set[tuple[str, str, str, Row]] = set()
         self._foreign_keys = {schema: read_foreign_keys(past, schema) for schema in (START, END)}
         self.table = cache(self._read_table)
@@ -100,38 +119,56 @@ class Identities:
         self._highest_unchanged = cache(self._find_highest_unchanged)
         self._distinct_columns = cache(partial(read_distinct_columns, past))
         self._selection = cache(lambda table: column_list(table.columns, "a."))
+        self._live_selection = cache(self._select_remaining_columns)
 
-    def has_permanent_keys(self, table: str) -> bool:
-        """Return whether SQLite has never given a key of this table to a second row."""
-        return fold(table) in self._permanent
+    def has_counter(self, table: str) -> bool:
+        """Return whether a table has AUTOINCREMENT, and no state has a lower counter than an earlier one."""
+        return fold(table) in self._counted
+
+    def has_permanent_keys(self, table: str, *, within_mistake: bool = False) -> bool:
+        """Return whether SQLite cannot have given a key of this table to a second row."""
+        return self.has_counter(table) and len({*self._versions[: 2 if within_mistake else 3]}) == 1
+
+    def describe_doubt(self, table: str) -> str:
+        """Return why a changed row of a table may not be the same row."""
+        doubt = "may be another row with the same key"
+        if self.has_counter(table) and not self.has_permanent_keys(table):
+            return f"{doubt}, because a restore or a change of the schema can reset AUTOINCREMENT"
+        return doubt
 
     def read_past(self, schema: str, table: Table, condition: str, values: Sequence[Any]) -> Row | None:
         """Return the first row of a past state that meets a condition."""
         return next(iter(self._past.execute(self._lookup(schema, table, condition), values).fetchall()), None)
 
     def read_live(self, table: Table, condition: str, values: Sequence[Any]) -> Row | None:
-        """Return the first live row that meets a condition, in the columns that `table` had."""
-        with contextlib.suppress(apsw.SQLError):  # a later change of the schema has removed one
-            return next(iter(self._execute(self._lookup("main", table, condition), values)), None)
-        return None
+        """Return the first live row that meets a condition. A column that `table` has lost since reads as NULL."""
+        sql = f"SELECT {self._live_selection(table)} FROM main.{table.quoted} AS a WHERE {condition} LIMIT 1"
+        try:
+            return next(iter(self._execute(sql, values)), None)
+        except apsw.SQLError:
+            reason = (
+                f"the schema has changed since: the table {table.name!r} or its key was renamed or dropped"
+            )
+            raise UndoConflict(reason, table.name, FORK_ADVICE) from None
 
     def is_same(self, table: Table, past: Row, live: Row | None) -> bool:
         """Return whether the values of two rows allow them to be the same. The undo can give a row a new rowid."""
         if live is None:
             return False
-        if self.has_permanent_keys(table.name):
-            return table.key_of(past) == table.key_of(live)
-        first = 1 if table.rowid else 0
-        return not changed_positions(past[first:], live[first:])
+        changed = {*changed_positions(past, live)} - ({0} if table.rowid else set())
+        if not (changed and self.has_counter(table.name) and table.key_of(past) == table.key_of(live)):
+            return not changed
+        return self.has_permanent_keys(table.name) or keeps_most(self._distinct_columns(table), changed)
 
-    def find_doubtful_ancestor(self, schema: str, table: Table, row: Row) -> str:
-        """Describe a row from which a past row takes its identity, and which may have been replaced. Else return ""."""
+    def find_doubtful_ancestor(self, schema: str, table: Table, row: Row) -> tuple[Table, Row] | None:
+        """Return a row from which a past row takes its identity, and which may have been replaced."""
         if len(self._checked_parents) > _MAX_REMEMBERED_PARENTS:
             self._checked_parents.clear()
         waiting = [(table, row)]
         while waiting:
             table, row = waiting.pop()
-            for parent, condition, positions in self.references(schema, table.name):
+            for reference in self.references(schema, table.name):
+                parent, condition, positions, _ = reference
                 values = tuple(row[n] for n in positions)
                 if (checked := (schema, parent.name, condition, values)) in self._checked_parents:
                     continue
@@ -141,15 +178,28 @@ class Identities:
                     continue
                 if self.is_same(parent, past, live):
                     waiting.append((parent, past))
-                elif self._may_be_replaced(schema, parent, past, live):
-                    return describe_row(parent, past)
-        return ""
+                elif self._may_be_replaced(schema, reference, past, live):
+                    return parent, past
+        return None
 
-    def _may_be_replaced(self, schema: str, table: Table, past: Row, live: Row) -> bool:
-        """Return whether SQLite can have reused a changed row's id, or nothing that told it apart is left."""
-        if table.is_keyed_by_rowid and table.key_of(past)[0] > self._highest_unchanged(schema, table):
+    def _may_be_replaced(self, schema: str, reference: _Reference, past: Row, live: Row) -> bool:
+        """Return whether a changed parent has another key or one that SQLite can have reused, or other values."""
+        table = reference.parent
+        key = table.key_of(past)
+        if key != table.key_of(live) or (
+            table.is_keyed_by_rowid and key[0] > self._highest_unchanged(schema, table)
+        ):
             return True
-        return self._distinct_columns(schema, table) <= {*changed_positions(past, live)}
+        distinct = self._distinct_columns(table) - reference.parent_positions
+        return not keeps_most(distinct, {*changed_positions(past, live)})
+
+    def _select_remaining_columns(self, table: Table) -> str:
+        sql = "SELECT name FROM temp.pragma_table_xinfo(?, 'main')"
+        remaining = {table.rowid, *(fold(name) for (name,) in select(self._live, sql, table.name))}
+        return ", ".join(
+            f"a.{quote_identifier(one)}" if fold(one) in remaining or one in table.key else "NULL"
+            for one in table.columns
+        )
 
     def _lookup(self, schema: str, table: Table, condition: str) -> str:
         return f"SELECT {self._selection(table)} FROM {schema}.{table.quoted} AS a WHERE {condition} LIMIT 1"
@@ -164,62 +214,49 @@ class Identities:
         A row has an identity of its own with AUTOINCREMENT, or with a key that the application chose for it alone.
         """
         table = self.table(schema, name)
-        if table is None or self.has_permanent_keys(name):
+        if table is None or self.has_counter(name):
             return []
         columns = [*map(fold, table.columns)]
 
-        def counts(key: ForeignKey) -> bool:
-            own = {*map(fold, key.child_columns)}
-            return (
-                key.child == table.name
-                and all(key.parent_columns)
-                and not self.has_permanent_keys(key.parent)
-                and own <= {*columns}
-                and (table.is_keyed_by_rowid or not own.isdisjoint(map(fold, table.key)))
-            )
-
-        return [
-            _Reference(
-                parent,
-                equal_to(key.parent_columns),
-                tuple(columns.index(fold(one)) for one in key.child_columns),
-            )
-            for key in filter(counts, self._foreign_keys[schema])
-            if (parent := self.table(schema, key.parent))
-        ]
+        found = []
+        for key in self._foreign_keys[schema]:
+            own, others = [*map(fold, key.child_columns)], [*map(fold, key.parent_columns)]
+            parent = self.table(schema, key.parent) if key.child == table.name and all(others) else None
+            if parent is None or not {*own} <= {*columns}:
+                continue
+            if self.has_permanent_keys(parent.name) and others == [*map(fold, parent.key)]:
+                continue
+            if table.is_keyed_by_rowid or not {*own}.isdisjoint(map(fold, table.key)):
+                in_parent = frozenset(n for n, one in enumerate(parent.columns) if fold(one) in others)
+                found.append(
+                    _Reference(parent, equal_to(key.parent_columns), (*map(columns.index, own),), in_parent)
+                )
+        return found
 
     def _find_highest_unchanged(self, schema: str, table: Table) -> float:
         """Return the highest rowid whose row is unchanged. While that row existed, SQLite reused no lower one."""
         if schema == START and fold(table.name) in self._written:  # the undo may have put that row back
             return -math.inf
-        rows = f"SELECT {self._selection(table)} FROM {schema}.{table.quoted} AS a"
-        with contextlib.closing(
-            self._past.execute(f"{rows} ORDER BY {column_list(table.key)} DESC")
-        ) as cursor:
+        order = f"ORDER BY {column_list(table.key)} DESC LIMIT {_SAMPLE_ROWS}"
+        sql = f"SELECT {self._selection(table)} FROM {schema}.{table.quoted} AS a {order}"
+        with contextlib.closing(self._past.execute(sql)) as cursor:
             for row in cursor:
-                if self.is_same(table, row, self.read_live(table, table.key_condition(), table.key_of(row))):
+                live = self.read_live(table, table.key_condition(), table.key_of(row))
+                if self.is_same(table, row, live):
                     return int(table.key_of(row)[0])
         return -math.inf
 
 
-def _read_tables_with_permanent_keys(*states: tuple[apsw.Connection, str]) -> set[str]:
-    """Return the tables with AUTOINCREMENT whose counters have not gone back between these states.
-
-    A restore or a rebuild can lower a counter, which later inserts raise again. Both change the schema's version.
-    """
-    if len({select(connection, f"PRAGMA {schema}.schema_version")[0] for connection, schema in states}) > 1:
-        return set()
+def _read_tables_with_rising_counters(*states: tuple[apsw.Connection, str]) -> set[str]:
+    """Return the tables with AUTOINCREMENT whose counter is in no state lower than in the one before."""
     counters: list[dict[str, int]] = []
     for connection, schema in states:
         if not select(connection, f"SELECT 1 FROM {schema}.sqlite_schema WHERE name = 'sqlite_sequence'"):
             return set()
-        counters.append(
-            dict(select(connection, f"SELECT name, CAST(seq AS INT) FROM {schema}.sqlite_sequence"))
-        )
-    connection, schema = states[0]
-    tables = select(connection, f"SELECT name FROM {schema}.sqlite_schema WHERE type = 'table'")
+        sql = f"SELECT CAST(name AS TEXT), CAST(seq AS INT) FROM {schema}.sqlite_sequence WHERE name NOT NULL"
+        counters.append(dict(select(connection, sql)))
     return {
         fold(name)
-        for (name,) in tables
-        if name in counters[-1] and (values := [one.get(name) or 0 for one in counters]) == sorted(values)
+        for name in counters[-1]
+        if (values := [one.get(name) or 0 for one in counters]) == sorted(values)
     }

@@ -12,11 +12,9 @@ import apsw
 import msgspec
 
 from raylite.actors.features.undo.compare import Change, Comparison, changed_positions, open_states
-from raylite.actors.features.undo.identity import read_distinct_columns
-from raylite.actors.features.undo.indexes import is_complete, read_reversal
+from raylite.actors.features.undo.identity import keeps_most, read_distinct_columns
+from raylite.actors.features.undo.indexes import read_reversal
 from raylite.actors.features.undo.schema import (
-    END,
-    START,
     Definition,
     Table,
     TableKind,
@@ -27,7 +25,7 @@ from raylite.actors.features.undo.schema import (
 from raylite.actors.features.undo.triggers import Trigger, parse_trigger
 from raylite.actors.sqlite.apsw_types import Row
 from raylite.actors.sqlite.result_limits import estimate_row_bytes
-from raylite.protocol.errors import ParameterError, UndoConflict
+from raylite.protocol.errors import UndoConflict
 from raylite.protocol.features.undo import Difference, TableDifference
 from raylite.runtime.platform import operations
 from raylite.runtime.platform.transfer_files import translate_temp_file_os_errors
@@ -113,8 +111,9 @@ class UndoPlan:
         changes: Their effect.
         schema: The schema for which they were made.
         excluded: The tables to leave as they are.
+        excluded_later: Those of them that neither state has, as the caller named them.
         replaced: The tables in which a row that seems updated may have been deleted, and its key given to another.
-        copied: The tables from which triggers fill a virtual table that stores rows.
+        copied: The tables from which triggers fill a virtual table that cannot be compared with them.
         with_fixed_rowids: The tables to whose hidden rowids another table may refer.
         index_triggers: The trigger statements that maintain the full-text indexes which store no text.
         changed_indexes: Those of these indexes whose changes the undo must reverse.
@@ -126,6 +125,7 @@ class UndoPlan:
     changes: Difference
     schema: dict[tuple[str, str], Definition]
     excluded: set[str]
+    excluded_later: list[str] = field(default_factory=list)
     replaced: set[str] = field(default_factory=set)
     copied: set[str] = field(default_factory=set)
     with_fixed_rowids: set[str] = field(default_factory=set)
@@ -159,11 +159,10 @@ def plan_undo(
 
     Raises:
         UndoConflict: The schema differs, or a table that differs cannot be handled.
-        ParameterError: `exclude` names a table that neither state has.
     """
     with open_states(states.end_file, states.start_file, states.poll) as connection:
         comparison = Comparison(connection, sample_rows)
-        excluded = _check_exclusions(comparison, exclude)
+        excluded = {*map(fold, exclude)} - {""}
         _check_schemas_match(comparison, excluded)
         rows = RowFile(path)
         tables: list[TableDifference] = []
@@ -191,11 +190,12 @@ def plan_undo(
                     indexes.append(one)
         changes = Difference(states.end, states.start, tables=tuple(tables))
         plan = UndoPlan(states, rows, changes, comparison.old_schema, excluded)
+        plan.excluded_later = _find_unknown_tables(comparison, exclude)
         written = plan.tables
         plan.replaced = {
             name
             for name, positions in updated_columns.items()
-            if not is_one_commit or read_distinct_columns(connection, START, written[name]) <= positions
+            if not (is_one_commit and keeps_most(read_distinct_columns(connection, written[name]), positions))
         }
         triggers = [
             (fold(one.table), parse_trigger(one.sql)) for one in plan.schema.values() if one.kind == "trigger"
@@ -213,12 +213,9 @@ def _tracked(states: PastStates, tables: Collection[Definition]) -> Iterator[Def
             advance(1)
 
 
-def _check_exclusions(comparison: Comparison, exclude: Collection[str]) -> set[str]:
+def _find_unknown_tables(comparison: Comparison, exclude: Collection[str]) -> list[str]:
     known = {fold(one.table) for one in (comparison.old_schema | comparison.new_schema).values()}
-    for name in exclude:
-        if not name or fold(name) not in known:
-            raise ParameterError(f"there is no table {name!r} to leave out of the undo")
-    return {*map(fold, exclude)}
+    return [name for name in exclude if not name or fold(name) not in known]
 
 
 def _check_schemas_match(comparison: Comparison, excluded: Collection[str]) -> None:
@@ -248,11 +245,10 @@ def _sources(triggers: Collection[tuple[str, Trigger]], target: str) -> set[str]
 def _plan_copies(plan: UndoPlan, triggers: Collection[tuple[str, Trigger]]) -> None:
     """Find the rows that must stay in step with a copy in another table, by their values or by their rowids."""
     written = plan.tables
-    checked = {
-        name
-        for name, one in _tables_of_kind(plan, TableKind.INDEX).items()
-        if read_options(one.sql)["content"]
-    }
+    indexes = _tables_of_kind(plan, TableKind.INDEX)
+    checked = {name for name, one in indexes.items() if read_options(one.sql)["content"]}
+    for name in indexes.keys() - checked - plan.excluded:
+        plan.copied |= _sources(triggers, name)
     for table, trigger in triggers:
         for step in trigger.steps:
             if step.names_rowid and step.target not in checked:
@@ -289,6 +285,5 @@ def _plan_indexes(
         elif sources & plan.excluded:
             continue
         plan.changed_indexes.add(name)
-        # The check will probably need this, and no write waits yet.
-        if not all(is_complete(connection, schema, index) for schema in (START, END)):
+        if not read_options(index.sql)["content"]:  # its check needs this, and no write waits yet
             plan.reversals[name] = read_reversal(connection, index)

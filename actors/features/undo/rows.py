@@ -34,8 +34,7 @@ class RowWriter:
         self._execute = execute
         self._poll = poll
         name = fold(table.name)
-        # A trigger may have copied a later version of the row, with the wrong value, into a virtual table.
-        self._merges_columns = identities.has_permanent_keys(name) and name not in plan.copied
+        self._is_copied = name in plan.copied
         self._may_renumber = name not in plan.with_fixed_rowids
         self._key_positions = [table.columns.index(one) for one in table.key]
         self._target = f"main.{table.quoted}"
@@ -53,7 +52,9 @@ class RowWriter:
             ):
                 assert old is not None, "the row exists at the end of the mistake"
                 if parent := self._identities.find_doubtful_ancestor(END, table, old):
-                    raise doubtful_parent_conflict(describe_row(table, old), table.name, parent)
+                    raise doubtful_parent_conflict(
+                        self._identities, describe_row(table, old), table.name, *parent
+                    )
 
     def write(self) -> None:
         """Delete, update and insert. In this order, a row frees its unique values before another one takes them."""
@@ -108,11 +109,16 @@ class RowWriter:
         if later := changed_positions(old, found[0]):
             if not {*later}.isdisjoint(written):
                 raise self._conflict(old, _CHANGED)
-            if not self._merges_columns:
-                doubt = "may be another row with the same key"
-                if self._identities.has_permanent_keys(self._table.name):
-                    doubt = "a trigger may have copied the wrong value into a virtual table"
-                raise self._conflict(old, f"{_CHANGED}, and {doubt}")
+            if not self._identities.is_same(self._table, old, found[0]) or (
+                self._table.rowid and later[0] == 0
+            ):
+                raise self._conflict(
+                    old, f"{_CHANGED}, and {self._identities.describe_doubt(self._table.name)}"
+                )
+            if self._is_copied:
+                raise self._conflict(
+                    old, f"{_CHANGED}, which may have copied the wrong value into a virtual table"
+                )
         return found[0], key
 
     def _insert(self, rows: Iterable[Row]) -> None:
@@ -124,18 +130,18 @@ class RowWriter:
             f"INSERT {self._abort} INTO {self._target} ({column_list(one)}) VALUES ({', '.join('?' * len(one))})"
             for one in (table.columns, table.columns[1:])
         )
-        is_keyless, repeated = table.key == (table.rowid,), None
+        is_keyless = table.key == (table.rowid,)
         with renumbered.writing() as renumber:
             for number, row in enumerate(rows):
+                # No key would stop a second undo from adding the rows again.
                 if is_keyless and not number and self._has_newer_twin(row):
-                    repeated = row
+                    raise self._conflict(row, _TAKEN)
                 if not (table.rowid and self._execute(by_rowid, row[:1])):
                     self._insert_row(insert, row, row)
                     continue
-                # No key would stop a second undo from adding the rows again.
                 twin = self._identities.read_live(table, table.key_condition(), table.key_of(row))
-                if repeated or (twin and (not is_keyless or self._identities.is_same(table, row, twin))):
-                    raise self._conflict(repeated or row, _TAKEN)
+                if twin and (not is_keyless or self._identities.is_same(table, row, twin)):
+                    raise self._conflict(row, _TAKEN)
                 if not self._may_renumber:
                     cause = f"needs its rowid {row[0]!r}, to which another table may refer, but that is taken"
                     raise self._conflict(row, _TAKEN if is_keyless else cause)

@@ -52,8 +52,8 @@ REFUSED = {
     "counter that was reset": (
         COUNTING,
         "UPDATE customers SET plan = 'free' WHERE id = 1",
-        "DELETE FROM customers; DELETE FROM sqlite_sequence; INSERT INTO customers (name) VALUES ('Alan')",
-        "may be another row",
+        "DELETE FROM customers; DELETE FROM sqlite_sequence; INSERT INTO customers (name) VALUES ('Alan'), ('Edsger')",
+        "can reset AUTOINCREMENT",
     ),
     "reused rowid under another key": (
         NOTES,
@@ -79,6 +79,43 @@ REFUSED = {
         REPLACE_GRACE + "INSERT INTO invoices (customer, total) VALUES (2, 0)",
         "'invoices' with id = 2 belongs to the row of 'customers'",
     ),
+    "twin with a replaced parent that has lost a column": (
+        REUSING,
+        "UPDATE invoices SET total = 0",
+        f"{REPLACE_GRACE} INSERT INTO invoices (customer, total) VALUES (2, 0); ALTER TABLE customers DROP plan",
+        "belongs to the row of 'customers'",
+    ),
+    "twin whose parent's name was reused": (
+        """CREATE TABLE users (id INTEGER PRIMARY KEY AUTOINCREMENT, name UNIQUE);
+        CREATE TABLE members (user REFERENCES users (name) ON DELETE CASCADE, role);
+        INSERT INTO users (name) VALUES ('bob'), ('eve'); INSERT INTO members VALUES ('bob', 'admin')""",
+        "UPDATE members SET role = 'guest'",
+        """DELETE FROM users WHERE name = 'bob'; INSERT INTO users (name) VALUES ('bob');
+        INSERT INTO members VALUES ('bob', 'guest')""",
+        "belongs to the row of 'users' with id = 1",
+    ),
+    "renamed grandparent": (
+        REUSING + "CREATE TABLE lines (invoice REFERENCES invoices); INSERT INTO lines VALUES (2)",
+        "DELETE FROM lines",
+        "ALTER TABLE customers RENAME TO clients",
+        "the table 'customers' or its key was renamed",
+    ),
+    "stale index that was rebuilt later": (
+        """CREATE TABLE t (id INTEGER PRIMARY KEY, v); CREATE VIRTUAL TABLE f USING fts5(v, content=t);
+        INSERT INTO t VALUES (1, 'good'); INSERT INTO f (f) VALUES ('rebuild')""",
+        "UPDATE t SET v = 'wrong'",
+        "INSERT INTO f (f) VALUES ('rebuild'); INSERT INTO t VALUES (2, 'later')",
+        WRONG_INDEX,
+    ),
+    "wrong value that a later write has indexed": (
+        """CREATE TABLE t (id INTEGER PRIMARY KEY AUTOINCREMENT, v, shown);
+        CREATE VIRTUAL TABLE f USING fts5(v, content='');
+        CREATE TRIGGER s AFTER UPDATE OF shown ON t BEGIN INSERT INTO f (rowid, v) VALUES (new.id, new.v); END;
+        INSERT INTO t VALUES (1, 'good', 0)""",
+        "UPDATE t SET v = 'wrong'",
+        "UPDATE t SET shown = 1",
+        "may have copied the wrong value",
+    ),
     "twin parent with a replaced parent": (
         REUSING + "CREATE TABLE lines (invoice REFERENCES invoices); INSERT INTO lines VALUES (2)",
         "DELETE FROM lines",
@@ -89,7 +126,7 @@ REFUSED = {
         REUSING,
         REPLACE_GRACE,
         "INSERT INTO invoices VALUES (3, 2, 30)",
-        "customer = 2 was written later, and could pass to another parent",
+        "customer = 2 is new or has changed, and could pass to another parent",
     ),
     "later child of a value that passes back": (
         """CREATE TABLE p (id INTEGER PRIMARY KEY AUTOINCREMENT, email UNIQUE);
@@ -180,6 +217,24 @@ UNDONE = {
         BOTH,
         [("ADA", "pro", 10), ("GRACE", "pro", 20)],
     ),
+    "maintenance and a later change of a row with AUTOINCREMENT": (
+        COUNTING,
+        "DELETE FROM invoices",
+        "UPDATE customers SET plan = 'gold'; ANALYZE; ALTER TABLE customers ADD seen; VACUUM",
+        BOTH,
+        [("Ada", "gold", 10), ("Grace", "gold", 20)],
+    ),
+    "index of transformed text": (
+        """CREATE TABLE t (id INTEGER PRIMARY KEY, v); CREATE VIRTUAL TABLE f USING fts5(v, content=t);
+        CREATE TRIGGER a AFTER INSERT ON t BEGIN INSERT INTO f (rowid, v) VALUES (new.id, substr(new.v, 4)); END;
+        CREATE TRIGGER d AFTER DELETE ON t BEGIN
+            INSERT INTO f (f, rowid, v) VALUES ('delete', old.id, substr(old.v, 4)); END;
+        INSERT INTO t VALUES (1, '<p>w'), (2, '<p>w')""",
+        "DELETE FROM t WHERE id = 1",
+        "INSERT INTO t VALUES (3, '<p>w')",
+        "SELECT rowid FROM f('w NOT p')",
+        [(1,), (2,), (3,)],
+    ),
     "key that was reused within the mistake": (
         REUSING,
         REPLACE_GRACE,
@@ -260,8 +315,25 @@ def test_reload_in_one_transaction_is_no_update(db):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("others", ["", ", (1, 'Ada', 1)"])
+def test_one_equal_value_does_not_make_a_replaced_row_the_same(db, others):
+    db.exec(f"""CREATE TABLE p (id INTEGER PRIMARY KEY, name, position, flag DEFAULT 0);
+        CREATE TABLE c (p REFERENCES p);
+        INSERT INTO p (id, name, position) VALUES (2, 'Grace', 2){others}""")
+    start = db.span().newest
+    db.batch(["DELETE FROM p WHERE id = 2", "INSERT INTO p (id, name, position) VALUES (2, 'Alan', 2)"])
+    points = start, db.span().newest
+    db.execute("INSERT INTO c VALUES (2)")
+    assert_refused(db, points, "could pass to another parent")
+
+
+@pytest.mark.slow
 def test_value_that_is_distinct_by_accident_does_not_join_two_commits(db):
-    db.exec(REUSING + "UPDATE customers SET plan = 'free' WHERE id = 2")
+    db.exec(
+        REUSING
+        + "UPDATE customers SET plan = 'free' WHERE id = 2; ALTER TABLE customers ADD is_owner DEFAULT 0"
+    )
+    db.execute("UPDATE customers SET is_owner = 1 WHERE id = 1")
     start, _ = mistake(db, "DELETE FROM customers WHERE id = 2")
     _, end = mistake(db, "INSERT INTO customers (name) VALUES ('Alan')")
     db.execute("INSERT INTO invoices VALUES (3, 2, 30)")
@@ -286,3 +358,33 @@ def test_search_table_is_not_undone_without_its_source(db):
     with pytest.raises(UndoConflict, match="triggers fill 'words' from 'notes', which is left out"):
         db.undo(*points, exclude=["notes"])
     assert not db.undo(*points, exclude=["notes", "words"]).changes
+
+
+@pytest.mark.slow
+def test_index_that_was_created_later_can_be_left_out(db):
+    db.exec("CREATE TABLE t (v)")
+    points = mistake(db, "INSERT INTO t VALUES ('plum')")
+    db.exec("CREATE VIRTUAL TABLE f USING fts5(v, content=t); INSERT INTO f (f) VALUES ('rebuild')")
+    assert_refused(db, points, WRONG_INDEX)
+    db.undo(*points, exclude=["f"])
+    assert rows(db, "t") == []
+
+
+@pytest.mark.slow
+def test_parent_table_can_have_been_created_later(db):
+    parent = "CREATE TABLE p (id INTEGER PRIMARY KEY)"
+    db.exec(f"{parent}; CREATE TABLE c (p REFERENCES p, v); INSERT INTO c VALUES (NULL, 1); DROP TABLE p")
+    points = mistake(db, "UPDATE c SET v = 2")
+    db.exec(parent)
+    db.undo(*points)
+    assert rows(db, "c") == [(None, 1)]
+
+
+@pytest.mark.slow
+def test_renumbered_row_does_not_return_twice(db):
+    db.exec("CREATE TABLE t (v); INSERT INTO t VALUES ('a')")
+    points = mistake(db, "DELETE FROM t")
+    db.execute("INSERT INTO t VALUES ('later')")
+    db.undo(*points)
+    db.execute("DELETE FROM t WHERE v = 'later'")
+    assert_refused(db, points, "earlier undo")

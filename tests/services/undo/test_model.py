@@ -374,12 +374,12 @@ def keep_on(option):
 MUTANTS = {
     "triggers run": keep_on(apsw.SQLITE_DBCONFIG_ENABLE_TRIGGER),
     "cascades run": keep_on(apsw.SQLITE_DBCONFIG_ENABLE_FKEY),
-    "every key is permanent": (Identities, "has_permanent_keys", lambda *_: True),
-    "twins are not doubted": (Identities, "find_doubtful_ancestor", lambda *_: ""),
+    "a key identifies a row": (Identities, "is_same", lambda *_: True),
+    "twins are not doubted": (Identities, "find_doubtful_ancestor", lambda *_: None),
     "no check of orphans": (foreign_keys.ForeignKeyCheck, "_check_orphans", lambda *_: None),
     "no check of returning rows": (foreign_keys.ForeignKeyCheck, "_check_returning_rows", lambda *_: None),
     "no check of later rows": (foreign_keys.ForeignKeyCheck, "_check_later_rows", lambda *_: None),
-    "no check of indexes": (indexes.IndexCheck, "require_match_with_content", lambda *_: None),
+    "no check of indexes": (indexes.IndexCheck, "run", lambda *_: None),
 }
 
 
