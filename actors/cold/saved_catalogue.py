@@ -44,8 +44,8 @@ class SavedCatalogue(msgspec.Struct, frozen=True):
         """Return the `given` retention, or the recorded one for 0. Raise `ParameterError` if neither exists."""
         if not (seconds := given or self.retention_seconds):
             raise ParameterError(
-                "this backup or cold storage is from raylite 0.6.0 or earlier, so it does not record "
-                "the system's retention and settings",
+                "this backup or cold storage does not record the system's retention and settings: "
+                "it is from raylite 0.6.0 or earlier, or its system stopped before the first upload",
                 "Nothing was changed. Add --retention DAYS, because raylite deletes older history. "
                 f"Its default was {limits.COLD_RETENTION_SECONDS / 86_400:g}. "
                 "Also give the system's other settings, such as --placement isolated or --set functions=off.",

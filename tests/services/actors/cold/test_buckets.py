@@ -84,6 +84,6 @@ def test_a_store_is_not_copied_onto_itself_under_another_url(server, tmp_path):
     for alias in (url, f"{url}/", f"{url}?endpoint={server.endpoint}&region=eu-west-1"):
         assert "both the original and the copy" in refusal("cold", "copy", url, alias)
         assert "both the original and the copy" in refusal(
-            "restore", url, "--cold", alias, "--data", tmp_path / "new"
+            "restore", url, "--cold", alias, "--retention", "30", "--data", tmp_path / "new"
         )
     assert server.objects(bucket) == before
