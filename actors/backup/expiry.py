@@ -57,13 +57,17 @@ def delete_expired_backup_history(
     if problems := {one: reason for one, reason in results if reason}:
         return problems
     for database_id, record in deletions.items():
-        folder = names.archive_folder(database_id)
+        # Each fork of a fork adds a pin, so pins may never all be old. `delete_archive` keeps what their forks need.
+        pins = f"{names.fork_retention_pin_folder(database_id)}/"
         if (
             record.modified_at <= now - seconds
             and not has_objects(
                 source, names.snapshot_folder(database_id)
             )  # forks can keep other objects for ever
-            and all(one.modified_at <= now - seconds for one in iterate_objects(backup, folder))
+            and all(
+                one.modified_at <= now - seconds or one.name.startswith(pins)
+                for one in iterate_objects(backup, names.archive_folder(database_id))
+            )
             and delete_archive(backup, database_id, now)
         ):
             backup.delete(record.name)

@@ -472,6 +472,23 @@ def test_backup_drops_a_deleted_database_of_which_cold_storage_keeps_only_what_f
     assert store.list("databases") == []
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("has_copied_pins", [False, True])
+def test_backup_drops_an_erased_database_whose_fork_keeps_being_forked(store, log, tmp_path, has_copied_pins):
+    erased = Archive(store, DATABASE)
+    starts = {FORK: fork(erased, FORK, log.position(3), lambda: 0.0).snapshot_state.bookmark}
+    for name in ("first", "second", "third", "fourth"):
+        store.time += 20 * DAY
+        starts[name] = fork(Archive(store, FORK), name, starts[FORK], lambda: 0.0).snapshot_state.bookmark
+        if not has_copied_pins:
+            store.delete(fork_retention_pin_name(DATABASE, name))
+        assert expire_backup(MemoryStore(), store, starts) == {}
+    assert not erased.list_snapshots()
+    assert all(name.after_position < log.position(3) for name, _ in erased.list_segments())
+    for name, start in starts.items():
+        assert restored(Archive(store, name), start, tmp_path / name) == log.entries[2].image
+
+
 @pytest.mark.parametrize("is_pinned", [False, True])
 def test_next_deletion_time_predicts_each_pass(store, log, is_pinned):
     archive = Archive(store, DATABASE)
