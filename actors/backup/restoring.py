@@ -9,6 +9,7 @@ A backup keeps the databases that the system has erased or purged. The restored 
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
 
@@ -20,6 +21,7 @@ from raylite.actors.backup.verified_copy import Ancestry, VerifiedCopy
 from raylite.actors.cold import backup_records, copying, encryption, keys, marker, names
 from raylite.actors.cold.archive import Archive, strip_corruption_message_prefix
 from raylite.actors.cold.backup_records import BackupRecord, SavedState
+from raylite.actors.cold.erasure import erase_archive
 from raylite.actors.cold.listing import has_objects, list_database_ids
 from raylite.actors.cold.recovery import RecoveryStagingStore, upload_epoch_start_entry
 from raylite.actors.cold.saved_catalogue import SavedCatalogue, read_saved_catalogue
@@ -42,6 +44,7 @@ class RestoredBackup(msgspec.Struct, frozen=True):
         truncated: The databases that were restored only up to a gap.
         damaged: Why each of these databases cannot be restored.
         bypassed: A damaged object of each of these databases, whose states are restored without it.
+        expired: The manifests in the backup that need an ancestor which the original had removed entirely.
     """
 
     location: str
@@ -51,6 +54,7 @@ class RestoredBackup(msgspec.Struct, frozen=True):
     truncated: list[str]
     damaged: dict[str, str]
     bypassed: dict[str, str] = {}
+    expired: list[str] = []
 
 
 def restore_states(
@@ -103,7 +107,9 @@ def restore_states(
         warn(
             f"{target.path_or_url} is already this system's cold storage, so the backup only adds what it lacks"
         )
-        return RestoredBackup(target.path_or_url, target.path_or_url, 0, [], [], restored.damaged)
+        return RestoredBackup(
+            target.path_or_url, target.path_or_url, 0, [], [], restored.damaged, expired=restored.expired
+        )
     return restored
 
 
@@ -125,23 +131,40 @@ def restore_jurisdiction(
     return restore.restore_databases(_read_newest_catalogue(cold, folder), began_us, retention_seconds)
 
 
-def restore_history(transfer: Transfer) -> dict[str, str]:
-    """Copy and verify the history that `restore_states` left out, and return the failures by database id."""
+def restore_history(transfer: Transfer, expired: Collection[str] = ()) -> dict[str, str]:
+    """Copy and verify the history that `restore_states` left out, and return the failures by database id.
+
+    The restored system is serving, so it can erase an ancestor at any time. A fork still gets what it inherits, unless
+    nothing of that ancestor is left. That is a failure, except for the manifests that `restore_states` found `expired`.
+    """
     target, is_encrypted = transfer.target, marker.read_store_owner(transfer.source).is_encrypted
-    has_snapshots, failures = transfer.for_each(
-        "the restored databases",
-        list_database_ids(target),
-        lambda one: has_objects(target, names.snapshot_folder(one)),
-    )
-    ancestry = Ancestry(frozenset(filter(has_snapshots.get, has_snapshots)))
+    cold = encryption.EncryptedStore(target) if is_encrypted else target
+
+    def has_snapshots(database_id: str) -> bool:
+        return has_objects(target, names.snapshot_folder(database_id))
+
+    held = list_database_ids(target)
+    found, failures = transfer.for_each("the restored databases", held, has_snapshots)
+    kept = frozenset(filter(found.get, found))
+    ancestry = Ancestry(kept, frozenset(held) - kept, expired={*expired})
 
     def copy_history(database_id: str) -> None:
         copy = VerifiedCopy(transfer, database_id, ancestry, is_encrypted=is_encrypted)
         if end := copy.find_end_of_history():  # writes that the backup has gained since must stay out
-            copy.copy_history(end)
+            lost = copy.copy_history(end) - ancestry.expired
             copy.raise_first_fault()
+            if lost:
+                reason = "it needs a database that has been erased or purged since the restore began"
+                raise Corrupt("cold storage", min(lost), reason)
 
-    failures |= transfer.for_each("the history", sorted(ancestry.kept), copy_history)[1]
+    def trim_if_removed(ancestor: str) -> None:
+        """Forks have copied whole segments of this ancestor, possibly after its erasure."""
+        if not has_snapshots(ancestor):
+            erase_archive(cold, ancestor, target.now())
+
+    failures |= transfer.for_each("the history", sorted(kept), copy_history)[1]
+    ancestors = kept.intersection(map(names.database_of_object, ancestry.inherited))
+    failures |= transfer.for_each("erased databases", sorted(ancestors), trim_if_removed)[1]
     return {one: strip_corruption_message_prefix(why) for one, why in failures.items()}
 
 
@@ -197,7 +220,12 @@ class _Restore:
         purged_until_us = max(began_us, catalogue.time_us) - 1e6 * seconds
         deleted = {one for one, time_us in catalogue.deleted_us.items() if time_us > purged_until_us}
         kept = catalogue.database_ids | (deleted - catalogue.erased_ids)
-        ancestry = Ancestry(kept, frozenset(catalogue.deleted_us))
+        # A retention that was raised after a purge covers a tombstone that has only what its forks inherit.
+        states, _ = transfer.for_each(
+            "deleted databases", sorted(kept & deleted & self._states.keys()), self._find_state
+        )
+        purged = {one for one, state in states.items() if state.bookmark is None}
+        ancestry = Ancestry(kept - purged, frozenset(catalogue.deleted_us))
         self.dropped = self._states.keys() - kept - {self.owner.registry_id}
         failures = dict.fromkeys(sorted(kept & self._states.keys()), "")
         # The store may have been throttling in the first round, and a seal is final.
@@ -212,6 +240,7 @@ class _Restore:
         unfinished = unfinished or self._remove_dropped(ancestry, began_us)
         if unfinished:
             raise Unreachable(f"cold storage {transfer.target.path_or_url}", next(iter(unfinished.values())))
+        self.result.expired.extend(sorted(ancestry.expired))
         return self.result
 
     def restore_database(self, database_id: str, ancestry: Ancestry) -> None:
@@ -220,7 +249,7 @@ class _Restore:
         copy = VerifiedCopy(self._transfer, database_id, ancestry, is_encrypted=self.owner.is_encrypted)
         copy.copy_pins_and_staged_segments()
         if state.bookmark is None:  # a log without a snapshot must make the recovery fail
-            copy.copy_history(None)
+            ancestry.expired.update(copy.copy_history(None))
             copy.raise_first_fault()
         reached = state
         while reached.bookmark:
@@ -253,7 +282,7 @@ class _Restore:
     def _keep_for_repair(self, database_id: str, ancestry: Ancestry) -> None:
         with suppress(Corrupt, NotAllowed, Unreachable):
             copy = VerifiedCopy(self._transfer, database_id, ancestry, is_encrypted=self.owner.is_encrypted)
-            copy.copy_history(None)
+            ancestry.expired.update(copy.copy_history(None))
         state = self._states[database_id]
         self._seal(database_id, state if state.bookmark else survey.unknown_state(database_id), always=True)
 

@@ -34,10 +34,10 @@ class Ancestry(msgspec.Struct, frozen=True):
     """What forks may inherit in one restore, and what they have inherited so far. The copies share it.
 
     Attributes:
-        kept: The databases that are restored. Any other ancestor gives only the log entries that a fork inherits.
+        kept: The databases that get a state. Any other ancestor gives only the log entries that a fork inherits.
         tombstones: The deleted databases. The system removes their objects once no fork needs them.
         inherited: The verified objects and the pins that forks have in other databases' archives.
-        expired: The manifests that were left out, because the system had removed an ancestor that they need.
+        expired: The manifests that are left out, because the original had removed an ancestor that they need.
     """
 
     kept: frozenset[str]
@@ -134,27 +134,32 @@ class VerifiedCopy:
         oldest = None if is_oldest else next(filter(None, map(self._read_manifest, snapshots)), None)
         # Once the system runs, it deletes all of a removed ancestor that the stored manifests do not list.
         if oldest and not oldest.fork_ancestor_database_ids <= self._ancestry.kept:
-            self.copy_history(plan.manifest.end_position_sort_key)
+            self._ancestry.expired.update(self.copy_history(plan.manifest.end_position_sort_key))
 
     def find_end_of_history(self) -> LogPositionSortKey | None:
         """Return the position of the backup's newest snapshot that cold storage has, or None."""
         held = (name for name, one in self.backup.list_snapshots() if one.name in self._held)
         return max((name.end_position_sort_key for name in held), default=None)
 
-    def copy_history(self, end: LogPositionSortKey | None) -> None:
-        """Copy the intact objects before the snapshot at `end`, or all. Skip those that cold storage has."""
+    def copy_history(self, end: LogPositionSortKey | None) -> set[str]:
+        """Copy the intact objects before the snapshot at `end`, or all. Skip those that cold storage has.
+
+        Return the manifests that are left out, because an ancestor that they need is neither kept nor a tombstone.
+        """
         snapshots = [name for name, _ in self.backup.list_snapshots()]
         self._verified |= self._held
         while not self._copy_objects(self._list_log(end)):
             pass  # a merged segment may have replaced the one that failed
         known = self._ancestry.kept, self._ancestry.tombstones
+        left_out = set[str]()
         for name in snapshots:
             if (end and name.end_position_sort_key >= end) or not (manifest := self._read_manifest(name)):
                 continue
             if manifest.fork_ancestor_database_ids.difference(*known):
-                self._ancestry.expired.add(str(name))
+                left_out.add(str(name))
             else:
                 self._copy_snapshot(manifest)
+        return left_out
 
     def _list_log(self, end: LogPositionSortKey | None) -> Iterator[_Object]:
         for one in iterate_objects(self.backup.store, names.log_folder(self._id)):

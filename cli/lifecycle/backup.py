@@ -249,7 +249,8 @@ def restore(
         target = open_store(own)
         encryption.check_key(source, marker.read_store_owner(source))
         with database_progress_bar("Restoring") as report_progress:
-            failures = restoring.restore_history(Transfer(source, target, report_progress))
+            expired = backups[0].expired if backups else []
+            failures = restoring.restore_history(Transfer(source, target, report_progress), expired)
         if not failures:
             unfinished.unlink(missing_ok=True)
     return _build_report(recovered, backups, failures)

@@ -270,7 +270,10 @@ class Campaign:
             restored = await self.command(copy, cold, None)
             await self.system.recover(await self.command(take_over, cold, None), address)
             history = Transfer(self.backup, cold, ignore)
-            assert await self.command(lambda _: restoring.restore_history(history), cold, None) == {}
+            assert (
+                await self.command(lambda _: restoring.restore_history(history, restored.expired), cold, None)
+                == {}
+            )
         return restored
 
     async def check(self, driver, restored):

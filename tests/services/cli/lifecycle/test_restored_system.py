@@ -10,11 +10,13 @@ from tests.services.local_cli import cli, refusal
 
 import raylite
 from raylite.actors.backup import restoring, taking
+from raylite.actors.backup.transfer import Transfer
 from raylite.actors.cluster import recovery
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.erasure import erase_archive
 from raylite.actors.cold.folder_store import open_store
 from raylite.actors.cold.restore import read_log
+from raylite.actors.cold.retention import delete_archive
 from raylite.actors.registry import registry as registry_module
 from raylite.actors.registry.erasure.eraser import Eraser
 from raylite.actors.startup.data_directory import DataDirectory, DirectoryContents, StoredOptions
@@ -256,6 +258,64 @@ def test_history_of_a_fork_brings_back_nothing_of_a_parent_that_the_catalogue_ha
         site.back_up()
     site.restore()
     assert site.rows == {"fork": [1, 2, 3]}
+    assert not objects(site, "parent")
+
+
+@slow
+def test_fork_of_a_purged_database_gets_its_history_although_the_retention_covers_the_tombstone(site):
+    with site.running():
+        site.write("parent", 1)
+        raylite.connect("parent").fork("fork")
+        site.write("fork", 2)
+        bookmark = raylite.connect("fork").verify().bookmark
+        site.write("fork", 3)
+        site.take_snapshot("fork")
+        raylite.delete_database("parent")
+        cold = open_store(str(site.data / "cold"))
+        delete_archive(cold, site.ids["parent"], cold.now())
+        site.back_up()
+    with patch.object(restoring, "restore_history", return_value={}):  # the system may purge it again by then
+        site.restore()
+    with raylite.local(site.folder / "restored"):
+        assert raylite.connect("fork").at(bookmark).execute("SELECT n FROM t").rows == [(1,), (2,)]
+
+
+@slow
+@pytest.mark.parametrize("step", ["the restored databases", "the history"])
+def test_fork_keeps_its_history_if_its_parent_is_erased_during_the_restore(site, step):
+    for_each = Transfer.for_each
+
+    def erase_first(transfer, name, *arguments):
+        if name == step:
+            erase_archive(transfer.target, site.ids["parent"], transfer.target.now() + 2 * DAY)
+        return for_each(transfer, name, *arguments)
+
+    with site.running(), patch.object(raylite, "delete_database"):
+        bookmarks = fork_and_erase_parent(site, site.back_up, site.data / "cold")
+    with patch.object(Transfer, "for_each", erase_first):
+        site.restore()
+    site.rows.pop("parent")
+    check_only_inherited_part_is_left(site, site.folder / "restored/cold", *bookmarks)
+
+
+@slow
+def test_restore_reports_history_that_needs_a_parent_of_which_an_erasure_has_left_nothing(site):
+    restore_history = restoring.restore_history
+
+    def erase_first(transfer, *arguments):
+        erase_archive(transfer.target, site.ids["parent"], transfer.target.now() + 2 * DAY)
+        return restore_history(transfer, *arguments)
+
+    with site.running():
+        site.write("parent", 1)
+        raylite.connect("parent").fork("fork")
+        site.write("fork", 2)
+        raylite.connect("fork").exec("VACUUM")
+        site.write("fork", 3)
+        site.take_snapshot("fork")
+        site.back_up()
+    with patch.object(restoring, "restore_history", erase_first):
+        assert "for fork: its history is incomplete" in site.restore(status=1)
     assert not objects(site, "parent")
 
 
