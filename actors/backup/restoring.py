@@ -45,6 +45,8 @@ class RestoredBackup(msgspec.Struct, frozen=True):
         damaged: Why each of these databases cannot be restored.
         bypassed: A damaged object of each of these databases, whose states are restored without it.
         expired: The manifests in the backup that need an ancestor which the original had removed entirely.
+        omitted: The databases that were saved later than the catalogue, which does not name them.
+        stale_catalogue_us: The time of the catalogue's state if it failed in that backup, or 0.
     """
 
     location: str
@@ -55,6 +57,8 @@ class RestoredBackup(msgspec.Struct, frozen=True):
     damaged: dict[str, str]
     bypassed: dict[str, str] = {}
     expired: list[str] = []
+    omitted: list[str] = []
+    stale_catalogue_us: int = 0
 
 
 def restore_states(
@@ -94,7 +98,10 @@ def restore_states(
         raise Corrupt("the backup's catalogue of databases", error.where, error.reason, advice) from error
     if restore.was_used:  # its catalogue can be later than the backup's
         catalogue = _read_newest_catalogue(target, folder)
-    restored = restore.restore_databases(catalogue, restore.result.began_us, retention_seconds)
+    saved_us = restore.find_backup_time_us(registry_id)
+    restored = restore.restore_databases(catalogue, saved_us, retention_seconds)
+    if registry_id in restored.outdated:
+        restored = msgspec.structs.replace(restored, stale_catalogue_us=saved_us or catalogue.time_us)
     if registry_id in restored.truncated and (
         unknown := sorted(restore.dropped - catalogue.deleted_us.keys())
     ):
@@ -125,7 +132,7 @@ def restore_jurisdiction(
 ) -> RestoredBackup:
     """Verify and seal a copy of a jurisdiction's backup, and remove from it what the system had erased or purged.
 
-    That copy is both ends of `transfer`. `restore_states` has filled `cold` from the backup that began at `began_us`.
+    That copy is both ends of `transfer`. `cold` has the catalogue of the backup that began at `began_us`.
     """
     restore = _Restore(transfer, warn, up_to_gap=up_to_gap)
     return restore.restore_databases(_read_newest_catalogue(cold, folder), began_us, retention_seconds)
@@ -227,6 +234,8 @@ class _Restore:
         purged = {one for one, state in states.items() if state.bookmark is None}
         ancestry = Ancestry(kept - purged, frozenset(catalogue.deleted_us))
         self.dropped = self._states.keys() - kept - {self.owner.registry_id}
+        unnamed = sorted(self.dropped - catalogue.deleted_us.keys())
+        self.result.omitted.extend(one for one in unnamed if self.find_backup_time_us(one) > began_us)
         failures = dict.fromkeys(sorted(kept & self._states.keys()), "")
         # The store may have been throttling in the first round, and a seal is final.
         for step in ("the newest states", "the failed databases"):
@@ -273,6 +282,10 @@ class _Restore:
             self.result.bypassed[database_id] = ": ".join(min(copy.faults.items()))
         if state.backup_us != self.result.began_us:
             self.result.outdated.append(database_id)
+
+    def find_backup_time_us(self, database_id: str) -> int:
+        """Return when the backup that saved a database's state began, or 0 if no record vouches for the state."""
+        return self._states[database_id].backup_us
 
     def _find_state(self, database_id: str) -> SavedState:
         if (state := self._states.get(database_id)) is None or state.bookmark is None:

@@ -44,6 +44,11 @@ from raylite.router.background import background
 from raylite.runtime.platform.machine import boottime, wall_seconds
 from raylite.runtime.platform.paths import data_directory
 
+_OUTDATED_WARNING = (
+    "it failed in that backup or had been erased, and has the state of an earlier one. "
+    "If it was erased, erase it again"
+)
+
 
 class BackupResult(msgspec.Struct, frozen=True):
     """The result of verifying one database in a backup, by restoring it from the backup alone.
@@ -230,9 +235,10 @@ def restore(
                     )
                 )
                 _write_progress(unfinished, backups)
+            catalogue_us = backups[0].stale_catalogue_us or backups[0].began_us
             backups += [
                 restoring.restore_jurisdiction(
-                    Transfer(one, one, report_progress), target, backups[0].began_us, path, _warn,
+                    Transfer(one, one, report_progress), target, catalogue_us, path, _warn,
                     retention_seconds=kept, up_to_gap=up_to_gap,
                 )
                 for one in copies
@@ -268,11 +274,7 @@ def _build_report(
     warnings: dict[str, str] = {}
     damaged: dict[str, str] = {}
     for backup in backups:
-        warnings |= dict.fromkeys(
-            backup.outdated,
-            "it failed in that backup or had been erased, and has the state of an earlier one. "
-            "If it was erased, erase it again",
-        )
+        warnings |= dict.fromkeys(backup.outdated, _OUTDATED_WARNING)
         warnings |= dict.fromkeys(backup.truncated, "it is restored only up to a gap")
         faults |= {one: f"it is restored without the object {why}" for one, why in backup.bypassed.items()}
         damaged |= backup.damaged
@@ -283,15 +285,38 @@ def _build_report(
         cluster.RecoveredDatabase(one.name, one.id, "", "", damaged[one.id]) if one.id in damaged else one
         for one in recovered.databases
     ]
+    warnings = {one.name: warnings[one.id] for one in databases if one.id in warnings}
+    faults = {names.get(one, one): why for one, why in faults.items()}
+    if backups and backups[0].stale_catalogue_us:
+        if warnings.get(REGISTRY_DATABASE_NAME) == _OUTDATED_WARNING:  # the fault says more
+            del warnings[REGISTRY_DATABASE_NAME]
+        other = faults.get(REGISTRY_DATABASE_NAME)
+        faults[REGISTRY_DATABASE_NAME] = _describe_stale_catalogue(backups) + (
+            f". Also, {other}" if other else ""
+        )
     return RestoredSystem(
         recovered.address,
         recovered.data,
         databases,
         recovered.unnamed,
         {one.location: format_time_us(one.began_us) if one.began_us else "" for one in backups},
-        {one.name: warnings[one.id] for one in databases if one.id in warnings},
-        {names.get(one, one): why for one, why in faults.items()},
+        warnings,
+        faults,
     )
+
+
+def _describe_stale_catalogue(backups: Sequence[RestoredBackup]) -> str:
+    time = format_time_us(backups[0].stale_catalogue_us)
+    text = (
+        f"the catalogue of databases failed in that backup, and has its state of {time}. "
+        "Repeat the later deletions, erasures, renames, changes of settings and revocations of tokens"
+    )
+    if omitted := [one for backup in backups for one in backup.omitted]:
+        text += (
+            f". The newer databases with the ids {', '.join(omitted)} are not restored. "
+            "Write each to a file with `raylite cold extract --id`, and import that file"
+        )
+    return text
 
 
 def _is_restored_from(directory: DataDirectory, backup: Store) -> bool:

@@ -9,9 +9,10 @@ from tests.services.cli.lifecycle.backup_site import DAY, Site, read, registry
 from tests.services.local_cli import cli, refusal
 
 import raylite
-from raylite.actors.backup import restoring, taking
+from raylite.actors.backup import positions, restoring, taking
 from raylite.actors.backup.transfer import Transfer
 from raylite.actors.cluster import recovery
+from raylite.actors.cold import backup_records
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.erasure import erase_archive
 from raylite.actors.cold.folder_store import open_store
@@ -20,6 +21,8 @@ from raylite.actors.cold.retention import delete_archive
 from raylite.actors.registry import registry as registry_module
 from raylite.actors.registry.erasure.eraser import Eraser
 from raylite.actors.startup.data_directory import DataDirectory, DirectoryContents, StoredOptions
+from raylite.client import api
+from raylite.client.moments import format_time_us
 from raylite.protocol import limits
 from raylite.protocol.config import Config
 from raylite.protocol.errors import Corrupt, ParameterError, StorageFull, Unreachable
@@ -399,6 +402,53 @@ def test_flipped_bit_in_the_history_or_in_a_deleted_database_is_reported(site):
     assert "for shop: its history is incomplete" in output
     assert f"for {site.ids['gone']}: it cannot be undeleted" in output
     assert site.rows == {"shop": [1, 2]}
+
+
+def back_up_without_the_catalogue(site):
+    position = positions._position
+
+    async def failing(name, upload):
+        found = await position(name, upload)
+        return positions.CommitPosition(name, None, "timed out") if name == "_registry" else found
+
+    with patch.object(positions, "_position", failing):
+        site.back_up(status=1)
+
+
+@slow
+def test_restore_with_an_earlier_backup_s_catalogue_fails_and_names_the_omitted_databases(site):
+    with site.running():
+        site.write("old", 1)
+        site.write("erased", 1)
+        site.back_up()
+        raylite.delete_database("erased", erase=True)
+        site.forget("erased")
+        site.back_up()
+        record = backup_records.read_last_record(open_store(str(site.backup)), api.settings().system_id)
+        site.write("old", 2)
+        site.write("new", 3)
+        back_up_without_the_catalogue(site)
+    output = site.restore(status=1)
+    assert site.rows == {"old": [1, 2]}
+    assert f"has its state of {format_time_us(record.began_us)}" in output
+    assert f"with the ids {site.ids['new']} are not restored" in output
+    assert "raylite cold extract --id" in output
+    assert "erase it again" not in output
+    assert site.extract(site.ids["new"], "--id") == [3]
+
+
+@slow
+def test_earlier_backup_s_catalogue_removes_no_newer_database_from_a_jurisdiction_s_copy(site):
+    with site.running(jurisdictions=f"eu=local@{site.folder}/eu"):
+        site.back_up()
+        raylite.create_database("new", jurisdiction="eu")
+        site.write("new", 1)
+        cli("backup", site.folder / "eu-backup", "--data", site.data, "--jurisdiction", "eu")
+        back_up_without_the_catalogue(site)
+    cli("cold", "copy", site.folder / "eu-backup", new := site.folder / "eu-new")
+    output = site.restore("--jurisdiction", f"eu=local@{new}", status=1)
+    assert objects(site, "new", "eu-new")
+    assert f"with the ids {site.ids['new']} are not restored" in output
 
 
 def test_backup_fails_if_it_leaves_out_a_jurisdiction_that_is_not_excluded(site):
