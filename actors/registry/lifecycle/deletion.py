@@ -66,6 +66,7 @@ class DatabaseDeleter:
                 # Otherwise a primary may have acknowledged writes that are not in cold storage.
                 if not (has_woken or has_moved or boottime() >= until):
                     return await self._replace_with_tombstone(entry, ())
+            deadline = boottime() + limits.LAST_UPLOAD_SECONDS  # for those newer writes
 
     async def discard(self, seen: DatabaseEntry, then: Sequence[Statement]) -> None:
         """Delete a database that will never be undeleted, and `then` run statements in the same transaction."""
