@@ -23,7 +23,7 @@ class RayliteSaver(SqliteSaver):
     """LangGraph's SQLite checkpointer, backed by the named raylite database."""
 
     def __init__(self, name: str) -> None:
-        super().__init__(dbapi.connect(name, create=True, consistency="always-primary"))
+        super().__init__(dbapi.connect(name, create=True))
 
     async def aget_tuple(self, config: Any) -> Any:
         """Run `get_tuple` in a worker thread."""

@@ -44,7 +44,7 @@ from raylite.gateway.http.reading import (
 )
 from raylite.gateway.http.requests import pause_gc, replace_lone_surrogate_escapes
 from raylite.gateway.http.results import JsonResponse
-from raylite.policies.session import FIRST_PRIMARY
+from raylite.policies.session import ALWAYS_PRIMARY, FIRST_PRIMARY
 from raylite.protocol import limits
 from raylite.protocol.errors import Error, Unauthorized
 from raylite.protocol.hrana.errors import REJECTED_CODE
@@ -149,20 +149,25 @@ class HranaRoutes:
         )
         return access, await authorize_query(access, self._databases)
 
-    def _new_stream(self, access: Access, target: TargetDatabase) -> Stream:
+    def _new_stream(self, access: Access, target: TargetDatabase, default: str = FIRST_PRIMARY) -> Stream:
         pragmas = SchemaPragmas(self._leftover_pragmas, _owner(access, target))
         where = header(access.request, _SNAPSHOT_HEADER) or "primary"
         if where not in ("primary", "anywhere"):
             raise RejectedRequest(400, "x-raylite-snapshot must be `primary` or `anywhere`. Nothing was run.")
         return Stream(
-            target, _constraint(access), pragmas, may_write=access.may_write, anywhere=where == "anywhere"
+            target,
+            _constraint(access, default),
+            pragmas,
+            may_write=access.may_write,
+            anywhere=where == "anywhere",
         )
 
     def _open_stream(self, access: Access, target: TargetDatabase, baton: str | None) -> OpenStream:
         if baton is not None:
             return self._streams.redeem(baton, _owner(access, target))
+        # This stream outlives its request, so a replica could miss a write from before a later one.
         return self._streams.add(
-            self._new_stream(access, target), access.ticket.client, _owner(access, target)
+            self._new_stream(access, target, ALWAYS_PRIMARY), access.ticket.client, _owner(access, target)
         )
 
     async def _run_and_close(
@@ -270,8 +275,8 @@ def _owner(access: Access, target: TargetDatabase) -> Owner:
     return Owner(target.database_id, (bearer_token(access.request), access.ticket.who), access.may_write)
 
 
-def _constraint(access: Access) -> str:
-    return header(access.request, _BOOKMARK_HEADER) or FIRST_PRIMARY
+def _constraint(access: Access, default: str = FIRST_PRIMARY) -> str:
+    return header(access.request, _BOOKMARK_HEADER) or default
 
 
 def _internal_error(request: Request, error: Exception) -> Json:

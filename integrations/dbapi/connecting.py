@@ -14,7 +14,7 @@ from raylite.integrations.dbapi.connection import (
     resolve_timeout,
 )
 from raylite.integrations.dbapi.seen import Seen
-from raylite.policies.session import FIRST_PRIMARY, FIRST_UNCONSTRAINED
+from raylite.policies.session import ALWAYS_PRIMARY, FIRST_PRIMARY
 from raylite.protocol.hosting import PlacementMode
 
 
@@ -24,7 +24,7 @@ def connect(
     region: str | None = None,
     create: bool = False,
     placement: str = "auto",
-    consistency: str = FIRST_UNCONSTRAINED,
+    consistency: str = ALWAYS_PRIMARY,
     timeout: float = DEFAULT_TIMEOUT_SECONDS,
     seen: Seen | None = None,
     isolation_level: str | None = "",
@@ -45,11 +45,11 @@ def connect(
         region: The client's region, as for `raylite.connect`. It is ignored if `name` is a handle.
         create: Whether to create the database if it does not exist.
         placement: Where a new database runs, as for `raylite.connect`.
-        consistency: `"first-unconstrained"`, `"first-primary"`, `"always-primary"` or a bookmark. See
-            `Database.with_session`.
+        consistency: With the default, every read sees every acknowledged write. `"first-primary"`,
+            `"first-unconstrained"` or a bookmark lets reads use a replica, which may lag. See `Database.with_session`.
         timeout: The time limit for each statement, in seconds. A value below 1 is treated as 1. The default is the
             `query_seconds` setting.
-        seen: A `Seen` object to share with other connections, so that the connections see each other's writes.
+        seen: A `Seen` object to share with other connections, so that they see each other's writes at a replica.
         isolation_level: The initial value of `Connection.isolation_level`.
         autocommit: The initial value of `Connection.autocommit`. True commits each statement separately.
         factory: A subclass of `Connection` to instantiate.

@@ -58,6 +58,7 @@ DEFAULT_TIMEOUT_SECONDS = float(f"{DEFAULT_CONFIG.query_seconds}")
 
 It is compared by identity, to distinguish it from an explicit `timeout=30.0`.
 """
+_WHOLE_CONNECTION: Final = object()
 _MIN_TIMEOUT_SECONDS: Final = 1.0
 _PREVIOUS_COMMIT_FAILED_MESSAGE: Final = (
     "the previous commit raised an error, so this call was not run. Call rollback() to continue"
@@ -322,7 +323,7 @@ class Cursor(NotJsonEncodable):
 class Connection:
     """A DB-API connection, created by `raylite.dbapi.connect`. Threads may share a connection, but not a cursor.
 
-    A connection is a raylite session, so reads outside a transaction run on the nearest replica. As in `sqlite3`, a
+    A read sees every acknowledged write, unless the connection's `consistency` permits replicas. As in `sqlite3`, a
     transaction starts by default at the first `INSERT`, `UPDATE`, `DELETE` or `REPLACE`, and lasts until `commit` or
     `rollback`. Other writes to the database wait during that time. By default, raylite rolls back a transaction after
     60 seconds in total or after 10 idle seconds. See `transaction_seconds`.
@@ -338,7 +339,7 @@ class Connection:
             Any other function also receives text that is not valid UTF-8, except from `RETURNING`.
         is_current: Whether the connection was opened with `consistency="first-primary"`.
         read_only: Set it to True to make writes raise `OperationalError`. Each later transaction then reads one
-            snapshot where the next read would run, which is usually the nearest replica, and blocks no writer.
+            snapshot where the next read would run, at the primary or a replica, and blocks no writer.
     """
 
     # _savepoints: the open savepoints, if the first one started the transaction. Releasing that one commits.
@@ -347,6 +348,7 @@ class Connection:
     # _cursors: the server-side cursors that may be open.
     # _latest_request: identifies the latest request in a transaction.
     # _reconnect: opens another session. It is set until a statement has shown that the database still exists.
+    # _scope: the request or transaction in which reads may use a replica. With None, they all go to the primary.
     # _commit_lock: held while a commit is in flight.
     # _last_commit_error: the error of the latest commit.
     # _resolved_unknown_writes: the value of `Seen.unsure` at the last query. A difference sends a query to the primary.
@@ -377,6 +379,7 @@ class Connection:
         "_reconnect",
         "_row_factory",
         "_savepoints",
+        "_scope",
         "_server_cursors",
         "_session",
         "_shared_bookmark",
@@ -409,6 +412,7 @@ class Connection:
         self._closed = False
         self._last_commit_error: BaseException | None = None
         self.is_current = self.read_only = False
+        self._scope: object = _WHOLE_CONNECTION
         self._user: User | None = None
         self._pragma_settings = PragmaSettings()
         self._server_cursors: weakref.WeakSet[ServerCursorReader] = weakref.WeakSet()
@@ -953,13 +957,16 @@ class Connection:
             except (BookmarkError, DatabaseNotFound):
                 self._session.see(FIRST_PRIMARY)
 
-    def catch_up(self) -> None:
-        """Internal: make the next query go to the primary, so that it sees the newest committed state.
+    def _enter_scope(self, scope: object) -> None:
+        """Run later queries as part of a framework's request or transaction, or with None outside any.
 
-        This applies only to a connection that was opened with `consistency="first-primary"`.
+        The first query of a scope goes to the primary, and so does every query outside a scope. This applies only
+        to a connection that was opened with `consistency="first-primary"`.
         """
-        if self.is_current:
-            self._handled_in_doubt = -1
+        if self.is_current and scope is not self._scope:
+            self._scope = scope
+            if scope is not None:
+                self._handled_in_doubt = -1
 
     @contextmanager
     def _updating_shared_bookmark(self) -> Generator[None]:
@@ -1086,7 +1093,7 @@ class Connection:
         with self._updating_shared_bookmark():
             if seen > self.bookmark:
                 self._session.see(seen)
-            if unsure != self._handled_in_doubt:
+            if unsure != self._handled_in_doubt or self._scope is None:
                 self._session.see(FIRST_PRIMARY)
             if alone and not self._needs_own_transaction(word):
                 answer = self._session.answer(texts, mode=mode, timeout=self.timeout)

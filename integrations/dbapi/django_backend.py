@@ -7,12 +7,14 @@ from __future__ import annotations
 
 import sqlite3
 import sys
+import threading
 from collections.abc import Generator, Iterable, Mapping
 from contextlib import ExitStack, closing, contextmanager, suppress
 from contextvars import ContextVar
 from typing import Any, Final, Self
 
 from django.core.exceptions import ImproperlyConfigured
+from django.core.signals import request_finished, request_started
 from django.db.backends.base.creation import BaseDatabaseCreation
 from django.db.backends.sqlite3 import base as sqlite
 from django.db.backends.sqlite3.client import DatabaseClient
@@ -48,6 +50,23 @@ WITH RECURSIVE found(name) AS (
     WHERE made.type = 'table' AND key."table" = found.name COLLATE NOCASE
 ) SELECT name FROM found
 """
+
+
+class _CurrentRequest(threading.local):
+    """Identifies the request that a thread serves. Under ASGI too, a request's signals and queries share a thread."""
+
+    identity: object = None
+
+    def start(self, **_: Any) -> None:
+        self.identity = object()
+
+    def finish(self, **_: Any) -> None:
+        self.identity = None
+
+
+_current_request: Final = _CurrentRequest()
+request_started.connect(_current_request.start)
+request_finished.connect(_current_request.finish)
 
 
 class Cursor(dbapi.Cursor):
@@ -246,7 +265,8 @@ class SchemaEditor(DatabaseSchemaEditor):
 class DatabaseWrapper(sqlite.DatabaseWrapper):
     """Django's database connection for one thread. Each connection is one raylite session.
 
-    Its first query goes to the primary, so a request sees every write that was acknowledged before it arrived.
+    A request's first query goes to the primary, so it sees every write that was acknowledged before it arrived.
+    Outside a request, every query does.
     """
 
     has_tenants = False
@@ -279,6 +299,7 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
     def get_new_connection(self, conn_params: dict[str, Any]) -> dbapi.Connection:
         """Open a DB-API connection and run the configured initial commands."""
         connection = dbapi.connect(**conn_params)
+        connection._enter_scope(_current_request.identity)
         for command in filter(None, map(str.strip, self.init_commands)):  # type: ignore[attr-defined]  # its stubs lack it
             connection.execute(command)
         return connection
@@ -295,6 +316,7 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
     def _connection_for_request(self) -> dbapi.Connection:
         connection: dbapi.Connection = self.connection
         connection.read_only = is_request_read_only.get()
+        connection._enter_scope(_current_request.identity)
         connection.serve(self.user)
         if self.user and not connection.is_current:
             connection.see_untrusted(self.user.start)
@@ -315,6 +337,7 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
         """Return whether the connection is open, its database still exists, and no data already read was lost."""
         try:
             self.connection.check_open()
+            self.connection._enter_scope(_current_request.identity)
             self.connection.execute("SELECT 1")
         except dbapi.ProgrammingError:
             return False
@@ -331,7 +354,7 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
             self.close()  # the test of the connection would wait for the primary
         super().close_if_unusable_or_obsolete()
         if self.connection is not None:
-            self.connection.catch_up()
+            self.connection._enter_scope(None)
 
     def is_in_memory_db(self) -> bool:
         """Return False, because a raylite database is never in memory."""

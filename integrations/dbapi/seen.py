@@ -8,7 +8,8 @@ import threading
 class Seen:
     """A bookmark that several connections share, so that each connection sees what the others have read and written.
 
-    Pass the same `Seen` object to `connect` for each connection to one database. The object is thread-safe.
+    Pass the same `Seen` object to `connect` for each connection to one database. The object is thread-safe. Only
+    connections whose `consistency` permits replicas need it.
 
     Attributes:
         bookmark: The newest bookmark that any of the connections has seen, or `""`.
@@ -21,7 +22,7 @@ class Seen:
 
         seen = dbapi.Seen()
         writer = dbapi.connect("shop", seen=seen, autocommit=True)
-        reader = dbapi.connect("shop", seen=seen)
+        reader = dbapi.connect("shop", seen=seen, consistency="first-unconstrained")
         writer.execute("DELETE FROM orders")
         assert reader.execute("SELECT * FROM orders").fetchall() == []
         ```

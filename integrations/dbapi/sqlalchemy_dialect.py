@@ -86,6 +86,7 @@ def _clear_options(pooled: PoolProxiedConnection) -> None:
     """The next user of a pooled connection may bypass SQLAlchemy's execution, as with `raw_connection`."""
     if isinstance(connection := getattr(pooled, "dbapi_connection", None), dbapi.Connection):
         _apply_options(connection, {})
+        connection._enter_scope(None)
 
 
 class _ExecutionContext(SQLiteExecutionContext):
@@ -144,6 +145,10 @@ class RayliteDialect(SQLiteDialect):
             options[name] = _URL_OPTION_PARSERS[name](value)
         return [], options
 
+    def on_connect(self) -> Callable[[Any], None]:
+        """Make a new connection read from the primary until SQLAlchemy begins a transaction on it."""
+        return lambda connection: connection._enter_scope(None)
+
     def set_engine_execution_options(self, engine: Engine, opts: Mapping[str, Any]) -> None:
         """Take an engine with a bookmark, even an empty one, for one user's."""
         super().set_engine_execution_options(engine, opts)
@@ -154,9 +159,11 @@ class RayliteDialect(SQLiteDialect):
         """Test a pooled connection. Its next user is not known yet, so nobody's write in doubt may fail the test."""
         mine = cast("dbapi.Connection", dbapi_connection)
         mine.serve(User())
+        scope, mine._scope = mine._scope, object()  # a replica may answer the test
         try:
             return super().do_ping(dbapi_connection)
         finally:
+            mine._scope = scope
             mine.serve(None)
 
     def is_disconnect(self, e: Exception, connection: Any, cursor: Any) -> bool:
@@ -189,11 +196,11 @@ class RayliteDialect(SQLiteDialect):
     def do_begin(self, dbapi_connection: PoolProxiedConnection) -> None:
         """Begin a transaction so that its first read sees the newest committed state.
 
-        Programs update the rows that they have read, so that read must not be stale.
+        Programs update the rows that they have read, so that read must not be stale. In autocommit mode, each
+        statement is a transaction, so every read goes to the primary.
         """
         mine = cast("dbapi.Connection", dbapi_connection.dbapi_connection)
-        if mine.isolation_level is not None:
-            mine.catch_up()
+        mine._enter_scope(None if mine.isolation_level is None else object())
 
     def do_commit(self, dbapi_connection: PoolProxiedConnection) -> None:
         """Commit, and roll back after a failure, because SQLAlchemy then reuses the connection as if it were idle."""

@@ -21,7 +21,7 @@ from raylite import dbapi
 from raylite.client.sync import Database
 from raylite.integrations.dbapi.sqlalchemy_dialect import RayliteDialect
 from raylite.integrations.migrations.shared_transaction import SharedTransaction, SharingConnection
-from raylite.policies.session import FIRST_PRIMARY
+from raylite.policies.session import ALWAYS_PRIMARY
 from raylite.protocol.errors import ParameterError
 
 _current: Final[ContextVar[Redirection | None]] = ContextVar("raylite.redirection", default=None)
@@ -118,7 +118,7 @@ class Redirection:
         self, source: str, real_options: dict[str, Any], options: dict[str, Any]
     ) -> SharingConnection:
         if source not in self.transactions:
-            real_options = {**real_options, "consistency": FIRST_PRIMARY, "seen": None}
+            real_options = {**real_options, "consistency": ALWAYS_PRIMARY, "seen": None}
             real = dbapi.connect(**real_options)
             self._cleanup.enter_context(closing(real))
             self._cleanup.enter_context(real.migrating())

@@ -193,10 +193,10 @@ def test_random_batches_match_sqlite(writer):
             assert writer.batch(steps) == expected, steps
 
 
-def test_stream_starts_at_the_primary_and_then_carries_its_bookmark(writer, sent):
+def test_stream_stays_at_the_primary_and_carries_its_bookmark(writer, sent):
     writer.run("SELECT 1")
     writer.run("SELECT 1")
-    assert [(one.primary, bool(one.bookmark)) for one in sent] == [(True, False), (False, True)]
+    assert [(one.primary, bool(one.bookmark)) for one in sent] == [(True, False), (True, True)]
 
 
 def test_foreign_keys_stay_off_for_one_stream_only(writer, direct):

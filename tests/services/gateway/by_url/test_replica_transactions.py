@@ -92,8 +92,50 @@ def test_hrana(direct, url, tokens, at_primary):
     assert at_primary == [INSERT, "SELECT 3"]
 
 
-def test_dbapi(direct, at_primary):
+READS = ["SELECT 11", "SELECT 12", "SELECT 13"]
+
+
+def test_dbapi_reads_from_the_primary_by_default(direct, at_primary):
     with closing(dbapi.connect(direct.name)) as connection:
+        for sql in READS:
+            connection.execute(sql)
+    assert at_primary == READS
+
+
+def test_hrana_reads_from_a_replica_only_within_a_request_by_default(url, tokens, at_primary):
+    baton = None
+    for sql in READS:
+        baton = call(f"{url}/v3/pipeline", tokens["write"], {"baton": baton, "requests": [execute(sql)]})[1][
+            "baton"
+        ]
+    call(f"{url}/v3/pipeline", tokens["write"], {"requests": [*map(execute, READS), {"type": "close"}]})
+    assert at_primary == [*READS, READS[0]]
+
+
+def test_sqlalchemy_reads_from_a_replica_only_within_a_transaction_by_default(direct, at_primary):
+    def reads_at_primary(run):
+        at_primary.clear()
+        for sql in READS:
+            run(sql)
+        return at_primary
+
+    engine = sqlalchemy.create_engine(f"raylite:///{direct.name}", pool_pre_ping=True)
+    with engine.connect() as connection, closing(engine.raw_connection()) as new:
+        assert reads_at_primary(new.cursor().execute) == READS
+        for end in connection.commit, connection.rollback:
+            assert reads_at_primary(connection.exec_driver_sql) == READS[:1]
+            end()
+            assert reads_at_primary(connection.connection.cursor().execute) == READS
+        connection.execution_options(isolation_level="AUTOCOMMIT")
+        assert reads_at_primary(connection.exec_driver_sql) == READS
+    at_primary.clear()
+    with engine.connect():
+        assert not at_primary, "a replica answers the pool's test"
+    engine.dispose()
+
+
+def test_dbapi(direct, at_primary):
+    with closing(dbapi.connect(direct.name, consistency="first-unconstrained")) as connection:
         connection.read_only = True
         for sql in INSERT, "DROP TABLE t", "VACUUM", f"WITH a AS (SELECT 1) {INSERT}":
             for run in connection.execute, connection.executescript:

@@ -572,7 +572,7 @@ def test_connections_that_share_what_they_have_seen_are_one_session(
 ) -> None:
     seen = dbapi.Seen()
     writer = dbapi.connect(served.database(), seen=seen)
-    reader = dbapi.connect(served.database(), seen=seen)
+    reader = dbapi.connect(served.database(), seen=seen, consistency="first-unconstrained")
     for n in range(50):
         writer.execute("INSERT INTO t VALUES (?, 0)", [n])
         writer.commit()
@@ -608,7 +608,10 @@ def test_a_write_whose_answer_is_lost_is_unknown_and_counts_as_one() -> None:
         return Database(world.database())
 
     database, seen = background.run(make()), dbapi.Seen()
-    connection, other = (dbapi.connect(database, isolation_level=None, seen=seen) for _ in range(2))
+    connection, other = (
+        dbapi.connect(database, isolation_level=None, seen=seen, consistency="first-unconstrained")
+        for _ in range(2)
+    )
     world.on(PRIMARY, NoReply("it", "the connection ended"))
     world.on(PRIMARY, StorageFull("/data", "no space left"))
     with pytest.raises(dbapi.OutcomeUnknown) as caught:

@@ -96,3 +96,62 @@ def test_pages_read_one_snapshot_of_a_replica_and_writes_are_replayed(django_pro
         "ALLOWED_HOSTS, RAYLITE_TENANT, RAYLITE_WRITING_PATHS = ['*'], lambda _: '000', ['/own/']"
     )
     assert "done" in django_project.manage("shell", "--settings=own", "-c", PROGRAM).stdout
+
+
+DEFAULT_CONSISTENCY = """
+import asyncio, contextlib, os, time, raylite
+from django.core.handlers.asgi import ASGIHandler
+from django.core.handlers.wsgi import WSGIHandler
+from django.db import connection
+from django.http import HttpResponse
+from django.test import RequestFactory
+from django.urls import path
+from notes import urls
+from raylite.django.tenants import tenant
+from raylite.router.remote.transport import GatewayTransport
+
+other = raylite.connect(os.environ["RAYLITE_URL"] + "/db/tenant-000").with_session()
+while other.prepare("SELECT 1").run().meta.served_by_primary:
+    time.sleep(0.05)
+sent, end = [], GatewayTransport._end_attempt
+
+def record(self, connections, query, answer):
+    sent.append(query.primary)
+    return end(self, connections, query, answer)
+
+GatewayTransport._end_attempt = record
+
+def read(request=None):
+    with connection.cursor() as cursor:
+        for _ in range(3):
+            cursor.execute("SELECT 1")
+    return HttpResponse()
+
+def wsgi():
+    WSGIHandler()(RequestFactory().get("/read").environ, lambda *_: None).close()
+
+async def asgi():
+    received = asyncio.Queue()
+    received.put_nowait({"type": "http.request"})
+    await ASGIHandler()({"type": "http", "method": "GET", "path": "/read"}, received.get, asyncio.Queue().put)
+
+def work():
+    with tenant("000") if connection.has_tenants else contextlib.nullcontext():
+        read()
+
+urls.urlpatterns += [path("read", read)]
+for run in work, wsgi, wsgi, work, lambda: asyncio.run(asgi()), work:
+    sent.clear()
+    run()
+    assert sent == [True, run is work, run is work], (run, sent)
+print("done")
+"""
+
+
+@pytest.mark.parametrize("settings", ["", ONE_DATABASE], ids=["tenants", "one database"])
+def test_only_a_requests_later_reads_use_a_replica_by_default(django_project, settings):
+    django_project.create_tenants(1)
+    (django_project.folder / "own.py").write_text(
+        f"from notes.settings import *\n{settings}\nALLOWED_HOSTS, RAYLITE_TENANT = ['*'], lambda _: '000'"
+    )
+    assert "done" in django_project.manage("shell", "--settings=own", "-c", DEFAULT_CONSISTENCY).stdout
