@@ -16,6 +16,13 @@ from raylite.cli.main import main
 RELEASES = sorted(path for path in Path(__file__).with_name("fixtures").iterdir() if path.is_dir())
 
 
+def with_intended_changes(released):
+    """Apply the changes for which the changelog gives an upgrade step."""
+    released["raylite.dbapi.connect"]["defaults"]["consistency"] = "always-primary"
+    released.pop("raylite.dbapi.Connection.catch_up", None)
+    return released
+
+
 def incompatibilities(released, current):
     problems = []
     for key, old in released.items():
@@ -57,7 +64,7 @@ def current():
 def test_surface_of_release_is_kept(release, current):
     released = json.loads((release / "surface.json").read_text())
     assert {"raylite.Database.name", "cli raylite up --wan", "GET /health", "extra test"} <= released.keys()
-    problems = incompatibilities(released, current)
+    problems = incompatibilities(with_intended_changes(released), current)
     assert not problems, "\n".join(problems)
 
 
