@@ -52,7 +52,8 @@ class Leave(msgspec.Struct, frozen=True):
 
     Attributes:
         database: The name or id of the database that the request may use, or "" if the request concerns all databases.
-            Use the id to prevent access to a later database with the same name.
+            A `Leave` for one database never grants a request about all. Use the id to prevent access to a later
+            database with the same name.
     """
 
     database: str
@@ -91,6 +92,7 @@ class Authorizer(Protocol):
 
         Returns:
             True or a `Leave` to grant access. True means `Leave(database)`. Any other value denies access.
+            A request about all databases needs True or `Leave("")`.
 
         Raises:
             Unavailable: Access cannot be checked now. The client receives an error, and the request does not run.
@@ -145,7 +147,7 @@ async def authorize(authorizer: Authorizer, request: Request, scope: Scope, data
     if decision is True:
         return Leave(database)
     if isinstance(decision, Leave):
-        return decision
+        return decision if database or not decision.database else None
     if decision is not None and decision is not False:
         # Only the type is logged, because the value may be the token.
         _LOGGER.warning(

@@ -50,6 +50,22 @@ def test_every_route_denies_without_an_explicit_grant(tmp_path):
     served(tmp_path, case, authorizer)
 
 
+def test_leave_for_one_database_grants_nothing_about_all(tmp_path):
+    async def case(client):
+        databases = SHOP.removesuffix("/shop")
+        assert (
+            await client.post(f"{SHOP}/query", {"sql": "SELECT 1"}, content_type="application/json")
+        ).status == 200
+        for method, url in (
+            *((method, databases) for method in ("GET", "POST")),
+            *(("POST", f"{SHOP}/{action}") for action in ("fork", "rename", "erase")),
+            *(("GET", databases.replace("database", one)) for one in ("sizes", "deleted", "queries")),
+        ):
+            assert (await client.send(method, url, {"name": "new"})).status in (401, 403), url
+
+    served(tmp_path, case, Fixed(http.Leave("shop")))
+
+
 def test_true_grants_the_requested_scope_only(tmp_path):
     authorizer = Fixed(True, [http.Scope.WRITE])
 
@@ -81,7 +97,7 @@ def no_cluster(monkeypatch):
 def test_metrics_need_an_explicit_grant(no_cluster):
     authorizer = Fixed(False)
     with TestClient(http.application(authorizer=authorizer)) as client:
-        for decision in NOT_GRANTS:
+        for decision in (*NOT_GRANTS, http.Leave("shop")):
             authorizer.decision = decision
             assert client.get("/metrics").status_code == 401, decision
         for decision in (True, http.Leave("")):
