@@ -127,6 +127,9 @@ class SystemRecord(msgspec.Struct, frozen=True):
     def __repr__(self) -> str:
         return f"<record of system {self.system_id}>"  # without its secret
 
+    def __rich_repr__(self) -> None:  # type: ignore[override]
+        """Make rich use `repr`, so that its tracebacks do not show the secret."""
+
 
 class Settings(msgspec.Struct, frozen=True):
     """The settings that all processes of a system share.
@@ -155,6 +158,9 @@ class Settings(msgspec.Struct, frozen=True):
 
     def __repr__(self) -> str:
         return f"<settings of system {self.system_id} in {self.data_dir}>"  # without its key
+
+    def __rich_repr__(self) -> None:  # type: ignore[override]
+        """Make rich use `repr`, so that its tracebacks do not show the secret."""
 
     @property
     def cold_stores(self) -> tuple[Jurisdiction, ...]:

@@ -144,6 +144,9 @@ class ClusterFile(msgspec.Struct, frozen=True):
     def __repr__(self) -> str:
         return f"<cluster at {self.address}>"  # without its token
 
+    def __rich_repr__(self) -> None:  # type: ignore[override]
+        """Make rich use `repr`, so that its tracebacks do not show the secret."""
+
 
 def read_cluster_file(path: Path) -> ClusterFile | None:
     """Return the cluster that is recorded in a data directory, or None if the file is missing or invalid."""

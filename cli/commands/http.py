@@ -108,13 +108,15 @@ _PEM_FILE_PARAM_TYPE = click.Path(exists=True, dir_okay=False, resolve_path=True
     "--local",
     is_flag=True,
     help="Run the databases in this process too, without a Ray cluster, until Ctrl-C. $RAYLITE_TOKEN, or "
-    "else a random token that the command prints, has all rights. Create others with `raylite token create --url`.",
+    "else a random token, has all rights. The command prints that token at a terminal or with --json, and otherwise "
+    "keeps it in the file `token` of the data directory. Create others with `raylite token create --url`.",
 )
 @click.option(
     "--token-file",
     type=click.Path(dir_okay=False, resolve_path=True, path_type=Path),
     help="With --local, read the token that has all rights from this file, unless $RAYLITE_TOKEN is set. If the file "
-    "is missing or empty, save the random token in it, so that later starts accept that token and do not print it.",
+    "is missing or empty, save the random token in it, so that later starts accept that token. Only --json "
+    "also prints it.",
 )
 @click.option(
     "--database",
@@ -245,6 +247,8 @@ def _serve_locally(
     given = os.environ.get(TOKEN_VARIABLE, "").strip()
     folder = data_directory(data_dir)
     facts: dict[str, object] = {"serving": [listen.url], "data": str(folder)}
+    if not (token_file or as_json or output.is_at_terminal() or listen.allows_unauthenticated):
+        token_file = folder / "token"  # a pipe often ends in a log
     if token_file and not given:
         given = read_token(token_file)
         facts["token_file"] = str(token_file)
@@ -252,10 +256,11 @@ def _serve_locally(
 
     def on_ready() -> None:
         if not (given or listen.allows_unauthenticated):
-            # A start that fails earlier must not save a token that it never prints.
+            # A start that fails earlier must not save a token that --json never prints.
             if token_file:
                 save_token(token_file, secret)
-            facts["token"] = secret
+            if as_json or not token_file:
+                facts["token"] = secret
         output.print_key_value_pairs(facts, as_json=as_json)
 
     serve_locally(listen, folder, secret, databases, parse_setting_overrides(assignments), on_ready)

@@ -139,9 +139,9 @@ def up(
     The command starts its own Ray head node on this machine and runs raylite on that node. If RAY_ADDRESS is set,
     raylite runs on the Ray cluster at that address instead. Existing databases in the data directory are opened again.
 
-    With --json or in a pipe, the output has the Ray cluster's address, and the dashboard URL and authentication token
-    of a head node that the command started. The address is spelled 127.0.0.01 because Ray would replace 127.0.0.1 with
-    the machine's outward address. Ray's commands and its dashboard work with Ray's stored token, which
+    With --json or in a pipe, the output has the Ray cluster's address. It is spelled 127.0.0.01 because Ray would
+    replace 127.0.0.1 with the machine's outward address. Only --json prints the authentication token of a head node
+    that the command started. Ray's commands and its dashboard work with Ray's stored token, which
     `ray get-auth-token` prints.
 
     On an existing Ray cluster, the command checks cold storage from every storage node. If a node cannot use the
@@ -178,8 +178,10 @@ def up(
         with open_cli_session(data_dir):
             found["http"] = start_http_gateways(GatewayOptions("127.0.0.1", port, ""))[0]
     text = _describe_start(found, data_dir)
-    if not as_json and not found["started"]:
-        found["started"] = "no (raylite is already running and keeps its settings)"
+    if not as_json:
+        found.pop("token", None)  # a pipe often ends in a log
+        if not found["started"]:
+            found["started"] = "no (raylite is already running and keeps its settings)"
     output.print_summary(text, found, as_json=as_json)
 
 

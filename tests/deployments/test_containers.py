@@ -84,12 +84,14 @@ def create_shop(podman):
     podman.run("; ".join(map(command, ("export RAYLITE_TOKEN", "raylite create", "raylite execute"))))
 
 
-def printed_token(log):
-    return re.search(r"(?m)^token: (\S+)$", log)[1]
+def stored_token(podman, log):
+    token = podman.run("podman exec raylite cat token").strip()
+    assert token not in log
+    return token
 
 
 def test_data_and_token_survive_a_new_container(podman):
-    token = printed_token(start(podman))
+    token = stored_token(podman, start(podman))
     create_shop(podman)
     assert podman.run("podman exec raylite cat /proc/1/comm") == "raylite\n"
     assert podman.run("podman exec raylite id -u") == "1000\n"
@@ -109,15 +111,15 @@ def test_data_and_token_survive_a_new_container(podman):
 
 
 def test_deleting_the_token_file_replaces_the_token(podman):
-    old = printed_token(start(podman))
+    old = stored_token(podman, start(podman))
     create_shop(podman)
     podman.run("podman exec raylite rm token; podman restart raylite")
-    new = printed_token(wait_until_serving(podman).replace(f"token: {old}", ""))
+    new = stored_token(podman, wait_until_serving(podman))
     assert [query(podman, one, "SELECT 1")[0] for one in (old, new)] == [403, 200]
 
 
 def test_second_container_cannot_use_the_volume(podman):
-    token = printed_token(start(podman))
+    token = stored_token(podman, start(podman))
     create_shop(podman)
     status, output = podman.run_with_status(
         "podman run -v raylite:/var/lib/raylite raylite 2>&1", check=False
@@ -136,7 +138,10 @@ def test_directory_of_the_host_must_belong_to_the_images_user(podman):
     assert "Permission denied" in log
     assert "Traceback" not in log
     podman.run(f"podman rm raylite; chown 1000 host; {run}")
-    assert printed_token(wait_until_serving(podman)) == (podman.directory / "host/token").read_text().strip()
+    assert (
+        stored_token(podman, wait_until_serving(podman))
+        == (podman.directory / "host/token").read_text().strip()
+    )
 
 
 def test_docker_compose_reads_the_same_settings(tmp_path):

@@ -130,7 +130,8 @@ def test_import_and_export_print_one_sentence_at_a_terminal(shop, terminal):
 def test_up_prints_the_token_for_a_script_and_next_steps_at_a_terminal(monkeypatch):
     facts = {"address": "127.0.0.01:20000", "data": "/my data", "started": True, "token": "secret"}
     monkeypatch.setattr(cluster, "start_raylite_system", lambda *_, **__: dict(facts))
-    assert cli("up").stdout == "address: 127.0.0.01:20000\ndata: /my data\nstarted: yes\ntoken: secret\n"
+    assert cli("up").stdout == "address: 127.0.0.01:20000\ndata: /my data\nstarted: yes\n"
+    assert '"token": "secret"' in cli("up", "--json").stdout
     monkeypatch.setattr(output, "is_at_terminal", lambda: True)
     assert json.loads(cli("up", "--json").stdout) == facts
     printed = cli("up", "--data", "/my data").stdout

@@ -57,6 +57,23 @@ def test_token_is_printed_once_and_kept(tmp_path):
 
 
 @pytest.mark.slow
+def test_token_goes_to_a_file_instead_of_a_pipe(tmp_path):
+    command = [sys.executable, "-m", "raylite.cli.main", "serve", "--local", f"--data={tmp_path}/new"]
+    command += [f"--port={(port := unassigned_port())}", "--database=shop"]
+    with subprocess.Popen(
+        command, env=os.environ | {"RAYLITE_TOKEN": ""}, stdout=subprocess.PIPE, text=True
+    ) as process:
+        try:
+            printed = process.stdout.readline()
+            token = read_token(tmp_path / "new/token")
+            raylite.connect(f"http://127.0.0.1:{port}/db/shop", token=token)
+        finally:
+            process.terminate()
+        printed += process.stdout.read()
+    assert (token in printed, "new/token" in printed) == (False, True)
+
+
+@pytest.mark.slow
 def test_failed_start_saves_no_token(tmp_path):
     with socket.create_server(("127.0.0.1", 0)) as taken, server(tmp_path, taken.getsockname()[1]) as process:
         assert process.wait(60) == 1
