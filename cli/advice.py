@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
@@ -24,7 +23,6 @@ _NO_LOCAL_SYSTEM: Final = re.compile(
     r"Start it with `raylite up`\.|Run the command on a node where raylite has run.*"
 )
 _ALTERNATIVES_BY_URL: Final = {
-    "status": "By URL, `raylite status NAME` shows one database, and `raylite usage '*'` compares them all.",
     "top": "By URL, `raylite usage '*'` shows the load of each database.",
 }
 
@@ -34,10 +32,10 @@ def record_command(context: click.Context) -> None:
     context.meta[_COMMAND_KEY] = context
 
 
-def record_url(url: str, has_local_system: Callable[[], bool]) -> None:
-    """Remember that the running command uses a gateway. `has_local_system` is slow, so only an error calls it."""
+def record_url(url: str) -> None:
+    """Remember that the running command uses a gateway."""
     if context := click.get_current_context(silent=True):
-        context.meta[_GATEWAY_KEY] = (DatabaseUrl.parse(url).gateway, has_local_system)
+        context.meta[_GATEWAY_KEY] = DatabaseUrl.parse(url).gateway
 
 
 def fit_advice(message: str) -> str:
@@ -45,18 +43,15 @@ def fit_advice(message: str) -> str:
     current = click.get_current_context(silent=True)
     meta = current.meta if current else {}
     if _GATEWAY_KEY in meta:
-        return _fit_to_gateway(message, *meta[_GATEWAY_KEY])
+        return _fit_to_gateway(message, meta[_GATEWAY_KEY])
     command = meta.get(_COMMAND_KEY)
     if command and os.environ.get(URL_VARIABLE) and not command.params.get("data_dir"):
         return _mention_variable(message, command)
     return message
 
 
-def _fit_to_gateway(message: str, gateway: str, has_local_system: Callable[[], bool]) -> str:
-    if not (_ADD_URL.search(message) or _URL_IN_PASSING.search(message)):
-        return message
-    # Without a local system, every command follows the variable.
-    if gateway == _gateway_in_variable() and not has_local_system():
+def _fit_to_gateway(message: str, gateway: str) -> str:
+    if gateway == _gateway_in_variable():
         return _URL_IN_PASSING.sub("", _ADD_URL.sub("", message))
     message = message.replace("(remotely, with `--url`)", "with the same URL")
     return _ADD_URL.sub(" Give that command the same URL.", message).replace(
@@ -68,16 +63,10 @@ def _mention_variable(message: str, context: click.Context) -> str:
     name = context.command.name or ""
     gateway = _gateway_in_variable()
     variable = f"{URL_VARIABLE} ({gateway})" if gateway else URL_VARIABLE
-    takes_url = any(one.name == "url" for one in context.command.params)
-    if takes_url and (name != "status" or context.params["name"]):
-        advice = (
-            f"This command used the local system. For the one at {variable}, add --url {gateway or 'URL'}."
-        )
-    else:
-        advice = (
-            f"This command works only on the local system. For the one at {variable}, "
-            f"run the command on one of its nodes. {_ALTERNATIVES_BY_URL.get(name, '')}"
-        ).rstrip()
+    advice = (
+        f"This command works only on the local system. For the one at {variable}, "
+        f"run the command on one of its nodes. {_ALTERNATIVES_BY_URL.get(name, '')}"
+    ).rstrip()
     # `raylite up` would start a second, empty system.
     return _NO_LOCAL_SYSTEM.sub(lambda _: advice, _ADD_URL.sub(lambda _: f" {advice}", message))
 

@@ -147,8 +147,8 @@ def main() -> None:
 
     Most commands accept --json to print JSON, and --data DIR to use a data directory other than ~/.raylite.
 
-    Commands about a database accept --url. The others work on the local system, and change nothing if $RAYLITE_URL
-    names another system.
+    Commands about a database accept --url, whose default is $RAYLITE_URL. The others work on the local system, and
+    change nothing if $RAYLITE_URL names another system.
     """
     if has_server():
         from raylite.actors.cluster import driver  # noqa: PLC0415 - the client alone cannot import it

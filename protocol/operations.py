@@ -563,7 +563,7 @@ class SetLimits(Operation[DatabaseLimits], frozen=True):
         change_limits(DatabaseLimits(), self.changes)
 
 
-# With `database`, these operations concern the tokens of that database or pattern, and need their scope only there.
+# With `database` or `pattern`, these operations concern only its tokens, and need their scope only there.
 
 
 class CreateToken(Operation[NewToken], frozen=True):
@@ -578,6 +578,7 @@ class CreateToken(Operation[NewToken], frozen=True):
     days: float = 0.0
     replace: bool = False
     creator_id: str = ""
+    pattern: str = ""
 
     route = "POST /tokens"
     collection = ""
@@ -602,6 +603,7 @@ class ListTokens(Operation[list[TokenInfo]], frozen=True):
 
     after: str = ""
     limit: int = limits.TOKENS_PER_PAGE
+    pattern: str = ""
 
     route = "GET /tokens"
     collection = ""
@@ -618,6 +620,7 @@ class RevokeToken(Operation[None], frozen=True):
 
     name: str
     created_ms: int = 0
+    pattern: str = ""
 
     route = "DELETE /tokens/{name}"
     collection = ""
@@ -631,6 +634,9 @@ class RevokeToken(Operation[None], frozen=True):
     @property
     def subject(self) -> str:
         return f"token {self.name!r}"
+
+
+TokenOperation = CreateToken | ListTokens | RevokeToken
 
 
 class GetAccess(Operation[Grant], frozen=True):

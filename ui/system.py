@@ -54,6 +54,7 @@ class System:
         """Ask a gateway what the environment's token permits. Raise if it permits nothing."""
         admin, name = choose_admin(url)
         gateway = DatabaseUrl.parse(url).gateway
+        name = "" if is_glob_pattern(name) else name
         return cls(admin, background.run(admin.send(GetAccess(database=name))), lambda: [gateway], gateway)
 
     @property

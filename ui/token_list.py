@@ -18,6 +18,7 @@ from raylite.client.sync import Database
 from raylite.protocol import operations as ops
 from raylite.protocol.errors import Error, ParameterError
 from raylite.protocol.errors.name_rules import is_database_id
+from raylite.protocol.patterns import is_glob_pattern
 from raylite.protocol.tokens import NewToken, Scope, TokenInfo
 from raylite.ui.dialogs import FormDialog, await_answer, confirm
 from raylite.ui.parts import (
@@ -57,12 +58,12 @@ class TokenList:
                 )
                 ui.label(note).classes("muted text-xs")
 
-    def _send(self, operation: ops.Operation[ResultT]) -> ResultT:
+    def _send(self, operation: ops.Operation[ResultT], covered: str = "") -> ResultT:
         if self._database:
             return self._system.send_to(self._database, operation)
-        return self._system.send(
-            replace(operation, database=operation.database or self._system.grant.database)
-        )
+        covered = covered or self._system.grant.database
+        field = "pattern" if is_glob_pattern(covered) else "database"
+        return self._system.send(replace(operation, **{field: covered}))
 
     async def refresh(self) -> None:
         """Read the tokens again."""
@@ -100,7 +101,7 @@ class TokenList:
                 raise ParameterError(f"{days.value!r} is not a number of days") from None
             covered = (databases.value or "").strip() if databases else ""
             return self._send(
-                ops.CreateToken((name.value or "").strip(), Scope(scope.value), lifetime, database=covered)
+                ops.CreateToken((name.value or "").strip(), Scope(scope.value), lifetime), covered
             )
 
         form = FormDialog(f"Create a token for {self._database.name}" if self._database else "Create a token")

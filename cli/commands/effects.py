@@ -4,19 +4,16 @@ from __future__ import annotations
 
 import os
 import shlex
-import socket
 from collections.abc import Callable, Mapping
 from enum import Enum, auto
-from ipaddress import ip_address
 from typing import Final
-from urllib.parse import urlsplit
 
 import click
 
 from raylite.protocol import limits
 from raylite.protocol.errors import Error, NotAllowed, Unreachable, UnsupportedVersion
 from raylite.protocol.errors.extras import has_server
-from raylite.router.remote.address import URL_VARIABLE, DatabaseUrl, is_url
+from raylite.router.remote.address import URL_VARIABLE, DatabaseUrl
 from raylite.runtime.platform.paths import data_directory
 
 
@@ -26,12 +23,10 @@ class Effect(Enum):
     UNRELATED = auto()
     """The command works only on its arguments, or on a temporary system."""
     READS = auto()
-    STARTS = auto()
-    """The command starts the system or its gateway, so no gateway need respond."""
     CHANGES = auto()
-    """The command loses no data, so a script may run it while the gateway on this machine is stopped."""
+    """The command loses no data, so a script may run it while no gateway responds."""
     DESTROYS = auto()
-    """The command can delete or replace data. A closed port does not excuse it, because that may be a broken tunnel."""
+    """The command can delete or replace data."""
 
 
 _EFFECTS: Final[Mapping[str, Effect | Callable[[Mapping[str, object]], Effect]]] = {
@@ -52,15 +47,11 @@ _EFFECTS: Final[Mapping[str, Effect | Callable[[Mapping[str, object]], Effect]]]
     ),
     **dict.fromkeys(("prometheus", "time-travel info", "token list", "top", "usage", "verify"), Effect.READS),
     **dict.fromkeys(("time-travel diff", "time-travel log"), Effect.READS),
-    **dict.fromkeys(("restore", "up"), Effect.STARTS),
-    **dict.fromkeys(
-        ("backup", "cancel", "create", "down", "drain", "fork", "move", "upgrade"), Effect.CHANGES
-    ),
-    **dict.fromkeys(("rebalance", "replace-follower", "token create", "ui", "undelete"), Effect.CHANGES),
+    **dict.fromkeys(("backup", "down", "drain", "rebalance", "replace-follower"), Effect.CHANGES),
+    **dict.fromkeys(("restore", "serve", "up", "upgrade"), Effect.CHANGES),
     "durability": lambda given: Effect.CHANGES if given["choice"] else Effect.READS,
     "placement": lambda given: Effect.CHANGES if given["mode"] else Effect.READS,
-    "recover": lambda given: Effect.DESTROYS if given["name"] else Effect.STARTS,
-    "serve": lambda given: Effect.CHANGES if given["stop"] else Effect.STARTS,
+    "recover": lambda given: Effect.DESTROYS if given["name"] else Effect.CHANGES,
     "tail": lambda given: Effect.CHANGES if given["enable"] else Effect.READS,
 }
 """Every other command counts as one that destroys data. A new command therefore gets the strictest check."""
@@ -73,45 +64,35 @@ def effect_of(context: click.Context) -> Effect:
 
 
 def refuse_change_meant_for_another_system(context: click.Context) -> None:
-    """Raise if a command would change the local system, although the user may mean the system at RAYLITE_URL.
-
-    A command whose function takes `url` follows the variable. A URL as NAME, and `--data`, select a system explicitly.
+    """Raise if a command without `--url` would change the local system, although RAYLITE_URL may name another.
 
     Raises:
         NotAllowed: The URL names another system.
-        Unreachable: The URL does not tell which system it names.
+        Unreachable: The URL does not tell which system it names, and the command can destroy data.
     """
     url = os.environ.get(URL_VARIABLE)
     effect = effect_of(context)
-    given = context.params
-    if not url or effect in (Effect.UNRELATED, Effect.READS) or "url" in given or given.get("data_dir"):
+    if not url or effect in (Effect.UNRELATED, Effect.READS) or context.params.get("data_dir"):
         return
-    if not has_server():  # the command cannot reach a local system
+    if any(one.name == "url" for one in context.command.params) or not has_server():
         return
-    has_url_option = any(one.name == "url" for one in context.command.params)
-    if has_url_option and is_url(given[getattr(context.command, "target", "name")]):
-        return
-    command = f"`raylite {_command_name(context)}`"
     advice = (
-        f"{command} works {'by default' if has_url_option else 'only'} on the local system. "
+        f"`raylite {_command_name(context)}` works only on the local system. "
         f"If you mean that system, unset {URL_VARIABLE} or add --data {shlex.quote(str(data_directory(None)))}."
     )
     try:
         gateway = DatabaseUrl.parse(url).gateway
         named = _system_id_at(gateway)
     except Error as error:
-        if effect is Effect.STARTS or (effect is Effect.CHANGES and _is_closed_port_on_this_machine(url)):
+        if effect is Effect.CHANGES:
             return
         raise Unreachable(
-            f"cannot tell whether {URL_VARIABLE} names the local system",
-            error.summary,
-            f"{advice} If the URL is that of its gateway, start the gateway with `raylite serve`.",
+            f"cannot tell whether {URL_VARIABLE} names the local system", error.summary, advice
         ) from None
     if named != _local_system_id():
         raise NotAllowed(
             f"changing the local system while {URL_VARIABLE} names another one ({gateway})",
-            f"{advice} For the other system, "
-            + (f"add --url {gateway}." if has_url_option else "run the command on one of its nodes."),
+            f"{advice} For the other system, run the command on one of its nodes.",
         )
 
 
@@ -125,30 +106,6 @@ def _system_id_at(gateway: str) -> str:
     from raylite.router.remote.gateway import GatewayClient
 
     return background.run(GatewayClient(gateway, token="").system_id(limits.CONNECT_TIMEOUT_SECONDS))
-
-
-def _is_closed_port_on_this_machine(url: str) -> bool:
-    import psutil
-
-    own = {one.address for addresses in psutil.net_if_addrs().values() for one in addresses}
-    try:
-        parts = urlsplit(DatabaseUrl.parse(url).gateway)
-        place = (parts.hostname, parts.port or (443 if parts.scheme == "https" else 80))
-        hosts = {str(found[4][0]) for found in socket.getaddrinfo(*place)}
-        if all(host in own or ip_address(host).is_loopback for host in hosts):
-            socket.create_connection(place, limits.CONNECT_TIMEOUT_SECONDS, all_errors=True).close()
-    except (
-        ExceptionGroup
-    ) as failures:  # `localhost` can also have an IPv6 address that the machine cannot use
-        return failures.subgroup(ConnectionRefusedError) is not None
-    except (OSError, UnicodeError, Error):
-        pass
-    return False
-
-
-def has_local_system() -> bool:
-    """Return whether a command without options finds a system, even a stopped one."""
-    return has_server() and bool(os.environ.get("RAY_ADDRESS") or _stored_system_id() or _local_system_id())
 
 
 def _stored_system_id() -> str | None:

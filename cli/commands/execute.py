@@ -16,17 +16,16 @@ from raylite.cli.commands.common import (
 )
 from raylite.cli.commands.help import Command, argument
 from raylite.cli.commands.target import (
-    database_or_pattern_argument,
     is_name_omitted,
     open_target,
+    pattern_flag,
     resolve_target,
+    target_argument,
     url_option,
 )
 from raylite.cli.files import INPUT_FILE_PARAM_TYPE
 from raylite.cli.printing import output
 from raylite.cli.printing.rendering import OUTPUT_MODES
-from raylite.protocol.patterns import is_glob_pattern
-from raylite.router.remote.address import database_name
 
 
 @click.command(
@@ -46,7 +45,7 @@ from raylite.router.remote.address import database_name
         'raylite execute shop "SELECT * FROM orders" --mode csv > orders.csv',
         'raylite execute --url http://127.0.0.1:8787/db/shop "SELECT * FROM orders"',
         "# Read many databases",
-        "raylite execute 'sh*' \"SELECT count(*) FROM orders\"",
+        "raylite execute --pattern 'sh*' \"SELECT count(*) FROM orders\"",
         "# Read from the replica in weur",
         "raylite execute shop --region weur --session first-unconstrained \\",
         '    --command "SELECT * FROM orders"',
@@ -54,7 +53,7 @@ from raylite.router.remote.address import database_name
         'raylite execute shop --at 2026-01-31T12:00Z --command "SELECT * FROM orders"',
     ],
 )
-@database_or_pattern_argument
+@target_argument
 @argument("text", "The SQL to run, instead of --command.", required=False, metavar="[SQL]")
 @click.option("-c", "--command", "sql", metavar="SQL", help="The SQL to run.")
 @click.option(
@@ -91,6 +90,7 @@ from raylite.router.remote.address import database_name
 @timeout_option
 @client_region_option
 @create_if_missing_option
+@pattern_flag
 @url_option
 @data_dir_option
 @json_option
@@ -106,6 +106,7 @@ def execute(
     timeout: float | None,
     region: str | None,
     create_it: bool | None,
+    is_pattern: bool,
     url: str | None,
     data_dir: Path | None,
     as_json: bool,
@@ -122,22 +123,21 @@ def execute(
     prints one document in D1's format, within the size limit of a result. If columns share a name, each object in
     "results" keeps only the last one, so the document adds the keys "columns" and "rows" with the complete result.
 
-    With a pattern, the SQL must only read. It runs on every matching database, and the first column names each row's
+    With --pattern, the SQL must only read. It runs on every matching database, and the first column names each row's
     database. A database that fails does not stop the others. The command then reports it, and the exit status is not 0.
     """
     if text is None and sql is None and path is None and is_name_omitted(name, url, data_dir):
         name, text = None, name
-    target = resolve_target(name, url, data_dir)
+    target = resolve_target(name, url, data_dir, is_name=not is_pattern)
     if sum(one is not None for one in (text, sql, path)) != 1:
         raise click.UsageError("Give exactly one of SQL, --command and --file.")
     if constraint is not None and moment is not None:
         raise click.UsageError("--session and --at cannot be used together.")
     if as_json and (mode or no_header):
         raise click.UsageError("--json cannot be used together with --mode or --no-header.")
-    is_pattern = is_glob_pattern(database_name(target))
     if is_pattern and (create_it or any(one is not None for one in (constraint, moment, region))):
         raise click.UsageError(
-            "A pattern cannot be used together with --session, --at, --region or --create."
+            "--pattern cannot be used together with --session, --at, --region or --create."
         )
     output.print_time_argument_as_utc(moment)
 

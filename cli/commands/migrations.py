@@ -12,7 +12,13 @@ import click
 
 from raylite.cli.commands.common import data_dir_option, json_option
 from raylite.cli.commands.help import Group, argument
-from raylite.cli.commands.target import database_or_pattern_argument, open_target, resolve_target, url_option
+from raylite.cli.commands.target import (
+    open_target,
+    pattern_flag,
+    resolve_target,
+    target_argument,
+    url_option,
+)
 from raylite.cli.printing import output
 from raylite.protocol import limits
 from raylite.protocol.errors.extras import require_extra
@@ -23,7 +29,7 @@ parallel_databases_option = click.option(
     default=limits.DEFAULT_MULTI_DATABASE_CONCURRENCY,
     show_default=True,
     metavar="N",
-    help="With a pattern, the number of databases to work on at the same time.",
+    help="With --pattern, the number of databases to work on at the same time.",
 )
 folder_option = click.option(
     "--folder",
@@ -75,35 +81,53 @@ def create(name: str, message: str, folder: Path, as_json: bool) -> None:
 
 @migrations.command(
     name="list",
-    examples=["raylite migrations list shop --folder db/migrations", "raylite migrations list 'tenant-*'"],
+    examples=[
+        "raylite migrations list shop --folder db/migrations",
+        "raylite migrations list --pattern 'tenant-*'",
+    ],
 )
-@database_or_pattern_argument
+@target_argument
+@pattern_flag
 @folder_option
 @parallel_databases_option
 @url_option
 @data_dir_option
 @json_option
 def list_pending_migrations_command(
-    name: str | None, folder: Path, parallel: int, url: str | None, data_dir: Path | None, as_json: bool
+    name: str | None,
+    is_pattern: bool,
+    folder: Path,
+    parallel: int,
+    url: str | None,
+    data_dir: Path | None,
+    as_json: bool,
 ) -> None:
     """List the migrations that have not been applied yet.
 
-    With a pattern, the command wakes every matching database. The exit status is 1 if a database could not be read.
+    With --pattern, the command wakes every matching database. The exit status is 1 if a database could not be read.
     """
-    _migrate(resolve_target(name, url, data_dir), folder, parallel, data_dir, apply=False, as_json=as_json)
+    target = resolve_target(name, url, data_dir, is_name=not is_pattern)
+    _migrate(target, folder, parallel, data_dir, is_pattern=is_pattern, apply=False, as_json=as_json)
 
 
 @migrations.command(
-    examples=["raylite migrations apply shop", "raylite migrations apply 'tenant-*' --parallel 32"]
+    examples=["raylite migrations apply shop", "raylite migrations apply --pattern 'tenant-*' --parallel 32"]
 )
-@database_or_pattern_argument
+@target_argument
+@pattern_flag
 @folder_option
 @parallel_databases_option
 @url_option
 @data_dir_option
 @json_option
 def apply(
-    name: str | None, folder: Path, parallel: int, url: str | None, data_dir: Path | None, as_json: bool
+    name: str | None,
+    is_pattern: bool,
+    folder: Path,
+    parallel: int,
+    url: str | None,
+    data_dir: Path | None,
+    as_json: bool,
 ) -> None:
     """Apply the pending migrations in order.
 
@@ -111,14 +135,15 @@ def apply(
     further migrations. Earlier migrations stay applied. A file without statements is an error, and a file that has
     changed since it was applied gets a warning.
 
-    With a pattern, the command migrates all matching databases in parallel, and continues if one of them fails. It
+    With --pattern, the command migrates all matching databases in parallel, and continues if one of them fails. It
     then lists the failures, and the exit status is 1. To resume after a failure or an interruption, run the command
     again.
 
     The command applies files named like 0001_users.sql or 0001_users/migration.sql. Any other SQL file in a subfolder
     is skipped with a warning, and so is 0001_users.down.sql if 0001_users.sql or 0001_users.up.sql exists.
     """
-    _migrate(resolve_target(name, url, data_dir), folder, parallel, data_dir, apply=True, as_json=as_json)
+    target = resolve_target(name, url, data_dir, is_name=not is_pattern)
+    _migrate(target, folder, parallel, data_dir, is_pattern=is_pattern, apply=True, as_json=as_json)
 
 
 @migrations.command(
@@ -129,7 +154,12 @@ def apply(
         "raylite migrations alembic 'tenant-*' --downgrade --revision 27c6a30d7c24",
     ]
 )
-@database_or_pattern_argument
+@argument(
+    "name",
+    "The databases, as a pattern with *, ? or [...]. Quote it in the shell. Omit it if --url has it.",
+    required=False,
+    metavar="[PATTERN]",
+)
 @click.option("--revision", default="head", show_default=True, metavar="ID", help="The revision to reach.")
 @click.option("--downgrade", is_flag=True, help="Revert the revisions after --revision.")
 @click.option(
@@ -202,14 +232,19 @@ def alembic(
 
 
 def _migrate(
-    target: str, folder: Path, parallel: int, data_dir: Path | None, *, apply: bool, as_json: bool
+    target: str,
+    folder: Path,
+    parallel: int,
+    data_dir: Path | None,
+    *,
+    is_pattern: bool,
+    apply: bool,
+    as_json: bool,
 ) -> None:
     from raylite.cli.migrations import report, single
-    from raylite.protocol.patterns import is_glob_pattern
-    from raylite.router.remote.address import database_name
 
     with open_target(target, data_dir):
-        if is_glob_pattern(database_name(target)):
+        if is_pattern:
             report.run_rollout_and_report(target, folder, parallel, apply=apply, as_json=as_json)
         else:
             single.migrate_and_report(target, folder, apply=apply, as_json=as_json)

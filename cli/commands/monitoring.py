@@ -16,9 +16,16 @@ from raylite.cli.commands.common import (
     refuse_empty,
 )
 from raylite.cli.commands.help import Command, argument
-from raylite.cli.commands.target import DatabaseCommand, open_target, target_argument
+from raylite.cli.commands.target import (
+    DatabaseCommand,
+    open_target,
+    pattern_flag,
+    refuse_pattern,
+    target_argument,
+)
 from raylite.client.monitoring.wording import ACTOR_TABLE_COLUMN_HELP, QUERY_RANKING_MEASURES
 from raylite.protocol.errors.extras import require_extra
+from raylite.router.remote.address import URL_VARIABLE, database_name, is_url
 
 
 @click.command(
@@ -45,6 +52,11 @@ def status(name: str, data_dir: Path | None, as_json: bool) -> None:
     from raylite.cli.status import reports
     from raylite.protocol.catalogue import expected_running_actor_names
 
+    if is_url(name) and not database_name(name):
+        raise click.UsageError(
+            "By URL, `raylite status` shows one database, so give its NAME. For the whole system, run the command "
+            f"on one of its nodes, with --data DIR or without {URL_VARIABLE}."
+        )
     if name:
         with open_target(name, data_dir):
             info = reports.print_database_status(name, as_json=as_json)
@@ -122,7 +134,6 @@ def ui(database: str, host: str, port: int, data_dir: Path | None) -> None:
     """
     require_extra("`raylite ui`", "ui", "nicegui")
     from raylite.router.background import background
-    from raylite.router.remote.address import database_name, is_url
     from raylite.ui.monitor import SystemMonitor
     from raylite.ui.serving import serve as serve_pages
     from raylite.ui.system import System
@@ -248,11 +259,10 @@ def queries(pattern: str, data_dir: Path | None, as_json: bool) -> None:
         )
 
 
-@click.command(cls=DatabaseCommand, target="pattern", examples=["raylite cancel 5f3a9c01"])
+@click.command(cls=DatabaseCommand, target="database", examples=["raylite cancel 5f3a9c01"])
 @argument("query", "The id of the query or transaction, as shown by `raylite queries`.", metavar="ID")
 @click.option(
     "--database",
-    "pattern",
     default="",
     metavar="NAME",
     callback=refuse_empty,
@@ -260,7 +270,7 @@ def queries(pattern: str, data_dir: Path | None, as_json: bool) -> None:
 )
 @data_dir_option
 @json_option
-def cancel(query: str, pattern: str, data_dir: Path | None, as_json: bool) -> None:
+def cancel(query: str, database: str, data_dir: Path | None, as_json: bool) -> None:
     """Cancel a running query and roll back its writes.
 
     The client that sent the query receives the error `Cancelled`.
@@ -276,10 +286,11 @@ def cancel(query: str, pattern: str, data_dir: Path | None, as_json: bool) -> No
         raise click.UsageError(
             f"{query!r} is not a valid query id. Run `raylite queries` to see the ids."
         ) from None
-    with open_target(pattern, data_dir):
-        admin, pattern = choose_admin(pattern)
+    refuse_pattern(database, "Give one name, or omit --database.")
+    with open_target(database, data_dir):
+        admin, database = choose_admin(database)
         reports.print_running_queries(
-            [background.run(admin.send(CancelQuery(number, pattern)))], as_json=as_json
+            [background.run(admin.send(CancelQuery(number, database)))], as_json=as_json
         )
 
 
@@ -299,10 +310,11 @@ def cancel(query: str, pattern: str, data_dir: Path | None, as_json: bool) -> No
     examples=[
         "raylite insights shop",
         "raylite insights shop --sort-by runs --count 5",
-        "raylite insights 'tenant-*' --sort-by mean_ms",
+        "raylite insights --pattern 'tenant-*' --sort-by mean_ms",
     ],
 )
 @target_argument
+@pattern_flag
 @click.option(
     "--sort-by",
     type=click.Choice(QUERY_RANKING_MEASURES),
@@ -321,13 +333,15 @@ def cancel(query: str, pattern: str, data_dir: Path | None, as_json: bool) -> No
 )
 @data_dir_option
 @json_option
-def insights(name: str, sort_by: str, count: int, data_dir: Path | None, as_json: bool) -> None:
+def insights(
+    name: str, is_pattern: bool, sort_by: str, count: int, data_dir: Path | None, as_json: bool
+) -> None:
     """Show the most expensive queries and suggest indexes.
 
     Queries that differ only in their literal values are grouped. If a query scans a whole table, the output shows the
     scan from the query plan. The output suggests an index only if SQLite would use that index.
 
-    NAME can be a pattern such as 'tenant-*'. The command then adds up the queries of the 20 matching databases that
+    With --pattern, the command adds up the queries of the 20 matching databases that
     rank highest in `raylite usage`. It names the database in which each query ranks highest, and plans it there.
 
     The statistics cover the stored usage of the last 31 days. For a database in a jurisdiction, a statement can appear
@@ -337,12 +351,12 @@ def insights(name: str, sort_by: str, count: int, data_dir: Path | None, as_json
     from raylite.cli.status import reports
     from raylite.client import api
     from raylite.client.monitoring.insights import fetch_insights_across_databases, fetch_query_insights
-    from raylite.protocol.patterns import is_glob_pattern
     from raylite.protocol.wording import count_with_noun
-    from raylite.router.remote.address import database_name
 
+    if not is_pattern:
+        refuse_pattern(name)
     with open_target(name, data_dir):
-        if is_glob_pattern(database_name(name)):
+        if is_pattern:
             found, databases = fetch_insights_across_databases(name, sort_by, count)
             print_note(f"The figures cover the top {count_with_noun(databases, 'database')} with queries.")
         else:

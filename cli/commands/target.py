@@ -12,26 +12,24 @@ import click
 
 from raylite.cli.advice import record_url
 from raylite.cli.commands.common import open_cli_session
-from raylite.cli.commands.effects import has_local_system
 from raylite.cli.commands.help import Command, argument
 from raylite.cli.printing.progress import reserve_stdout_for_results
 from raylite.protocol.errors.name_rules import violated_name_rule
-from raylite.router.remote.address import TOKEN_VARIABLE, URL_VARIABLE, DatabaseUrl, is_url
+from raylite.protocol.patterns import is_glob_pattern
+from raylite.router.remote.address import TOKEN_VARIABLE, URL_VARIABLE, DatabaseUrl, database_name, is_url
 
 target_argument = argument("name", "The name of the database. Omit it if --url has the name.", required=False)
-database_or_pattern_argument = argument(
-    "name",
-    "The name of a database, or a pattern with *, ? or [...] that selects several. Quote a pattern in the shell. "
-    "Omit it if --url has the name.",
-    required=False,
+pattern_flag = click.option(
+    "--pattern",
+    "is_pattern",
+    is_flag=True,
+    help="Read NAME as a pattern with *, ? or [...] that selects several databases. Quote it in the shell.",
 )
 _URL_HELP: Final = (
     "Connect through a gateway, as in http://HOST:8787/db/NAME, or http://HOST:8787 together with NAME. "
-    f"The token comes from ${TOKEN_VARIABLE}."
+    f"The token comes from ${TOKEN_VARIABLE}.  [default: ${URL_VARIABLE}, unless --data is given]"
 )
-url_option = click.option(
-    "--url", metavar="URL", help=f"{_URL_HELP}  [default: ${URL_VARIABLE}, unless --data is given]"
-)
+url_option = click.option("--url", metavar="URL", help=_URL_HELP)
 
 
 def _chosen_url(url: str | None, data_dir: Path | None) -> DatabaseUrl | None:
@@ -54,19 +52,32 @@ def is_name_omitted(name: str | None, url: str | None, data_dir: Path | None) ->
     return chosen is not None and bool(chosen.name)
 
 
-def resolve_target(name: str | None, url: str | None, data_dir: Path | None, *, default: str = "") -> str:
-    """Return the name or pattern that the arguments select, as a URL if the command uses a gateway."""
+def resolve_target(
+    name: str | None, url: str | None, data_dir: Path | None, *, default: str = "", is_name: bool = False
+) -> str:
+    """Return the name or pattern that the arguments select, as a URL if the command uses a gateway.
+
+    With `is_name`, only `default` may be a pattern.
+    """
     if url is None and is_url(name):
         name, url = None, name
     chosen = _chosen_url(url, data_dir)
+    in_url = chosen.name if chosen else ""
+    if is_name:
+        refuse_pattern(name or in_url)
     if chosen is None and name is not None:
         return name
-    in_url = chosen.name if chosen else ""
     if name and in_url and name != in_url:
         raise click.UsageError(f"NAME is {name!r}, but the URL {chosen} names another database.")
     if not (name := name or in_url or default):
         raise click.UsageError("Missing argument 'NAME'.")
     return str(DatabaseUrl(chosen.gateway, name)) if chosen else name
+
+
+def refuse_pattern(target: str, advice: str = "If you mean a pattern, add --pattern.") -> None:
+    """Raise if a name has a wildcard. A script may have built the name from a customer's input."""
+    if is_glob_pattern(name := database_name(target)):
+        raise click.UsageError(f"{name!r} is not a database's name. {advice}")
 
 
 @contextmanager
@@ -75,7 +86,7 @@ def open_target(target: str, data_dir: Path | None) -> Generator[None]:
     from raylite.cli.connecting import suggest_database_name_if_not_found
 
     if is_url(target):
-        record_url(target, has_local_system)
+        record_url(target)
         with reserve_stdout_for_results(), suggest_database_name_if_not_found(target):
             yield
     else:
@@ -84,10 +95,7 @@ def open_target(target: str, data_dir: Path | None) -> Generator[None]:
 
 
 class DatabaseCommand(Command):
-    """A command that gained `--url` after its release. Its first argument reaches the function as a name or a URL.
-
-    Scripts may set RAYLITE_URL for their application and still mean the local system. The variable therefore applies
-    only where the command would otherwise fail: if NAME is omitted, or if this machine has no system.
+    """A command with `--url`, whose first argument reaches the function as a name or a URL.
 
     Args:
         target: An option that takes the place of the first argument.
@@ -96,28 +104,24 @@ class DatabaseCommand(Command):
     def __init__(self, *args: Any, target: str = "", **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self.target = target or str(self.params[0].name)
-        is_omissible = not (target or self.params[0].required or self.params[0].default == "")
-        when = f"{'NAME is omitted or ' if is_omissible else ''}this machine has no system"
-        default = f"${URL_VARIABLE} if {when}, unless --data is given"
-        option = click.Option(["--url"], metavar="URL", help=f"{_URL_HELP}  [default: {default}]")
+        option = click.Option(["--url"], metavar="URL", help=_URL_HELP)
         self.params.insert([one.name for one in self.params].index("data_dir"), option)
 
     def invoke(self, ctx: click.Context) -> object:
         """Replace the first argument with the target, and run the command."""
-        argument = self.target
-        name = ctx.params[argument]
         url = ctx.params.pop("url")
         data_dir = ctx.params["data_dir"]
-        may_select_all = argument != "name"
-        # `status` without NAME concerns the whole system.
-        names_databases = (name or may_select_all) and not is_url(name)
-        if url is not None or name is None or (names_databases and _follows_variable(data_dir)):
-            if may_select_all and not name:
-                ctx.params[argument] = str(_chosen_url(url, data_dir))
-            else:
-                ctx.params[argument] = resolve_target(name or None, url, data_dir)
+        # A token's --pattern takes the place of its --database.
+        argument = "pattern" if ctx.params.get("pattern") else self.target
+        name = ctx.params[argument]
+        chosen = None if url is None and is_url(name) else _chosen_url(url, data_dir)
+        if (
+            chosen and url is None and argument == "pattern"
+        ):  # an application's database must not narrow a list
+            chosen = DatabaseUrl(chosen.gateway, "")
+            url = chosen.gateway
+        if name or name is None or (chosen and chosen.name):
+            ctx.params[argument] = resolve_target(name or None, url, data_dir)
+        elif chosen:
+            ctx.params[argument] = chosen.gateway
         return super().invoke(ctx)
-
-
-def _follows_variable(data_dir: Path | None) -> bool:
-    return bool(os.environ.get(URL_VARIABLE)) and data_dir is None and not has_local_system()

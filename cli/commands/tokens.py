@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from pathlib import Path
 
 import click
+from click.decorators import FC
 
 from raylite.cli.commands.common import data_dir_option, json_option, refuse_empty
 from raylite.cli.commands.help import Group, argument
-from raylite.cli.commands.target import DatabaseCommand, open_target
+from raylite.cli.commands.target import DatabaseCommand, open_target, refuse_pattern
 from raylite.cli.printing import output
 from raylite.protocol.tokens import Scope, TokenInfo
+
+
+def _pattern_option(text: str) -> Callable[[FC], FC]:
+    return click.option("--pattern", default="", metavar="PATTERN", callback=refuse_empty, help=text)
 
 
 @click.group(
@@ -37,7 +43,7 @@ def token() -> None:
     },
     examples=[
         "raylite token create app --scope write --database shop --days 90",
-        "raylite token create analyst --scope read --database 'tenant-*'",
+        "raylite token create analyst --scope read --pattern 'tenant-*'",
     ],
 )
 @argument("name", "A unique name for the token, such as the name of its user.")
@@ -52,9 +58,9 @@ def token() -> None:
     default="",
     metavar="NAME",
     callback=refuse_empty,
-    help="Restrict the token to this database, or to the names that match a pattern with *, ? or [...].  "
-    "[default: the database in the URL, or else all databases]",
+    help="Restrict the token to this database.  [default: the database in the URL, or else all databases]",
 )
+@_pattern_option("Restrict the token to the names that match a pattern with *, ? or [...], instead.")
 @click.option(
     "--days",
     type=click.FloatRange(0),
@@ -71,7 +77,14 @@ def token() -> None:
 @data_dir_option
 @json_option
 def create(
-    name: str, scope: str, database: str, days: float, replace: bool, data_dir: Path | None, as_json: bool
+    name: str,
+    scope: str,
+    database: str,
+    pattern: str,
+    days: float,
+    replace: bool,
+    data_dir: Path | None,
+    as_json: bool,
 ) -> None:
     """Create an access token for the HTTP API and print it.
 
@@ -79,8 +92,10 @@ def create(
     """
     from raylite.client.tokens import create_token
 
-    with open_target(database, data_dir):
-        created = create_token(name, scope, database or None, days=days, replace=replace)
+    with open_target(_target(database, pattern), data_dir):
+        created = create_token(
+            name, scope, database or None, pattern=pattern or None, days=days, replace=replace
+        )
         output.print_key_value_pairs(_details(created) | {"token": created.token}, as_json=as_json)
 
 
@@ -90,16 +105,17 @@ def create(
     default="",
     metavar="NAME",
     callback=refuse_empty,
-    help="List only the tokens of this database or pattern.  [default: the database in the URL, or else all tokens]",
+    help="List only the tokens of this database.  [default: the database in the URL, or else all tokens]",
 )
+@_pattern_option("List only the tokens for this pattern, and those that they have created, instead.")
 @data_dir_option
 @json_option
-def list_tokens_command(database: str, data_dir: Path | None, as_json: bool) -> None:
+def list_tokens_command(database: str, pattern: str, data_dir: Path | None, as_json: bool) -> None:
     """List the HTTP API's access tokens, without their secrets."""
     from raylite.client.tokens import list_tokens
 
-    with open_target(database, data_dir):
-        found = list_tokens(database or None)
+    with open_target(_target(database, pattern), data_dir):
+        found = list_tokens(database or None, pattern=pattern or None)
         output.print_table([*map(_details, found)], as_json=as_json, empty="There are no tokens.")
 
 
@@ -110,12 +126,12 @@ def list_tokens_command(database: str, data_dir: Path | None, as_json: bool) -> 
     default="",
     metavar="NAME",
     callback=refuse_empty,
-    help="Look only among the tokens of this database or pattern.  "
-    "[default: the database in the URL, or else all tokens]",
+    help="Look only among the tokens of this database.  [default: the database in the URL, or else all tokens]",
 )
+@_pattern_option("Look only among the tokens of this pattern, instead.")
 @data_dir_option
 @json_option
-def revoke(name: str, database: str, data_dir: Path | None, as_json: bool) -> None:
+def revoke(name: str, database: str, pattern: str, data_dir: Path | None, as_json: bool) -> None:
     """Revoke an access token for the HTTP API.
 
     HTTP gateways start to reject a revoked token within 2 seconds. A gateway that cannot reach the registry (the
@@ -123,9 +139,16 @@ def revoke(name: str, database: str, data_dir: Path | None, as_json: bool) -> No
     """
     from raylite.client.tokens import revoke_token
 
-    with open_target(database, data_dir):
-        revoke_token(name, database or None)
+    with open_target(_target(database, pattern), data_dir):
+        revoke_token(name, database or None, pattern=pattern or None)
         output.print_key_value_pairs({"revoked": name}, as_json=as_json)
+
+
+def _target(database: str, pattern: str) -> str:
+    if database and pattern:
+        raise click.UsageError("--database and --pattern cannot be used together.")
+    refuse_pattern(database, "If you mean a pattern, give it with --pattern.")
+    return database or pattern
 
 
 def _details(one: TokenInfo) -> dict[str, object]:

@@ -33,7 +33,7 @@ from raylite.protocol.errors import (
 from raylite.protocol.features.erasure import Erasure
 from raylite.protocol.features.usage import Usage, UsageQuery, UsageRows
 from raylite.protocol.names import format_database_uuid
-from raylite.protocol.patterns import checked_token_pattern, is_glob_pattern
+from raylite.protocol.patterns import checked_token_pattern
 from raylite.protocol.status import RunningQueries
 from raylite.runtime.platform.machine import boottime, token_hex, wall_us
 from raylite.runtime.platform.retry import retry
@@ -117,7 +117,7 @@ class RegistryAdmin:
                 return await _create_token(runtime, operation)
             case ops.ListTokens():
                 return await _list_tokens(runtime, operation)
-            case ops.RevokeToken() if operation.database:
+            case ops.RevokeToken() if operation.database or operation.pattern:
                 operation = replace(operation, database_id=(await _token_target(runtime, operation))[1])
             case ops.ListQueries(pattern):
                 return RunningQueries(await fetch_running_queries(runtime.actor_client.call, pattern))
@@ -255,10 +255,10 @@ async def _fork(runtime: Runtime, operation: ops.Fork) -> ops.Forked:
     return ops.Forked(name, format_database_uuid(entry.database_id), entry.limits.values)
 
 
-async def _token_target(runtime: Runtime, operation: ops.Operation[Any]) -> tuple[str, str]:
+async def _token_target(runtime: Runtime, operation: ops.TokenOperation) -> tuple[str, str]:
     """Return the name and the id of the tokens' database. A pattern, or "" for all, takes the place of both."""
-    if is_glob_pattern(operation.database):
-        return operation.database, checked_token_pattern(operation.database)
+    if operation.pattern:
+        return operation.pattern, checked_token_pattern(operation.pattern)
     entry = await _look_up(runtime, operation) if operation.database else None
     return (entry.name, entry.database_id) if entry else ("", "")
 

@@ -21,7 +21,7 @@ from raylite.protocol.errors import DatabaseNotFound
 from raylite.protocol.errors.name_rules import is_database_id, violated_name_rule
 from raylite.protocol.features.usage import Usage
 from raylite.protocol.names import checked_database_name
-from raylite.protocol.patterns import checked_token_pattern, is_glob_pattern, name_matches_glob
+from raylite.protocol.patterns import checked_token_pattern, name_matches_glob
 from raylite.protocol.status import Restored
 from raylite.protocol.tokens import Grant, NewToken
 from raylite.router.remote.gateway import GatewayClient, retry_read
@@ -76,9 +76,7 @@ class GatewayAdmin:
         return GatewayRouter(self._gateway, name, database_id, self._region, self._config), self
 
     async def send(self, operation: ops.Operation[ResultT]) -> ResultT:
-        if not operation.rule.on_database and is_glob_pattern(operation.database):  # the tokens of a pattern
-            checked_token_pattern(operation.database)
-        elif operation.rule.on_database or operation.database:
+        if operation.rule.on_database or operation.database:
             check_may_name_database(operation.database)
         # The path has the name, because a custom authorizer may know only names. The gateway compares the id in the
         # query. A gateway of raylite 0.6 ignores it, so the client also checks.
@@ -119,6 +117,8 @@ class GatewayAdmin:
                 return await call(
                     NewToken, {}, {"name": name, "scope": scope, "days": days, "replace": replace}
                 )
+            case ops.ListTokens(after, limit):
+                return await call(operation.result_type(), {"after": after, "limit": limit})
             case ops.RevokeToken(_, created_ms):
                 return await call(type(None), {"created_ms": created_ms} if created_ms else {})
             case ops.GetAccess():
@@ -138,11 +138,10 @@ class GatewayAdmin:
         method, _, path = operation.route.partition(" ")
         if operation.database_id:
             query = {**query, ops.EXPECTED_ID_PARAMETER: operation.database_id}
-        path = (
-            (f"/database/{quote(operation.database)}" if operation.database else operation.collection)
-            + path.format_map(operation.arguments())
-            + (f"?{urlencode(query)}" if query else "")
-        )
+        base = f"/database/{quote(operation.database)}" if operation.database else operation.collection
+        if isinstance(operation, ops.TokenOperation) and operation.pattern:
+            base = f"/pattern/{quote(checked_token_pattern(operation.pattern))}"
+        path = base + path.format_map(operation.arguments()) + (f"?{urlencode(query)}" if query else "")
         seconds = (
             self._config.max_query_seconds + _REGISTRY_SECONDS if operation.database_id else _REGISTRY_SECONDS
         )

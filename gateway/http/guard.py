@@ -148,7 +148,7 @@ class EndpointGuard:
             rule = ops.ListDatabases.rule  # the body of a stranger is not read
         named = request.path_params.get("database", "")
         access = request.scope[_ACCESS_KEY] = await self.admit(
-            request, rule, normalize_database_name_or_id(named)
+            request, rule, normalize_database_name_or_id(named) or request.path_params.get("pattern", "")
         )
         if named:
             request.state.database = named
@@ -224,5 +224,6 @@ def _database_name_for_audit(request: Request) -> str:
 
     It comes from the URL, or from `request.state.database` if the endpoint reads the name from the body.
     """
-    named = str(getattr(request.state, "database", "") or request.path_params.get("database", ""))
+    in_path = request.path_params.get("database") or request.path_params.get("pattern", "")
+    named = str(getattr(request.state, "database", "") or in_path)
     return replace_unicode_surrogates(named[:_MAX_AUDITED_DATABASE_NAME_LENGTH])

@@ -27,7 +27,6 @@ from raylite.gateway.http.tokens import TokenAuthorizer, token_of
 from raylite.protocol import limits
 from raylite.protocol import operations as ops
 from raylite.protocol.errors import NotAllowed, Unauthorized
-from raylite.protocol.patterns import is_glob_pattern
 from raylite.protocol.tokens import Grant, NewToken, Rule, Scope, TokenInfo
 
 ResultT = TypeVar("ResultT")
@@ -36,6 +35,7 @@ _NO_STORE: Final = {"cache-control": "no-store"}
 
 After = Annotated[str, Query(description="The last name of the previous page.")]
 Limit = Annotated[int, Query(ge=1, le=limits.TOKENS_PER_PAGE, description="The most tokens to return.")]
+Pattern = Annotated[str, Path(description="A pattern of names, such as `tenant-*`.")]
 Name = Annotated[str, Path(description="The token's full name.")]
 CreatedMs = Annotated[
     int,
@@ -60,7 +60,7 @@ class TokenRequest(BaseModel):
 
 
 class TokenRoutes:
-    """Each operation on tokens has a route for the whole system, and one below a database."""
+    """Each operation on tokens has a route for the whole system, one below a database, and one below a pattern."""
 
     def __init__(self, manager: DatabaseManager, authorizer: Authorizer) -> None:
         self._manager = manager
@@ -71,16 +71,36 @@ class TokenRoutes:
             kind: type[ops.Operation[Any]],
             for_all: EndpointHandler,
             for_one: EndpointHandler,
+            for_pattern: EndpointHandler,
             result: type[BaseModel],
         ) -> None:
             method, path = kind.route.replace("{name}", "{name:path}").split()
             endpoints.add(method, ACCOUNT_URL_PATH + path, for_all, kind.rule, result)
             rule = kind.rule._replace(on_database=(Scope.ADMIN,), on_all=None)
             endpoints.add(method, DATABASE_URL_PATH + path, for_one, rule, result)
+            endpoints.add(method, ACCOUNT_URL_PATH + "/pattern/{pattern}" + path, for_pattern, rule, result)
 
-        add(ops.CreateToken, self.create_token, self.create_database_token, Answered[NewToken])
-        add(ops.ListTokens, self.list_tokens, self.list_database_tokens, Answered[list[TokenInfo]])
-        add(ops.RevokeToken, self.revoke_token, self.revoke_database_token, Answered[None])
+        add(
+            ops.CreateToken,
+            self.create_token,
+            self.create_database_token,
+            self.create_pattern_token,
+            Answered[NewToken],
+        )
+        add(
+            ops.ListTokens,
+            self.list_tokens,
+            self.list_database_tokens,
+            self.list_pattern_tokens,
+            Answered[list[TokenInfo]],
+        )
+        add(
+            ops.RevokeToken,
+            self.revoke_token,
+            self.revoke_database_token,
+            self.revoke_pattern_token,
+            Answered[None],
+        )
         endpoints.add(
             "GET",
             f"{ACCOUNT_URL_PATH}/access",
@@ -108,9 +128,18 @@ class TokenRoutes:
         database: DatabaseNameOrIdParameter,
         body: TokenRequest,
     ) -> Response:
-        """Create a token for one database, or for a pattern of names such as `tenant-*`.
+        """Create a token for one database.
 
         The new token cannot outlive the caller's. Requires the `admin` scope.
+        """
+        return await self.create_token(request, account, body)
+
+    async def create_pattern_token(
+        self, request: Request, account: AccountIdParameter, pattern: Pattern, body: TokenRequest
+    ) -> Response:
+        """Create a token for a pattern of names, such as `tenant-*`.
+
+        The new token cannot outlive the caller's. Requires the `admin` scope wherever the pattern can match.
         """
         return await self.create_token(request, account, body)
 
@@ -135,9 +164,23 @@ class TokenRoutes:
         after: After = "",
         limit: Limit = limits.TOKENS_PER_PAGE,
     ) -> Response:
-        """List the tokens that are restricted to one database or pattern, sorted by name.
+        """List the tokens that are restricted to one database, sorted by name.
 
         Requires the `admin` scope.
+        """
+        return await self.list_tokens(request, account, after, limit)
+
+    async def list_pattern_tokens(
+        self,
+        request: Request,
+        account: AccountIdParameter,
+        pattern: Pattern,
+        after: After = "",
+        limit: Limit = limits.TOKENS_PER_PAGE,
+    ) -> Response:
+        """List the tokens for a pattern, and those that they have created, sorted by name.
+
+        Requires the `admin` scope wherever the pattern can match.
         """
         return await self.list_tokens(request, account, after, limit)
 
@@ -162,9 +205,23 @@ class TokenRoutes:
         name: Name,
         created_ms: CreatedMs = 0,
     ) -> Response:
-        """Revoke a token that is restricted to one database or pattern, and the tokens derived from it.
+        """Revoke a token that is restricted to one database, and the tokens derived from it.
 
         Requires the `admin` scope.
+        """
+        return await self.revoke_token(request, account, name, created_ms)
+
+    async def revoke_pattern_token(
+        self,
+        request: Request,
+        account: AccountIdParameter,
+        pattern: Pattern,
+        name: Name,
+        created_ms: CreatedMs = 0,
+    ) -> Response:
+        """Revoke a token that is listed for a pattern, and the tokens derived from it.
+
+        Requires the `admin` scope wherever the pattern can match.
         """
         return await self.revoke_token(request, account, name, created_ms)
 
@@ -201,11 +258,11 @@ class TokenRoutes:
 
     async def _send(self, request: Request, operation: ops.Operation[ResultT]) -> ResultT:
         self._caller_id(request)
-        database = request.path_params.get("database", "")
-        if "database" in request.path_params and not is_glob_pattern(database):
-            result = await send_to_database(self._manager, database, operation)
+        if "database" in request.path_params:
+            result = await send_to_database(self._manager, request.path_params["database"], operation)
         else:
-            result = await self._manager.admin.send(replace(operation, database=database))
+            pattern = request.path_params.get("pattern", "")
+            result = await self._manager.admin.send(replace(operation, pattern=pattern))
         if operation.effect is not ops.Effect.READS and isinstance(self._authorizer, TokenAuthorizer):
             await self._authorizer.refresh()
         return result

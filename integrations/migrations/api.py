@@ -100,7 +100,7 @@ def apply_all(
     parallel: int = limits.DEFAULT_MULTI_DATABASE_CONCURRENCY,
     token: str | None = None,
 ) -> MigrationReport:
-    """Apply the pending migrations to every matching database, as `raylite migrations apply PATTERN` does.
+    """Apply the pending migrations to every matching database, as `raylite migrations apply --pattern` does.
 
     A database that fails does not stop the others, and raises no error, so check the report's `failed`. To resume
     after a failure or a crash, call again. A migration may exceed a database's size limit. See `apply` for warnings.

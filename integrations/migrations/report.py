@@ -31,7 +31,7 @@ class MigrationFailure(msgspec.Struct, frozen=True):
 
 @make_json_encodable
 class MigrationReport(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The result of `migrations.apply_all`. `raylite migrations apply PATTERN --json` prints the same fields.
+    """The result of `migrations.apply_all`. `raylite migrations apply --pattern --json` prints the same fields.
 
     Attributes:
         applied: The migrations that this call applied, by database. One that was up to date has an empty list.

@@ -63,8 +63,8 @@ def unassigned_port():
     raise OSError("no port is free")
 
 
-def new_token(name, scope, database=None):
-    return raylite.create_token(name, scope, database).token
+def new_token(name, scope, database=None, **options):
+    return raylite.create_token(name, scope, database, **options).token
 
 
 @contextmanager

@@ -171,7 +171,7 @@ def test_every_command_that_takes_a_url(db, capfd):
         "shell DB .dump": "jam",
         "tail DB --table orders --enable --no-follow": "",
         "migrations list DB": "0001_notes",
-        "migrations apply 'DB*'": "2 ",
+        "migrations apply --pattern 'DB*'": "2 ",
         "limits DB --max-size 5MB --json": "5000000",
         "placement DB": "auto",
         "durability DB": "region",

@@ -5,7 +5,6 @@ from tests.services.http_server import local_gateway
 from tests.services.local_cli import cli, refusal
 
 import raylite
-from raylite.cli.commands import effects
 
 pytestmark = pytest.mark.slow
 
@@ -21,7 +20,6 @@ def gateway():
 def test_command_that_follows_the_variable_does_not_advise_the_option(gateway, monkeypatch):
     monkeypatch.setenv("RAYLITE_URL", gateway[0])
     monkeypatch.setenv("RAYLITE_TOKEN", gateway[1]["admin"])
-    monkeypatch.setattr(effects, "has_server", lambda: False)  # as on a machine without a system
     assert refusal("info", "missing").endswith("or run `raylite create missing`.")
     message = cli("shell", "frozen", stdin="CREATE TABLE t (a);", status=3).stderr
     assert ("--no-read-only" in message, "--url" in message) == (True, False)
@@ -31,10 +29,3 @@ def test_command_with_the_option_does_not_advise_it(gateway, monkeypatch):
     monkeypatch.setenv("RAYLITE_TOKEN", gateway[1]["admin"])
     assert refusal("info", "missing", "--url", gateway[0]).endswith("`. Give that command the same URL.")
     assert refusal("info", "tenant-*", "--url", gateway[0]).endswith("takes one database, and no pattern.")
-
-
-def test_command_that_has_used_the_local_system_says_so(gateway, monkeypatch):
-    monkeypatch.setenv("RAYLITE_URL", gateway[0])
-    assert refusal("info", "missing").endswith(
-        f"This command used the local system. For the one at RAYLITE_URL ({gateway[0]}), add --url {gateway[0]}."
-    )

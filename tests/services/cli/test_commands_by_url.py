@@ -1,9 +1,6 @@
 """The commands about a database, by URL. They print what they print on the local system."""
 
 import json
-import os
-import subprocess
-import sys
 
 import pytest
 from tests.services.http_server import local_gateway, new_token
@@ -120,7 +117,7 @@ def test_errors_say_what_to_do(url, monkeypatch):
     assert "Did you mean 'shop'?" in refusal("info", "shpo", "--url", url)
     assert "names another database" in cli("delete", "a", "--yes", "--url", f"{url}/db/shop", status=2).stderr
     assert "Missing argument" in cli("delete", "--yes", "--url", f"{url}/db/shop", status=2).stderr
-    assert "Missing argument" in cli("status", "--url", url, status=2).stderr
+    assert "give its NAME" in cli("status", "--url", url, status=2).stderr
     monkeypatch.setenv("RAYLITE_TOKEN", new_token("tenant", "write", "shop"))
     cli("info", "--url", f"{url}/db/shop")
     for line in ("delete shop --yes", "placement shop dedicated", "create other", "list"):
@@ -133,29 +130,8 @@ def test_variable_applies_if_the_name_is_omitted(url, monkeypatch):
     assert json.loads(cli("info", "--json").stdout)["name"] == "shop"
 
 
-def test_variable_leaves_a_script_for_the_local_system_alone(url, monkeypatch):
+def test_database_in_the_variable_does_not_narrow_a_list(url, monkeypatch):
     monkeypatch.setenv("RAYLITE_URL", f"{url}/db/other")
-    monkeypatch.setenv("RAYLITE_TOKEN", "wrong")
-    assert json.loads(cli("info", "shop", "--json").stdout)["name"] == "shop"
     assert "shop" in cli("list").stdout
-
-
-@pytest.mark.slow
-def test_variable_applies_on_a_machine_without_a_system(url, tmp_path):
-    """A stopped system counts too, or its state would decide which database a script deletes."""
-    raylite.connect("doomed", create=True)
-    environment = {**os.environ, "RAYLITE_URL": url, "RAYLITE_DATA": str(tmp_path)}
-    environment.pop("RAY_ADDRESS", None)
-
-    def run(*arguments):
-        return subprocess.run(
-            [sys.executable, *arguments], env=environment, capture_output=True, timeout=100, check=False
-        )
-
-    delete = ("-m", "raylite.cli.main", "delete", "doomed", "--yes")
-    assert run(*delete).returncode == 0
-    assert raylite.list_databases("doomed") == []
-    raylite.connect("doomed", create=True)
-    assert run("-c", f"import raylite\nwith raylite.local({str(tmp_path)!r}): pass").returncode == 0
-    assert b"add --url" in b" ".join(run(*delete).stderr.split())
-    assert raylite.list_databases("doomed") == ["doomed"]
+    assert "shop" in cli("list", "sh*").stdout
+    assert "names another database" in cli("info", "shop", status=2).stderr

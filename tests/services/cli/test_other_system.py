@@ -1,5 +1,6 @@
 """No command changes the local system while RAYLITE_URL names another one."""
 
+import json
 import socket
 import subprocess
 import sys
@@ -23,27 +24,10 @@ pytestmark = pytest.mark.slow
 
 LEAVE_THE_SYSTEM_ALONE = {
     *("cold copy", "cold extract", "cold new-key", "cold rotate-key", "demo", "migrations create", "simulate"),
-    *("info", "insights", "list", "logs", "queries", "status", "time-travel info", "token list", "top", "verify"),
-    *("prometheus", "time-travel diff", "time-travel log"),
-    *("durability", "placement", "tail"),  # without a new value
+    *("logs", "prometheus", "top"),
 }  # fmt: skip
-NEED_NO_GATEWAY = {"recover", "restore", "serve", "up"}
-DESTROY = {
-    "delete",
-    "recover shop",
-    "rename",
-    "resolve",
-    "time-travel restore",
-    "time-travel undo",
-    "token revoke",
-}
-OTHER_FORMS = [
-    "durability shop region",
-    "placement shop shared",
-    "recover shop",
-    "serve --stop",
-    "tail shop --table t --enable",
-]
+DESTROY = {"recover shop", "resolve"}
+OTHER_FORMS = ["recover shop", "serve --stop"]
 EVERY_COMMAND = [path.removeprefix("raylite ") for path in COMMANDS if path not in GROUPS]
 
 
@@ -81,12 +65,12 @@ def mute_url():
 
 
 def replace_body(line, monkeypatch):
-    """Return a command's words with any required values, and a list that gets an item when the command runs."""
+    """Return a command's words with any required values, and a list that gets its arguments when it runs."""
     words, command, ran = line.split(), main, []
     rest = words.copy()
     while isinstance(command, click.Group):
         command = command.commands[rest.pop(0)]
-    monkeypatch.setattr(command, "callback", lambda **_: ran.append(line))
+    monkeypatch.setattr(command, "callback", lambda **given: ran.append(given))
     for one in command.params:
         if (one.required or (one.name == "name" and isinstance(command, DatabaseCommand))) and not rest:
             value = one.type.choices[0] if isinstance(one.type, click.Choice) else "x"
@@ -94,7 +78,7 @@ def replace_body(line, monkeypatch):
     return (
         words,
         ran,
-        "url" in {one.name for one in command.params} and not isinstance(command, DatabaseCommand),
+        "url" in {one.name for one in command.params},
     )
 
 
@@ -109,13 +93,15 @@ def test_command_follows_the_url_or_changes_nothing_or_checks_the_system(
         own_url: 0,
         other_url: 3 * is_checked,
         dead_url: 1 * (line in DESTROY),
-        mute_url: 1 * (is_checked and line not in NEED_NO_GATEWAY),
+        mute_url: 1 * (line in DESTROY),
     }
     for url, status in statuses.items():
         monkeypatch.setenv("RAYLITE_URL", url)
         ran.clear()
         cli(*words, status=status)
         assert bool(ran) == (status == 0)
+        if follows_url and url and "url" not in ran[0]:
+            assert any(str(one).startswith(url) for one in ran[0].values())
     if is_checked:  # the error recommends this
         monkeypatch.setenv("RAYLITE_URL", other_url)
         cli(*words, "--data", tmp_path)
@@ -129,40 +115,24 @@ def test_new_command_is_checked_without_a_declaration(own_url, other_url, dead_u
     cli("new", status=1)
 
 
-def test_script_can_prepare_its_system_before_it_starts_the_gateway(own_url, dead_url, monkeypatch):
-    monkeypatch.setenv("RAYLITE_URL", f"{dead_url.replace('127.0.0.1', 'localhost')}/db/early")
-    cli("create", "early")
-    cli("token", "create", "early", "--scope", "write", "--database", "early")
-    assert "early" in raylite.list_databases()
-
-
-def test_closed_port_of_another_machine_excuses_nothing(own_url, monkeypatch):
-    def unreachable(gateway):
-        raise raylite.Unreachable(gateway, "the connection was refused")
-
-    monkeypatch.setattr(effects, "_system_id_at", unreachable)
-    monkeypatch.setattr(socket, "create_connection", pytest.fail)
-    monkeypatch.setenv("RAYLITE_URL", "http://192.0.2.1:8787/db/shop")
-    assert "cannot tell" in cli("create", "shop", status=1).stderr
-
-
 def test_every_declared_command_exists():
     assert effects._EFFECTS.keys() <= {*EVERY_COMMAND}
 
 
-def test_delete_spares_the_databases_of_both_systems(own_url, other_url, monkeypatch):
-    raylite.connect("tenant", create=True)
-    monkeypatch.setenv("RAYLITE_URL", f"{other_url}/db/tenant")
-    message = refusal("delete", "tenant")  # before it asks for confirmation
-    assert f"RAYLITE_URL names another one ({other_url})" in message
-    assert "Nothing was applied" in message
-    assert "unset RAYLITE_URL or add --data" in message
-    assert "tenant" in raylite.list_databases()
-    assert raylite.list_databases(f"{other_url}/db/*") == ["tenant"]
+def test_commands_use_the_system_in_the_variable_although_a_local_one_runs(own_url, other_url, monkeypatch):
+    for name in "doomed", "only-local":
+        raylite.connect(name, create=True)
+    monkeypatch.setenv("RAYLITE_URL", other_url)
+    cli("create", "doomed")
+    assert [one["name"] for one in json.loads(cli("list", "--json").stdout)] == ["doomed", "tenant"]
+    cli("delete", "doomed", "--yes")
+    assert (raylite.list_databases(other_url), raylite.list_databases("doomed")) == (["tenant"], ["doomed"])
+    assert "give its NAME" in cli("status", status=2).stderr
 
 
 @pytest.mark.parametrize("token", ["none", "for one database", "wrong"])
 def test_script_for_the_same_system_works_with_any_token(token, own_url, monkeypatch):
+    words, ran, _ = replace_body("resolve", monkeypatch)
     raylite.connect("app", create=True)
     if token != "none":
         monkeypatch.setenv("RAYLITE_TOKEN", "wrong" if token == "wrong" else new_token("app", "read", "app"))
@@ -171,13 +141,12 @@ def test_script_for_the_same_system_works_with_any_token(token, own_url, monkeyp
     with serving(mounted) as outer:
         for url in (own_url, f"{own_url}/db/app", f"{own_url}/db/missing", f"{outer}/sql/db/app"):
             monkeypatch.setenv("RAYLITE_URL", url)
-            cli("create", "scratch")
-            cli("delete", "scratch", "--yes")
-    assert "scratch" not in raylite.list_databases()
+            cli(*words)
+    assert len(ran) == 4
 
 
 def test_url_that_tells_no_system_is_refused(own_url, dead_url, mute_url, monkeypatch):
-    raylite.connect("kept", create=True)
+    words, ran, _ = replace_body("resolve", monkeypatch)
     with (
         serving(JSONResponse({"result": {}})) as another_program,
         socket.create_server(("127.0.0.1", 0)) as silent,
@@ -185,8 +154,8 @@ def test_url_that_tells_no_system_is_refused(own_url, dead_url, mute_url, monkey
         hanging = f"http://127.0.0.1:{silent.getsockname()[1]}"
         for url in (dead_url, mute_url, another_program, hanging, "http://me:secret@127.0.0.1/db/kept"):
             monkeypatch.setenv("RAYLITE_URL", url)
-            message = " ".join(cli("delete", "kept", "--yes", status=1).stderr.split())
+            message = " ".join(cli(*words, status=1).stderr.split())
             assert "cannot tell whether RAYLITE_URL names the local system" in message
             assert "unset RAYLITE_URL or add --data" in message
             assert "secret" not in message
-    assert "kept" in raylite.list_databases()
+    assert not ran

@@ -35,8 +35,8 @@ class Fleet:
         self.prefix = f"fleet{next(_numbers)}-"
         self.pattern, self.token = f"{self.prefix}*", None
         if access != "name":
-            scope = [self.pattern] if access == "pattern token" else []
-            self.token = raylite.create_token(self.prefix, "admin", *scope).token
+            pattern = self.pattern if access == "pattern token" else None
+            self.token = raylite.create_token(self.prefix, "admin", pattern=pattern).token
             self.pattern = f"{gateway}/db/{self.pattern}"
         for letter in "ab":
             self.create(letter, letter)

@@ -21,7 +21,7 @@ def error_of(tmp_path):
     return run
 
 
-@pytest.mark.parametrize("command", ["top", "status", "logs", "prometheus"])
+@pytest.mark.parametrize("command", ["top", "logs", "prometheus"])
 def test_error_mentions_the_variable_and_starts_no_second_system(error_of, command):
     message = error_of(command)
     assert f"works only on the local system. For the one at RAYLITE_URL ({URL})" in message

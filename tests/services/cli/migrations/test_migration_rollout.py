@@ -15,6 +15,7 @@ from raylite.integrations.migrations import migrations
 from raylite.integrations.migrations.rollout import roll_out_migrations
 from raylite.policies.backoff import Backoff
 from raylite.protocol.errors import OutcomeUnknown, Overloaded
+from raylite.protocol.patterns import is_glob_pattern
 from raylite.router.background import background
 from raylite.runtime.ports import listing
 
@@ -49,7 +50,9 @@ def logs():
 
 
 def apply(*options, status=0):
-    return json.loads(cli("migrations", "apply", "tenant-*", "--json", *options, status=status).stdout)
+    return json.loads(
+        cli("migrations", "apply", "--pattern", "tenant-*", "--json", *options, status=status).stdout
+    )
 
 
 def before_import(monkeypatch, hook):
@@ -64,7 +67,7 @@ def before_import(monkeypatch, hook):
 
 @pytest.mark.slow
 def test_pattern_migrates_only_the_matches():
-    listed = cli("migrations", "list", "tenant-[ab]")
+    listed = cli("migrations", "list", "--pattern", "tenant-[ab]")
     assert listed.stdout.splitlines() == [
         "tenant-a: pending 1_a.sql, 2_b.sql",
         "tenant-b: pending 1_a.sql, 2_b.sql",
@@ -73,11 +76,11 @@ def test_pattern_migrates_only_the_matches():
     assert json.loads(cli("migrations", "apply", "tenant-a", "--json").stdout) == {
         "applied": ["1_a.sql", "2_b.sql"]
     }
-    result = cli("migrations", "apply", "tenant-*", "--parallel", 1)
+    result = cli("migrations", "apply", "--pattern", "tenant-*", "--parallel", 1)
     assert result.stdout == "3 databases: 2 migrated, 1 up to date, 0 failed\n"
     assert "[3/3] tenant-c: applied 1_a.sql, 2_b.sql\n" in result.stderr
     assert logs() == [[1, 2]] * 3
-    pending = json.loads(cli("migrations", "list", "*", "--json").stdout)["pending"]
+    pending = json.loads(cli("migrations", "list", "--pattern", "*", "--json").stdout)["pending"]
     assert pending == {"other": ["1_a.sql", "2_b.sql"], **{name: [] for name in TENANTS}}
 
 
@@ -89,14 +92,16 @@ def test_failure_is_named_and_other_databases_continue():
     assert (failure["migration"], failure["error"], found["failed"]) == ("2_b.sql", "ConstraintError", {})
     assert found["applied"]["tenant-a"] == ["1_a.sql"]
     assert logs() == [[1], [1, 2], [1, 2]]
-    printed = cli("migrations", "apply", "tenant-*", status=1).stdout
+    printed = cli("migrations", "apply", "--pattern", "tenant-*", status=1).stdout
     assert printed.startswith("tenant-a: 2_b.sql failed: ConstraintError: ")
 
 
 def test_invalid_request_applies_nothing(folder):
-    assert "no database matches the pattern 'Tenant-*'" in refusal("migrations", "apply", "Tenant-*")
+    assert "no database matches the pattern 'Tenant-*'" in refusal(
+        "migrations", "apply", "--pattern", "Tenant-*"
+    )
     (folder / "3_c.sql").write_bytes(b"SELECT '\xff'")
-    assert "3_c.sql is invalid" in refusal("migrations", "apply", "tenant-*")
+    assert "3_c.sql is invalid" in refusal("migrations", "apply", "--pattern", "tenant-*")
     assert (
         raylite.connect("tenant-a").prepare("SELECT name FROM sqlite_schema WHERE name = 'log'").raw() == []
     )
@@ -110,7 +115,7 @@ def test_interrupted_rollout_resumes(monkeypatch):
         patch.setattr(report, "_describe_outcome", interrupt)
         assert (
             "Run the command again"
-            in cli("migrations", "apply", "tenant-*", "--parallel", 2, status=1).stderr
+            in cli("migrations", "apply", "--pattern", "tenant-*", "--parallel", 2, status=1).stderr
         )
     assert apply()["applied"]["tenant-c"] == ["1_a.sql", "2_b.sql"]
     assert logs() == [[1, 2]] * 3
@@ -222,7 +227,7 @@ def test_down_migration_is_skipped_with_one_warning(folder):
     (folder / "3_c.down.sql").write_text("DELETE FROM log")
     (folder / "3_c.up.sql").write_text("INSERT INTO log VALUES (3)")
     (folder / "4_scale.down.sql").write_text("INSERT INTO log VALUES (4)")
-    assert cli("migrations", "apply", "tenant-*").stderr.count("skipped '2_b.down.sql'") == 1
+    assert cli("migrations", "apply", "--pattern", "tenant-*").stderr.count("skipped '2_b.down.sql'") == 1
     assert logs() == [[1, 2, 3, 4]] * 3
 
 
@@ -253,8 +258,9 @@ def test_file_without_statements_is_not_recorded(folder, text):
     assert logs() == [[1, 2, 3]] * 3
 
 
-def warnings_of(*arguments):
-    return [line for line in cli("migrations", *arguments).stderr.splitlines() if "has changed" in line]
+def warnings_of(command, target):
+    done = cli("migrations", command, target, *["--pattern"] * is_glob_pattern(target))
+    return [line for line in done.stderr.splitlines() if "has changed" in line]
 
 
 @pytest.mark.slow
@@ -262,7 +268,7 @@ def warnings_of(*arguments):
 @pytest.mark.parametrize("first", ["tenant-a", "tenant-[a]"])
 def test_changed_file_gets_a_warning(folder, command, first):
     (folder / "3_batch.sql").write_text("ALTER TABLE log\nADD a;\n")
-    cli("migrations", "apply", first)
+    assert warnings_of("apply", first) == []
     (folder / "3_batch.sql").write_bytes(b"\xef\xbb\xbfALTER TABLE log\r\nADD a;")
     assert warnings_of(command, "tenant-a") == []
     (folder / "2_b.sql").write_text("INSERT INTO log VALUES (22)")

@@ -63,6 +63,7 @@ ROUTES_BY_RULE = {
     ],
     "admin": [
         *(one.format(f"{REST}/*") for one in TOKEN_ROUTES),
+        *(one.format(f"{ACCOUNT}/pattern/*") for one in TOKEN_ROUTES),
         *(f"POST {REST}/*/{path}" for path in ("import", "verify", "time_travel/restore", "undelete")),
         *(f"GET {REST}/*/time_travel/{path}" for path in ("log", "diff")),
         f"POST {REST}/*/time_travel/undo",

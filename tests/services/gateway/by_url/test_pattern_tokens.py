@@ -3,6 +3,7 @@
 import hashlib
 import json
 from contextlib import closing
+from functools import partial
 from itertools import count, product
 
 import pytest
@@ -16,6 +17,7 @@ import raylite
 from raylite import migrations
 from raylite.protocol import limits
 from raylite.protocol.errors import Error
+from raylite.protocol.patterns import is_glob_pattern
 from raylite.router.transport.routing_table import RoutingTableWatcher
 
 DENIED = (401, 403)
@@ -40,7 +42,7 @@ class Tenants:
         self.base, self.prefix, self.outside = base, f"t{number}-", f"private{number}"
         self.pattern, self.inside = f"{self.prefix}*", f"{self.prefix}a"
         self.owner = f"service{number}"
-        self.token = new_token(self.owner, "admin", self.pattern)
+        self.token = new_token(self.owner, "admin", pattern=self.pattern)
         self.id = self.create(self.inside)
 
     def create(self, name):
@@ -55,7 +57,8 @@ class Tenants:
         return f"{self.base}{LIST}/{name}"
 
     def derive(self, name, database, scope="admin", creator=None):
-        return raylite.create_token(name, scope, self.url(database), token=creator or self.token).token
+        where = {"pattern" if is_glob_pattern(database) else "database": self.url(database)}
+        return raylite.create_token(name, scope, **where, token=creator or self.token).token
 
     def opens(self, name, token=None):
         """Return whether the token is admitted. Hrana, the WebSocket and the REST API must agree."""
@@ -86,7 +89,7 @@ def test_token_opens_matching_databases_by_name_and_id(tenants, transport):
     raylite.connect(tenants.url(later), token=tenants.token).execute("DELETE FROM t")
     with pytest.raises(raylite.DatabaseNotFound):
         raylite.connect(tenants.url(f"{tenants.prefix}missing"), token=tenants.token)
-    reader = new_token(f"{tenants.owner}-reader", "read", tenants.pattern)
+    reader = new_token(f"{tenants.owner}-reader", "read", pattern=tenants.pattern)
     with pytest.raises(raylite.StatementError, match="read-only"):
         raylite.connect(tenants.url(tenants.inside), token=reader).execute("DELETE FROM t")
 
@@ -94,7 +97,7 @@ def test_token_opens_matching_databases_by_name_and_id(tenants, transport):
 @pytest.mark.slow
 def test_pattern_is_not_matched_against_an_id(tenants):
     other = tenants.create(tenants.outside)
-    assert not tenants.opens(other, new_token(f"{tenants.owner}-hex", "admin", f"{other[:8]}*"))
+    assert not tenants.opens(other, new_token(f"{tenants.owner}-hex", "admin", pattern=f"{other[:8]}*"))
 
 
 @pytest.mark.slow
@@ -159,7 +162,7 @@ def test_migrations_reach_only_the_covered_databases(tenants, tmp_path):
 @pytest.mark.slow
 def test_commands_manage_tokens_for_a_pattern(gateway, tenants, monkeypatch):
     monkeypatch.setenv("RAYLITE_TOKEN", gateway[1]["admin"])
-    where = ("--database", f"{tenants.prefix}[a-c]?*", "--url", tenants.base, "--json")
+    where = ("--pattern", f"{tenants.prefix}[a-c]?*", "--url", tenants.base, "--json")
     cli("token", "create", "analyst", "--scope", "read", *where)
     assert [(one["name"], one["database"]) for one in json.loads(cli("token", "list", *where).stdout)] == [
         ("analyst", where[1])
@@ -167,7 +170,49 @@ def test_commands_manage_tokens_for_a_pattern(gateway, tenants, monkeypatch):
     with pytest.raises(raylite.NotAllowed, match="not for the same database"):
         raylite.create_token("analyst", "admin", tenants.inside, replace=True)
     cli("token", "revoke", "analyst", *where)
-    assert raylite.list_tokens(where[1]) == []
+    assert raylite.list_tokens(pattern=where[1]) == []
+
+
+@pytest.mark.slow
+def test_name_is_never_a_pattern(gateway, tenants, monkeypatch):
+    monkeypatch.setenv("RAYLITE_TOKEN", root := gateway[1]["admin"])
+    before = raylite.list_tokens()
+    for name in tenants.pattern, tenants.url(tenants.pattern):
+        for call_with in (
+            partial(raylite.create_token, "wide", "read"),
+            raylite.list_tokens,
+            partial(raylite.revoke_token, tenants.owner),
+        ):
+            with pytest.raises(raylite.ParameterError, match="pattern="):
+                call_with(name)
+        for line in (
+            *("token create wide --scope read --database", "token list --database", "cancel 1 --database"),
+            *(f"token revoke {tenants.owner} --database", "execute --command 1", "insights", "mcp"),
+            *("migrations apply", "migrations list"),
+        ):
+            assert "is not a database's name" in cli(*line.split(), name, status=2).stderr
+    cli("mcp", "--url", tenants.url("*"), status=2)
+    cli("mcp", "", status=2)
+    for token in root, tenants.token:
+        routes = f"{tenants.rest(tenants.pattern)}/tokens"
+        assert call(routes, token, {"name": "wide", "scope": "read"})[0] == 404
+        assert call(routes, token, method="GET")[0] == 404
+        assert call(f"{routes}/{tenants.owner}", token, method="DELETE")[0] == 404
+    assert raylite.list_tokens() == before
+
+
+@pytest.mark.slow
+def test_missing_pattern_does_not_select_all_databases(gateway, tenants):
+    for given in (
+        {"pattern": ""},
+        {"pattern": "*"},
+        {"pattern": tenants.base},
+        {"pattern": "a*", "database": "a"},
+    ):
+        with pytest.raises(raylite.ParameterError):
+            raylite.create_token("wide", "read", **given)
+    route = f"{tenants.base}{ACCOUNT}/pattern/{tenants.inside}/tokens"
+    assert call(route, gateway[1]["admin"], {"name": "wide", "scope": "read"})[0] == 400
 
 
 # Renames, forks and undeletes
@@ -297,7 +342,9 @@ def test_derived_token_is_no_wider_than_its_creator(tenants):
     ):
         with pytest.raises(raylite.Unauthorized):
             tenants.derive("wider", f"{tenants.inside}*", "read", creator)
-    names = [one.name for one in raylite.list_tokens(tenants.url(tenants.pattern), token=tenants.token)]
+    names = [
+        one.name for one in raylite.list_tokens(pattern=tenants.url(tenants.pattern), token=tenants.token)
+    ]
     assert names == [tenants.owner, f"{tenants.owner}/app", f"{tenants.owner}/writer"]
 
 
@@ -311,10 +358,10 @@ def test_derived_tokens_end_with_their_creator(tenants):
     ]
     for name, token in ((tenants.owner, narrower), ("admin", tenants.token)):
         with pytest.raises((raylite.Unauthorized, raylite.NotAllowed)):
-            raylite.revoke_token(name, tenants.url(f"{tenants.prefix}a*"), token=token)
+            raylite.revoke_token(name, pattern=tenants.url(f"{tenants.prefix}a*"), token=token)
     with pytest.raises(raylite.NotAllowed):  # it is not a token of that database, although one of its own is
         raylite.revoke_token(tenants.owner, tenants.inside)
-    raylite.revoke_token(tenants.owner, tenants.url(tenants.pattern), token=tenants.token)
+    raylite.revoke_token(tenants.owner, pattern=tenants.url(tenants.pattern), token=tenants.token)
     assert not any(tenants.opens(tenants.inside, one) for one in derived)
 
 

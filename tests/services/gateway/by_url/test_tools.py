@@ -74,7 +74,7 @@ def test_migrations(gateway, tmp_path):
     (tmp_path / "1_a.sql").write_text("CREATE TABLE a (x);")
     assert "1_a.sql" in cli("migrations", "apply", "--url", first.url, "--folder", tmp_path).stdout
     assert [migrations.pending(one, tmp_path) for one in (first, second)] == [[], ["1_a.sql"]]
-    cli("migrations", "apply", "tenant-?", "--url", gateway[0], "--folder", tmp_path)
+    cli("migrations", "apply", "--pattern", "tenant-?", "--url", gateway[0], "--folder", tmp_path)
     (tmp_path / "2_b.sql").write_text("INSERT INTO a VALUES (1);")
     assert migrations.apply(second, tmp_path) == ["2_b.sql"]
     (tmp_path / "3_c.sql").write_text("INSERT INTO a VALUES (2); nonsense")

@@ -95,7 +95,7 @@ def test_invalid_ranking_is_refused(options):
 
 @pytest.mark.slow
 def test_pattern_token_ranks_only_its_databases(gateway, tenants):
-    token = raylite.create_token("ranking", "read", database="tenant-*").token
+    token = raylite.create_token("ranking", "read", pattern="tenant-*").token
     assert [*raylite.usage(f"{gateway[0]}/db/*", sort_by="requests", token=token)] == ["tenant-b", "tenant-a"]
 
 
@@ -105,9 +105,13 @@ def test_insights_add_up_the_databases_of_a_pattern(usage, request):
         database = raylite.connect(name, create=True)
         request.addfinalizer(partial(raylite.delete_database, name))
         database.batch(["CREATE TABLE t (v)", *["SELECT v FROM t"] * count])
-    shown = json.loads(cli("insights", "shard-*", *usage[1:], "--sort-by", "runs", "--json").stdout)
+    shown = json.loads(
+        cli("insights", "--pattern", "shard-*", *usage[1:], "--sort-by", "runs", "--json").stdout
+    )
     assert [(one["runs"], one["scans"]) for one in shown] == [(7, ["SCAN t"]), (2, [])]
     assert shown[0]["database"] == "shard-2"
-    shown = json.loads(cli("insights", "shard-*", *usage[1:], "--sort-by", "mean_ms", "--json").stdout)
+    shown = json.loads(
+        cli("insights", "--pattern", "shard-*", *usage[1:], "--sort-by", "mean_ms", "--json").stdout
+    )
     means = [one["ms"] / one["runs"] for one in shown]
     assert means == sorted(means, reverse=True)
