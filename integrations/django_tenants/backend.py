@@ -15,7 +15,6 @@ from raylite.client.sync import Database
 from raylite.integrations.dbapi import django_backend
 from raylite.integrations.dbapi.errors import translate_to_dbapi_errors
 from raylite.integrations.django_tenants.current import (
-    NoTenant,
     current_tenant,
     current_visit,
     default_visit,
@@ -23,7 +22,7 @@ from raylite.integrations.django_tenants.current import (
 )
 from raylite.integrations.django_tenants.databases import APP, reachable_databases
 from raylite.integrations.django_tenants.testing import TestTenantsCreation
-from raylite.integrations.django_tenants.visit import Visit
+from raylite.integrations.django_tenants.visit import NoTenant, Visit
 from raylite.policies.session import FIRST_PRIMARY, FIRST_UNCONSTRAINED
 from raylite.protocol.errors import DatabaseNotFound
 
@@ -100,7 +99,7 @@ class DatabaseWrapper(django_backend.DatabaseWrapper):
     @property
     def state(self) -> dict[str, Any]:
         """The values of `CONNECTION_STATE`."""
-        visit = enclosing_visits()[0]  # it does not raise, so that `atomic()` can always roll back
+        visit = current_visit()
         if visit.name is None:
             return self._state_without_tenant
         if (state := visit.states.get(self)) is None:

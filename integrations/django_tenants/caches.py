@@ -3,21 +3,19 @@
 from __future__ import annotations
 
 from collections import UserDict
-from contextlib import suppress
 from contextvars import ContextVar
 from importlib import import_module
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 from django.apps import apps
-from django.db import connections
+from django.conf import settings
+from django.core.cache import caches
 
 from raylite.client.sync import Database
-from raylite.integrations.dbapi.errors import translate_to_dbapi_errors
-from raylite.integrations.django_tenants.current import NoTenant, current_tenant, current_visit, default_visit
-from raylite.integrations.django_tenants.databases import configured_databases, tenant_alias
-from raylite.integrations.django_tenants.visit import Visit
-from raylite.protocol.errors import DatabaseNotFound, InvalidName
+from raylite.integrations.django_tenants.current import current_tenant, current_visit, default_visit
+from raylite.integrations.django_tenants.databases import configured_databases, identify_database
+from raylite.integrations.django_tenants.visit import NoTenant, Visit
 
 _is_main_context: Final = ContextVar("raylite.is_main_context", default=False)
 """Whether code descends from the caller of `django.setup()`, as a command does. A new thread does not."""
@@ -47,15 +45,7 @@ def _namespace(visit: Visit) -> str:
                 "`with tenant(None):` for entries that belong to no tenant."
             )
         return ""
-    if visit.database_id is None:
-        with (
-            connections[tenant_alias()].wrap_database_errors,
-            translate_to_dbapi_errors(),
-            # A tenant without a database has no rows to protect. Neither has one in a test that may not use it.
-            suppress(DatabaseNotFound, InvalidName, NoTenant),
-        ):
-            visit.database_id = configured_databases().current_id(visit.name)
-    return visit.database_id or f"@{visit.name}"
+    return identify_database(visit) or f"@{visit.name}"
 
 
 class _TenantDict(UserDict[Any, Any]):
@@ -84,8 +74,10 @@ class _TenantDict(UserDict[Any, Any]):
 
 
 def separate_caches() -> None:
-    """Replace the dicts in which Django keeps content types and sites, and note which context has set Django up."""
+    """Separate Django's default cache, content types and sites, and note which context has set Django up."""
     _is_main_context.set(True)
+    if not settings.is_overridden("CACHES"):
+        caches["default"].key_func = settings.CACHES["default"]["KEY_FUNCTION"] = cache_key
     if apps.is_installed("django.contrib.contenttypes"):
         options: Any = apps.get_model("contenttypes.ContentType")._meta
         content_types = _TenantDict()

@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-from contextlib import AbstractContextManager
 from functools import partial
 from typing import Final
 
-from django.core.exceptions import ImproperlyConfigured
-from django.db import OperationalError
-
-from raylite.integrations.django_tenants.blocks import Block, surroundings
+from raylite.integrations.django_tenants.blocks import Block, open_blocks
 from raylite.integrations.django_tenants.deferred import BlockOrDecorator
 from raylite.integrations.django_tenants.visit import Visit
 from raylite.protocol.errors.name_rules import is_database_id
@@ -17,13 +13,6 @@ from raylite.protocol.names import checked_database_name
 
 TEMPLATE: Final = "_template"
 """Stands for the template. It is not a valid name, so no request can ask for it."""
-
-
-class NoTenant(ImproperlyConfigured, OperationalError):
-    """Code needs a tenant, but it has none, or it could mean either of two. Nothing was run.
-
-    Start-up code that tolerates a missing database, as in `runserver`, catches one of the base classes.
-    """
 
 
 _default = Visit(None)
@@ -41,43 +30,19 @@ def default_visit() -> Visit:
 
 
 def current_visit() -> Visit:
-    """Return the visit of the innermost block. Raise `NoTenant` if a generator's block could be meant instead."""
-    blocks, rival = surroundings()
-    if rival is not None:
-        where = rival.frame.f_code.co_qualname if rival.frame else "a generator"
-        raise NoTenant(
-            f"This code could mean the tenant {blocks[0].visit.name!r} or {rival.visit.name!r}, because {where} has "
-            "yielded inside a `tenant` block. Nothing was run. Decorate the generator with @tenant(NAME) instead, or "
-            "put this code into a block of its own."
-        )
-    return blocks[0].visit if blocks else _default
+    """Return the visit of the innermost block."""
+    return blocks[0].visit if (blocks := open_blocks.get()) else _default
 
 
 def enclosing_visits() -> list[Visit]:
     """Return the visits of all blocks around the caller, innermost first."""
-    return [*(one.visit for one in surroundings().blocks), _default]
+    return [*(one.visit for one in open_blocks.get()), _default]
 
 
-class _Visiting:
-    """It is no `@contextmanager`, because the collector could close that before the generator that is inside it."""
-
-    def __init__(self, name: str | None, cookie: str | None) -> None:
-        outer = next((one for one in enclosing_visits() if one.name == name and _can_continue(one)), None)
-        self._block = Block(outer or Visit(name, cookie))
-        self._is_new = outer is None
-
-    def __enter__(self) -> Visit:
-        return self._block.__enter__()
-
-    def __exit__(self, *_: object) -> None:
-        self._block.__exit__()
-        if self._is_new:
-            self._block.visit.has_ended = True
-
-
-def visiting(name: str | None, cookie: str | None = None) -> AbstractContextManager[Visit]:
+def visiting(name: str | None, cookie: str | None = None) -> Block:
     """Begin a visit, or continue an enclosing one to the same tenant, so that its transaction covers the block."""
-    return _Visiting(name, cookie)
+    outer = next((one for one in enclosing_visits() if one.name == name and _can_continue(one)), None)
+    return Block(outer) if outer else Block(Visit(name, cookie), ends_visit=True)
 
 
 def _can_continue(visit: Visit) -> bool:
@@ -103,6 +68,7 @@ def tenant(name: str | None) -> BlockOrDecorator[None]:
 
     Raises:
         InvalidName: The name has other characters than ASCII letters, digits, `-` and `_`.
+        NoTenant: A generator enters the block, which would reach its consumer. Decorate the generator.
     """
     return BlockOrDecorator(partial(visiting, None if name is None else checked_tenant_name(name)), None)
 

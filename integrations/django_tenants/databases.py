@@ -15,16 +15,17 @@ from django.db import connections
 from raylite.client import api, known_databases
 from raylite.client.sync import Database
 from raylite.integrations.dbapi.django_backend import token_of
+from raylite.integrations.dbapi.errors import translate_to_dbapi_errors
 from raylite.integrations.django_tenants.current import (
     TEMPLATE,
-    NoTenant,
     checked_tenant_name,
     enclosing_visits,
-    tenant,
+    visiting,
 )
 from raylite.integrations.django_tenants.deferred import BlockOrDecorator
+from raylite.integrations.django_tenants.visit import NoTenant, Visit
 from raylite.protocol.database_limits import DatabaseLimits
-from raylite.protocol.errors import DatabaseExists, DatabaseNotFound
+from raylite.protocol.errors import DatabaseExists, DatabaseNotFound, InvalidName
 from raylite.protocol.names import checked_database_name
 from raylite.router.remote.address import database_name
 
@@ -143,6 +144,19 @@ def reachable_databases(settings: Mapping[str, Any]) -> TenantDatabases:
     return TenantDatabases(settings)
 
 
+def identify_database(visit: Visit) -> str | None:
+    """Return the id of a visit's database, or None if it has none. Before its first query, this costs a read."""
+    if visit.name is not None and visit.database_id is None:
+        with (
+            connections[tenant_alias()].wrap_database_errors,
+            translate_to_dbapi_errors(),
+            # A tenant without a database has no rows to protect. Neither has one in a test that may not use it.
+            suppress(DatabaseNotFound, InvalidName, NoTenant),
+        ):
+            visit.database_id = configured_databases().current_id(visit.name)
+    return visit.database_id
+
+
 def _is_test_run() -> bool:
     """Django's runner prepares the environment before it imports tests. pytest-django does so only afterwards."""
     state = getattr(sys.modules.get("django.test.utils"), "_TestState", None)
@@ -202,7 +216,7 @@ def _temporary_tenant(name: str) -> Generator[None]:
     connections[tenant_alias()].ensure_connection()
     create_tenant(name)
     try:
-        with tenant(name):
+        with visiting(name):
             yield
     finally:
         delete_tenant(name)

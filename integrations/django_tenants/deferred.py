@@ -5,20 +5,24 @@ from __future__ import annotations
 import inspect
 import sys
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Generator, Iterator
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, ExitStack
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, ExitStack, nullcontext
 from functools import partial, wraps
-from types import GeneratorType
-from typing import Any, Generic, TypeVar, cast
+from types import AsyncGeneratorType, GeneratorType
+from typing import Any, Final, Generic, TypeVar, cast
 
 from asgiref.sync import async_to_sync, iscoroutinefunction
 from django.http import StreamingHttpResponse
 from django.template.response import SimpleTemplateResponse
 
-from raylite.integrations.django_tenants.blocks import Block, Scope, surroundings
+from raylite.integrations.django_tenants.blocks import Block, Scope, leaking_generator, open_blocks
+from raylite.integrations.django_tenants.visit import NoTenant
 
 _T = TypeVar("_T")
 _Function = TypeVar("_Function", bound=Callable[..., Any])
 _NewBlock = Callable[[], AbstractContextManager[Any]]
+
+_unfinished: Final[set[object]] = set()
+"""Keeps wrapped generators from the collector, which could close one before its wrapper and so outside its block."""
 
 
 class BlockOrDecorator(Generic[_T]):
@@ -32,6 +36,12 @@ class BlockOrDecorator(Generic[_T]):
     def __enter__(self) -> _T:
         if self._block is not None:
             raise RuntimeError("A tenant's block can be entered only once. Create another one.")
+        if generator := leaking_generator():
+            raise NoTenant(
+                f"The generator {generator} cannot open a tenant's block, which would reach its consumer at a "
+                "`yield`. Nothing was run. Decorate the generator with @tenant(NAME) or @tenant(None), or move the "
+                "`with` statement into a function."
+            )
         self._block = self._new_block()
         self._block.__enter__()
         return self._value
@@ -73,14 +83,12 @@ def _yields(function: Callable[..., Any]) -> bool:
 def _cover(result: Any, new_block: _NewBlock) -> Any:
     """Cover the part of a function's work that its result has yet to do."""
     if inspect.isgenerator(result):
-        return _steps(result, new_block, Scope())
+        return _steps(result, new_block)
     if inspect.isasyncgen(result):
-        return _async_steps(result, new_block, Scope())
+        return _async_steps(result, new_block)
     if inspect.iscoroutine(result):
         return _await(result, new_block)
-    if isinstance(result, StreamingHttpResponse):
-        cover_stream(result, new_block)
-    elif isinstance(result, SimpleTemplateResponse) and not result.is_rendered:
+    if isinstance(result, SimpleTemplateResponse) and not result.is_rendered:
         vars(result)["render"] = partial(
             _render, result, result.render, len(cast("Any", result)._post_render_callbacks), new_block
         )
@@ -104,53 +112,55 @@ def _render(response: Any, render: Callable[[], Any], own_callbacks: int, new_bl
     return result
 
 
-def cover_stream(response: Any, new_block: _NewBlock) -> None:
-    """Produce and close a streamed response's content in a block. The server's code between the parts is outside it."""
-    if getattr(response, "file_to_stream", None) is not None:
-        return
-    scope = Scope()
+def bind_streams() -> None:
+    """Make a streamed response produce and close its content in the tenant in which it was given that content.
 
-    def close(closer: Callable[[], object]) -> None:
-        with new_block(), scope:
-            closer()
+    A middleware could not do this, because an inner one, such as gzip's, hides the view's generator.
+    """
+    set_content = StreamingHttpResponse._set_streaming_content  # type: ignore[attr-defined]  # its stubs lack it
 
-    response._resource_closers[:] = [partial(close, one) for one in response._resource_closers]
-    # `streaming_content` would hide the generator behind a wrapper that does not close it.
-    if not response.is_async:
-        response.streaming_content = _steps(_as_generator(response._iterator), new_block, scope)
-        return
-    parts = response.streaming_content = _async_steps(
-        _as_async_generator(response._iterator), new_block, scope
-    )
+    def set_covered_content(response: Any, content: Any) -> None:
+        blocks = open_blocks.get()
+        new_block: _NewBlock = partial(Block, blocks[0].visit) if blocks else nullcontext
+        closers = response._resource_closers
+        count = len(closers)
+        set_content(response, content)
+        if response.is_async:
+            response._iterator = _async_steps(_as_async_generator(response._iterator), new_block)
+            close = partial(_close_async, response._iterator)
+        else:
+            response._iterator = _steps(_as_generator(response._iterator), new_block)
+            close = response._iterator.close
+        closers[count:] = [close, *map(BlockOrDecorator(new_block, None), closers[count:])]
 
-    async def close_async() -> None:
+    StreamingHttpResponse._set_streaming_content = set_covered_content  # type: ignore[attr-defined]
+
+
+def _close_async(parts: Any) -> None:
+    """Django leaves an unfinished async generator to the collector, when the request's thread is gone."""
+
+    async def close() -> None:
         await parts.aclose()
 
-    # Django leaves an unfinished async generator to the collector, when the request's thread is gone.
-    response._resource_closers.append(lambda: cast("Any", parts).ag_frame and async_to_sync(close_async)())
+    if parts.ag_frame is not None:
+        async_to_sync(close)()
 
 
-def _as_generator(parts: Iterator[_T]) -> Generator[_T, Any, Any]:
+def _as_generator(parts: Iterator[_T]) -> Any:
     return parts if isinstance(parts, GeneratorType) else (one for one in parts)
 
 
-def _as_async_generator(parts: AsyncIterator[_T]) -> AsyncGenerator[_T, Any]:
-    return parts if isinstance(parts, AsyncGenerator) else (one async for one in parts)
+def _as_async_generator(parts: AsyncIterator[_T]) -> Any:
+    return parts if isinstance(parts, AsyncGeneratorType) else (one async for one in parts)
 
 
-def _begin(blocks: ExitStack, new_block: _NewBlock, scope: Scope, generator: object) -> None:
+def _steps(generator: GeneratorType[_T, Any, Any], new_block: _NewBlock) -> Generator[_T, Any, Any]:
+    scope, blocks = Scope(generator.gi_frame), ExitStack()
     with scope:
         blocks.enter_context(new_block())
-        if isinstance(generator, GeneratorType) and generator.gi_frame is not None:
-            # In a reference cycle, the collector can close the generator before its wrapper.
-            blocks.enter_context(Block(surroundings().blocks[0].visit, generator.gi_frame))
-
-
-def _steps(generator: Generator[_T, Any, Any], new_block: _NewBlock, scope: Scope) -> Generator[_T, Any, Any]:
-    blocks = ExitStack()
-    _begin(blocks, new_block, scope, generator)
     resume: Callable[[Any], _T] = generator.send
     value: Any = None
+    _unfinished.add(generator)
     try:
         while True:
             try:
@@ -164,15 +174,17 @@ def _steps(generator: Generator[_T, Any, Any], new_block: _NewBlock, scope: Scop
                 resume, value = generator.throw, error
     finally:
         value = None
+        _unfinished.discard(generator)
         with scope:
             blocks.close()
 
 
 async def _async_steps(
-    generator: AsyncGenerator[_T, Any], new_block: _NewBlock, scope: Scope
+    generator: AsyncGeneratorType[_T, Any], new_block: _NewBlock
 ) -> AsyncGenerator[_T, Any]:
-    blocks = ExitStack()
-    _begin(blocks, new_block, scope, generator)
+    scope, blocks = Scope(generator.ag_frame), ExitStack()
+    with scope:
+        blocks.enter_context(new_block())
     # The event loop must finalize only this wrapper, or it could close the generator outside the block.
     hooks = sys.get_asyncgen_hooks()
     sys.set_asyncgen_hooks(None, lambda _: None)

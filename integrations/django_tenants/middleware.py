@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 from typing import Any
 
 from asgiref.sync import iscoroutinefunction, markcoroutinefunction, sync_to_async
@@ -12,7 +11,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseNotFound
 from django.utils.module_loading import import_string
 
-from raylite.integrations.django_tenants.blocks import Block
+from raylite.integrations.django_tenants.checks import check_middleware
 from raylite.integrations.django_tenants.current import (
     checked_tenant_name,
     current_tenant,
@@ -20,7 +19,6 @@ from raylite.integrations.django_tenants.current import (
     visiting,
 )
 from raylite.integrations.django_tenants.databases import configured_databases
-from raylite.integrations.django_tenants.deferred import cover_stream
 from raylite.integrations.django_tenants.visit import Visit
 from raylite.integrations.web.django_cookies import read_bookmark, store_bookmark
 from raylite.protocol.errors import DatabaseNotFound, InvalidName
@@ -40,6 +38,7 @@ class TenantMiddleware:
             raise ImproperlyConfigured(
                 "Set RAYLITE_TENANT to a function that returns the name of a request's tenant."
             )
+        check_middleware()
         self._name_of = import_string(function) if isinstance(function, str) else function
         self._get_response = get_response
         self._is_async = iscoroutinefunction(get_response)
@@ -108,6 +107,4 @@ def _not_found() -> HttpResponse:
 
 def _finish(request: HttpRequest, response: Any, visit: Visit) -> Any:
     store_bookmark(request, response, visit.name, visit.written_bookmark)
-    if response.streaming:
-        cover_stream(response, partial(Block, visit))
     return response

@@ -4,8 +4,18 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from django.core.exceptions import ImproperlyConfigured
+from django.db import OperationalError
+
 if TYPE_CHECKING:
     from raylite.integrations.dbapi.connection import Connection
+
+
+class NoTenant(ImproperlyConfigured, OperationalError):
+    """Code has no tenant, uses an object of another tenant, or opens a block that could leak. Nothing was run.
+
+    Start-up code that tolerates a missing database, as in `runserver`, catches one of the base classes.
+    """
 
 
 class Visit:

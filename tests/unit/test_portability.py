@@ -65,13 +65,6 @@ def test_only_the_machine_makes_calls_that_differ_on_macos():
     assert "raylite.runtime.platform.kernel" in found.pop("runtime/platform/machine.py")
     for name in ("client", "server"):  # they run only if `Machine.supports_fork_server`
         del found[f"actors/cluster/fork_{name}.py"]
-    python_api = {
-        "ctypes",
-        "ctypes.PYFUNCTYPE",
-        "ctypes.py_object",
-        "ctypes.pythonapi",
-    }  # the same everywhere
-    assert found.pop("integrations/django_tenants/blocks.py") == python_api
     assert found == {}, "move these calls behind runtime/platform/machine.py"
 
 

@@ -1,7 +1,7 @@
 """A database per tenant for Django. This package is both the `ENGINE` and the application (docs/guides/django.md)."""
 
 from raylite.integrations.django_tenants.caches import cache_key
-from raylite.integrations.django_tenants.current import NoTenant, current_tenant, template, tenant
+from raylite.integrations.django_tenants.current import current_tenant, template, tenant
 from raylite.integrations.django_tenants.databases import (
     create_tenant,
     delete_tenant,
@@ -11,6 +11,7 @@ from raylite.integrations.django_tenants.databases import (
 from raylite.integrations.django_tenants.middleware import TenantMiddleware
 from raylite.integrations.django_tenants.migrating import check_migrations
 from raylite.integrations.django_tenants.sessions import TenantSessionMiddleware
+from raylite.integrations.django_tenants.visit import NoTenant
 
 __all__ = [
     "NoTenant",

@@ -1,31 +1,27 @@
 """The module from which Django imports the application's configuration."""
 
 from django.apps import AppConfig
-from django.core import checks
 
 from raylite.integrations.django_tenants.caches import separate_caches
-from raylite.integrations.django_tenants.checks import (
-    check_caches,
-    check_middleware,
-    check_sessions,
-    check_threads,
-)
+from raylite.integrations.django_tenants.checks import check_settings
 from raylite.integrations.django_tenants.commit_hooks import bind_commit_hooks
 from raylite.integrations.django_tenants.databases import APP
+from raylite.integrations.django_tenants.deferred import bind_streams
+from raylite.integrations.django_tenants.orm import bind_orm
 
 
 class TenantsConfig(AppConfig):
     """An application without models.
 
-    It has the commands and the checks, and makes Django's caches and commit hooks follow the tenant.
+    It has the commands, checks the settings, and binds Django's caches, commit hooks, streams and ORM to tenants.
     """
 
     name = APP
     label = "raylite_tenants"
 
     def ready(self) -> None:
-        checks.register(check_caches, checks.Tags.caches)
-        for check in (check_sessions, check_middleware, check_threads):
-            checks.register(check, checks.Tags.security)
         separate_caches()
+        check_settings()
         bind_commit_hooks()
+        bind_streams()
+        bind_orm()

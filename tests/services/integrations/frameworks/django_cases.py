@@ -7,7 +7,7 @@ import pickle
 import sys
 import uuid
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from types import SimpleNamespace
 from unittest.mock import patch
@@ -20,9 +20,10 @@ from django.contrib import admin
 from django.contrib.auth.models import Group, User
 from django.contrib.contenttypes.models import ContentType
 from django.contrib.sites.models import Site
-from django.core import checks
 from django.core.cache import cache
+from django.core.exceptions import ImproperlyConfigured
 from django.core.handlers.asgi import ASGIHandler
+from django.core.handlers.wsgi import WSGIHandler
 from django.core.management import CommandError, call_command
 from django.db import IntegrityError, OperationalError, connection, connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
@@ -49,6 +50,7 @@ from raylite.django.tenants import (
 from raylite.integrations.dbapi import django_backend
 from raylite.integrations.django_tenants import current
 from raylite.integrations.django_tenants.backend import CONNECTION_STATE
+from raylite.integrations.django_tenants.checks import check_settings
 from raylite.router.remote import gateway
 
 TENANTS = ("acme", "globex")
@@ -95,9 +97,14 @@ def each_tenant():
             yield name
 
 
-def ids(**changed):
+def refusal(**changed):
     with override_settings(**changed):
-        return [one.id for one in checks.run_checks(tags=["caches", "security"])]
+        try:
+            check_settings()
+            WSGIHandler()
+        except ImproperlyConfigured as error:
+            return str(error)
+    return ""
 
 
 def local_cache(function):
@@ -265,26 +272,27 @@ class Tenants(TestCase):
             replace()
             assert bodies() == ["next customer"]
 
-    def test_checks_report_settings_that_share_data(self):
+    def test_settings_that_share_data_are_refused(self):
         engine, shared = (
             "django.contrib.sessions.backends.",
             "django.core.cache.backends.base.default_key_func",
         )
-        assert ids() == ids(SESSION_ENGINE=f"{engine}cache") == ids(CACHES=local_cache(shared)) == []
-        assert ids(CACHES=local_cache(lambda *key: cache_key(*key).upper())) == []
-        assert ids(CACHES={"default": {"BACKEND": settings.CACHES["default"]["BACKEND"]}}) == ["raylite.E001"]
-        for function in (lambda key, *_: key, lambda key, *_: f"{current_tenant()}:{key}"):
-            assert ids(CACHES=local_cache(function)) == ["raylite.W001"]
+        assert (
+            refusal() == refusal(SESSION_ENGINE=f"{engine}cache") == refusal(CACHES=local_cache(shared)) == ""
+        )
+        assert refusal(CACHES=local_cache(lambda *key: cache_key(*key).upper())) == ""
+        for function in (None, lambda key, *_: key, lambda key, *_: f"{current_tenant()}:{key}"):
+            assert "KEY_FUNCTION" in refusal(CACHES=local_cache(function))
         for name in ("file", "signed_cookies", "cache", "cached_db"):
-            assert ids(SESSION_ENGINE=engine + name, CACHES=local_cache(shared)) == ["raylite.W002"]
+            assert "SESSION_ENGINE" in refusal(SESSION_ENGINE=engine + name, CACHES=local_cache(shared))
         for early in (
             "django.middleware.cache.UpdateCacheMiddleware",
             "raylite.django.tenants.TenantSessionMiddleware",
         ):
-            assert ids(MIDDLEWARE=[early, *settings.MIDDLEWARE]) == ["raylite.W003"]
-            assert ids(MIDDLEWARE=[*settings.MIDDLEWARE, early]) == []
+            assert early in refusal(MIDDLEWARE=[early, *settings.MIDDLEWARE])
+            assert refusal(MIDDLEWARE=[*settings.MIDDLEWARE, early]) == ""
         with patch.object(sys, "flags", SimpleNamespace(thread_inherit_context=1)):
-            assert ids() == ["raylite.W004"]
+            assert "INHERIT_CONTEXT" in refusal()
 
     def test_tenants_that_share_cookies_keep_both_logins(self):
         own = "raylite.django.tenants.TenantSessionMiddleware"
@@ -307,22 +315,58 @@ class Tenants(TestCase):
         with temporary_tenant("Acme-2"):
             assert bodies() == []
 
-    def test_generator_chooses_the_tenant_only_for_a_consumer_that_has_none(self):
-        assert [bodies() for _ in each_tenant()] == [["acme"], ["globex"]]
-        with tenant(None):
-            assert [bodies() for _ in each_tenant()] == [["acme"], ["globex"]]
+    def test_generator_cannot_open_a_block_by_any_route(self):
+        @contextmanager
+        def chosen():
+            with tenant("acme"):
+                yield
+
+        class Chosen(ExitStack):
+            def __enter__(self):
+                self.enter_context(tenant("acme"))
+
+        def opening(new):
+            with new():
+                yield
+
+        def with_helper(enter):
+            with ExitStack() as stack:
+                enter(stack)
+                yield
+
+        def consuming():
+            for _ in each_tenant():
+                yield
+
+        for generator in (
+            each_tenant(),
+            *map(opening, (chosen, Chosen, partial(temporary_tenant, "never"))),
+            with_helper(lambda stack: stack.enter_context(tenant("acme"))),
+            with_helper(lambda stack: stack.enter_context(chosen())),
+            with_helper(lambda _: tenant("acme").__enter__()),
+            tenant("globex")(consuming)(),
+            iter(StreamingHttpResponse(consuming())),
+        ):
+            with pytest.raises(NoTenant, match="cannot open a tenant's block"):
+                next(generator)
+            assert current_tenant() == "testserver"
+        assert "never" not in list_tenants()
+
+    def test_block_that_cannot_reach_a_consumer_is_allowed(self):
+        def first_body(name):
+            with tenant(name):
+                return bodies()[0]
+
+        assert tuple(first_body(one) for one in TENANTS) == TENANTS
         with tenant("globex"):
-            names = each_tenant()
-            with pytest.raises(NoTenant, match="each_tenant has yielded"), transaction.atomic():  # noqa: PT012
-                Note.objects.create(body="rolled back")
-                next(names)
-                Note.objects.all().delete()
-            names.close()
-            assert (bodies(), connection.in_atomic_block) == (["globex"], False)
+            assert [(one, bodies()) for one in tenant(None)(each_tenant)()] == [
+                (one, ["globex"]) for one in TENANTS
+            ]
 
     def test_unfinished_generator_does_not_affect_later_requests(self):
+        @tenant("acme")
         def feed():
-            with tenant("acme"), transaction.atomic():
+            with transaction.atomic():
                 yield
 
         with tenant("globex"):
@@ -332,26 +376,28 @@ class Tenants(TestCase):
         assert self.get("/notes", "globex").json() == {"notes": ["globex"]}
         assert not tenant("acme")(lambda: connection.in_atomic_block)()
 
-    async def test_async_generator_that_is_moved_or_abandoned_uses_no_other_tenant(self):
-        async def count():
-            with tenant("acme"):
-                yield 0
-                yield await Note.objects.acount()
+    def test_collected_generator_ends_in_its_tenant(self):
+        ended = []
 
-        async def step(counts):
-            return await anext(counts)
+        @tenant("acme")
+        def feed():
+            try:
+                yield
+            finally:
+                ended.append(current_tenant())
 
-        with tenant("globex"):
-            counts = count()
-            await asyncio.create_task(step(counts))
-            with pytest.raises(NoTenant):
-                await asyncio.create_task(step(counts))
-            await anext(count())
-            with pytest.raises(NoTenant):
-                current_tenant()
-            for _ in range(5):  # the event loop closes it in a task
-                await asyncio.sleep(0)
-            assert await sync_to_async(bodies)() == ["globex"]
+        cycle = [feed()]
+        next(cycle[0])
+        cycle.append(cycle)
+        del cycle
+        tenant("globex")(gc.collect)()
+        assert ended == ["acme"]
+
+    def test_stream_keeps_the_block_in_which_it_was_created(self):
+        with tenant("acme"):
+            with tenant("globex"):
+                response = StreamingHttpResponse(bodies()[0] for _ in "a")
+            assert response.getvalue() == b"globex"
 
     async def test_tasks_of_a_stream_keep_its_block_between_parts_and_after_it(self):
         events, tasks = [asyncio.Event(), asyncio.Event()], []

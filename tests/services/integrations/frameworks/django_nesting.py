@@ -35,11 +35,9 @@ construct = CONSTRUCTS.append
 class Place(NamedTuple):
     tenant: str | None
     path: tuple[str, ...] = ()
-    may_raise: bool = False
 
-    def at(self, label, name=None, *, may_raise=False):
-        """A place inside this one. Naming a tenant ends every ambiguity."""
-        return Place(name or self.tenant, (*self.path, label), may_raise or (self.may_raise and not name))
+    def at(self, label, name=None):
+        return Place(name or self.tenant, (*self.path, label))
 
 
 class Run:
@@ -60,7 +58,7 @@ class Run:
             apps.get_model("notes.Note").objects.create(body=body)
         except NoTenant as error:
             self.used["refused"] += 1
-            if not place.may_raise:
+            if place.tenant:
                 self.errors.append(f"{body}: {error}")
         except Exception as error:  # noqa: BLE001 - Django and the collector would swallow it
             self.errors.append(f"{body}: {error!r}")
@@ -138,8 +136,7 @@ def context_manager(run, place):
         with tenant(name):
             yield
 
-    with ExitStack() as stack:
-        stack.enter_context(chosen(name := run.name()))
+    with chosen(name := run.name()):
         run(place.at("context manager", name))
 
 
@@ -151,7 +148,7 @@ def decorated_function(run, place):
 @construct
 def thread(run, place):
     with ThreadPoolExecutor(1) as pool:
-        pool.submit(run.write, Place(None, (*place.path, "bare thread"), may_raise=True)).result()
+        pool.submit(run.write, Place(None, (*place.path, "bare thread"))).result()
         pool.submit(in_block, name := run.name(), run, place.at("thread", name)).result()
 
 
@@ -178,25 +175,21 @@ def consume(run, place, held):
 
 @construct
 def generator(run, place):
-    consume(
-        run, place.at("consumer", may_raise=True), [steps_in_block(run, place.at("generator", run.name()))]
-    )
-
-
-@construct
-def delegating_generator(run, place):
-    inside = place.at("yield from", run.name(), may_raise=True)
-    parts = delegating_steps_in_block(run, inside)
-    next(parts)
-    in_block(run.name(), next, parts)
-    in_block(run.name(), parts.close)
+    content = run.random.choice((steps_in_block, delegating_steps_in_block))
+    try:
+        next(content(run, place.at("refused generator", run.name())))
+    except NoTenant:
+        decorated = tenant(run.random.choice((None, run.name())))(content)
+        consume(run, place.at("consumer"), [decorated(run, place.at("generator", run.name()))])
+    else:
+        run.errors.append("a generator has opened a block")
 
 
 @construct
 def zipped_generators(run, place):
-    both = [steps_in_block(run, place.at("zip", run.name())) for _ in range(2)]
+    both = [tenant(None)(steps_in_block)(run, place.at("zip", run.name())) for _ in range(2)]
     for _ in itertools.zip_longest(*both):
-        in_block(name := run.name(), run, place.at("zip's consumer", name))
+        run(place.at("zip's consumer"))
 
 
 @construct
@@ -229,18 +222,24 @@ def coroutines(run, place):
 @construct
 def async_generator(run, place):
     async def main():
-        name, is_plain = run.name(), run.flip()
-        inside = place.at("async generator", name, may_raise=is_plain)
-        parts = async_steps(run, inside, tenant(name)) if is_plain else tenant(name)(async_steps)(run, inside)
+        name, has_block = run.name(), run.flip()
+        inside = place.at("async generator", name)
+        if has_block:
+            with suppress(NoTenant):
+                await anext(async_steps(run, inside, tenant(name)))
+                run.errors.append("an async generator has opened a block")
+        parts = tenant(None if has_block else name)(async_steps)(
+            run, inside, tenant(name) if has_block else None
+        )
 
         async def advance():
             await anext(parts)
 
         async with aclosing(parts):
             await advance()
-            await sync_to_async(run)(place.at("async consumer", may_raise=is_plain))
+            await sync_to_async(run)(place.at("async consumer"))
             with tenant(run.name()):
-                await (advance() if is_plain or run.flip() else asyncio.create_task(advance()))
+                await (advance() if run.flip() else asyncio.create_task(advance()))
 
     async_to_sync(main)()
 

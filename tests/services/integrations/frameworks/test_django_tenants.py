@@ -18,6 +18,33 @@ TEMPLATES[0]["OPTIONS"] = {"context_processors": ["django.contrib.auth.context_p
 SILENCED_SYSTEM_CHECKS, SITE_ID, STATIC_URL = ["admin.E404", "admin.W411"], 1, "/static/"
 PASSWORD_HASHERS = ["django.contrib.auth.hashers.MD5PasswordHasher"]
 """
+SHOP = """
+from django.contrib.contenttypes.fields import GenericForeignKey, GenericRelation
+from django.db import models
+
+class Tag(models.Model):
+    content_type = models.ForeignKey("contenttypes.ContentType", models.CASCADE)
+    object_id = models.IntegerField()
+    target = GenericForeignKey()
+
+class Item(models.Model):
+    name = models.TextField()
+    parent = models.ForeignKey("self", models.CASCADE, null=True, related_name="parts")
+    groups = models.ManyToManyField("auth.Group")
+    tags = GenericRelation(Tag)
+
+class Book(Item):
+    pass
+"""
+SERVER = """
+from django.core.cache import cache
+from django.core.wsgi import get_wsgi_application
+from raylite.django.tenants import tenant
+
+get_wsgi_application()
+for name in ("acme", "globex"):
+    print(tenant(name)(cache.get_or_set)("page", name))
+"""
 WITHOUT_DATABASE = """
 import pytest
 from django.core.cache import cache
@@ -50,8 +77,28 @@ def test_tenants_stay_apart(django_project):
     django_project.configure(WITH_ADMIN)
     shutil.copy(Path(__file__).with_name("django_cases.py"), django_project.folder)
     raylite.create_database("tenant-acme")
-    assert "Ran 31 tests" in django_project.manage("test", "django_cases").stderr
+    assert "Ran 33 tests" in django_project.manage("test", "django_cases").stderr
     assert raylite.list_databases() == ["tenant-acme"]
+
+
+@pytest.mark.slow
+def test_instances_and_querysets_remember_their_tenant(django_project):
+    django_project.configure(WITH_ADMIN + 'INSTALLED_APPS += ["shop"]')
+    (django_project.folder / "shop").mkdir()
+    (django_project.folder / "shop/models.py").write_text(SHOP)
+    shutil.copy(Path(__file__).with_name("django_orm_cases.py"), django_project.folder)
+    assert "Ran 9 tests" in django_project.manage("test", "django_orm_cases").stderr
+
+
+@pytest.mark.slow
+def test_server_separates_the_default_cache_and_does_not_load_with_a_shared_one(django_project):
+    django_project.env["DJANGO_SETTINGS_MODULE"] = "notes.settings"
+    django_project.configure("del CACHES")
+    assert django_project.run(sys.executable, "-c", SERVER).stdout == "acme\nglobex\n"
+    django_project.configure(
+        'CACHES = {"default": {"BACKEND": "django.core.cache.backends.locmem.LocMemCache"}}'
+    )
+    assert "KEY_FUNCTION" in django_project.run(sys.executable, "-c", SERVER, status=1).stderr
 
 
 @pytest.mark.parametrize(
