@@ -279,13 +279,14 @@ class AsyncDatabase(AsyncDatabaseOrSession):
         path: str | PathLike[str],
         *,
         name: str | None = None,
+        encoding: str | None = None,
         progress: ProgressCallback | None = None,
         timeout: float | None = None,
         ignore_size_limit: bool = False,
     ) -> ImportedFile:
         """Import an SQL dump or a SQLite file in one transaction. See `Database.import_file`."""
         importer = self._create_file_importer(progress, timeout, bool(ignore_size_limit))
-        return await importer.run(Path(fspath(path)), name)
+        return await importer.run(Path(fspath(path)), name, encoding)
 
     def _create_file_importer(
         self, progress: ProgressCallback | None, timeout: float | None, ignores_size_limit: bool = False
@@ -312,12 +313,23 @@ class AsyncDatabase(AsyncDatabaseOrSession):
         quotes: bool | None = None,
         key: str | None = None,
         sheet: str | None = None,
+        index: bool = True,
         progress: ProgressCallback | None = None,
         timeout: float | None = None,
     ) -> Loaded:
         """Load a file, a data frame or Arrow data into a table in one transaction. See `Database.load`."""
         options = TableLoadOptions(
-            kind, dict(types or {}), encoding, delimiter, decimal, header, skip_lines, quotes, key, sheet
+            kind,
+            dict(types or {}),
+            encoding,
+            delimiter,
+            decimal,
+            header,
+            skip_lines,
+            quotes,
+            key,
+            sheet,
+            index,
         )
         return await loading.load_table(self._executor, table, source, options, progress, timeout)
 

@@ -223,7 +223,9 @@ def _parse_column_types(
     "[default: the column's type in the table, or the type that fits all its values]",
 )
 @click.option(
-    "--encoding", metavar="NAME", help="The encoding of a table file, such as cp1252.  [default: detected]"
+    "--encoding",
+    metavar="NAME",
+    help="The encoding of a text file without a byte order mark, such as cp1252.  [default: utf-8]",
 )
 @click.option(
     "--delimiter",
@@ -248,14 +250,15 @@ def _parse_column_types(
     "--quotes/--no-quotes",
     default=None,
     help="Whether quotes enclose the fields of a CSV or TSV file. With --no-quotes, a quote is ordinary text.  "
-    "[default: --quotes]",
+    "[default: --quotes, unless the file is ambiguous]",
 )
 @click.option(
     "--key",
     metavar="KEY",
-    help="The key that holds the rows in a JSON object, such as data.items.  [default: detected]",
+    help="The key that holds the rows in a JSON object, such as data.items. It is needed if the object has other data.",
 )
 @click.option("--sheet", metavar="NAME", help="The sheet to read from an Excel workbook that has several.")
+@click.option("--no-index", is_flag=True, help="Leave out the index that pandas saved in a Parquet file.")
 @timeout_option
 @create_if_missing_option
 @url_option
@@ -276,6 +279,7 @@ def import_file_command(
     quotes: bool | None,
     key: str | None,
     sheet: str | None,
+    no_index: bool,
     timeout: float | None,
     create_it: bool | None,
     url: str | None,
@@ -289,7 +293,7 @@ def import_file_command(
     database that has no tables.
 
     The rows of a CSV, JSON, Parquet or Excel file are appended to one table, and the columns are matched by name. That
-    needs raylite's `files` extra. Standard error shows what raylite assumed about the file.
+    needs raylite's `files` extra. Standard error shows how raylite read the file. An ambiguous file is refused.
     See docs/guides/import-export.md.
     """
     from raylite.cli.connecting import connect_to_target
@@ -299,17 +303,17 @@ def import_file_command(
     target, path = _resolve_target_and_file(name, file, path, INPUT_FILE_PARAM_TYPE, url, data_dir)
     if table is None and is_positional:
         table = table_name_for_file(path)
-    table_options = (kind, encoding, delimiter, decimal, skip_lines, quotes, key, sheet)
-    if table is None and (types or no_header or any(one is not None for one in table_options)):
+    table_options = (kind, delimiter, decimal, skip_lines, quotes, key, sheet)
+    if table is None and (types or no_header or no_index or any(one is not None for one in table_options)):
         raise click.UsageError(
-            "--format, --type, --encoding, --delimiter, --decimal, --no-header, --skip-lines, --quotes, --key and "
-            "--sheet require --table."
+            "--format, --type, --delimiter, --decimal, --no-header, --skip-lines, --quotes, --key, --sheet and "
+            "--no-index require --table."
         )
     with open_target(target, data_dir):
         database = connect_to_target(target, create=create_it)
         if table is None:
             with transfer_progress_bar(f"Importing into {database.name}") as progress:
-                imported = database.import_file(path, progress=progress, timeout=timeout)
+                imported = database.import_file(path, encoding=encoding, progress=progress, timeout=timeout)
             amount = (
                 f"{count_with_noun(imported.statements, 'statement')}, "
                 f"{count_with_noun(imported.changes, 'row')} changed"
@@ -333,6 +337,7 @@ def import_file_command(
                 quotes=quotes,
                 key=key,
                 sheet=sheet,
+                index=not no_index,
                 progress=progress,
                 timeout=timeout,
             )

@@ -560,6 +560,7 @@ class Database(DatabaseOrSession):
         path: str | os.PathLike[str],
         *,
         name: str | None = None,
+        encoding: str | None = None,
         progress: ProgressCallback | None = None,
         timeout: float | None = None,
         ignore_size_limit: bool = False,
@@ -572,9 +573,10 @@ class Database(DatabaseOrSession):
         tables.
 
         Args:
-            path: The input file, whose format is detected from its first bytes. It may be compressed with gzip, and SQL
-                may be in UTF-8 or UTF-16. Input from a pipe is first saved to a temporary file.
+            path: The input file, whose format is detected from its first bytes. It may be compressed with gzip.
+                Input from a pipe is first saved to a temporary file.
             name: What error messages call the file. The default is its path.
+            encoding: The encoding of SQL without a byte order mark, such as `"cp1252"`. The default is UTF-8.
             progress: A function that is called periodically with a `Step`, from any thread. It must not block.
             timeout: The time limit for the import, in seconds. The default is 3,600.
             ignore_size_limit: Whether the database may grow beyond its `max_bytes`, as far as in a migration. By URL,
@@ -600,7 +602,12 @@ class Database(DatabaseOrSession):
             timeout, self._executor.config.max_query_seconds, self._executor.config
         )
         work = self._inner.import_file(
-            path, name=name, progress=progress, timeout=seconds, ignore_size_limit=ignore_size_limit
+            path,
+            name=name,
+            encoding=encoding,
+            progress=progress,
+            timeout=seconds,
+            ignore_size_limit=ignore_size_limit,
         )
         return background.run(work, seconds + limits.SYNC_CALL_WAIT_PAST_TIMEOUT_SECONDS)
 
@@ -745,6 +752,7 @@ class Database(DatabaseOrSession):
         quotes: bool | None = None,
         key: str | None = None,
         sheet: str | None = None,
+        index: bool = True,
         progress: ProgressCallback | None = None,
         timeout: float | None = None,
     ) -> Loaded:
@@ -761,21 +769,24 @@ class Database(DatabaseOrSession):
                 name or content.
             types: How to read some columns, as `"INTEGER"`, `"REAL"`, `"TEXT"`, `"BLOB"`, `"BOOLEAN"` or `"VECTOR"` by
                 column name. Other columns have their type in the table, or else the type that fits all their values.
-            encoding: The encoding of a text file, such as `"cp1252"`. It is detected by default.
+                A conversion that loses something, such as rounding, is refused unless its column is named here.
+            encoding: The encoding of a text file without a byte order mark, such as `"cp1252"`. The default is UTF-8.
             delimiter: The character between the fields of a CSV file. It is detected by default.
             decimal: The decimal separator of numbers in text, `"."` or `","`. In a CSV file, it is detected by default.
             header: Whether a CSV file has a row of column names. Without one, columns are matched by position.
             skip_lines: The number of lines above the header of a CSV file. By default, a title is detected and skipped.
             quotes: Whether quotes enclose the fields of a CSV or TSV file. With False, a quote is ordinary text. By
-                default they do, and a note names the columns of a TSV file that lost quotes.
-            key: The key that holds the rows in a JSON object, such as `"items"` or `"data.items"`. It is detected by
-                default.
+                default they do, but a file whose quotes may be part of the text is refused.
+            key: The key that holds the rows in a JSON object, such as `"items"` or `"data.items"`. It is needed if the
+                object has other data.
             sheet: The name of the sheet to read from an Excel workbook. It is needed if several sheets have data.
+            index: Whether to load the index of a pandas data frame, also from Parquet or Arrow data. A range without a
+                name is never loaded.
             progress: A function that is called periodically with a `Step`, from any thread. It must not block.
             timeout: The time limit for the load, in seconds. The default is 3,600.
 
         Returns:
-            The number of rows, the columns, the bookmark, and notes on what raylite assumed about the file.
+            The number of rows, the columns, the bookmark, and notes on how raylite read the source.
 
         Raises:
             ParameterError: The source is malformed or ambiguous, has a column that the table lacks, or has a value
@@ -795,8 +806,8 @@ class Database(DatabaseOrSession):
         )
         work = self._inner.load(
             table, source, kind=kind, types=types, encoding=encoding, delimiter=delimiter, decimal=decimal,
-            header=header, skip_lines=skip_lines, quotes=quotes, key=key, sheet=sheet, progress=progress,
-            timeout=seconds,
+            header=header, skip_lines=skip_lines, quotes=quotes, key=key, sheet=sheet, index=index,
+            progress=progress, timeout=seconds,
         )  # fmt: skip
         return background.run(work, seconds + limits.SYNC_CALL_WAIT_PAST_TIMEOUT_SECONDS)
 

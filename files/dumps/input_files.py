@@ -1,4 +1,4 @@
-"""Read the files that users import or execute: regular files or streams, gzip, and any Unicode encoding.
+"""Read the files that users import or execute: regular files or streams, gzip, and any encoding.
 
 This module turns an input into UTF-8. `protocol.sql.splitting` then splits it into statements.
 """
@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import codecs
 import io
-import json
 import os
 from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager
@@ -17,6 +16,7 @@ from typing import BinaryIO, Final, NamedTuple
 from raylite.files import pipes
 from raylite.files.dumps.formats import detect_import_format
 from raylite.files.local_files import GZIP_ERRORS, decompress_if_gzip
+from raylite.files.text import choose_encoding, open_text
 from raylite.protocol import limits
 from raylite.protocol.errors import LimitExceeded, ParameterError
 from raylite.protocol.features.transfer import TransferFormat
@@ -34,7 +34,9 @@ class PreparedImportFile(NamedTuple):
     size_bytes: int
 
 
-def prepare_import_file(path: Path, name: str, folder: Path, check: Callable[[], None]) -> PreparedImportFile:
+def prepare_import_file(
+    path: Path, name: str, folder: Path, check: Callable[[], None], encoding: str | None = None
+) -> PreparedImportFile:
     """Decompress a regular file and convert its SQL to UTF-8. A file that needs neither is not copied. Blocks.
 
     Args:
@@ -42,13 +44,14 @@ def prepare_import_file(path: Path, name: str, folder: Path, check: Callable[[],
         name: What error messages call the input.
         folder: A temporary folder for the converted copy.
         check: Called between blocks. It may raise to stop the conversion.
+        encoding: The encoding of SQL without a byte order mark, if it is not UTF-8.
 
     Raises:
         ParameterError: The file cannot be read, or is neither SQL nor a SQLite database.
         LimitExceeded: The content is too large to import.
     """
     with _translate_input_file_errors(name), path.open("rb") as file:
-        content = _DecompressedInput(file, name)
+        content = _DecompressedInput(file, name, encoding)
         if content.can_upload_unchanged:
             size = os.fstat(file.fileno()).st_size
             _check_import_size_limit(name, size)
@@ -115,37 +118,26 @@ class _DecompressedInput:
         can_upload_unchanged: Whether `read_blocks` would yield the file's own bytes.
     """
 
-    def __init__(self, file: BinaryIO, name: str) -> None:
+    def __init__(self, file: BinaryIO, name: str, encoding: str | None = None) -> None:
         self._file_name = name
         with _translate_input_file_errors(name):
             self._file = decompress_if_gzip(file)
-            self._first_block = self._file.read(_READ_BLOCK_BYTES)
-        # SQL starts with an ASCII character, as JSON does, so the same rule finds UTF-16 without a byte order mark.
-        self._text_encoding = json.detect_encoding(self._first_block)
-        self.file_format = detect_import_format(name, self._first_block)
-        self.can_upload_unchanged = self._file is file and self._text_encoding.startswith("utf-8")
+            head = self._file.read(_READ_BLOCK_BYTES)
+        self.file_format = detect_import_format(name, head)
+        is_sql = self.file_format is TransferFormat.SQL
+        self._encoding = choose_encoding(head, encoding, name) if is_sql else "utf-8"
+        self.can_upload_unchanged = self._file is file and self._encoding.startswith("utf-8")
 
     def read_blocks(self) -> Iterator[bytes]:
         """Yield the content, with text converted to UTF-8."""
-        is_utf8 = self._text_encoding.startswith("utf-8")
-        decoder = codecs.getincrementaldecoder(self._text_encoding)()
-        block = self._first_block
-        line = 1
-        while True:
-            try:
-                converted = block if is_utf8 else decoder.decode(block, final=not block).encode()
-            except UnicodeDecodeError as error:
-                line += error.object[: error.start].decode(error.encoding, "ignore").count("\n")
-                raise ParameterError(
-                    f"line {line} of {self._file_name} is not valid {self._text_encoding.upper()}: {error.reason}",
-                    "Check that the file is complete, and save it as UTF-8.",
-                ) from None
-            if not block:
+        with _translate_input_file_errors(self._file_name):
+            if self._encoding.startswith("utf-8"):  # it is checked when it is split into statements
+                self._file.seek(0)
+                yield from iter(lambda: self._file.read(_READ_BLOCK_BYTES), b"")
                 return
-            yield converted
-            line += converted.count(b"\n")
-            with _translate_input_file_errors(self._file_name):
-                block = self._file.read(_READ_BLOCK_BYTES)
+            with open_text(self._file, self._encoding, self._file_name) as text:
+                while block := text.read(_READ_BLOCK_BYTES):
+                    yield block.encode()
 
 
 @contextmanager

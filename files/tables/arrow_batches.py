@@ -27,6 +27,7 @@ from raylite.files.tables.batches import (
     ColumnValues,
     ValueKinds,
 )
+from raylite.files.tables.conversion import refuse_nan
 from raylite.files.tables.notation import MAX_EXACT_REAL_DIGITS
 from raylite.files.tables.options import (
     TableLoadOptions,
@@ -34,7 +35,7 @@ from raylite.files.tables.options import (
     column_type_option_hint,
     quote_for_message,
 )
-from raylite.files.tables.saved_index import SavedPandasIndex
+from raylite.files.tables.saved_index import SavedPandasIndex, name_index_column
 from raylite.files.tables.target import TargetTable, check_column_names
 from raylite.protocol.errors import ParameterError
 
@@ -54,12 +55,12 @@ class ArrowToSqliteConverter:
     """Converts Arrow data or a pandas data frame to batches of SQLite values, for loading into a table.
 
     Attributes:
-        user_notes: Messages for the user about what was changed or assumed in each column, as the keys of a dict.
+        user_notes: Messages for the user about how each column was stored, as the keys of a dict.
     """
 
     def __init__(self, target: TargetTable, options: TableLoadOptions) -> None:
         self._target = target
-        self._load_options = options
+        self.load_options = options
         self.user_notes: dict[str, str] = {}
 
     def batches_from_arrow_stream(
@@ -70,8 +71,7 @@ class ArrowToSqliteConverter:
         `rows` is the length of the whole source, if known.
         """
         check_column_names(schema.names)
-        index = SavedPandasIndex(schema, rows, self._target)
-        self.user_notes |= {one: one for one in index.user_notes}
+        index = SavedPandasIndex(schema, rows, self._target, is_wanted=self.load_options.index)
         # `Schema.empty_table` would import pandas, which takes tens of megabytes.
         empty = pa.RecordBatch.from_arrays([pa.nulls(0, one.type) for one in schema], schema=schema)
         yield from index.add_or_drop_index_columns(
@@ -81,18 +81,26 @@ class ArrowToSqliteConverter:
     def batches_from_pandas(self, frame: pd.DataFrame) -> Iterator[ColumnBatch]:
         """Convert a data frame to size-limited batches of SQLite values, and yield at least one.
 
-        Named index levels become columns.
+        The levels of the index become columns, unless it is a range without a name.
         """
+        labels = [_pandas_label_to_column_name(one) for one in frame.columns]
+        is_row_number = type(frame.index).__name__ == "RangeIndex" and frame.index.name is None
         levels = [
-            at for at, name in enumerate(frame.index.names) if name is not None and name not in frame.columns
+            at
+            for at, name in enumerate(
+                frame.index.names if self.load_options.index and not is_row_number else ()
+            )
+            if name is None
+            or not (
+                name in frame.columns and frame.index.get_level_values(at).equals(frame.set_index(name).index)
+            )
         ]
-        names = [str(frame.index.names[at]) for at in levels] + [
-            _pandas_label_to_column_name(one) for one in frame.columns
+        names = [
+            name_index_column(frame.index.names[at], at, frame.index.nlevels, labels, self._target)
+            for at in levels
         ]
+        names += labels
         check_column_names(names)
-        if len(frame) and None in frame.index.names and frame.index.dtype.kind not in "iu":
-            note = "The data frame's index has no name, so it was skipped. Call `reset_index()` to load it."
-            self.user_notes[note] = note
         sample = frame.iloc[:100]
         step = rows_per_batch(
             len(sample), len(names), sum(_series_size_bytes(one) for _, one in sample.items())
@@ -106,7 +114,7 @@ class ArrowToSqliteConverter:
             }
 
     def add_user_note(self, column: str, text: str) -> None:
-        """Record a warning about a column, to show to the user after the load.
+        """Record a message about a column, to show to the user after the load.
 
         `text` continues a sentence that starts with the column's name.
         """
@@ -153,6 +161,8 @@ class ArrowToSqliteConverter:
         """
         try:
             return self._convert_by_arrow_type(name, column)
+        except ParameterError:
+            raise
         except (pa.ArrowException, ValueError, OverflowError) as error:
             raise _unconvertible_column_error(name, error) from error
         except KeyError as error:
@@ -185,7 +195,7 @@ class ArrowToSqliteConverter:
             reals = column.cast(pa.float64())
             if arrow_compute.any(is_nan := arrow_compute.is_nan(reals)).as_py():
                 reals = arrow_compute.if_else(is_nan, None, reals)
-                self.add_user_note(name, "has NULL in place of NaN, which SQLite cannot store.")
+                refuse_nan(name, self.load_options)
             return ColumnValues(ValueKinds.REAL, reals.to_pylist())
         elif kind in (pa.string(), pa.large_string(), pa.string_view()):
             return ColumnValues(ValueKinds.TEXT, column.to_pylist())
@@ -207,10 +217,12 @@ class ArrowToSqliteConverter:
             return self._convert_by_arrow_type(name, _times_to_text(name, column))
         elif (
             _is_float32_list_type(kind)
-            and self._target.target_type_for_column(name, self._load_options) is not TargetColumnType.TEXT
+            and self._target.target_type_for_column(name, self.load_options) is not TargetColumnType.TEXT
         ):
             if any(one.null_count for one in leaf_arrays(column)):
-                self.add_user_note(name, "has vectors with missing elements, which were stored as NaN.")
+                self.load_options.refuse_loss(
+                    name, "has vectors with missing elements", "store NaN for them", "VECTOR"
+                )
             return ColumnValues(ValueKinds.BLOB, [_float32_array_to_blob(one.values) for one in column])
         elif pa.types.is_nested(kind):
             return self._convert_to_json_text(name, column.to_pylist(maps_as_pydicts="strict"))
@@ -219,7 +231,7 @@ class ArrowToSqliteConverter:
     def _convert_decimal_column(self, name: str, column: Any) -> ColumnValues:
         """Convert a decimal column to numbers if SQLite can keep its full precision, and otherwise to text."""
         kind = column.type
-        wanted = self._target.target_type_for_column(name, self._load_options)
+        wanted = self._target.target_type_for_column(name, self.load_options)
         text = column.cast(pa.string())  # Arrow's direct cast to a double can be off by one bit
         if kind.scale == 0 and kind.precision <= _MAX_EXACT_INTEGER_DIGITS:
             return convert_int64_array(text.cast(pa.int64()))
@@ -232,7 +244,7 @@ class ArrowToSqliteConverter:
                 "has decimals that can have more digits than SQLite's numbers, so they were stored as text. "
                 f"To store numbers, pass {column_type_option_hint(name, 'REAL' if kind.scale > 0 else 'INTEGER')}.",
             )
-        elif self._load_options.decimal == "," and wanted in (
+        elif self.load_options.decimal == "," and wanted in (
             TargetColumnType.INTEGER,
             TargetColumnType.REAL,
             TargetColumnType.NUMERIC,
@@ -248,7 +260,7 @@ class ArrowToSqliteConverter:
         first = next((one for one in texts if one not in (None, "[]")), None)
         if (
             first
-            and self._target.target_type_for_column(name, self._load_options) is not TargetColumnType.VECTOR
+            and self._target.target_type_for_column(name, self.load_options) is not TargetColumnType.VECTOR
         ):
             if _JSON_NUMBER_ARRAY_PATTERN.fullmatch(first) and "." in first:
                 self.add_user_note(

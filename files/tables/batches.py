@@ -205,7 +205,7 @@ class RowEncoder:
                 if self.target_table.should_load_column(name)
                 else None
             )
-            self._converters[name] = ColumnConverter(name, wanted) if wanted else None
+            self._converters[name] = ColumnConverter(name, wanted, self._load_options) if wanted else None
         converter = self._converters[name]
         if converter is None:
             return column
@@ -221,7 +221,7 @@ class RowEncoder:
                 )
         existing = self.target_table.column(name)
         if ValueKinds.TEXT in column.value_kinds and existing and existing.converts_numeric_text:
-            converter.warn_about_numeric_text(column.values)
+            converter.refuse_numeric_text(column.values)
         return column
 
     def _encode_chunks(

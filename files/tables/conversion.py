@@ -18,7 +18,12 @@ import msgspec
 
 from raylite.files.tables import notation
 from raylite.files.tables.notes import non_iso_date_warning
-from raylite.files.tables.options import TargetColumnType, column_type_option_hint, quote_for_message
+from raylite.files.tables.options import (
+    TableLoadOptions,
+    TargetColumnType,
+    column_type_option_hint,
+    quote_for_message,
+)
 from raylite.protocol.errors import ParameterError
 from raylite.protocol.query import Value
 
@@ -46,6 +51,7 @@ _NUMBER_PATTERN_BY_DECIMAL_SEPARATOR: Final = {
 _LEADING_ZERO_PATTERN: Final = re.compile(r"[-+]?0\d")
 _SQLITE_NUMBER_PATTERN: Final = re.compile(r"\s*[-+]?(?:\d+\.?\d*|\.\d+)(?:[eE][-+]?\d+)?\s*", re.ASCII)
 """Matches the text that SQLite converts to a number in a column with NUMERIC affinity."""
+_KEEP_AS_TEXT_ADVICE: Final = "To keep the text, load it into a table that declares the column as TEXT."
 _INT64_EXCLUSIVE_MAX: Final = 1 << 63
 _MAX_INT64_DIGITS: Final = 19
 _decode_json_float_list: Final = msgspec.json.Decoder(list[float]).decode
@@ -59,11 +65,13 @@ class ColumnConverter:
     """Converts the source values of one column to the type of the target table's column.
 
     Attributes:
-        user_notes: Warnings about values that were changed or stored with another type, one for each kind of problem.
+        user_notes: Messages about values that were stored in another form, one for each kind.
     """
 
-    def __init__(self, name: str, wanted: TargetColumnType) -> None:
+    def __init__(self, name: str, wanted: TargetColumnType, options: TableLoadOptions) -> None:
         self.name = name
+        self._load_options = options
+        self._allows_loss = options.requested_column_type(name) is not None
         self.target_type = wanted
         self._decimal_separator: str | None = None
         self.user_notes: dict[str, str] = {}
@@ -168,13 +176,18 @@ class ColumnConverter:
             )
         return blob
 
-    def warn_about_numeric_text(self, values: Sequence[Value]) -> None:
-        """Add a note if SQLite will change one of these values, because their column has a numeric affinity."""
+    def refuse_numeric_text(self, values: Sequence[Value]) -> None:
+        """Raise `ParameterError` if SQLite would change one of these values to fit its column's affinity."""
         texts = dict.fromkeys([one for one in values if type(one) is str])
         if changed := next(
             filterfalse(_text_round_trips_as_number, filter(_SQLITE_NUMBER_PATTERN.fullmatch, texts)), ""
         ):
-            self._add_user_note("has a type for which SQLite stores text such as {} as a number.", changed)
+            kind = "INTEGER" if changed.strip().lstrip("+-").isdigit() else "REAL"
+            raise ParameterError(
+                f"column {quote_for_message(self.name)} has a type for which SQLite would store the text "
+                f"{quote_for_message(changed)} as a number",
+                f"To store numbers, pass {column_type_option_hint(self.name, kind)}. {_KEEP_AS_TEXT_ADVICE}",
+            )
 
     def _parse_number(self, value: float | str | bytes) -> int | float | Decimal | None:
         """Parse text as an `int` or a `Decimal`, without rounding. Return a number unchanged.
@@ -190,16 +203,22 @@ class ColumnConverter:
             if self._is_missing_value_marker(text):
                 return None
             raise _TypeMismatchError("is not a number", self._decimal_separator_advice(text))
-        if _LEADING_ZERO_PATTERN.match(text):
-            self._add_user_note("is numeric, so numbers such as {} lost their leading zeros.", value)
+        if not self._allows_loss and _LEADING_ZERO_PATTERN.match(text):
+            self._load_options.refuse_loss(
+                self.name,
+                f"is {self.target_type}, so {quote_for_message(value)} would lose its leading zeros",
+                "drop them",
+                "INTEGER" if self.target_type is TargetColumnType.INTEGER else "REAL",
+                _KEEP_AS_TEXT_ADVICE,
+            )
         if self._decimal_separator:
             text = text.translate(notation.TO_PYTHON_NUMBER_BY_DECIMAL_SEPARATOR[self._decimal_separator])
         return int(text) if len(text) < _MAX_INT64_DIGITS and text.isdigit() else Decimal(text)
 
     def _round_to_real(self, number: float | Decimal, value: Value) -> float:
         real = float(number)
-        if real != number and notation.loses_digits_as_real(str(number)):
-            self.user_notes.setdefault("rounded", rounding_warning_text(self.name, str(value)))
+        if not self._allows_loss and real != number and notation.loses_digits_as_real(str(number)):
+            refuse_rounding(self.name, str(value), self._load_options)
         return real
 
     def _is_missing_value_marker(self, text: str) -> bool:
@@ -244,13 +263,20 @@ def type_mismatch_error(name: str, wanted: TargetColumnType, found: str, advice:
     )
 
 
-def rounding_warning_text(name: str, number: str) -> str:
-    """Return the warning that a column has numbers with more digits than a REAL can keep."""
-    return (
-        f"Column {quote_for_message(name)} has numbers such as {quote_for_message(number)}, "
-        "which were rounded to a REAL of about 16 digits. "
-        f"To keep all digits, use a TEXT column, which {column_type_option_hint(name, 'TEXT')} creates."
+def refuse_rounding(name: str, number: str, options: TableLoadOptions) -> None:
+    """Raise `ParameterError` for a number with more digits than a REAL keeps, unless the caller chose the type."""
+    options.refuse_loss(
+        name,
+        f"has {quote_for_message(number)}, which a REAL would round to about 16 digits",
+        "round it",
+        "REAL",
+        f"To keep all digits, use a TEXT column, which {column_type_option_hint(name, 'TEXT')} creates.",
     )
+
+
+def refuse_nan(name: str, options: TableLoadOptions) -> None:
+    """Raise `ParameterError` for a column that has NaN, unless the caller chose its type."""
+    options.refuse_loss(name, "has NaN, which SQLite cannot store", "store NULL instead", "REAL")
 
 
 def _parse_json_number_array(text: str) -> list[float]:

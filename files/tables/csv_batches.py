@@ -17,11 +17,10 @@ from raylite.files.tables.csv_layout import CsvLayout
 from raylite.files.tables.csv_separators import choose_number_formats
 from raylite.files.tables.csv_types import ColumnProfile
 from raylite.files.tables.formats import Format
-from raylite.files.tables.options import TableLoadOptions, TargetColumnType, quote_for_message
-from raylite.files.tables.target import TargetTable, check_column_count, check_column_names, format_name_list
+from raylite.files.tables.options import TableLoadOptions, TargetColumnType
+from raylite.files.tables.target import TargetTable, check_column_count, check_column_names
 from raylite.files.tables.text_files import TextFile
 from raylite.files.transfers import Step
-from raylite.protocol.errors import ParameterError
 from raylite.runtime.platform.executor import DaemonThreadPoolExecutor
 from raylite.runtime.platform.transfer_files import translate_temp_file_os_errors
 
@@ -29,7 +28,7 @@ from raylite.runtime.platform.transfer_files import translate_temp_file_os_error
 class CsvBatchReader:
     """Reads one CSV or TSV file as batches of rows.
 
-    Messages that tell the user what was assumed about the file are appended to `notes`.
+    Messages that tell the user how the file was read are appended to `notes`.
     """
 
     def __init__(
@@ -50,9 +49,13 @@ class CsvBatchReader:
         """
         layout = self._detect_layout(named)
         with self._file.open() as text:
-            reader = CsvCellReader(LineReader(text, self._file.display_name), layout)
+            reader = CsvCellReader(
+                LineReader(text, self._file.display_name, layout.preamble_line_count), layout
+            )
             if self._load_options.header:
-                names = self._column_names_from_header(reader.read_header(), layout)
+                names = csv_header.column_names_from_header(
+                    reader.read_header(), self._target, self._user_notes
+                )
             else:
                 names = csv_header.names_for_headerless_file(
                     layout.column_count, self._target, self._file.display_name
@@ -64,20 +67,11 @@ class CsvBatchReader:
             ]
             last_row = _profile_columns_and_spool_cells(reader, columns, scratch, self._file.report_progress)
         self._user_notes += choose_number_formats(columns, layout.delimiter, self._load_options.decimal)
-        if quoted := [names[at] for at in sorted(reader.quoted_column_indexes)]:
-            line = reader.first_multiline_row_line_number
-            joined = f", and they join line {line} with the next" if line else ""
-            self._user_notes.append(
-                f"Quotes were removed from fields of {format_name_list(quoted)}{joined}. "
-                "If the file does not quote its fields, pass `quotes=False` or `--no-quotes`."
-            )
         # A file that also has empty fields without quotes tells NULL from empty text.
         has_quoted_nulls = reader.is_every_field_quoted and not reader.has_unquoted_empty_field
-        nullified = sorted(reader.empty_text_column_indexes) if has_quoted_nulls else []
-        if texts := [names[at] for at in nullified if not columns[at].is_numeric]:
+        if has_quoted_nulls and reader.has_quoted_empty_field:
             self._user_notes.append(
-                f'The file quotes even its header and has no other empty fields, so "" was read as NULL in '
-                f"{format_name_list(texts)}."
+                'The file quotes even its header and has no other empty fields, so "" is NULL.'
             )
         if reader.empty_row_count:
             self._user_notes.append(f"Empty rows were skipped: {reader.empty_row_count:,}.")
@@ -85,54 +79,28 @@ class CsvBatchReader:
         yield {column.name: column.convert_cells(pa.nulls(0, pa.string())) for column in columns}
         with pa.OSFile(str(scratch), "rb") as source:
             for block in pa.ipc.open_stream(source):
-                cells = block.columns
-                for at in nullified:
-                    cells[at] = _nullify_empty_text(cells[at])
+                cells = list(map(_nullify_empty_text, block.columns)) if has_quoted_nulls else block.columns
                 yield {one.name: one.convert_cells(part) for one, part in zip(columns, cells, strict=True)}
                 report(Step("converting", source.tell(), source.size()))
         scratch.unlink()
 
     def _detect_layout(self, named: Format | None) -> CsvLayout:
         usual_delimiter = "\t" if named is Format.TSV else ","
-        skipped = self._load_options.skip_lines or 0
+        options = self._load_options
+        name = self._file.display_name
         with self._file.open() as text:
-            lines = LineReader(text, self._file.display_name)
-            lines.skip_lines(skipped)
-            sample = lines.read_sample_lines()
-        if self._load_options.skip_lines is None and self._load_options.delimiter is None:
-            csv_header.reject_pretty_printed_table(sample, self._file.display_name)
-        layout = csv_layout.detect_layout(sample, skipped, self._load_options, usual_delimiter, self._target)
-        if not layout.column_count:
-            raise ParameterError(
-                f"there is nothing to load, because {self._file.display_name} has no header or rows"
-                + (f" after line {skipped}" if skipped else "")
-            )
+            sample = LineReader(text, name, options.skip_lines or 0).next_lines(csv_layout.SAMPLE_CHARACTERS)
+        if options.skip_lines is None and options.delimiter is None:
+            csv_header.reject_pretty_printed_table(sample, name)
+        layout = csv_layout.detect_layout(
+            sample, usual_delimiter, options, self._target, name, self._user_notes
+        )
         check_column_count(layout.column_count)
         if named and not self._load_options.delimiter and (layout.delimiter == "\t") != (named is Format.TSV):
             self._user_notes.append(
                 f"{self._file.display_name} is not {named.upper()}: its fields were split at {layout.delimiter!r}."
             )
-        if layout.runner_up_delimiter:
-            self._user_notes.append(
-                f"Fields were split at {layout.delimiter!r}, although "
-                f"{layout.runner_up_delimiter!r} also fits the first rows. "
-                "Set the delimiter with `delimiter=` or `--delimiter`."
-            )
-        if title := "".join(sample[: layout.preamble_line_count - skipped]).strip():
-            self._user_notes.append(
-                f"The table starts in line {layout.preamble_line_count + 1}. The text "
-                f"above it was skipped: {quote_for_message(title)}. "
-                "If that text belongs to the table, pass `skip_lines=0` or `--skip-lines 0`."
-            )
         return layout
-
-    def _column_names_from_header(self, header: Sequence[str], layout: CsvLayout) -> list[str]:
-        """Return a distinct name for each column."""
-        if self._load_options.skip_lines is None and not self._target.column(header[0].strip()):
-            self._user_notes += csv_header.check_header_is_not_data(
-                layout, self._target, self._file.display_name
-            )
-        return csv_header.column_names_from_header(header, self._target, self._user_notes)
 
     def _target_column_type(self, name: str) -> TargetColumnType | None:
         return (

@@ -1,17 +1,18 @@
-"""Chooses the column names of a CSV file or an Excel sheet.
+"""Find the header of a CSV file or an Excel sheet, and choose the column names.
 
-A first row that holds data is refused, because a load would lose it.
+A row is skipped as a title, or taken for the header, only if it cannot well be anything else.
 """
 
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Sequence
 from itertools import pairwise
-from typing import Final
+from typing import Final, NamedTuple
 
-from raylite.files.tables.csv_layout import CsvLayout, is_number
-from raylite.files.tables.options import quote_for_message
+from raylite.files.tables.notation import NULL_MARKER_PATTERN
+from raylite.files.tables.options import TableLoadOptions, quote_for_message
 from raylite.files.tables.target import TargetTable
 from raylite.protocol.errors import ParameterError
 from raylite.protocol.features.table_load import casefold_identifier
@@ -19,6 +20,7 @@ from raylite.protocol.features.table_load import casefold_identifier
 _DECIMAL_NUMBER_PATTERN: Final = re.compile(r"-?\d+[.,]\d+")
 _YEAR_PATTERN: Final = re.compile(r"(?:1[89]|2[01])\d\d")
 _NUMBER_PATTERN: Final = re.compile(r"[-+]?\d+(?:[.,]\d+)*")
+_ANY_NUMBER_PATTERN: Final = re.compile(r"\s*[-+]?\d[\d.,]*\s*")
 _EMAIL_URL_BOOL_OR_UUID_PATTERN: Final = re.compile(
     r"(?P<email>\S+@\S+\.\w+)|(?P<url>https?://\S+)|(?P<boolean>true|false)"
     r"|(?P<uuid>[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12})",
@@ -30,57 +32,178 @@ _NAME_EQUALS_VALUE_LINE_PATTERN: Final = re.compile(r" *[^,;\t|=]+ = ")
 _TOTALS_ROW_LABEL_PATTERN: Final = re.compile(
     r"\s*(?:(?:grand |sub)?totals?|sum|summe|gesamt)\s*:?\s*", re.IGNORECASE
 )
-_NO_HEADER_ADVICE: Final = "If the file has no header, pass `header=False` or `--no-header`."
-_TITLE_ADVICE: Final = (
-    "If it is a title, pass the number of lines above the header as `skip_lines=N` or `--skip-lines N`."
-)
 _FOOTNOTE_PATTERN: Final = re.compile(r"\s*\S+\s+\S+\s+\S")
 """Text of at least three words."""
 
 
-def check_header_is_not_data(layout: CsvLayout, target: TargetTable, file: str) -> list[str]:
-    """Raise `ParameterError` if the header row looks like data. If it may be data or a title, return a warning."""
-    header, *rows = (
-        [cell.strip()[:_MAX_SAMPLED_CELL_CHARACTERS] for cell in row[: layout.column_count]]
-        for row in layout.sample_rows
-    )
-    columns = [[row[at] for row in rows if at < len(row) and row[at]] for at in range(len(header))]
-    alike = [
-        name for name, cells in zip(header, columns, strict=True) if _header_cell_looks_like_data(name, cells)
-    ]
-    line = layout.preamble_line_count + 1
-    text = quote_for_message(layout.delimiter.join(header))
-    may_be_title = 2 * header[1:].count("") >= len(header)
-    if (
-        is_number(header[0])
-        or any(map(_DECIMAL_NUMBER_PATTERN.fullmatch, header))
-        or not _are_years_or_ascending_numbers(alike)
-    ):
+class SampleRow(NamedTuple):
+    """One of the first rows of a file, which is not empty. `line_index` is the number of lines above it."""
+
+    line_index: int
+    cells: list[str]
+
+    @property
+    def filled_columns(self) -> set[int]:
+        return {at for at, cell in enumerate(self.cells) if cell.strip()}
+
+    @property
+    def has_space_after_delimiters(self) -> bool:
+        rest = [cell for cell in self.cells[1:] if cell]
+        return bool(rest) and all(cell.startswith(" ") for cell in rest)
+
+    def names_columns_of(self, target: TargetTable) -> bool:
+        """Return whether every cell that is not blank is the name of a column of the table."""
+        return all(target.column(cell) or target.column(cell.strip()) for cell in self.cells if cell.strip())
+
+
+def is_number(cell: str) -> bool:
+    """Return whether a cell looks like a number in any notation."""
+    return _ANY_NUMBER_PATTERN.fullmatch(cell) is not None
+
+
+def usual_width(rows: Sequence[SampleRow]) -> int:
+    """Return the number of cells that the rows of the table have, whatever is above it."""
+    return Counter(len(row.cells) for row in reversed(_lower_rows(rows))).most_common(1)[0][0]
+
+
+def find_header(
+    rows: Sequence[SampleRow],
+    options: TableLoadOptions,
+    target: TargetTable,
+    file: str,
+    notes: list[str],
+    *,
+    may_be_one_column: bool = False,
+) -> int:
+    """Return the index in `rows` of the header, or 0 if there is none. A skipped title is quoted in `notes`.
+
+    `may_be_one_column` says that the delimiter could also be part of the values.
+
+    Raises:
+        ParameterError: That row may be data or a title.
+    """
+    if options.skip_lines is not None or not options.header:
+        return 0
+    at = count_title_rows(rows, options, target, may_be_one_column=may_be_one_column)
+    header = rows[at]
+    if not header.names_columns_of(target) and (doubt := _find_doubt_about_header(rows[at:])):
+        text = ", ".join(cell.strip() for cell in header.cells if cell.strip())
         raise ParameterError(
-            f"line {line} of {file} looks like data, not like column names: {text}",
-            (f"{_TITLE_ADVICE} " if may_be_title else "")
-            + f"{_NO_HEADER_ADVICE} If that line is the header, "
-            f"pass `skip_lines={layout.preamble_line_count}` or `--skip-lines {layout.preamble_line_count}`.",
+            f"line {header.line_index + 1} of {file} {doubt}: {quote_for_message(text)}",
+            f"If that line is the header, pass `skip_lines={header.line_index}` or `--skip-lines {header.line_index}`. "
+            "If another is, pass the number of lines above it. "
+            "If the file has no header, pass `header=False` or `--no-header`.",
         )
-    if may_be_title:
-        few_names = f"names only {sum(map(bool, header))} of the {len(header)} columns"
-        if target.columns and header[0] and not target.column(layout.sample_rows[0][0]):
-            raise ParameterError(
-                f"line {line} of {file} {few_names}, and table {quote_for_message(target.table_name)} "
-                f"has other names: {text}",
-                f"{_TITLE_ADVICE} {_NO_HEADER_ADVICE}",
-            )
-        return [
-            f"Line {line} was read as the header, although it {few_names}. {_TITLE_ADVICE} {_NO_HEADER_ADVICE}"
-        ]
-    if header in rows:
-        return [f"Row {rows.index(header) + 1} repeats the header, and was loaded like any row."]
-    if doubtful := alike or [name for name, cells in zip(header, columns, strict=True) if name in cells]:
-        return [
-            f"Line {line} was read as the header, although {quote_for_message(doubtful[0])} "
-            f"looks like a value. {_NO_HEADER_ADVICE}"
-        ]
-    return []
+    if at:
+        title = " ".join(cell.strip() for row in rows[:at] for cell in row.cells if cell.strip())
+        notes.append(
+            f"The table starts in line {header.line_index + 1}, below the title {quote_for_message(title)}."
+        )
+    if header.cells in (body := [row.cells for row in rows[at + 1 :]]):
+        notes.append(f"Row {body.index(header.cells) + 1} repeats the header, and was loaded like any row.")
+    return at
+
+
+def count_title_rows(
+    rows: Sequence[SampleRow],
+    options: TableLoadOptions,
+    target: TargetTable,
+    *,
+    may_be_one_column: bool = False,
+) -> int:
+    """Return the number of rows above the header that are clearly a title or comments. If in doubt, return 0."""
+    if options.skip_lines is not None or not options.header:
+        return 0
+    width = usual_width(rows)
+    columns = set[int]().union(*[row.filled_columns for row in _lower_rows(rows) if len(row.cells) == width])
+
+    def is_prose(row: SampleRow) -> bool:
+        return row.has_space_after_delimiters and not rows[-1].has_space_after_delimiters
+
+    def is_comment(row: SampleRow) -> bool:
+        return row.cells[0].startswith("#") and (len(row.cells) != width or is_prose(row))
+
+    def spans_table(row: SampleRow) -> bool:  # pandas and R leave the name of the first column empty
+        return row.filled_columns >= columns - {0} and max(row.filled_columns) < width and not is_comment(row)
+
+    at = next((at for at, row in enumerate(rows) if spans_table(row)), 0)
+    if not at or is_number(rows[at].cells[0]):
+        return 0
+    last_gap = max(_indexes_below_gaps(rows[: at + 2]) - {at + 1}, default=0)
+    for number, row in enumerate(rows[:at]):
+        is_sentence = is_prose(row) and len(row.cells) != width
+        if len(row.filled_columns) > (2 if number < last_gap else 1) and not (is_comment(row) or is_sentence):
+            return 0
+    above = rows[at - 1]
+    is_padded = len(above.cells) == width
+    is_clear = (
+        rows[at].names_columns_of(target)
+        or _has_words_above_numbers(rows[at:])
+        or last_gap == at
+        or (is_comment(above) and not is_padded)
+        or (
+            len(columns) > 2
+            and len(above.filled_columns) == 1
+            and (is_padded or not (may_be_one_column or rows[at].has_space_after_delimiters))
+        )
+    )
+    return at if is_clear and not rows[0].names_columns_of(target) else 0
+
+
+def _lower_rows(rows: Sequence[SampleRow]) -> Sequence[SampleRow]:
+    rows = [row for row in rows if not row.cells[0].startswith(("# ", "##")) and row.cells != ["#"]] or rows
+    return rows[len(rows) // 2 :]
+
+
+def _indexes_below_gaps(rows: Sequence[SampleRow]) -> set[int]:
+    """Return the indexes of the rows below an empty line. Some files have one below every row, which means nothing."""
+    steps = [below.line_index - above.line_index for above, below in pairwise(rows)]
+    return {at for at, step in enumerate(steps, 1) if step > min(steps)}
+
+
+def _has_words_above_numbers(rows: Sequence[SampleRow]) -> bool:
+    """Return whether the first row has no numbers, and names a column that has only numbers."""
+    names, columns = _names_and_columns(rows)
+    return not any(map(is_number, names)) and any(
+        name and not re.fullmatch(NULL_MARKER_PATTERN, name) and cells and all(map(is_number, cells))
+        for name, cells in zip(names, columns, strict=True)
+    )
+
+
+def _names_and_columns(rows: Sequence[SampleRow]) -> tuple[list[str], list[list[str]]]:
+    """Return the cells of the first row, and the cells below each that are not blank. Unused columns are left out."""
+    used = sorted(set[int]().union(*[row.filled_columns for row in rows]) & set(range(len(rows[0].cells))))
+    columns = [
+        [row.cells[at].strip()[:_MAX_SAMPLED_CELL_CHARACTERS] for row in rows if at < len(row.cells)]
+        for at in used
+    ]
+    return [one[0] for one in columns], [list(filter(None, one[1:])) for one in columns]
+
+
+def _find_doubt_about_header(rows: Sequence[SampleRow]) -> str:
+    """Return why the first row may not be the header, or "" if there is no reason."""
+    names, columns = _names_and_columns(rows)
+    if (
+        is_number(names[0])
+        or any(map(_DECIMAL_NUMBER_PATTERN.fullmatch, names))
+        or any(map(_header_cell_looks_like_data, names, columns))
+    ):
+        return "looks like data, not like column names"
+    if rows[0].cells not in [row.cells for row in rows[1:]]:
+        for name, cells in zip(names, columns, strict=True):
+            if name in cells:
+                return f"may be data, because {quote_for_message(name)} is also a value below it"
+    if 2 * names[1:].count("") >= len(names):
+        return f"names only {sum(map(bool, names))} of the {len(names)} columns"
+    if len(rows) < 3 or any(map(is_number, rows[1].cells)):
+        return ""
+    if (
+        (len(names) == 1 and 1 in _indexes_below_gaps(rows))
+        or (rows[0].has_space_after_delimiters and not rows[1].has_space_after_delimiters)
+        or (names[0].startswith("#") and names[0] != "#" and _has_words_above_numbers(rows[1:]))
+    ):
+        return "may be a title or the header"
+    return ""
 
 
 def column_names_from_header(header: Sequence[str], target: TargetTable, notes: list[str]) -> list[str]:
@@ -148,6 +271,8 @@ def reject_pretty_printed_table(lines: Sequence[str], file: str) -> None:
 
 def _header_cell_looks_like_data(name: str, cells: Sequence[str]) -> bool:
     """Return whether a header cell looks like data: it has the same pattern as most cells below it."""
+    if _YEAR_PATTERN.fullmatch(name) and not all(map(_YEAR_PATTERN.fullmatch, cells)):
+        return False  # a table with a column for each year
     form = _classify_cell_format(name)
     return bool(form) and 2 * sum(_classify_cell_format(cell) == form for cell in cells) > len(cells)
 
@@ -158,11 +283,3 @@ def _classify_cell_format(cell: str) -> str:
         return kind.lastgroup or ""
     form, numbers = _NUMBER_PATTERN.subn("0", cell)
     return form if numbers else ""
-
-
-def _are_years_or_ascending_numbers(names: Sequence[str]) -> bool:
-    """Return whether header cells are all years or ascending numbers, and so are plausible as column names."""
-    if all(map(_YEAR_PATTERN.fullmatch, names)):
-        return True
-    is_series = len(names) > 2 and all(map(str.isdecimal, names))
-    return is_series and all(int(one) < int(other) for one, other in pairwise(names))

@@ -1,6 +1,6 @@
 """Decide whether the points and commas in the numbers of a CSV file mark fractions or thousands.
 
-A number such as 1,234 has two readings. The other columns, the column's type and the delimiter decide between them.
+A number such as 1,234 has two readings. The other columns or the delimiter decide between them, or else the user must.
 """
 
 from __future__ import annotations
@@ -15,19 +15,18 @@ from raylite.files.tables.csv_types import (
     NumberFormat,
 )
 from raylite.files.tables.notation import SET_DECIMAL_SEPARATOR_ADVICE
-from raylite.files.tables.options import TargetColumnType, quote_for_message
+from raylite.files.tables.options import quote_for_message
 from raylite.protocol.errors import ParameterError
 
 _USER_NOTE_BY_NUMBER_FORMAT: Final = {
     NumberFormat.DECIMAL_COMMA: "Commas were read as decimal separators",
-    NumberFormat.DECIMAL_POINT: "Points were read as decimal separators, not as separators of thousands,",
     NumberFormat.INTEGER_IN_DECIMAL_POINT_LOCALE: "Digits were read as groups of thousands",
     NumberFormat.INTEGER_IN_DECIMAL_COMMA_LOCALE: "Digits were read as groups of thousands",
 }
 
 
 def choose_number_formats(columns: Sequence[ColumnProfile], delimiter: str, decimal: str | None) -> list[str]:
-    """Set each CSV column's `chosen_number_format`, and return messages that tell the user what was assumed.
+    """Set each CSV column's `chosen_number_format`, and return messages that tell the user how it was read.
 
     Raise `ParameterError` if nothing shows whether a separator, as in 1,234, marks thousands or a fraction.
     """
@@ -46,13 +45,14 @@ def choose_number_formats(columns: Sequence[ColumnProfile], delimiter: str, deci
                 if is_settled
                 else _usable_number_formats(column, delimiter, proven_by_file)
             )
-            column.chosen_number_format = next((one for one in NumberFormat if one in usable), None)
-            if column.chosen_number_format is None:
+            if not usable:
                 notes.append(
                     f"Column {quote_for_message(column.name)} is TEXT, because "
                     f"{column.non_integer_example}. {SET_DECIMAL_SEPARATOR_ADVICE}"
                 )
-            elif not is_settled and _is_number_format_guessed(column, proven_by_file):
+                continue
+            column.set_number_format(next(one for one in NumberFormat if one in usable))
+            if not is_settled and column.chosen_number_format not in (None, NumberFormat.DECIMAL_POINT):
                 assumed.setdefault(_USER_NOTE_BY_NUMBER_FORMAT[column.chosen_number_format], []).append(
                     quote_for_message(column.name)
                 )
@@ -102,28 +102,11 @@ def _usable_number_formats(
         return with_point
     if proven_by_file == {","} and (delimiter != "," or column.cells_with_comma_count):
         return with_comma
-    if (
-        column.target_type is TargetColumnType.INTEGER
-        and not proven_by_file
-        and (delimiter != "," or column.cells_with_comma_count)
-    ):
-        if column.has_nonzero_digits_after_separator and column.may_be_integers:
-            return column.possible_number_formats - {NumberFormat.DECIMAL_POINT, NumberFormat.DECIMAL_COMMA}
-    elif column.has_cell_with_period and delimiter != ";" and "," not in proven_by_file:
+    # Programs that write decimal commas do not separate fields by commas.
+    if column.has_cell_with_period and delimiter == "," and "," not in proven_by_file:
         return with_point
     raise ParameterError(
         f"column {quote_for_message(column.name)} is ambiguous: {column.non_integer_example}, "
         "in which the separator can mark thousands or a fraction",
         SET_DECIMAL_SEPARATOR_ADVICE,
-    )
-
-
-def _is_number_format_guessed(column: ColumnProfile, proven_by_file: set[str]) -> bool:
-    """Return whether to tell the user which number format was assumed for a column.
-
-    Every format is reported, except the decimal point format if no cell has a point or if "." is in
-    `proven_by_file`, the decimal separators that the file's columns use unambiguously.
-    """
-    return column.chosen_number_format is not NumberFormat.DECIMAL_POINT or (
-        column.has_cell_with_period and "." not in proven_by_file
     )

@@ -1,7 +1,7 @@
 """Choose the type of each CSV column from all of its cells, and convert the cells.
 
 A column becomes numeric only if every cell is a number in one notation. Digits that identify something rather than
-count it, such as 01234 or +4930123456, stay text.
+count it, such as 01234, +4930123456 or 1.10 beside 1.9, stay text. So do numbers that a REAL would round.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import pyarrow as pa
 
 from raylite.files.tables.arrow_batches import arrow_compute, convert_int64_array
 from raylite.files.tables.batches import ColumnValues, ValueKinds
-from raylite.files.tables.conversion import rounding_warning_text, type_mismatch_error
+from raylite.files.tables.conversion import type_mismatch_error
 from raylite.files.tables.notation import (
     HEX_BLOB_PATTERN,
     NULL_MARKER_PATTERN,
@@ -33,7 +33,7 @@ _LEADING_ZERO_PATTERN: Final = r"^-?0\d"
 _NUMBER_LIKE_PATTERN: Final = r"^(?:[$€£¥] ?)?[-+(]?\p{Nd}[\p{Nd}.,．]*(?:[)-]| ?[%$€£¥]| \pL{1,3})?$"
 _DIGITS_WITH_EXPONENT_PATTERN: Final = r"^\d+(?:[eE]\d+)?$"
 _IPV4_PATTERN: Final = r"^(?:(?:25[0-5]|2[0-4]\d|1?\d?\d)\.){3}(?:25[0-5]|2[0-4]\d|1?\d?\d)$"
-_INTEGER_OR_ZERO_FRACTION_PATTERN: Final = r"^[-+]?\d+(?:[.,]000)?$"
+_VERSION_PATTERN: Final = r"^\d{1,4}\.[1-9]\d?0$"
 _POSSIBLE_PRECISION_LOSS_PATTERN: Final = r"^[-+]?[^eE]{16}|[eE][-+]?\d{3}"
 _NUMERIC_TYPES: Final = (TargetColumnType.INTEGER, TargetColumnType.REAL, TargetColumnType.NUMERIC)
 
@@ -97,10 +97,9 @@ class ColumnProfile:
         self.non_null_cell_count = self.cells_with_comma_count = self._row_count = self._missing_count = (
             self._number_like_count
         ) = 0
-        self.has_cell_with_period = self.has_nonzero_digits_after_separator = self._has_one_decimal = False
-        self._has_minus_sign = self._has_plus_sign = self._has_leading_zero = self._has_huge_integer = (
-            self._overflows_int64
-        ) = False
+        self.has_cell_with_period = False
+        self._fewest_decimals = 3
+        self._has_minus_sign = self._has_plus_sign = self._has_leading_zero = self._overflows_int64 = False
         self._may_be_ids = self._may_be_ip_addresses = True
         self._length_range: set[int] = set()
         self._first_cell = self._version_example = ""
@@ -170,15 +169,7 @@ class ColumnProfile:
             self._may_be_ip_addresses = self._may_be_ip_addresses and _all_cells_match_pattern(
                 cleaned, _IPV4_PATTERN
             )
-            self.has_nonzero_digits_after_separator = (
-                self.has_nonzero_digits_after_separator
-                or not _all_cells_match_pattern(cleaned, _INTEGER_OR_ZERO_FRACTION_PATTERN)
-            )
-        if (
-            self.target_type is None
-            and self.has_cell_with_period
-            and not (self._version_example and self._has_one_decimal)
-        ):
+        if self.target_type is None and self.has_cell_with_period and not self._may_be_versions:
             self._detect_version_numbers(cleaned)
         self._may_be_ids = self._may_be_ids and (
             _are_all_cells_digits(cleaned) or _all_cells_match_pattern(cleaned, _DIGITS_WITH_EXPONENT_PATTERN)
@@ -199,11 +190,20 @@ class ColumnProfile:
 
         Ordinary decimals would have a fixed number of places (1.10, 1.90) or no trailing zeros (1.1, 1.9).
         """
-        if not self._version_example:
+        if len(self._version_example.partition(".")[2]) < 3:
             zeros = cleaned.filter(arrow_compute.ends_with(cleaned, "0"))
-            found = zeros.filter(arrow_compute.match_substring_regex(zeros, r"^\d{1,4}\.[1-9]0$"))
-            self._version_example = found[0].as_py() if len(found) else ""
-        self._has_one_decimal = self._has_one_decimal or _any_true(arrow_compute.match_like(cleaned, "%._"))
+            found = zeros.filter(arrow_compute.match_substring_regex(zeros, _VERSION_PATTERN))
+            self._version_example = max(
+                [self._version_example, *found.unique().to_pylist()],
+                key=lambda one: len(one.partition(".")[2]),
+            )
+        for decimals in range(self._fewest_decimals - 1, 0, -1):
+            if _any_true(arrow_compute.match_substring_regex(cleaned, rf"\.\d{{{decimals}}}$")):
+                self._fewest_decimals = decimals
+
+    @property
+    def _may_be_versions(self) -> bool:
+        return len(self._version_example.partition(".")[2]) > self._fewest_decimals
 
     def _record_precision_loss(self, cell: str) -> None:
         """Record whether a long number would lose digits as a REAL or overflow an INTEGER."""
@@ -214,9 +214,8 @@ class ColumnProfile:
         ):
             digits = re.sub(r"\D", "", cell).lstrip("0")
             number = int(digits[:20] or 0)
-            self._has_huge_integer = self._has_huge_integer or float(number) != number
             self._overflows_int64 = self._overflows_int64 or number > (1 << 63) - (cell[0] != "-")
-            if self._has_huge_integer and not self._first_lossy_cell:
+            if float(number) != number and not self._first_lossy_cell:
                 self._first_lossy_cell = cell
         elif not self._first_lossy_cell:
             decimal = "." if NumberFormat.DECIMAL_POINT in self.possible_number_formats else ","
@@ -250,10 +249,13 @@ class ColumnProfile:
         """Whether to load the column as numbers: the target type requires it, or no cell would lose information."""
         if self.must_be_numeric or not self.possible_number_formats - {NumberFormat.HEX_BLOB}:
             return self.must_be_numeric
-        is_too_long = self._overflows_int64 or (self._has_huge_integer and not self.may_be_integers)
         is_phone_number = self.may_be_integers and self._has_plus_sign and not self._has_minus_sign
         return self.non_null_cell_count > 0 and not (
-            self._has_leading_zero or is_too_long or is_phone_number or self._may_be_ids_or_ip_addresses
+            self._has_leading_zero
+            or self._overflows_int64
+            or is_phone_number
+            or self._may_be_ids_or_ip_addresses
+            or self._may_be_versions
         )
 
     @property
@@ -263,8 +265,14 @@ class ColumnProfile:
             self._may_be_ip_addresses or self._may_be_ids
         )
 
+    def set_number_format(self, chosen: NumberFormat) -> None:
+        """Read the cells in this format, unless that would round one and the column may be text."""
+        self.chosen_number_format = chosen
+        if self._first_lossy_cell and not (self.has_integer_format or self.must_be_numeric):
+            self.chosen_number_format = None
+
     def user_notes(self) -> Iterator[str]:
-        """Yield messages that tell the user how the column's type was chosen and which values were changed."""
+        """Yield messages that tell the user how the column's type was chosen."""
         name = quote_for_message(self.name)
         if self.chosen_number_format is NumberFormat.HEX_BLOB:
             yield (
@@ -274,13 +282,6 @@ class ColumnProfile:
         elif self.chosen_number_format is not None and not self._needs_per_value_conversion:
             if self._missing_count:
                 yield f"Column {name} has NULL in place of NA or a similar marker."
-            if self._version_example and self._has_one_decimal:
-                yield (
-                    f"Column {name} has {quote_for_message(self._version_example)}, which lost its zero. "
-                    f"If it is a version, pass {column_type_option_hint(self.name, 'TEXT')}."
-                )
-            if self._first_lossy_cell and not self.has_integer_format:
-                yield rounding_warning_text(self.name, self._first_lossy_cell)
         elif self.target_type is not None:
             return
         elif note := non_iso_date_warning(self.name, self._first_cell) or boolean_text_warning(
@@ -293,17 +294,28 @@ class ColumnProfile:
             and 2 * self._number_like_count >= self.non_null_cell_count
         ):
             yield f"Column {name} is TEXT, because {self._non_numeric}."
-        elif self._may_be_ids_or_ip_addresses and not self._has_leading_zero:
+        elif (
+            self.possible_number_formats
+            and not self._has_leading_zero
+            and (reason := self._reason_for_text())
+        ):
             yield (
-                f"Column {name} is TEXT, because {self.non_integer_example}, which may be a code. "
+                f"Column {name} is TEXT, because {reason}. "
                 f"To read numbers, pass {column_type_option_hint(self.name, 'REAL')}."
             )
+
+    def _reason_for_text(self) -> str:
+        if self._may_be_ids_or_ip_addresses:
+            return f"{self.non_integer_example}, which may be a code"
+        if self._may_be_versions:
+            return f"{quote_for_message(self._version_example)} may be a version"
+        return self._first_lossy_cell and f"a REAL would round {quote_for_message(self._first_lossy_cell)}"
 
     @property
     def _needs_per_value_conversion(self) -> bool:
         """Whether the cells must be converted one by one by `ColumnConverter`, instead of in bulk by Arrow.
 
-        That is so if the target column is numeric and a cell may need a warning or an error: it has a leading
+        That is so if the target column is numeric and a cell may have to be refused: it has a leading
         zero, too many digits, or a fraction in an INTEGER column.
         """
         may_have_fraction = self.target_type is TargetColumnType.INTEGER and not self.has_integer_format

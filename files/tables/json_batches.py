@@ -19,11 +19,16 @@ from raylite.files.tables.batches import (
     ColumnValues,
     ValueKinds,
 )
-from raylite.files.tables.conversion import rounding_warning_text, type_mismatch_error
+from raylite.files.tables.conversion import refuse_nan, refuse_rounding, type_mismatch_error
 from raylite.files.tables.json_envelopes import JsonObject, extract_rows_from_envelope
-from raylite.files.tables.notation import MAX_REAL_SIGNIFICANT_DIGITS, loses_digits_as_real
+from raylite.files.tables.notation import MAX_EXACT_REAL_DIGITS, loses_digits_as_real
 from raylite.files.tables.notes import hex_or_base64_text_warning, non_iso_date_warning
-from raylite.files.tables.options import TableLoadOptions, TargetColumnType, quote_for_message
+from raylite.files.tables.options import (
+    TableLoadOptions,
+    TargetColumnType,
+    column_type_option_hint,
+    quote_for_message,
+)
 from raylite.files.tables.target import TargetTable, check_column_count, check_column_names
 from raylite.files.tables.text_files import TextFile, check_empty_row_limit
 from raylite.protocol import limits
@@ -249,7 +254,7 @@ class _ColumnBatchBuilder:
             check_column_count(len(self._folded_columns) + 1)
             wanted = self._target.target_type_for_column(key, self._load_options)
             column = self._folded_columns[casefold_identifier(key)] = _JsonColumnDecoder(
-                key, wanted, self._user_notes
+                key, wanted, self._load_options, self._user_notes
             )
         self._decoders[key] = column
         return column
@@ -271,12 +276,15 @@ class _ColumnBatchBuilder:
 class _JsonColumnDecoder:
     """Decodes the JSON values of one column. `RowEncoder` then converts them to the column's type."""
 
-    def __init__(self, name: str, wanted: TargetColumnType | None, notes: list[str]) -> None:
+    def __init__(
+        self, name: str, wanted: TargetColumnType | None, options: TableLoadOptions, notes: list[str]
+    ) -> None:
+        self._load_options = options
         self.name = name
         self._target_type = wanted
         self._user_notes = notes
         self._has_seen_value = False
-        self._noted_problems: set[str] = set()
+        self._has_large_integers = False
         self._has_encoded_blobs: bool | None = None
 
     def convert(self, found: list[Any], first_row: int) -> ColumnValues:
@@ -292,7 +300,7 @@ class _JsonColumnDecoder:
         types = set(map(type, found))
         if float in types and any(type(one) is float and math.isnan(one) for one in found):
             found = [None if type(one) is float and math.isnan(one) else one for one in found]
-            self._note_once("NaN", f"Column {quote_for_message(self.name)} has NULL in place of NaN.")
+            refuse_nan(self.name, self._load_options)
         if msgspec.Raw in types:
             found = self._decode_numbers(found)
         if (
@@ -300,11 +308,12 @@ class _JsonColumnDecoder:
             and ValueKinds.LARGE_INTEGER not in (values := ColumnValues.from_values(found)).value_kinds
         ):
             return values
-        if self._target_type is None and any(type(one) is int and one not in INT64_RANGE for one in found):
-            self._note_once(
-                "large",
-                f"Column {quote_for_message(self.name)} has integers beyond 64 bits, which were stored as text.",
-            )
+        if not self._has_large_integers and any(type(one) is int and one not in INT64_RANGE for one in found):
+            self._has_large_integers = True
+            if self._target_type is None:
+                self._user_notes.append(
+                    f"Column {quote_for_message(self.name)} has integers beyond 64 bits, which were stored as text."
+                )
         try:
             return ColumnValues.from_values([_to_sqlite_value(one) for one in found])
         except (UnicodeError, RecursionError):
@@ -325,18 +334,11 @@ class _JsonColumnDecoder:
             if self._target_type in (TargetColumnType.INTEGER, TargetColumnType.NUMERIC):
                 found = [_long_whole_number_to_int(one) if type(one) is msgspec.Raw else one for one in found]
             texts = (_raw_json_number_to_text(one) for one in found if type(one) is msgspec.Raw)
-            if "rounded" not in self._noted_problems and (
-                rounded := next(filter(loses_digits_as_real, texts), "")
-            ):
-                self._note_once("rounded", rounding_warning_text(self.name, rounded))
+            if rounded := next(filter(loses_digits_as_real, texts), ""):
+                refuse_rounding(self.name, rounded, self._load_options)
         elif len(numbers) == len(found):
             return reals
         return [float(one) if type(one) is msgspec.Raw else one for one in found]
-
-    def _note_once(self, problem: str, note: str) -> None:
-        if problem not in self._noted_problems:
-            self._noted_problems.add(problem)
-            self._user_notes.append(note)
 
     def _decode_blobs(self, found: list[Any], first_row: int, wanted: TargetColumnType) -> list[Any]:
         """Decode BLOBs written as base64, as the CLI prints them, or as arrays of bytes, as the HTTP API sends them.
@@ -366,6 +368,10 @@ class _JsonColumnDecoder:
                 raise type_mismatch_error(
                     self.name, wanted, problem, "Write hexadecimal BLOBs as \\x00ff or X'00ff'."
                 )
+            if all(isinstance(found[at], str) and found[at].isalpha() for at in present):
+                problem = f"has {quote_for_message(found[present[0]])}, which can be a word or base64"
+                advice = f"To store the text, pass {column_type_option_hint(self.name, 'TEXT')}."
+                self._load_options.refuse_loss(self.name, problem, "decode it", wanted, advice)
             self._has_encoded_blobs = True
             notation = "base64" if isinstance(found[present[0]], str) else "lists of bytes"
             self._user_notes.append(
@@ -392,7 +398,7 @@ def _long_whole_number_to_int(number: msgspec.Raw) -> int | msgspec.Raw:
 
     Return any other raw JSON number unchanged.
     """
-    if len(number) <= MAX_REAL_SIGNIFICANT_DIGITS:
+    if len(number) <= MAX_EXACT_REAL_DIGITS:
         return number
     whole, _, fraction = _raw_json_number_to_text(number).partition(".")
     return (

@@ -12,7 +12,6 @@ from raylite.protocol.errors import ParameterError
 
 JsonObject = dict[str, Any]
 
-_COMMON_ROW_ARRAY_KEYS: Final = frozenset({"data", "items", "records", "result", "results", "rows"})
 _CLOUDFLARE_D1_RESULT_KEYS: Final = frozenset({"results", "success", "meta"})
 _MAX_ROW_ARRAY_SEARCH_DEPTH: Final = 3
 _LOAD_AS_ONE_ROW_ADVICE: Final = "To load the object as one row, pass `kind='jsonl'` or `--format jsonl`."
@@ -27,7 +26,7 @@ def extract_rows_from_envelope(
         records: The file's top-level JSON objects.
         target: The table to load. A key that names one of its columns is never taken for an envelope.
         key: The key that holds the rows in each object, if the caller chose one.
-        notes: Receives messages that tell the user where the rows were assumed to be.
+        notes: Receives messages that tell the user where the rows were.
         is_object: Whether the file is a JSON document that starts with an object.
     """
     if key is not None:
@@ -60,22 +59,32 @@ def _find_rows_in_wrapper_object(
 ) -> list[JsonObject]:
     is_row = all(map(target.column, document))
     arrays = {} if is_row else dict(_find_object_arrays(document, _MAX_ROW_ARRAY_SEARCH_DEPTH))
-    usual = [key for key in arrays if key in _COMMON_ROW_ARRAY_KEYS or len(document) == 1 == len(arrays)]
-    filled = [key for key, rows in arrays.items() if rows]
-    keys = [key for key in usual if key in filled] or filled or usual[:1]
-    if len(keys) > 1:
-        raise ParameterError(
-            f"the file's object has several arrays of objects: {format_name_list(keys)}",
-            f"Choose one with `key=` or `--key`. {_LOAD_AS_ONE_ROW_ADVICE}",
-        )
+    keys = [key for key, rows in arrays.items() if rows]
+    if not keys:  # an empty page of an API, or a row that has an empty list
+        keys = [key for key in arrays if not _has_other_data(document, arrays[key])][:1]
     if not keys:
         notes.append("The file holds a single object, which was loaded as one row.")
         return [document]
-    notes.append(
-        f"The rows were taken from the key {quote_for_message(keys[0])}, and other "
-        f"keys were ignored. {_LOAD_AS_ONE_ROW_ADVICE}"
-    )
+    if _has_other_data(document, arrays[keys[0]]):
+        raise ParameterError(
+            f"the file's object has rows in {format_name_list(keys)}, but no single array has all its data",
+            f"To load only one array, pass its key, as in `key={quote_for_message(keys[0])}` or `--key`. "
+            + _LOAD_AS_ONE_ROW_ADVICE,
+        )
+    notes.append(f"The rows were taken from the key {quote_for_message(keys[0])}.")
     return arrays[keys[0]]
+
+
+def _has_other_data(
+    value: Any, rows: list[JsonObject], depth: int = _MAX_ROW_ARRAY_SEARCH_DEPTH, key: str = ""
+) -> bool:
+    """Return whether an envelope has more than its rows, their number, a mark of success and empty values."""
+    if isinstance(value, dict) and depth:
+        return any(_has_other_data(one, rows, depth - 1, name) for name, one in value.items())
+    if key in ("success", "ok"):
+        return value is not True
+    is_count = ("count" in key.lower() or "total" in key.lower()) and value == len(rows)
+    return not (value is rows or value in (None, [], {}) or is_count)
 
 
 def _find_object_arrays(document: JsonObject, depth: int) -> Iterator[tuple[str, list[JsonObject]]]:

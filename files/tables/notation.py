@@ -18,8 +18,6 @@ TO_PYTHON_NUMBER_BY_DECIMAL_SEPARATOR: Final = {
 """The tables for `str.translate` that rewrite a number in Python's syntax."""
 HEX_BLOB_PATTERN: Final = r"^(?:\\x(?:[0-9a-fA-F]{2})*|[xX]'(?:[0-9a-fA-F]{2})*')$"
 """Matches a hexadecimal BLOB, written as in PostgreSQL and raylite's exports, or as an SQL literal."""
-MAX_REAL_SIGNIFICANT_DIGITS: Final = 17
-"""The maximum number of significant decimal digits that are needed to write a REAL exactly."""
 MAX_EXACT_REAL_DIGITS: Final = 15
 """A REAL keeps every number with at most this many significant digits."""
 SET_DECIMAL_SEPARATOR_ADVICE: Final = "Set the decimal separator with `decimal=` or `--decimal`."
@@ -49,15 +47,13 @@ def parse_hex_blob(text: str) -> bytes | None:
 def loses_digits_as_real(number: str) -> bool:
     """Return whether storing a number, given as text in Python's syntax, as a REAL would lose digits.
 
-    A number with 16 or 17 digits is kept only if it is how some REAL prints, as 0.30000000000000004 is.
+    A number with more than 15 digits is kept only if it is how some REAL prints, as 0.30000000000000004 is.
     Overflow and underflow count as a loss, except for 9e999, which is how SQLite writes infinity.
     """
     mantissa, _, exponent = number.lower().partition("e")
     digits = mantissa.replace(".", "").strip("+-0")
     if not digits or (len(mantissa) <= MAX_EXACT_REAL_DIGITS and not exponent):
         return False
-    if len(digits) > MAX_REAL_SIGNIFICANT_DIGITS:
-        return True
     real = float(number)
     if abs(real) in (0, math.inf):
         return (digits, exponent.lstrip("+")) != ("9", "999")

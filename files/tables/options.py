@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-import codecs
 import enum
+import shlex
 from typing import Final
 
 import msgspec
 
+from raylite.files.text import check_encoding_name
 from raylite.protocol.errors import ParameterError
 from raylite.protocol.features.table_load import ColumnType, casefold_identifier
 from raylite.protocol.json_encoding import make_json_encodable
@@ -54,7 +55,7 @@ class Loaded(msgspec.Struct, frozen=True):
         table: The table's name.
         rows: The number of rows that the source had.
         columns: The declared type of each loaded column, by name. A column with values of several types has `""`.
-        notes: What raylite assumed about the source, such as its encoding, and why a column of numbers became text.
+        notes: How raylite read the source, such as where its table starts, and why a column of numbers became text.
         bookmark: The database's bookmark after the load. A session that starts from it sees the rows.
         served_by: The name of the primary that applied the load.
     """
@@ -80,6 +81,7 @@ class TableLoadOptions(msgspec.Struct):
     quotes: bool | None = None
     key: str | None = None
     sheet: str | None = None
+    index: bool = True
 
     def __post_init__(self) -> None:
         for name, kind in self.types.items():
@@ -88,14 +90,7 @@ class TableLoadOptions(msgspec.Struct):
                     f"the type of column {name!r} must be "
                     f"one of {', '.join(DECLARED_TYPE_BY_TYPE_OPTION)}, not {kind!r}"
                 )
-        if self.encoding is not None:
-            try:
-                "".encode(codecs.lookup(self.encoding).name)  # also rejects codecs such as "hex"
-            except LookupError:
-                raise ParameterError(
-                    f"there is no text encoding named {self.encoding!r}",
-                    "Use a name such as 'utf-8', 'cp1252' or 'shift_jis'.",
-                ) from None
+        check_encoding_name(self.encoding)
         if self.delimiter is not None:
             self.delimiter = _DELIMITER_BY_ALIAS.get(self.delimiter, self.delimiter)
             if len(self.delimiter) != 1 or self.delimiter in '"\r\n\0' or not self.delimiter.isascii():
@@ -119,10 +114,24 @@ class TableLoadOptions(msgspec.Struct):
         )
         return next((TargetColumnType(kind.upper()) for kind in chosen), None)
 
+    def refuse_loss(self, column: str, problem: str, outcome: str, kind: str, advice: str = "") -> None:
+        """Raise `ParameterError` for a conversion that loses something, unless the caller chose the column's type.
+
+        `problem` continues a sentence that starts with the column's name. The message offers the type `kind` to
+        get `outcome`, such as "round them".
+        """
+        if self.requested_column_type(column) is None:
+            raise ParameterError(
+                f"column {quote_for_message(column)} {problem}",
+                f"To {outcome}, pass {column_type_option_hint(column, kind)}. {advice}".rstrip(),
+            )
+
 
 def column_type_option_hint(column: str, kind: str) -> str:
     """Format the Python argument and the CLI flag that set a column's type, for use in a message."""
-    return f"`types={{{quote_for_message(column)}: {kind!r}}}` or `--type`"
+    is_plain = quote_for_message(column)[1:-1] == column
+    assignment = f"{column if is_plain else 'COLUMN'}={kind}"
+    return f"`types={{{quote_for_message(column)}: {kind!r}}}` or `--type {shlex.quote(assignment)}`"
 
 
 def quote_for_message(text: str) -> str:

@@ -120,8 +120,14 @@ class ParquetBatchReader:
         plain = [one.name for one in schema if pa.types.is_timestamp(one.type) and one.name in paths]
         for path in paths:
             if path not in plain:
-                self._arrow_converter.add_user_note(
-                    path, "has nested INT96 timestamps, which were cut to microseconds."
+                column = max(
+                    (one for one in schema.names if f"{path}.".startswith(f"{one}.")), key=len, default=path
+                )
+                self._arrow_converter.load_options.refuse_loss(
+                    column,
+                    "has nested INT96 timestamps, whose nanoseconds cannot be read",
+                    "keep microseconds",
+                    "TEXT",
                 )
         return plain
 

@@ -1,4 +1,4 @@
-"""Load a named pandas index that was saved with Arrow or Parquet data. Skip an unnamed one, as for a data frame.
+"""Load a pandas index that was saved with Arrow or Parquet data, as that of a data frame is loaded.
 
 pandas stores an index as columns, or as a range in the schema's metadata if its values are evenly spaced.
 """
@@ -6,7 +6,7 @@ pandas stores an index as columns, or as a range in the schema's metadata if its
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 import msgspec
@@ -15,9 +15,11 @@ import pyarrow as pa
 from raylite.files.tables.batches import INT64_RANGE, ColumnBatch, ColumnValues
 from raylite.files.tables.options import quote_for_message
 from raylite.files.tables.target import TargetTable
+from raylite.protocol.errors import ParameterError
 from raylite.protocol.features.table_load import casefold_identifier
 
 _UNNAMED_INDEX_PATTERN: Final = re.compile(r"__index_level_\d+__")
+_NO_INDEX_ADVICE: Final = "To leave the index out, pass `index=False` or `--no-index`."
 
 
 class _RangeIndex(msgspec.Struct):
@@ -35,38 +37,40 @@ class SavedPandasIndex:
     """The pandas index that is described in the schema of Arrow or Parquet data.
 
     `rows` is the source's length, or None if that is unknown or the source is only a part of the data frame.
-
-    Attributes:
-        user_notes: Messages that tell the user what the load does with the index.
     """
 
-    def __init__(self, schema: pa.Schema, rows: int | None, target: TargetTable) -> None:
-        self.user_notes: list[str] = []
-        self._unnamed_columns: set[str] = set()
+    def __init__(self, schema: pa.Schema, rows: int | None, target: TargetTable, *, is_wanted: bool) -> None:
+        self._new_names: dict[str, str | None] = {}
         self._ranges: dict[str, range] = {}
         try:
-            levels = msgspec.json.decode((schema.metadata or {}).get(b"pandas", b"{}"), type=_PandasMetadata)
-        except (msgspec.DecodeError, UnicodeError):
-            self.user_notes.append(
-                "The pandas metadata is invalid, so an index that it describes was not loaded."
+            metadata = msgspec.json.decode(
+                (schema.metadata or {}).get(b"pandas", b"{}"), type=_PandasMetadata
             )
+        except (msgspec.DecodeError, UnicodeError):
+            if is_wanted:
+                raise ParameterError(
+                    "the pandas metadata is invalid, so an index that it describes cannot be loaded",
+                    _NO_INDEX_ADVICE,
+                ) from None
             return
-        for level in levels.index_columns:
-            if isinstance(level, _RangeIndex):
-                if level.name is not None and casefold_identifier(str(level.name)) not in map(
-                    casefold_identifier, schema.names
-                ):
-                    self._add_range_index(str(level.name), level, rows, target)
+        levels = metadata.index_columns
+        for at, level in enumerate(levels):
+            if isinstance(level, str):
+                if level in schema.names and not is_wanted:
+                    self._new_names[level] = None
+                elif level in schema.names and not target.column(level):
+                    label = None if _UNNAMED_INDEX_PATTERN.fullmatch(level) else level
+                    others = [one for one in schema.names if one != level]
+                    self._new_names[level] = name_index_column(label, at, len(levels), others, target)
             elif (
-                _UNNAMED_INDEX_PATTERN.fullmatch(level) and level in schema.names and not target.column(level)
+                is_wanted
+                and level.name is not None
+                and casefold_identifier(str(level.name)) not in map(casefold_identifier, schema.names)
             ):
-                self._unnamed_columns.add(level)
-                self.user_notes.append(
-                    f"Column {quote_for_message(level)} is a pandas index without a name, so it was skipped."
-                )
+                self._ranges[name_index_column(level.name, at, 1, schema.names, target)] = _keys(level, rows)
 
     def add_or_drop_index_columns(self, batches: Iterable[ColumnBatch]) -> Iterator[ColumnBatch]:
-        """Yield the batches with a named pandas index added as a column, and with an unnamed index removed."""
+        """Yield the batches with the index as named columns, or without it if it is not wanted."""
         start = 0
         for batch in batches:
             end = start + max((len(one.values) for one in batch.values()), default=0)
@@ -74,25 +78,38 @@ class SavedPandasIndex:
                 name: ColumnValues.from_values(list(keys[start:end])) for name, keys in self._ranges.items()
             }
             yield index | {
-                name: column for name, column in batch.items() if name not in self._unnamed_columns
+                new: column
+                for name, column in batch.items()
+                if (new := self._new_names.get(name, name)) is not None
             }
             start = end
 
-    def _add_range_index(self, name: str, level: _RangeIndex, rows: int | None, target: TargetTable) -> None:
-        keys = range(level.start, level.stop, level.step or 1)
-        fits = rows is not None and not keys[rows:] and len(keys) == rows
-        if target.columns and not target.column(name):
-            self.user_notes.append(
-                f"The pandas index {quote_for_message(name)} was skipped, because the table lacks the column."
-            )
-        elif fits and level.step and all(one in INT64_RANGE for one in (*keys[:1], *keys[-1:])):
-            self._ranges[name] = keys
-            self.user_notes.append(
-                f"Column {quote_for_message(name)} is the pandas index, which was saved as {keys}."
-            )
-        else:  # Arrow keeps the metadata when rows are filtered or split
-            self.user_notes.append(
-                f"The pandas index {quote_for_message(name)} was not loaded. It was "
-                f"saved as {keys}, which may not match these "
-                "rows. Call `reset_index()` before you save or convert the data frame."
-            )
+
+def name_index_column(
+    label: object, level: int, levels: int, others: Sequence[str], target: TargetTable
+) -> str:
+    """Return the column for a level of a pandas index. One without a label is named as `reset_index` would name it.
+
+    Raise `ParameterError` if the source's other columns have that name, or the table lacks it.
+    """
+    unnamed = "index" if levels == 1 and "index" not in others else f"level_{level}"
+    name = unnamed if label is None else str(label)
+    if name in others:
+        problem = f"another column is named {quote_for_message(name)}"
+    elif target.columns and not target.column(name):
+        problem = f"table {quote_for_message(target.table_name)} has no column {quote_for_message(name)}"
+    else:
+        return name
+    raise ParameterError(f"cannot load the pandas index, because {problem}", _NO_INDEX_ADVICE)
+
+
+def _keys(level: _RangeIndex, rows: int | None) -> range:
+    keys = range(level.start, level.stop, level.step or 1)
+    fits = rows is not None and not keys[rows:] and len(keys) == rows
+    if fits and level.step and all(one in INT64_RANGE for one in (*keys[:1], *keys[-1:])):
+        return keys
+    # Arrow keeps the metadata when rows are filtered or split.
+    raise ParameterError(
+        f"the pandas index {quote_for_message(str(level.name))} was saved as {keys}, which may not match these rows",
+        f"Call `reset_index()` before you save or convert the data frame. {_NO_INDEX_ADVICE}",
+    )

@@ -48,7 +48,7 @@ _APPLICABLE_FORMATS_BY_OPTION: Final = {
 class TableSourceReader:
     """Reads the source of `Database.load`, which is a file, a data frame or Arrow data, as batches of rows.
 
-    `report` receives progress and may raise. `user_notes` collects the assumptions to tell the user about.
+    `report` receives progress and may raise. `user_notes` collects messages on how the source was read.
     """
 
     def __init__(
@@ -69,7 +69,12 @@ class TableSourceReader:
             size = path.stat().st_size
         except OSError as error:
             raise ParameterError(f"cannot read {name}: {error.strerror}") from error
-        file = TextFile(path, name, lambda done: self._on_progress(Step("reading", done, size)))
+        file = TextFile(
+            path,
+            name,
+            self._load_options.encoding,
+            lambda done: self._on_progress(Step("reading", done, size)),
+        )
         named = choose_load_format(Path(name), self._load_options.kind)
         found = self._check_content(file, named)
         self._reject_inapplicable_options(
@@ -78,12 +83,12 @@ class TableSourceReader:
         if found in (Format.PARQUET, Format.XLSX):
             read = self._read_parquet if found is Format.PARQUET else self._read_xlsx
             return read(path, name, lambda part: self._on_progress(Step("reading", int(part * size), size)))
-        file.choose_encoding(self._load_options.encoding, self.user_notes)
         if found in (Format.JSON, Format.JSONL):
             is_document = found is Format.JSON
             return read_json_batches(
                 file, self._target, self._load_options, self.user_notes, is_document=is_document
             )
+        require_extra("reading a CSV file", "files", "clevercsv")
         source = CsvBatchReader(file, self._target, self._load_options, self.user_notes)
         return source.read_batches(named, scratch, self._on_progress)
 

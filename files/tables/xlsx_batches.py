@@ -5,21 +5,24 @@ from __future__ import annotations
 import contextlib
 import datetime as dt
 import itertools
-import math
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-import msgspec
 from openpyxl.utils import get_column_letter
 from openpyxl.utils.datetime import WINDOWS_EPOCH, from_excel
 
-from raylite.files.tables import csv_header, csv_layout
+from raylite.files.tables import csv_header
 from raylite.files.tables.batches import INT64_RANGE, MAX_INTEGER_EXACT_AS_REAL, ColumnBatch, ColumnValues
-from raylite.files.tables.csv_layout import CsvLayout
 from raylite.files.tables.notes import non_iso_date_warning
-from raylite.files.tables.options import TableLoadOptions, TargetColumnType, quote_for_message
+from raylite.files.tables.options import (
+    DECLARED_TYPE_BY_TYPE_OPTION,
+    TableLoadOptions,
+    TargetColumnType,
+    column_type_option_hint,
+    quote_for_message,
+)
 from raylite.files.tables.target import TargetTable, check_column_count, check_column_names, format_name_list
 from raylite.files.tables.xlsx_cells import Cell, Sheet, Workbook, open_workbook
 from raylite.files.tables.xlsx_number_formats import NumberFormatKind, section_for_number
@@ -28,11 +31,9 @@ from raylite.protocol.errors import ParameterError
 from raylite.protocol.query import Value
 
 _HEADER_DETECTION_ROWS: Final = 200
-_MAX_SAMPLED_CELL_CHARACTERS: Final = 200
 _EXCEL_1900_LEAP_DAY_SERIAL: Final = 60
 """Excel's serial number for 29 February 1900, a day that exists only in Excel."""
 _NUMERIC_TEXT_PATTERN: Final = re.compile(r"\s*-?(?!0\d)\d[\d.,\s]*")
-_TSV_SEPARATORS_TO_SPACES: Final = str.maketrans("\t\r\n\0", "    ")
 _NUMERIC_COLUMN_TYPES: Final = (
     TargetColumnType.INTEGER,
     TargetColumnType.REAL,
@@ -44,7 +45,7 @@ _NUMERIC_COLUMN_TYPES: Final = (
 class XlsxSource:
     """Reads one sheet of an Excel workbook as batches of rows.
 
-    `name` is the file's name in messages. Warnings for the user about changed values and assumptions
+    `name` is the file's name in messages. Messages that tell the user how cells were stored
     are appended to `notes`.
     """
 
@@ -73,7 +74,7 @@ class XlsxSource:
                 names, top = self._detect_columns(sample, sheet)
                 body = itertools.chain((one for one in sample if one[0].row >= top), rows)
                 yield from self._rows_to_batches(body, names)
-        self._warn_about_merged_and_hidden_cells(sheet, names, top)
+        self._check_merged_and_hidden_cells(sheet, names, top, [one for one in sample if one[0].row >= top])
 
     def _choose_sheet(self) -> Sheet:
         sheets = self._workbook.sheets
@@ -87,19 +88,14 @@ class XlsxSource:
                 f"{self._file_name} has no sheet {quote_for_message(chosen)}; its sheets are {names}", advice
             )
         filled = [one for one in sheets if len(sheets) == 1 or self._sheet_has_data(one)]
-        visible = [one for one in filled if not one.is_hidden] or filled
-        if not visible:
+        if not filled:
             raise ParameterError(
                 f"there is nothing to load, because {self._file_name} has no sheet with data"
             )
-        if len(visible) > 1:
-            names = format_name_list([one.name for one in visible])
+        if len(filled) > 1:
+            names = format_name_list([one.name for one in filled])
             raise ParameterError(f"{self._file_name} has several sheets with data: {names}", advice)
-        if hidden := [one.name for one in filled if one is not visible[0]]:
-            self._warnings_for_user.append(
-                f"Sheet {quote_for_message(visible[0].name)} was loaded, but not the hidden {format_name_list(hidden)}."
-            )
-        return visible[0]
+        return filled[0]
 
     def _sheet_has_data(self, sheet: Sheet) -> bool:
         with contextlib.closing(self._workbook.rows(sheet)) as rows:
@@ -113,7 +109,7 @@ class XlsxSource:
 
         Return the column names by sheet column number, and the number of the first data row.
         """
-        options = msgspec.structs.replace(self._load_options, delimiter="\t", quotes=False)
+        options = self._load_options
         texts = {
             row[0].row: {one.column: self._cell_text_for_header_detection(one) for one in row}
             for row in sample
@@ -123,25 +119,18 @@ class XlsxSource:
             raise ParameterError(
                 f"there is nothing to load, because sheet {quote_for_message(sheet.name)} has no header or rows"
             )
-        top = _detect_header_and_columns(texts, options, self._target).preamble_line_count + 1
-        if title := " ".join(text for number, row in texts.items() if number < top for text in row.values()):
-            self._warnings_for_user.append(
-                f"The table starts in row {top}. The text above it was skipped: {quote_for_message(title)}. "
-                "If the header is in another row, pass the number of rows above it as `skip_lines=N` "
-                "or `--skip-lines N`."
-            )
+        numbers = _used_column_numbers(texts)
+        rows = [
+            csv_header.SampleRow(number - 1, [row.get(one, "").strip() for one in numbers])
+            for number, row in texts.items()
+        ]
+        at = csv_header.find_header(rows, options, self._target, self._file_name, self._warnings_for_user)
+        top = rows[at].line_index + 1
         # Without its title, the table may start further to the right.
         table = {number: row for number, row in texts.items() if number >= top}
-        layout = _detect_header_and_columns(
-            table, msgspec.structs.replace(options, skip_lines=0), self._target
-        )
         numbers = _used_column_numbers(table)
         if options.header:
             header = [table[top].get(one, "") for one in numbers]
-            if options.skip_lines is None and not self._target.column(header[0].strip()):
-                self._warnings_for_user += csv_header.check_header_is_not_data(
-                    layout, self._target, self._file_name
-                )
             names = csv_header.column_names_from_header(header, self._target, self._warnings_for_user)
         else:
             known = sum(not one.is_generated for one in self._target.columns.values())
@@ -204,11 +193,23 @@ class XlsxSource:
     def _cell_to_sqlite_value(self, cell: Cell, name: str, wanted: TargetColumnType | None) -> Value:
         value = cell.value
         if cell.is_formula and self._workbook.needs_recalculation:
-            self._warn_once_about_column(
-                cell, name, "has formulas whose saved results may be outdated or placeholders"
+            self._refuse_loss(
+                cell,
+                name,
+                "has a formula whose saved result may be outdated or a placeholder",
+                "load the saved results",
+                "To calculate them, open the file in Excel or LibreOffice and save it.",
             )
         if cell.is_error:
-            self._warn_once_about_column(cell, name, "has NULL in place of errors", value)
+            if wanted is TargetColumnType.TEXT:
+                return str(value)
+            self._load_options.refuse_loss(
+                name,
+                f"has the error {quote_for_message(str(value))} in cell {cell.a1_reference}",
+                "store NULL for errors among numbers",
+                "INTEGER" if wanted is TargetColumnType.INTEGER else "REAL",
+                f"To store their text, pass {column_type_option_hint(name, 'TEXT')}.",
+            )
             return None
         if isinstance(value, str):
             if (name, "date") not in self._warned and (note := non_iso_date_warning(name, value)):
@@ -232,9 +233,8 @@ class XlsxSource:
         """Return a numeric cell as a number, or as the date, time or text that its format displays."""
         value: float = cell.value
         if cell.number_format is None:
-            self._warn_once_about_column(
-                cell, name, "has numbers whose format is missing from the file, so they may be dates", value
-            )
+            problem = "has a number that may be a date, because its format is missing from the file"
+            self._refuse_loss(cell, name, problem, "load it as a number")
         section = section_for_number(cell.number_format or "", value)
         form = section.kind
         if isinstance(value, float) and value.is_integer() and abs(value) <= MAX_INTEGER_EXACT_AS_REAL:
@@ -253,21 +253,16 @@ class XlsxSource:
             )
         elif form is NumberFormatKind.PERCENT:
             self._warn_once_about_column(cell, name, "has percentages, which were stored as fractions", value)
-        elif form in (NumberFormatKind.CODE, NumberFormatKind.PADDED_NUMBER):
-            is_code = form is NumberFormatKind.CODE and isinstance(value, int) and value >= 0
-            if is_code and wanted not in _NUMERIC_COLUMN_TYPES:
-                text = section.display(int(value))
+        elif form is NumberFormatKind.CODE and isinstance(value, int) and value >= 0:
+            text = section.display(value)
+            if wanted not in _NUMERIC_COLUMN_TYPES:
                 self._warn_once_about_column(
                     cell, name, "has numbers in a format with leading zeros, which were stored as text", text
                 )
                 return text
-            if math.isfinite(value) and section.shows_leading_zeros(value):
-                self._warn_once_about_column(
-                    cell,
-                    name,
-                    "has numbers that were stored without the leading zeros of their format",
-                    value,
-                )
+            if section.shows_leading_zeros(value):
+                problem = f"is {wanted}, so {quote_for_message(text)} would lose its leading zeros"
+                self._refuse_loss(cell, name, problem, "drop them")
         return value
 
     def _serial_date_to_iso(self, number: float, form: NumberFormatKind) -> str | None:
@@ -287,6 +282,22 @@ class XlsxSource:
             )
         return _format_iso_date_or_time(moment, form)
 
+    def _refuse_loss(self, cell: Cell, name: str, problem: str, outcome: str, advice: str = "") -> None:
+        kind = self._type_to_offer(name, cell)
+        self._load_options.refuse_loss(name, f"{problem}, in cell {cell.a1_reference}", outcome, kind, advice)
+
+    def _type_to_offer(self, name: str, cell: Cell | None) -> str:
+        """Return the value of the `types` option that changes least about how a column is read."""
+        wanted = self._target.target_type_for_column(name, self._load_options)
+        if wanted is not None and wanted in DECLARED_TYPE_BY_TYPE_OPTION:
+            return wanted.value
+        is_number = (
+            cell is not None
+            and type(cell.value) in (int, float)
+            and self._cell_text_for_header_detection(cell) == str(cell.value)
+        )
+        return "REAL" if is_number else "TEXT"
+
     def _warn_once_about_column(self, cell: Cell, name: str, text: str, example: Value = None) -> None:
         if (name, text) not in self._warned:
             self._warned.add((name, text))
@@ -295,13 +306,20 @@ class XlsxSource:
                 f"Column {quote_for_message(name)} {text}, such as {value}cell {cell.a1_reference}."
             )
 
-    def _warn_about_merged_and_hidden_cells(self, sheet: Sheet, names: dict[int, str], top: int) -> None:
+    def _check_merged_and_hidden_cells(
+        self, sheet: Sheet, names: dict[int, str], top: int, sample: Sequence[Sequence[Cell]]
+    ) -> None:
         for number, name in names.items():
             cells = sheet.last_merged_range_by_column.get(get_column_letter(number), "")
             if (last_row := re.search(r"\d{1,7}$", cells)) and int(last_row[0]) >= top:
-                self._warnings_for_user.append(
-                    f"Column {quote_for_message(name)} has merged cells, such as "
-                    f"{quote_for_message(cells)}. Only the first has the value."
+                self._load_options.refuse_loss(
+                    name,
+                    f"has cells that are merged across rows, such as {quote_for_message(cells)}",
+                    "store the value in the first row and NULL in the others",
+                    self._type_to_offer(
+                        name, next((one for row in sample for one in row if one.column == number), None)
+                    ),
+                    "To store it in every row, unmerge and fill the cells.",
                 )
         if sheet.hidden_row_count:
             self._warnings_for_user.append(
@@ -313,21 +331,6 @@ def _used_column_numbers(rows: dict[int, dict[int, str]]) -> range:
     used = {number for row in rows.values() for number, text in row.items() if text.strip()}
     check_column_count(max(used) - min(used) + 1)
     return range(min(used), max(used) + 1)
-
-
-def _detect_header_and_columns(
-    rows: dict[int, dict[int, str]], options: TableLoadOptions, target: TargetTable
-) -> CsvLayout:
-    """Detect the header row and the columns of a sheet, by applying CSV layout detection to its rows as TSV."""
-    numbers = _used_column_numbers(rows)
-    lines = ["\n"] * max(rows)
-    for number, row in rows.items():
-        cells = (
-            row.get(one, "").strip()[:_MAX_SAMPLED_CELL_CHARACTERS].translate(_TSV_SEPARATORS_TO_SPACES)
-            for one in numbers
-        )
-        lines[number - 1] = "\t".join(cells) + "\n"
-    return csv_layout.detect_layout(lines, 0, options, "\t", target)
 
 
 def _rows_to_column_batch(rows: Sequence[dict[int, Value]], names: dict[int, str]) -> ColumnBatch:

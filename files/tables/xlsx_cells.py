@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import posixpath
+import re
 import zipfile
 import zlib
 from collections.abc import Callable, Generator, Iterator
@@ -72,13 +73,12 @@ class Sheet:
 
     Attributes:
         last_merged_range_by_column: Maps a column's letters to the last range of merged cells that starts in that
-            column, such as "B" to "B7:C9".
+            column and spans several rows, such as "B" to "B7:C9".
     """
 
-    def __init__(self, name: str, part: str, is_hidden: bool) -> None:
+    def __init__(self, name: str, part: str) -> None:
         self.name = name
         self.path_in_archive = part
-        self.is_hidden = is_hidden
         self.hidden_row_count = 0
         self.last_merged_range_by_column: dict[str, str] = {}
 
@@ -128,8 +128,7 @@ class Workbook:
                 if link_id not in links:
                     raise ValueError(f"nothing says which part holds sheet {sheet.get('name')}")
                 if links[link_id].kind == "worksheet":
-                    is_hidden = sheet.get("state", "visible") != "visible"
-                    self.sheets.append(Sheet(sheet.get("name", ""), links[link_id].target, is_hidden))
+                    self.sheets.append(Sheet(sheet.get("name", ""), links[link_id].target))
         styles = package.find(main, "styles", ".styles+xml", f"{folder}/styles.xml")
         self._number_formats = {0: "General"} | (self._read_number_formats(styles) if styles else {})
         strings = package.find(main, "sharedStrings", ".sharedStrings+xml", f"{folder}/sharedStrings.xml")
@@ -146,7 +145,10 @@ class Workbook:
             ):
                 if element.tag == f"{_SHEET_XML_NAMESPACE}mergeCell":
                     cells = element.get("ref", "")
-                    sheet.last_merged_range_by_column[cells.partition(":")[0].rstrip("0123456789")] = cells
+                    if len(set(re.findall(r"\d+", cells))) > 1:
+                        sheet.last_merged_range_by_column[cells.partition(":")[0].rstrip("0123456789")] = (
+                            cells
+                        )
                 elif element.tag == f"{_SHEET_XML_NAMESPACE}row":
                     number, parsed = parser.parse_row(element)
                     parser.row_dimensions.clear()

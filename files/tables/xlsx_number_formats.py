@@ -40,14 +40,12 @@ _PADDING_BY_PLACEHOLDER: Final = {"0": "0", "general": "0", "#": "", "?": " "}
 class NumberFormatKind(enum.Enum):
     """The kind of value that a number format displays.
 
-    `CODE` pads a whole number with zeros, as `00000-000` does. `PADDED_NUMBER` also has a decimal point or groups
-    of thousands, as `000.00` does.
+    `CODE` pads a whole number with zeros, as `00000-000` does.
     """
 
     NUMBER = enum.auto()
     PERCENT = enum.auto()
     CODE = enum.auto()
-    PADDED_NUMBER = enum.auto()
     DURATION = enum.auto()
     DATE = enum.auto()
     TIME = enum.auto()
@@ -137,7 +135,7 @@ def _classify(tokens: Sequence[str]) -> NumberFormatKind:
         return NumberFormatKind.PERCENT
     if _FRACTION_OR_EXPONENT_PATTERN.search(symbols) or not _has_leading_zeros(tokens):
         return NumberFormatKind.NUMBER
-    return NumberFormatKind.CODE if _is_whole_number_format(tokens) else NumberFormatKind.PADDED_NUMBER
+    return NumberFormatKind.CODE if _is_whole_number_format(tokens) else NumberFormatKind.NUMBER
 
 
 def _symbols(tokens: Sequence[str]) -> str:

@@ -52,5 +52,6 @@ class StagingTableDatasink(Datasink[str]):
 def _ray_block_to_column_batches(source: ArrowToSqliteConverter, block: Block) -> Iterator[ColumnBatch]:
     if isinstance(block, pd.DataFrame):  # Ray's conversion to Arrow would change values of mixed types
         return source.batches_from_pandas(block.reset_index(drop=True))
-    table = BlockAccessor.for_block(block).to_arrow()
+    # A dataset has no index, although its blocks can have the metadata of pandas.
+    table = BlockAccessor.for_block(block).to_arrow().replace_schema_metadata()
     return source.batches_from_arrow_stream(table.schema, [table], None)

@@ -14,13 +14,11 @@ from raylite.protocol import limits
 from raylite.protocol.errors import LimitExceeded, StatementError
 from raylite.protocol.sql.tokens import (
     BLANK_OR_SEMICOLONS_PATTERN,
-    TokenKind,
     any_number_of,
     find_statement_end_offset,
     first_word,
     is_empty_sql,
     skip_empty_statements,
-    tokens_of_kinds,
 )
 
 EXPORT_START_MARK: Final = "/* raylite export: incomplete without its end mark */"
@@ -30,11 +28,7 @@ EXPORT_END_MARK: Final = "/* end of raylite export */"
 _EXPORT_MARK_PATTERN: Final = re.compile(f"{re.escape(EXPORT_START_MARK)}|{re.escape(EXPORT_END_MARK)}")
 _TOO_LONG_ADVICE: Final = "Split the statement, or check it for an unclosed quote or comment."
 _READ_BLOCK_BYTES: Final = 256 << 10
-_MAX_DUMP_HEADER_CHARACTERS: Final = 1024
 _BLANK_OR_SEMICOLONS_REGEX: Final = re.compile(BLANK_OR_SEMICOLONS_PATTERN)
-_SQLITE3_DUMP_HEADER_PATTERN: Final = re.compile(
-    r"(?:/\*[^\n]*\*/\n)*PRAGMA foreign_keys=OFF;\nBEGIN TRANSACTION;"
-)
 _INVALID_UTF8_REGEX: Final = re.compile(r"[\udc80-\udcff]")
 _LONE_CARRIAGE_RETURN_REGEX: Final = re.compile(r"\r[^\r\n]")
 _QUOTE_OR_COMMENT_REGEX: Final = re.compile(
@@ -103,9 +97,7 @@ def statement_spans(sql: str) -> Iterator[tuple[int, int]]:
 def read_sql_file_statements(file: BinaryIO, name: str) -> Iterator[SqlFileStatement]:
     """Yield the statements of a UTF-8 file, including empty ones and any text after the last semicolon.
 
-    In a dump from the sqlite3 shell, a string that is not valid UTF-8 becomes a cast of its bytes, because
-    that shell writes such text unchanged. In any other file it indicates another encoding, and is an
-    error. `name` names the file in error messages.
+    `name` names the file in error messages.
 
     Raises:
         LimitExceeded: A statement is too long.
@@ -114,20 +106,14 @@ def read_sql_file_statements(file: BinaryIO, name: str) -> Iterator[SqlFileState
     """
     line = 1
     end = 0
-    head = ""
     in_export = False
     for number, text in enumerate(_split_blocks_into_statements(_read_text_blocks(file))):
         sql = text if number else text.removeprefix("\ufeff")
         size = _utf8_size(text)
         end += size
-        if number < 2:
-            head += text[:_MAX_DUMP_HEADER_CHARACTERS]
         gap = _BLANK_OR_SEMICOLONS_REGEX.match(sql)
         start = gap.end() if gap else 0
         first_line = line + _count_line_ends(sql[:start])
-        if not sql.isascii() and _SQLITE3_DUMP_HEADER_PATTERN.match(head) and _INVALID_UTF8_REGEX.search(sql):
-            sql = _non_utf8_literals_to_blob_casts(sql)
-            size = _utf8_size(sql)
         for mark in _EXPORT_MARK_PATTERN.findall(sql, 0, start):
             if in_export and mark == EXPORT_START_MARK:
                 raise _truncated_export_error(name, first_line)
@@ -259,18 +245,6 @@ def _terminate_comments_at_lone_cr(sql: str) -> str:
     )
 
 
-def _non_utf8_literals_to_blob_casts(sql: str) -> str:
-    """Rewrite each string that is not valid UTF-8 as a cast of its bytes."""
-    parts = []
-    start = 0
-    for token in tokens_of_kinds(sql, TokenKind.STRING):
-        if _INVALID_UTF8_REGEX.search(token.text) and token.end < len(sql):
-            data = token.text[1:-1].replace("''", "'").encode(errors="surrogateescape")
-            parts += [sql[start : token.start], f" CAST(X'{data.hex()}' AS TEXT)"]
-            start = token.end
-    return "".join([*parts, sql[start:]])
-
-
 def _reject_nul_and_invalid_utf8(sql: str, line: int, name: str) -> None:
     if (nul := sql.find("\0")) >= 0:
         raise StatementError(f"line {line + _count_line_ends(sql[:nul])} of {name} contains a NUL character")
@@ -278,5 +252,6 @@ def _reject_nul_and_invalid_utf8(sql: str, line: int, name: str) -> None:
         raise StatementError(
             f"line {line + _count_line_ends(sql[: invalid.start()])} of {name} "
             "contains bytes that are not valid UTF-8. "
-            "If the file has another encoding, such as Windows-1252, save it as UTF-8"
+            "If the file has another encoding, such as Windows-1252, save it as UTF-8, "
+            "or import it with `encoding=` or `--encoding`"
         )

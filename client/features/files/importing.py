@@ -19,6 +19,7 @@ from raylite.client.features.files.requests import (
 from raylite.files import pipes
 from raylite.files.dumps.input_files import prepare_import_file
 from raylite.files.local_files import copy_to_file_if_stream, temporary_folder
+from raylite.files.text import check_encoding_name
 from raylite.files.transfers import ImportedFile, ProgressCallback, Step, run_on_thread
 from raylite.protocol import limits
 from raylite.protocol.errors import NoReply, OutcomeUnknown, Unreachable
@@ -59,14 +60,15 @@ class Importer:
         self._on_progress = progress
         self._ignores_size_limit = ignores_size_limit
 
-    async def run(self, path: Path, name: str | None = None) -> ImportedFile:
+    async def run(self, path: Path, name: str | None = None, encoding: str | None = None) -> ImportedFile:
         """Import a SQL or SQLite file. Error messages call it `name`, which defaults to its path.
 
         Raises the error of the first statement that fails, or `OutcomeUnknown` if the primary's response
         is lost and the import may have committed.
         """
+        check_encoding_name(encoding)
         size, found = await self._prepare_and_import_file(
-            path, name or pipes.input_name_for_errors(path), keeps_results=False
+            path, name or pipes.input_name_for_errors(path), encoding, keeps_results=False
         )
         return ImportedFile(
             str(path), size, found.statement_count, found.bookmark, found.served_by,
@@ -77,12 +79,12 @@ class Importer:
     async def run_with_statement_results(self, path: Path) -> ImportCommittedReply:
         """Import a file in one transaction, and return the primary's response with the statements' results."""
         _, found = await self._prepare_and_import_file(
-            path, pipes.input_name_for_errors(path), keeps_results=True
+            path, pipes.input_name_for_errors(path), None, keeps_results=True
         )
         return found
 
     async def _prepare_and_import_file(
-        self, path: Path, name: str, *, keeps_results: bool
+        self, path: Path, name: str, encoding: str | None, *, keeps_results: bool
     ) -> tuple[int, ImportCommittedReply]:
         """Prepare, upload and apply a file. Return its decompressed size, and the primary's response."""
         stop = self._stop
@@ -91,7 +93,10 @@ class Importer:
                 partial(copy_to_file_if_stream, path, folder, stop, self._on_progress), stop
             )
             path, kind, size = await run_on_thread(
-                partial(prepare_import_file, path, name, folder, stop.raise_if_cancelled_or_expired), stop
+                partial(
+                    prepare_import_file, path, name, folder, stop.raise_if_cancelled_or_expired, encoding
+                ),
+                stop,
             )
             if kind is TransferFormat.SQLITE:
                 await run_on_thread(

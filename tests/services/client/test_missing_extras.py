@@ -30,6 +30,7 @@ def message(package, extra):
         ("pyarrow", "files", lambda db: db.execute("SELECT 1").to_arrow()),
         ("pyarrow", "files", lambda db: db.load("t", "t.csv")),
         ("pyarrow", "files", lambda db: db.export("t.parquet", tables=["t"])),
+        ("clevercsv", "files", lambda db: db.load("t", "t.csv")),
         ("openpyxl", "files", lambda db: db.load("t", "t.xlsx")),
         ("pyarrow", "data", lambda db: raylite.query_all("*", "SELECT 1")),
         ("pandas", "data", lambda db: raylite.read_sql("shop", "SELECT 1")),
@@ -39,6 +40,7 @@ def message(package, extra):
 def test_function_names_the_extra(db, monkeypatch, tmp_path, package, extra, use):
     monkeypatch.chdir(tmp_path)
     Path("t.xlsx").write_bytes(b"PK\x03\x04")
+    Path("t.csv").write_text("a,b\n")
     monkeypatch.setitem(sys.modules, package, None)
     with pytest.raises(ModuleNotFoundError) as raised:
         use(db)

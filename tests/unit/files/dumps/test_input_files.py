@@ -24,7 +24,7 @@ def prepared(tmp_path, data, name="input"):
     return prepare_import_file(tmp_path / name, name, tmp_path, lambda: None)
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-32"])
 def test_every_unicode_encoding_gives_the_same_sql(tmp_path, encoding):
     for data in (SQL.encode(encoding), gzip.compress(SQL.encode(encoding))):
         assert prepared(tmp_path, data).path.read_bytes().decode("utf-8-sig") == SQL
@@ -37,6 +37,7 @@ def test_every_unicode_encoding_gives_the_same_sql(tmp_path, encoding):
         (gzip.compress(SQL.encode())[:-5], "truncated gzip"),
         (gzip.compress(SQL.encode())[:-8] + bytes(8), "CRC"),
         (SQL.encode("utf-16")[:-1], "line 3 of input is not valid UTF-16"),
+        (SQL.encode("utf-16-le"), "no byte order mark.*--encoding"),
         (b"begin,end\n1,2\n", "looks like CSV.*--table"),
         ("id\tname\n1\ta\n".encode("utf-16"), "looks like TSV"),
         (b"id;name\r\n1;a\r\n", "looks like CSV"),
@@ -47,7 +48,7 @@ def test_every_unicode_encoding_gives_the_same_sql(tmp_path, encoding):
         (b"\n<!doctype html>\n<title>Not found, sorry</title>", "is XML or HTML, not SQL"),
         (b"PGDMP\x01\x0e\0", "pg_dump"),
     ],
-    ids=range(12),
+    ids=range(13),
 )
 def test_unusable_input_is_refused_with_its_cause(tmp_path, data, cause):
     with pytest.raises(ParameterError, match=cause):

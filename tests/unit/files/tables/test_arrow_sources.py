@@ -166,14 +166,12 @@ def test_stream_is_consumed_one_batch_at_a_time_in_bounded_chunks():
 @pytest.mark.parametrize(
     ("column", "stored", "note"),
     [
-        (pa.array([float("nan")]), None, "NULL in place of NaN"),
         (pa.array([NOON], pa.timestamp("s", "Asia/Tokyo")), "2024-01-31 12:00:10+00:00", "stored in UTC"),
         (pa.array([60], pa.duration("s")), 60.0, "in seconds"),
         (pa.array([Decimal(1)], pa.decimal128(38, 0)), "1", "stored as text"),
         (pa.array([{"k": b"1"}]), '{"k":"MQ=="}', "JSON text"),
-        (pa.array([[None]], pa.list_(pa.float32())), np.float32("nan").tobytes(), "missing elements"),
     ],
-    ids=range(6),
+    ids=range(4),
 )
 def test_changed_value_is_noted_with_its_column(column, stored, note):
     table = read(pa.table({"plain": [1.5], "v": column}))
@@ -217,10 +215,29 @@ def test_type_of_the_column_decides_the_reading(column, declared, stored, decima
     assert read(pa.table({"v": column}), existing={"v": declared}, decimal=decimal).rows == [(stored,)]
 
 
-def test_unnamed_index_with_data_is_noted():
-    table = read(pd.DataFrame({"n": [1]}, index=pd.DatetimeIndex([NOON])))
-    assert table.rows == [(1,)]
-    assert "index has no name" in table.notes
+@pytest.mark.parametrize(
+    ("column", "kind", "stored"),
+    [
+        (pa.array([float("nan")]), "REAL", None),
+        (pa.array([[None]], pa.list_(pa.float32())), "VECTOR", np.float32("nan").tobytes()),
+    ],
+    ids=range(2),
+)
+def test_loss_needs_the_types_option(column, kind, stored):
+    with pytest.raises(ParameterError, match=f"--type v={kind}"):
+        read(pa.table({"v": column}))
+    assert read(pa.table({"v": column}), types={"v": kind}).rows == [(stored,)]
+
+
+def test_index_is_loaded_unless_it_is_a_range_or_a_column():
+    frame = pd.DataFrame({"n": [1]}, index=["ada"])
+    assert read(frame)[:2] == ({"index": "TEXT", "n": "INTEGER"}, [("ada", 1)])
+    with pytest.raises(ParameterError, match=r"no column 'index'.*index=False"):
+        read(frame, existing={"n": ""})
+    with pytest.raises(ParameterError, match=r"another column is named 'n'.*index=False"):
+        read(frame.rename_axis("n"))
+    assert read(frame, existing={"n": ""}, index=False).rows == [(1,)]
+    assert read(frame.reset_index(drop=True)).rows == read(frame.set_index("n", drop=False)).rows == [(1,)]
 
 
 LONG = "x" * 10_000

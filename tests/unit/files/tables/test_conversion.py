@@ -43,23 +43,17 @@ def load(request, tmp_path):
         ("INTEGER", ["9223372036854775807"], [2**63 - 1], ""),
         ("INTEGER", ["9007199254740993", "1.0"], [2**53 + 1, 1], ""),
         ("INTEGER", [2.0, None], [2, None], ""),
-        ("INTEGER", ["007"], [7], "'007' lost their leading zeros"),
         ("INTEGER", ["7", "n/a"], [7, None], "NULL in place of"),
         ("DOUBLE", ["0.1", "-inf"], [0.1, float("-inf")], ""),
-        ("REAL", [2**53 + 1], [2.0**53], "rounded"),
-        ("REAL", ["9007199254740993.0"], [2.0**53], "rounded"),
         ("REAL", ["0.30000000000000004", "0.10000000000000001"], [0.1 + 0.2, 0.1], ""),
-        ("REAL", ["1e-999"], [0.0], "rounded"),
         ("DECIMAL(10,2)", ["12.50", "0.25"], [12.5, 0.25], ""),
         ("NUMERIC", ["9007199254740993", "0.5"], [2**53 + 1, 0.5], ""),
-        ("DECIMAL(38,2)", ["123456789012345678901.25"], [1.2345678901234568e20], "rounded"),
         ("VARCHAR(9)", ["1.10", "007", "true"], ["1.10", "007", "true"], ""),
         ("BLOB", ["\\x00ff", "X'8950'", "x''"], [b"\0\xff", b"\x89P", b""], ""),
         ("BLOB", ["\\x00", "two words"], [b"\0", "two words"], "other values such as 'two words'"),
         ("DATE", ["2024-01-31"], ["2024-01-31"], ""),
         ("DATE", ["31.01.2024"], ["31.01.2024"], "keeps dates"),
         ("INTERVAL", ["1 day"], ["1 day"], ""),
-        ("STRING", ["a", "007"], ["a", "007"], "SQLite stores text such as '007' as a number"),
     ],
     ids=str,
 )
@@ -100,10 +94,28 @@ def test_types_option_overrides_the_table(load):
     assert load(["yes"], "", types={"v": "BOOLEAN"})[:2] == ({"id": "INTEGER", "v": "INTEGER"}, [(1, 1)])
 
 
-def test_text_that_the_table_turns_into_a_number_is_noted(load):
-    assert (
-        "Column 'v' has a type for which SQLite" in load(["007", "x"], "INTEGER", types={"v": "TEXT"}).notes
-    )
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("declared", "given", "kind", "stored"),
+    [
+        ("INTEGER", "007", "INTEGER", 7),
+        ("REAL", 2**53 + 1, "REAL", 2.0**53),
+        ("REAL", "9007199254740993.0", "REAL", 2.0**53),
+        ("REAL", "1e-999", "REAL", 0.0),
+        ("DECIMAL(38,2)", "123456789012345678901.25", "REAL", 1.2345678901234568e20),
+        ("STRING", "007", "INTEGER", 7),
+    ],
+    ids=str,
+)
+def test_loss_needs_the_types_option(load, declared, given, kind, stored):
+    with pytest.raises(ParameterError, match=f"column 'v' .*--type v={kind}"):
+        load([given], declared)
+    assert load([given], declared, types={"v": kind}).rows == [(1, stored)]
+
+
+def test_text_that_the_table_turns_into_a_number_is_refused(load):
+    with pytest.raises(ParameterError, match="would store the text '007' as a number"):
+        load(["007", "x"], "INTEGER", types={"v": "TEXT"})
     assert not load(["7", "x"], "INTEGER", types={"v": "TEXT"}).notes
 
 

@@ -40,24 +40,23 @@ def test_named_range_index_is_loaded(path):
     rows = [(101, 7), (103, 8), (105, 9)]
     assert load(path).rows == read(pa.Table.from_pandas(KEYED)).rows == rows
     assert load(path, existing={"id": "INTEGER", "qty": ""}).rows == rows
-    without = load(path, existing={"qty": ""})
-    assert without.rows == [(7,), (8,), (9,)]
-    assert "index 'id' was skipped" in without.notes
+    with pytest.raises(ParameterError, match=r"no column 'id'.*--no-index"):
+        load(path, existing={"qty": ""})
+    assert load(path, existing={"qty": ""}, index=False).rows == [(7,), (8,), (9,)]
 
 
 def test_range_index_of_other_rows_is_not_invented(path):
     pq.write_table(pa.Table.from_pandas(KEYED).slice(1), path)
-    table = load(path)
-    assert table.rows == [(8,), (9,)]
-    assert "index 'id' was not loaded" in table.notes
+    with pytest.raises(ParameterError, match=r"may not match these rows.*--no-index"):
+        load(path)
+    assert load(path, index=False).rows == [(8,), (9,)]
 
 
-def test_unnamed_index_is_skipped_unless_the_table_has_its_column(path):
+def test_unnamed_index_is_loaded(path):
     pd.DataFrame({"a": [1, 2, 3]}, index=[0, 2, 3]).to_parquet(path)
-    table = load(path, existing={"a": "INTEGER"})
-    assert table.rows == [(1,), (2,), (3,)]
-    assert "'__index_level_0__'" in table.notes
+    assert load(path)[:2] == ({"a": "INTEGER", "index": "INTEGER"}, [(1, 0), (2, 2), (3, 3)])
     assert load(path, existing={"a": "", "__index_level_0__": ""}).rows == [(1, 0), (2, 2), (3, 3)]
+    assert load(path, existing={"a": "INTEGER"}, index=False).rows == [(1,), (2,), (3,)]
 
 
 def test_int96_keeps_far_dates_and_nanoseconds(path):
@@ -99,9 +98,9 @@ def test_int96_beyond_the_calendar_is_refused(path):
 
 def test_nested_int96_keeps_far_dates(path):
     pq.write_table(pa.table({"v": [{"at": dt.datetime(9999, 12, 31)}]}), path, **SPARK)
-    table = load(path)
-    assert table.rows == [('{"at":"9999-12-31T00:00:00"}',)]
-    assert "'v.at' has nested INT96" in table.notes
+    with pytest.raises(ParameterError, match=r"nested INT96.*--type v=TEXT"):
+        load(path)
+    assert load(path, types={"v": "TEXT"}).rows == [('{"at":"9999-12-31T00:00:00"}',)]
 
 
 def test_uuid_is_text_without_arrows_schema(path):

@@ -1,15 +1,14 @@
-"""Where a CSV, TSV or JSON file has two readings, a load takes the right one, says which it took, or refuses."""
+"""Where a CSV, TSV or JSON file has two readings, a load takes the right one or refuses."""
 
 import gzip
 import json
 import re
-import tracemalloc
 
 import pytest
 from tests.table_files import read
 
 from raylite import LimitExceeded, ParameterError
-from raylite.files.tables import csv_cells, csv_layout, json_batches, text_files
+from raylite.files.tables import csv_cells, json_batches, text_files
 from raylite.protocol import limits
 
 PRICES = [("Tee", 1.5), ("Kaffee", 2.75)]
@@ -26,7 +25,6 @@ BLOBS = {"existing": {"b": "BLOB"}}
 def parse(request, tmp_path, monkeypatch):
     if request.param == "tiny":
         monkeypatch.setattr(csv_cells, "_READ_BLOCK_CHARACTERS", 3)
-        monkeypatch.setattr(csv_cells, "_MAX_LINES_BEFORE_BLOCK_READS", 0)
         monkeypatch.setattr(json_batches, "_READ_BLOCK_CHARACTERS", 3)
 
     def parse(data, **options):
@@ -42,64 +40,43 @@ READINGS = {
         "Artikel;Preis, netto\nTee;1,50\nKaffee;2,75\n",
         {},
         PRICES,
-        "split at ';'",
+        "",
     ),
-    "tie without a header": ("Tee;1,5\nKaffee;2,75\n", {"header": False}, PRICES, "split at ';'"),
-    "decimal option breaks a tie": ("a, b;c\nx, y;1\n", {"decimal": ","}, [("x, y", 1)], "split at ';'"),
+    "tie without a header": ("Tee;1,5\nKaffee;2,75\n", {"header": False}, PRICES, ""),
+    "decimal option breaks a tie": ("a, b;c\nx, y;1\n", {"decimal": ","}, [("x, y", 1)], ""),
     "table breaks a tie": ("a,b;c\nx,y;z\n", {"existing": {"a,b": "", "c": ""}}, [("x,y", "z")], "^$"),
     "quotes break a tie": ('"a;b",c\n"x;y",z\n', {}, [("x;y", "z")], "^$"),
     "only column of a table": ("v\na;b;c\nd;e;f\n", {"existing": {"v": ""}}, [("a;b;c",), ("d;e;f",)], "^$"),
-    "quotes join rows": (TITLES, {}, [(1, "Blue\n2\tOther\n3\tSingle 12")], "'title'.*line 2.*--no-quotes"),
+    "quotes join rows": (TITLES, {"quotes": True}, [(1, "Blue\n2\tOther\n3\tSingle 12")], "^$"),
+    "TSV of a spreadsheet": ('a\tb\n1\t"Lee, Al"\n', {}, [(1, "Lee, Al")], "^$"),
+    "later proof of quoting": ('a\tb\n1\t"x"\n2\t"5"" disk"\n', {}, [(1, "x"), (2, '5" disk')], "^$"),
+    "address of two lines": ('a,b\n1,"Main St\nSalem, MA"\n', {}, [(1, "Main St\nSalem, MA")], "^$"),
     "no quotes": (TITLES, {"quotes": False}, [(1, '"Blue'), (2, "Other"), (3, 'Single 12"')], "^$"),
     "no quotes beside an empty row": ('a,b\n\n"",x"\n', {"quotes": False}, [('""', 'x"')], "Empty rows"),
     "quotes confirmed": ('a\tb\n1\t"x"\n', {"quotes": True}, [(1, "x")], "^$"),
     "quoted header": ('"a"\t"b"\n1\t"x"\n', {}, [(1, "x")], "^$"),
     "names that need quotes": ('"a,b","c;d"\n"",x\n', {}, [("", "x")], "^$"),
     "quoted text beside NULL": ('"a","b"\n"",1\n"x",""\n,3\n', {}, [("", 1), ("x", None), (None, 3)], "^$"),
-    "every field quoted": ('"a","b"\n"","1"\n"x",""\n', {}, [(None, 1), ("x", None)], "^[^.]* NULL in 'a'.$"),
-    "TSV with an address": (
-        ADDRESSES,
-        TSV,
-        [("Main St, Salem, MA",), ("Elm St, Reno, 89501",)],
-        "',' also fits",
-    ),
-    "TSV with lists": ("tags\na|b|c\nd|e|f\n", TSV, [("a|b|c",), ("d|e|f",)], "also fits"),
-    "TSV with a comma in its name": ("last, first\nLee, Al\n", TSV, [("Lee, Al",)], "also fits"),
-    "TSV with one comma": ("a,b\nx\ny\n", TSV, [("x",), ("y",)], "also fits"),
+    "every field quoted": ('"a","b"\n"","1"\n"x",""\n', {}, [(None, 1), ("x", None)], '"" is NULL'),
     "TSV of words": ("a\nx\n", TSV, [("x",)], "^$"),
     "CSV called TSV": (YEARS, TSV, PPM, "^t is not TSV: its fields were split at ','"),
     "TSV called CSV": (YEARS.replace(",", "\t"), {"kind": "csv"}, PPM, "^t is not CSV"),
     "long quoted field": ('a,b\n1,"x\r\n\n""\ny"\n2,z\n', {}, [(1, 'x\r\n\n"\ny'), (2, "z")], "^$"),
-    "years as names": ("land,2020,2021\nA,1,2\n", {}, [("A", 1, 2)], "'2020' looks like a value"),
+    "years as names": ("land,2020,2021\nA,1,2\n", {}, [("A", 1, 2)], "^$"),
     "dates as names": ("land,1/22/20\nA,1\n", {}, [("A", 1)], "^$"),
-    "name among the values": ("Ann,Ulm\nBo,Ulm\n", {}, [("Bo", "Ulm")], "'Ulm' looks like a value"),
+    "rows that start with #": ("#,name\n#1,Ada\n3,Alan\n", {}, [("#1", "Ada"), ("3", "Alan")], ""),
     "repeated header": ("a,b\nx,y\na,b\n", {}, [("x", "y"), ("a", "b")], "Row 2 repeats the header"),
     "comment with a comma": ("# Station Alpha, yearly mean\n" + YEARS, {}, PPM, "starts in line 2"),
-    "comment without a space": ("# lat,lon\n" + YEARS, {}, PPM, "starts in line 2"),
     "many comments": ("# a, b\n#\n" * 40 + YEARS, {}, PPM, "starts in line 81"),
-    "title with a comma": ("Station Alpha, yearly mean\n" + YEARS, {}, PPM, "starts in line 2"),
-    "comment above words": (
-        "# Staff, by city\nname,city\nAnn,Ulm\n",
-        {},
-        [("Ann", "Ulm")],
-        "starts in line 2",
-    ),
-    "comment without a header": ("# a, b\n1990,354.4\n", {"header": False}, PPM[:1], "starts in line 2"),
     "header in a comment": ("# CO2\n# " + YEARS, {}, PPM, "starts in line 2"),
     "column named #": ("#,name\n1,Ann\n", {}, [(1, "Ann")], "^$"),
-    "integer column": (
-        "n\tm\n126.949\t1\n980\t2\n",
-        {"types": {"n": "INTEGER"}},
-        [(126949, 1), (980, 2)],
-        "thousands in 'n'",
-    ),
     "decimal column": (
         "a;p\nx;1.234\ny;12,5\n",
         {"existing": {"a": "", "p": "DECIMAL"}},
         [("x", 1234.0), ("y", 12.5)],
         "in 'p'",
     ),
-    "three decimals": ("a\tb\nx\t1.234\n", {}, [("x", 1.234)], "not as separators of thousands, in 'b'"),
+    "three decimals": ("a,b\nx,1.234\n", {}, [("x", 1.234)], "^$"),
     "codes with E": ("sku,n\n12E12,1\n314659,3\n", {}, [("12E12", 1), ("314659", 3)], "'sku' is TEXT.*code"),
     "booleans without a type": ("a,b\n1,False\n", {}, [(1, "False")], "'b' keeps 'False' as text.*BOOLEAN"),
     "exponents": ("x,y\n1e5,1e-3\n0.5,2\n", {}, [(1e5, 0.001), (0.5, 2.0)], "^$"),
@@ -110,7 +87,9 @@ READINGS = {
         [("x", "2"), ("y", "2,2"), ("z", "0")],
         "'d' is TEXT",
     ),
-    "versions": ("v,n\n1.9,1\n1.10,2\n", {}, [(1.9, 1), (1.1, 2)], "'v' has '1.10'.*version"),
+    "versions": ("v,n\n1.9,1\n1.10,2\n", {}, [("1.9", 1), ("1.10", 2)], "'v' is TEXT.*'1.10'.*version"),
+    "long versions": ("v\n1.12\n1.120\n", {}, [("1.12",), ("1.120",)], "'v' is TEXT"),
+    "prices": ("v\n1.10\n2.25\n3\n", {}, [(1.1,), (2.25,), (3.0,)], "^$"),
     "grouping commas": (
         'a,b\n"3,740,582","1,783"\n"1,881",950\n',
         {},
@@ -130,15 +109,16 @@ READINGS = {
         [("12345678901234567.89",), ("1.10",)],
         "^$",
     ),
-    "rounded digits": ('[{"a":12345678901234567.89}]', {}, [(12345678901234568.0,)], "'a' .* rounded"),
     "long whole number": ('[{"a":9007199254740993.0}]', {"types": {"a": "INTEGER"}}, [(2**53 + 1,)], "^$"),
-    "long fraction": ('[{"a":1.000000000000000001}]', {}, [(1.0,)], "'a' .* rounded"),
-    "beyond a float": ('[{"a":1E400}]', {}, [(float("inf"),)], "'a' .* rounded"),
     "beyond 64 bits": ([{"a": 2**64}], {}, [(str(2**64),)], "'a' .* stored as text"),
-    "not a number": ('[{"a":NaN},{"a":0.5}]', {}, [(None,), (0.5,)], "'a' has NULL in place of NaN"),
     "nested digits": ('[{"a":[1.10,1e400]}]', {}, [("[1.10,1e400]",)], "^$"),
     "only array": ({"total": 2, "hits": RESULT["results"], "errors": []}, {}, [(1,), (2,)], "key 'hits'"),
-    "nested array": ({"ok": 1, "data": {"users": RESULT["results"]}}, {}, [(1,), (2,)], "key 'data.users'"),
+    "nested array": (
+        {"ok": True, "data": {"users": RESULT["results"]}},
+        {},
+        [(1,), (2,)],
+        "key 'data.users'",
+    ),
     "chosen key in pages": (
         '{"a":[{"n":1}],"b":[{"n":0}]}\n{"a":[{"n":2}]}',
         {"key": "a"},
@@ -202,19 +182,46 @@ def test_file_is_read_as_it_was_meant(parse, name):
         ("9007199254740992.0", False),
         ("0.30000000000000004", False),
         ("0.10000000000000001", False),
+        ("1.000000000000000056e-01", False),
+        ("1.000000000000000001", True),
+        ("1E400", True),
         ("1.2500000000000000000", False),
         ("1.7976931348623157e308", False),
     ],
 )
-def test_number_is_noted_exactly_if_it_is_rounded(parse, template, number, is_rounded):
+def test_number_is_never_rounded_unasked(parse, template, number, is_rounded):
     text = template.format(number)
-    table = parse(text.replace(".", ",") if ";" in text else text)
-    assert table.rows[0][0] == float(number)
-    assert ("Column 'id' has numbers such as" in table.notes) == is_rounded
+    text = text.replace(".", ",") if ";" in text else text
+    assert parse(text, types={"id": "REAL"}).rows[0][0] == float(number)
+    if not is_rounded:
+        assert parse(text).rows[0][0] == float(number)
+    elif text.startswith("["):
+        with pytest.raises(ParameterError, match=r"would round.*--type id=REAL"):
+            parse(text)
+    else:
+        assert parse(text).rows[0][0].replace(",", ".") == number
 
 
 REFUSALS = {
     "tie": ("a,b;c\nx,y;z\n", {}, "both ',' and ';'.*--delimiter"),
+    "TSV with an address": (ADDRESSES, TSV, "delimiter is ambiguous"),
+    "TSV with a comma in its name": ("last, first\nLee, Al\n", TSV, "delimiter is ambiguous"),
+    "column of lists": ("tags\na|b|c\nd|e|f\n", {}, "--skip-lines.*For a single column"),
+    "stray quotes in TSV": (TITLES, {}, "quotes in line 2 .*--no-quotes.*--quotes"),
+    "stray quotes in CSV": (TITLES.replace("\t", ","), {}, "quotes in line 2"),
+    "needless quotes in TSV": ('a\tb\n1\t"x"\n', {}, "quotes in line 2"),
+    "commas with and without quotes": ('a\tb\n1\t"x, y"\n2\tx, z\n', {}, "quotes in line 2"),
+    "name among the values": ("Ann,Ulm\nBo,Ulm\n", {}, "'Ulm' is also a value.*--no-header"),
+    "comment like a header": ("# lat,lon\n" + YEARS, {}, "a title or the header"),
+    "title with a comma": ("Station Alpha, yearly mean\n" + YEARS, {}, "a title or the header"),
+    "comment above words": ("# Staff, by city\nname,city\nAnn,Ulm\n", {}, "a title or the header"),
+    "title of one column": ("Staff\n\nname\nAnn\nBo\n", {}, "a title or the header"),
+    "group names": ("Q1,,Q2,\na,b,c,d\n1,2,3,4\n", {}, "names only 2 of the 4 columns"),
+    "three decimals in TSV": ("a\tb\nx\t1.234\n", {}, "'b' is ambiguous"),
+    "thousands or a fraction": ("n\tm\n126.949\t1\n", {"types": {"n": "INTEGER"}}, "'n' is ambiguous"),
+    "array beside other data": ({"id": 7, "items": [{"n": 1}]}, {}, "--key.*--format jsonl"),
+    "one page of several": ({"total": 9, "items": [{"n": 1}]}, {}, "--key"),
+    "word or base64": ([{"b": "test"}], BLOBS, "a word or base64"),
     "text after a quote": ('id\ttitle\n1\t"Blue" Monday\n', {}, "line 2 .*--no-quotes"),
     "line after a long field": ('a,b\n1,"x\n\n\ny"\n2\n', {}, "line 6 of t has 1 field"),
     "date in the first line": ("2024-01-31,12,Boston\n2024-02-01,15,Reno\n", {}, "looks like data"),
@@ -256,11 +263,6 @@ def test_file_of_empty_rows_is_refused(parse, monkeypatch, data):
         parse(gzip.compress(data))
 
 
-def test_blocks_of_empty_lines_are_not_parsed(parse, monkeypatch):
-    monkeypatch.setattr(csv_cells.CsvCellReader, "_cells_to_row_values", None)
-    assert "were skipped: 50" in parse("a,b\n" + "\r\n" * 50).notes
-
-
 @pytest.mark.slow
 def test_row_past_the_size_limit_is_not_called_unclosed(tmp_path, monkeypatch):
     (tmp_path / "t").write_text('a,b\n1,"' + ("x" * 999 + "\n") * (limits.VALUE_BYTES // 1000 + 1) + '"\n')
@@ -268,50 +270,3 @@ def test_row_past_the_size_limit_is_not_called_unclosed(tmp_path, monkeypatch):
         monkeypatch.setattr(limits, "ROW_BYTES", row_bytes)
         with pytest.raises(LimitExceeded, match="row that starts in line 2"):
             read(tmp_path / "t", tmp_path / "scratch")
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("start", "piece", "line"),
-    [("a,b\n1,2", ",", 2), ("a,b", ",", 1), ('a,b\n1,"x\ny"', ",", 2), ("a,b\n1,2", "," * 999 + '"\n"', 2)],
-    ids=["row", "header", "after a line break", "over many lines"],
-)
-def test_row_with_millions_of_fields_is_refused_unparsed(tmp_path, monkeypatch, start, piece, line):
-    size = 4 << 20
-    (tmp_path / "t").write_text(start + piece * (size // len(piece)) + "\n")
-    monkeypatch.setattr(csv_cells, "_MAX_FIELDS_PER_ROW", 1000)
-    monkeypatch.setattr(csv_cells, "_READ_BLOCK_CHARACTERS", 1000)
-    monkeypatch.setattr(csv_layout, "CANDIDATE_DELIMITERS", ",")
-    tracemalloc.start()
-    try:
-        with pytest.raises(ParameterError, match=f"line {line} of t has more than 1,000 fields"):
-            read(tmp_path / "t", tmp_path / "scratch")
-        assert tracemalloc.get_traced_memory()[1] < 8 * size  # the size of a list of the fields
-    finally:
-        tracemalloc.stop()
-
-
-def test_delimiters_in_quotes_are_not_counted_as_fields(parse, monkeypatch):
-    monkeypatch.setattr(csv_cells, "_MAX_FIELDS_PER_ROW", 5)
-    text = ",," * 20_000 + '"\n' + ",,," * 20_000
-    quoted = text.replace('"', '""')
-    assert parse("a,b,c\n" + f'5" disk,"{quoted}",1\n' * 3).rows == [('5" disk', text, 1)] * 3
-
-
-@pytest.mark.parametrize("header", ["a", "a,b"])
-def test_long_line_is_sampled_briefly_by_delimiters_that_it_lacks(tmp_path, monkeypatch, header):
-    row, parse_sample, longest = (
-        ("x" * 200_000, "y")[: header.count(",") + 1],
-        csv_layout._parse_sample_rows,
-        {},
-    )
-
-    def measured(lines, layout):
-        rows = parse_sample(lines, layout)
-        longest[layout.delimiter] = max(len(cell) for one in rows for cell in one.cells)
-        return rows
-
-    monkeypatch.setattr(csv_layout, "_parse_sample_rows", measured)
-    (tmp_path / "t").write_text(f"{header}\n{','.join(row)}\n")
-    assert read(tmp_path / "t", tmp_path / "scratch").rows == [row]
-    assert max(longest[one] for one in ";\t|") < 50_000

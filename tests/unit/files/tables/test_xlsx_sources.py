@@ -3,7 +3,6 @@
 import datetime as dt
 import functools
 import random
-import re
 import tracemalloc
 import zipfile
 
@@ -97,9 +96,9 @@ def with_strings(path, xml):
         (1234, "[<=99999]00000;00000-0000", "01234", "leading zeros"),
         (12345678, "[<=99999]00000;00000-0000", "01234-5678", "leading zeros"),
         (5551234567, "[<=9999999]000-0000;(###) ###-####", "(555) 123-4567", "leading zeros"),
-        (8.45, "000.00", 8.45, "without the leading zeros"),
-        (1.5, "000", 1.5, "without the leading zeros"),
-        (-7, "000", -7, "without the leading zeros"),
+        (8.45, "000.00", 8.45, ""),
+        (1.5, "000", 1.5, ""),
+        (-7, "000", -7, ""),
         (250.5, "000.00", 250.5, ""),
         (7, '0" of 100"', 7, ""),
         (7, "00.0E+00", 7, ""),
@@ -113,7 +112,6 @@ def with_strings(path, xml):
         (0.5, "hh:mm:ss.000", "12:00:00", ""),
         (60, "yyyy-mm-dd", 60, "no dates"),
         (20240131, "yyyy-mm-dd", 20240131, "no dates"),
-        ("#DIV/0!", "General", None, "'#DIV/0!' in cell B2"),
         ("31/01/2024", "General", "31/01/2024", "as they are written"),
     ],
     ids=str,
@@ -144,9 +142,8 @@ def test_dates_of_the_1904_system(path, iso_dates):
         ([79], 1.5, 129600.0, "in seconds"),
         ([67, 68], 0.25, 0.25, "percentages"),
         ([23, 59, 62, 70], 45322, 45322, ""),
-        ([200], 45322, 45322, "format is missing"),
     ],
-    ids=range(7),
+    ids=range(6),
 )
 def test_built_in_format_of_another_locale(path, format_ids, value, stored, note):
     book = workbook(["v"], [value])
@@ -232,11 +229,18 @@ def test_two_parts_of_one_name_are_refused(path):
         load(path)
 
 
-def test_number_without_its_style_is_noted(path):
+def test_number_without_its_style_needs_a_type(path):
     repack(path, lambda name: None if name in ("[Content_Types].xml", "xl/styles.xml") else name)
-    table = load(path)
-    assert table.rows == [(45322, "Bonn")]
-    assert "Column 'day' has numbers whose format is missing" in table.notes
+    with pytest.raises(ParameterError, match=r"may be a date.*--type day=REAL"):
+        load(path)
+    assert load(path, types={"day": "REAL"}).rows == [(45322, "Bonn")]
+
+
+def test_error_needs_a_type(path):
+    with pytest.raises(ParameterError, match=r"'#DIV/0!' in cell A3.*--type v=REAL.*--type v=TEXT"):
+        load(path, workbook(["v"], [1.5], ["#DIV/0!"]))
+    assert load(path, types={"v": "REAL"}).rows == [(1.5,), (None,)]
+    assert load(path, types={"v": "TEXT"}).rows == [("1.5",), ("#DIV/0!",)]
 
 
 @pytest.mark.parametrize(
@@ -254,9 +258,9 @@ def test_type_of_the_column_decides_the_reading(path):
     book = workbook(["code", "flag", "n", "zip", "said"], [5.0, "no", "12", 1234, True])
     book.active["D2"].number_format = "00000"
     existing = {"code": "TEXT", "flag": "BOOLEAN", "n": "INTEGER", "zip": "INTEGER", "said": "TEXT"}
-    table = load(path, book, existing=existing)
-    [(code, *others)] = table.rows
-    assert "Column 'zip' has numbers that were stored without the leading zeros" in table.notes
+    with pytest.raises(ParameterError, match=r"'01234' would lose its leading zeros.*--type zip=INTEGER"):
+        load(path, book, existing=existing)
+    [(code, *others)] = load(path, existing=existing, types={"zip": "INTEGER"}).rows
     assert (str(code), *others) == ("5", 0, 12, 1234, "TRUE")
     with pytest.raises(ParameterError, match="column 'n' is INTEGER"):
         load(path, workbook(["n"], [1], [1.5]), existing={"n": "INTEGER"})
@@ -266,7 +270,9 @@ def test_formula_needs_a_saved_result(path):
     with pytest.raises(ParameterError, match=r"cell A2 .* formula without a result"):
         load(path, workbook(["v"], ["=1+1"]))
     with_rows(path, '<row><c><f>1+1</f><v>2</v></c></row><row><c t="str"><f>""</f><v></v></c></row>')
-    assert "Column 'v' has formulas whose saved results may be outdated" in load(path).notes
+    with pytest.raises(ParameterError, match=r"may be outdated.*--type v=REAL"):
+        load(path)
+    assert load(path, types={"v": "REAL"}).rows == [(2,)]
     rewrite(path, {"xl/workbook.xml": lambda text: text.replace('fullCalcOnLoad="1"', "")})
     assert load(path)[1:] == ([(2,)], "")
 
@@ -287,30 +293,17 @@ def test_table_is_found_below_a_title(path):
     assert load(path, skip_lines=2).rows == table.rows
 
 
-def test_header_is_found_below_titles_and_group_names(path):
+def test_group_names_are_skipped_only_on_request(path):
     header = ["country", "area", *(f"{name}{phase}" for phase in range(4) for name in ("n", "share"))]
     groups = [None, None, *(one for phase in range(4) for one in (f"Phase {phase}", None))]
     rows = [("Peru", f"area {at}", at, 0.5, *[None] * 6) for at in range(12)]
     titles = [["Peru"], ["Analysis 2017-2020"], [None, None, "Current", None, None, None, "Projection"]]
-    table = load(path, workbook([], *titles, groups, header, *rows, [], ["Source: a survey of 2020"]))
+    with pytest.raises(ParameterError, match="--skip-lines"):
+        load(path, workbook([], *titles, groups, header, *rows, [], ["Source: a survey of 2020"]))
+    table = load(path, skip_lines=5)
     assert list(table.columns) == header
     assert table.rows[:-1] == rows
-    assert re.match(r"The table starts in row 6\..*`skip_lines=N` or `--skip-lines N`.*footnote", table.notes)
-
-
-def test_title_that_is_taken_for_the_header_gets_the_first_message(path):
-    columns = {"town": "TEXT", **dict.fromkeys("wxyz", "INTEGER")}
-    rows = [("Ulm", 1, 2, 3, 4)] * 5
-    below_title = [[None, "a", "b", "c"], list(columns), *rows]
-    advice = "If it is a title, [^.]* `skip_lines=N` or `--skip-lines N`"
-    assert re.match(
-        f"Line 1 [^.]* only 1 of the 5 columns. {advice}", load(path, workbook(["Ulm"], *below_title)).notes
-    )
-    assert load(path, skip_lines=2) == (columns, rows, "")
-    with pytest.raises(ParameterError, match=advice):
-        load(path, existing=columns)
-    with pytest.raises(ParameterError, match=advice):
-        load(path, workbook([2024], *below_title))
+    assert "footnote" in table.notes
 
 
 def test_first_row_of_data_is_not_taken_for_a_header(path):
@@ -326,13 +319,14 @@ def test_cell_beside_the_table_is_not_dropped(path):
         load(path, workbook(["n"], *[[1]] * 300, [1, "stray"]))
 
 
-def test_merged_cells_and_hidden_rows_are_noted(path):
+def test_merged_rows_need_a_type_and_hidden_rows_are_loaded(path):
     book = workbook(["region", "n"], ["north", 1], [None, 2])
     book.active.merge_cells("A2:A3")
     book.active.row_dimensions[3].hidden = True
-    table = load(path, book)
+    with pytest.raises(ParameterError, match=r"'A2:A3'.*--type region=TEXT"):
+        load(path, book)
+    table = load(path, types={"region": "TEXT"})
     assert table.rows == [("north", 1), (None, 2)]
-    assert "Column 'region' has merged cells" in table.notes
     assert "Hidden or filtered rows" in table.notes
 
 
@@ -346,9 +340,8 @@ def test_sheet_is_chosen_only_if_it_is_the_one_with_data(path):
     with pytest.raises(ParameterError, match="no sheet 'Other'"):
         load(path, sheet="Other")
     book["Lookup"].sheet_state = "hidden"
-    table = load(path, book)
-    assert list(table.columns) == ["Orders"]
-    assert "hidden 'Lookup'" in table.notes
+    with pytest.raises(ParameterError, match=r"'Orders', 'Lookup'.*--sheet"):
+        load(path, book)
 
 
 @pytest.mark.slow

@@ -255,7 +255,7 @@ def test_staged_rows_are_converted_to_the_types_of_their_columns(database):
     with pytest.raises(raylite.ParameterError, match="column 'n' is INTEGER"):
         staging.stage_batches(database, batches(["many"]))
     loaded = staging.commit_to_target_table(
-        database, [staging.stage_batches(database, batches([one])) for one in ("07", "08")], 60
+        database, [staging.stage_batches(database, batches([one])) for one in ("07", "NA")], 60
     )
-    assert rows(database) == [(7,), (8,)]
-    assert ["leading zeros" in note for note in loaded.notes] == [True]
+    assert rows(database) == [(7,), (None,)]
+    assert ["NULL in place of" in note for note in loaded.notes] == [True]

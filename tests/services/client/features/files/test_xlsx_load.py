@@ -19,7 +19,10 @@ def test_workbook_is_loaded_but_not_exported(tmp_path):
         database = raylite.connect("shop", create=True)
         assert "--table" in refusal("import", "shop", "--file", path)
         assert "--sheet" in refusal("import", "shop", "--file", path, "--table", "t")
-        assert "'#N/A'" in cli("import", "shop", "--file", path, "--table", "t", "--sheet", "Orders").stderr
-        assert database.load("t", path, sheet="Orders").columns == {"day": "TEXT", "qty": "INTEGER"}
+        command = ("import", "shop", "--file", path, "--table", "t", "--sheet", "Orders")
+        assert "'#N/A'" in refusal(*command)
+        cli(*command, "--type", "qty=INTEGER")
+        loaded = database.load("t", path, sheet="Orders", types={"qty": "INTEGER"})
+        assert loaded.columns == {"day": "TEXT", "qty": "INTEGER"}
         assert database.execute("SELECT * FROM t").rows == [("2024-01-31", 2), ("2024-02-01", None)] * 2
         assert ".csv" in refusal("export", "shop", "--output", path, "--table", "t")

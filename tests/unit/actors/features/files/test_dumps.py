@@ -181,16 +181,12 @@ def test_iterdump_imports(loading):
     assert loading.rows("SELECT * FROM a JOIN z") == [(3, 3)]
 
 
-def test_invalid_utf8_survives_only_in_a_dump_of_the_sqlite3_shell(loading):
-    rows = b"CREATE TABLE t(a);\nINSERT INTO t VALUES('c''\xe9');\n"
+def test_invalid_utf8_is_refused_in_a_dump_of_the_sqlite3_shell(loading):
     load = loading.file("")
-    load.uploaded_file_path.write_bytes(rows)
-    assert "line 2 of the SQL file contains bytes that are not valid UTF-8" in str(loading.apply(load))
     load.uploaded_file_path.write_bytes(
-        b"PRAGMA foreign_keys=OFF;\nBEGIN TRANSACTION;\n" + rows + b"COMMIT;\n"
+        b"PRAGMA foreign_keys=OFF;\nBEGIN TRANSACTION;\nCREATE TABLE t(a);\nINSERT INTO t VALUES('\xe9');\nCOMMIT;\n"
     )
-    assert loading.apply(load) is None
-    assert loading.rows("SELECT typeof(a), hex(a) FROM t") == [("text", "6327E9")]
+    assert "line 4 of the SQL file contains bytes that are not valid UTF-8" in str(loading.apply(load))
 
 
 def test_error_is_short_and_names_the_line(loading):
