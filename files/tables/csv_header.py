@@ -72,19 +72,15 @@ def find_header(
     target: TargetTable,
     file: str,
     notes: list[str],
-    *,
-    may_be_one_column: bool = False,
 ) -> int:
     """Return the index in `rows` of the header, or 0 if there is none. A skipped title is quoted in `notes`.
-
-    `may_be_one_column` says that the delimiter could also be part of the values.
 
     Raises:
         ParameterError: That row may be data or a title.
     """
     if options.skip_lines is not None or not options.header:
         return 0
-    at = count_title_rows(rows, options, target, may_be_one_column=may_be_one_column)
+    at = count_title_rows(rows, options, target)
     header = rows[at]
     if not header.names_columns_of(target) and (doubt := _find_doubt_about_header(rows[at:])):
         text = ", ".join(cell.strip() for cell in header.cells if cell.strip())
@@ -104,13 +100,7 @@ def find_header(
     return at
 
 
-def count_title_rows(
-    rows: Sequence[SampleRow],
-    options: TableLoadOptions,
-    target: TargetTable,
-    *,
-    may_be_one_column: bool = False,
-) -> int:
+def count_title_rows(rows: Sequence[SampleRow], options: TableLoadOptions, target: TargetTable) -> int:
     """Return the number of rows above the header that are clearly a title or comments. If in doubt, return 0."""
     if options.skip_lines is not None or not options.header:
         return 0
@@ -135,17 +125,12 @@ def count_title_rows(
         if len(row.filled_columns) > (2 if number < last_gap else 1) and not (is_comment(row) or is_sentence):
             return 0
     above = rows[at - 1]
-    is_padded = len(above.cells) == width
+    # A short line directly above rows of words can also be a header that lacks names.
     is_clear = (
         rows[at].names_columns_of(target)
         or _has_words_above_numbers(rows[at:])
         or last_gap == at
-        or (is_comment(above) and not is_padded)
-        or (
-            len(columns) > 2
-            and len(above.filled_columns) == 1
-            and (is_padded or not (may_be_one_column or rows[at].has_space_after_delimiters))
-        )
+        or (is_comment(above) and len(above.cells) != width)
     )
     return at if is_clear and not rows[0].names_columns_of(target) else 0
 

@@ -104,7 +104,6 @@ def detect_layout(
         lines = lines[1:]
         skipped += 1
         delimiter = delimiter or hint[1]
-    is_detected = delimiter is None
     layout = CsvLayout(
         delimiter or _choose_delimiter(lines, usual, options, target), uses_quotes=options.quotes
     )
@@ -114,11 +113,10 @@ def detect_layout(
             f"there is nothing to load, because {file} has no header or rows"
             + (f" after line {skipped}" if skipped else "")
         )
-    is_unusual = is_detected and layout.delimiter != usual
-    at = csv_header.find_header(rows, options, target, file, notes, may_be_one_column=is_unusual)
+    at = csv_header.find_header(rows, options, target, file, notes)
     top = rows[at].line_index
     if layout.delimiter != " " and rows[at].has_space_after_delimiters:
-        if is_unusual and usual == "\t":
+        if usual == "\t" and layout.delimiter != usual and delimiter is None:
             raise ParameterError(
                 f"the delimiter is ambiguous: {file} has no tabs, and {layout.delimiter!r} may be punctuation",
                 _SET_DELIMITER_ADVICE,

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import binascii
 import json
-import math
 import re
 from collections.abc import Iterator, Sequence
 from itertools import chain
@@ -64,7 +63,7 @@ def _dict_rejecting_repeated_keys(pairs: list[tuple[str, Any]]) -> JsonObject:
 
 # A number with a fraction or an exponent stays as it is written, until the type of its column is known.
 _decode_json_at_offset: Final = json.JSONDecoder(
-    parse_float=msgspec.Raw, object_pairs_hook=_dict_rejecting_repeated_keys
+    parse_float=msgspec.Raw, parse_constant=msgspec.Raw, object_pairs_hook=_dict_rejecting_repeated_keys
 ).raw_decode
 
 
@@ -298,9 +297,6 @@ class _JsonColumnDecoder:
         if self._target_type in (TargetColumnType.BLOB, TargetColumnType.VECTOR):
             found = self._decode_blobs(found, first_row, self._target_type)
         types = set(map(type, found))
-        if float in types and any(type(one) is float and math.isnan(one) for one in found):
-            found = [None if type(one) is float and math.isnan(one) else one for one in found]
-            refuse_nan(self.name, self._load_options)
         if msgspec.Raw in types:
             found = self._decode_numbers(found)
         if (
@@ -329,6 +325,9 @@ class _JsonColumnDecoder:
         numbers: list[Any] = [one for one in found if type(one) is msgspec.Raw]
         reals = list(map(float, numbers))
         written = b",".join(numbers)
+        if b"NaN" in written:
+            refuse_nan(self.name, self._load_options)
+            return self._decode_numbers([None if one == msgspec.Raw(b"NaN") else one for one in found])
         # Most long numbers are floats that a program printed, and print the same again.
         if msgspec.json.encode(reals)[1:-1] != written and _MAYBE_TOO_PRECISE_PATTERN.search(written):
             if self._target_type in (TargetColumnType.INTEGER, TargetColumnType.NUMERIC):
