@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Final
 
+from raylite.actors.sqlite.authorizer import parse_setting
 from raylite.actors.sqlite.control import COMMIT, ROLLBACK, Action, Control, parse_control
 from raylite.client.execution.results import Result
 from raylite.client.sync import Database, Session
@@ -69,6 +70,10 @@ class Script:
             self._blocks.append(block)
         if block.begin:
             raise NotAllowed("BEGIN without COMMIT", _BLOCK_ADVICE)
+        for block in self._blocks if len(self._blocks) > 1 else ():
+            if block.begin is None and all(map(parse_setting, block.body)):
+                # These settings are for other blocks. Outside a transaction, the server would refuse them as useless.
+                block.begin = Control(Action.BEGIN, is_read_only=True)
 
     def run(self, database: Database, session: Session, timeout: float | None = None) -> list[Result]:
         """Run the script up to its first error. A statement outside a transaction commits by itself.
@@ -88,7 +93,7 @@ class Script:
                 cause = str(error) if error.may_have_applied else error.summary
                 raise PartlyApplied(type(error).__name__, cause, kept) from error
             results += found[len(block.settings) :]
-            finished += len(block.body) + (2 if block.begin else 0)
+            finished += len(block.body) + (2 if block.end else 0)
             has_written |= block.end != ROLLBACK and any(one.meta.changed_db for one in found)
         return results
 

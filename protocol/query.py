@@ -102,8 +102,7 @@ class Statement(msgspec.Struct, frozen=True, array_like=True):
         is_own: Whether raylite wrote the SQL for its own use. See `RayliteGeneratedSql`.
         tables: For RUN, tables whose rows follow those of the SELECT, from the same state. An empty row precedes
             each table. Unlike the parts of a compound SELECT, the tables can have any numbers of columns.
-        switched_pragmas: For DROP and ALTER, the PRAGMAs that have the opposite of their default value while this
-            statement runs: `foreign_keys`, `legacy_alter_table` or both.
+        switched_pragmas: `foreign_keys`, if they are off while this statement runs. DB-API sets it for ALTER.
         max_values: The most values that the query's results may have from here on, or 0. A cursor counts each batch.
     """
 

@@ -51,7 +51,7 @@ CANNOT_RUN = {
         "It needs npm packages. tests/compat/clients runs that client, and the recipe for a session."
     ),
     "const source = new EventSource(`${url}/changes?after=now`, {": "It needs npm packages.",
-    "PRAGMA foreign_keys = OFF;": "It is SQL. tests/services/test_entry_points.py runs it at every entry point.",
+    "CREATE TABLE new_users (id INTEGER PRIMARY KEY, name TEXT NOT NULL);": "It is SQL. test_entry_points.py runs it.",
     (
         "aws s3api put-bucket-lifecycle-configuration --bucket other-bucket --lifecycle-configurati"
         'on \'{"Rules": [{"ID": "raylite", "Status": "Enabled", "Filter": {"Prefix": "raylite/"}, "N'

@@ -9,15 +9,22 @@ that are never cached. See `may_use_statement_cache`.
 from __future__ import annotations
 
 import enum
+from collections.abc import Iterable
 from typing import Final
 
 import apsw
 
 from raylite.actors.sqlite import d1_rules
-from raylite.actors.sqlite.pragmas import FOREIGN_KEYS_PRAGMA
+from raylite.actors.sqlite.pragmas import (
+    DEFER_FOREIGN_KEYS_PRAGMA,
+    FOREIGN_KEYS_PRAGMA,
+    is_pragma_value_on,
+    parse_pragma,
+)
 from raylite.protocol.errors import NotAllowed
 from raylite.protocol.features import feed
 from raylite.protocol.features.vector_guard import USE_VECTOR_API_ADVICE
+from raylite.protocol.query import Dialect
 from raylite.protocol.sql.reader import TokenReader
 from raylite.protocol.sql.tokens import first_word
 
@@ -167,6 +174,33 @@ def creates_or_drops_trigger(sql: str) -> bool:
     """
     reader = TokenReader(sql)
     return (reader.accept("CREATE") or reader.accept("DROP")) and reader.accept("TRIGGER")
+
+
+def parse_setting(sql: str) -> tuple[str, str] | None:
+    """Return the name and the value if the statement is a PRAGMA that changes a setting until its query ends."""
+    name, value = parse_pragma(sql) or ("", None)
+    is_setting = ALLOWED_PRAGMAS.get(name) is AllowedPragmaKind.PER_QUERY_SETTING
+    return (name, value) if is_setting and value is not None else None
+
+
+def check_settings_have_effect(statements: Iterable[str], dialect: Dialect) -> None:
+    """Raise `NotAllowed` if a query consists of PRAGMAs that change a setting, because the setting ends with it.
+
+    D1 ignores those of foreign keys too, and drizzle-kit sends them by themselves.
+    """
+    values: dict[str, str] = {}
+    for sql in statements:
+        if (setting := parse_setting(sql)) is None:
+            return
+        values[setting[0]] = setting[1]
+    for name, value in values.items():
+        is_ignored = dialect is Dialect.D1 and name in (FOREIGN_KEYS_PRAGMA, DEFER_FOREIGN_KEYS_PRAGMA)
+        if not is_ignored and is_pragma_value_on(value) != (name == FOREIGN_KEYS_PRAGMA):
+            raise NotAllowed(
+                f"PRAGMA {name}={value[:40]} by itself",
+                "A setting ends with its query. Send it in one batch, script or transaction with the statements "
+                "that need it.",
+            )
 
 
 class Authorizer:

@@ -29,6 +29,7 @@ from raylite.actors.sqlite.apsw_types import Cursor, Row
 from raylite.actors.sqlite.authorizer import (
     DDL_KEYWORDS,
     Authorizer,
+    check_settings_have_effect,
     may_use_statement_cache,
     statement_may_change_rows,
 )
@@ -64,12 +65,13 @@ from raylite.actors.sqlite.internal_sql import (
     InternalSqlRunner,
 )
 from raylite.actors.sqlite.point_statements import PointStatementDetector
-from raylite.actors.sqlite.pragmas import is_pragma_value_on
+from raylite.actors.sqlite.pragmas import FOREIGN_KEYS_PRAGMA, is_pragma_value_on
 from raylite.actors.sqlite.result_limits import ResultSizeLimiter
+from raylite.actors.sqlite.schema import configured
 from raylite.actors.sqlite.schema_tracker import SchemaTracker
 from raylite.actors.sqlite.size import DatabaseSizeTracker
 from raylite.actors.sqlite.statement_run import StatementRun, flag_statements_that_changed_db
-from raylite.actors.sqlite.table_rebuilds import TableRebuilds
+from raylite.actors.sqlite.table_drops import TableDrops
 from raylite.actors.sqlite.trace import QueryTracer
 from raylite.actors.sqlite.undecoded_text import (
     TextDecoder,
@@ -111,6 +113,7 @@ They may be due to the replica's stale or read-only file.
 """
 _WRITE_KEYWORDS: Final = frozenset(("INSERT", "UPDATE", "DELETE", "REPLACE", "WITH", *DDL_KEYWORDS))
 _MAX_CHECKPOINT_ATTEMPTS: Final = 3
+_FOREIGN_KEYS_OFF: Final = {apsw.SQLITE_DBCONFIG_ENABLE_FKEY: 0}
 _NO_OP_CONTEXT_MANAGER: Final = contextlib.nullcontext()
 
 EngineExtensionFactories = Sequence[Callable[["Engine"], EngineExtension]]
@@ -199,7 +202,7 @@ class Engine:
                 self.connection, self.authorizer, self.internal_sql_runner, self._current_size_bytes
             )
             self._point_statements = PointStatementDetector(self.internal_sql_runner, self._schema)
-            self._table_rebuilds = TableRebuilds(self.connection, self.internal_sql_runner)
+            self._table_drops = TableDrops(self.connection, self.internal_sql_runner)
             self.query_tracer = QueryTracer(
                 self.connection,
                 self.authorizer,
@@ -218,6 +221,7 @@ class Engine:
                     "total_changes", lambda: self._last_rowid_and_change_counts[2], 0
                 )
             self._extensions = self.query_tracer.extensions = tuple(create(self) for create in extensions)
+            self._statement_wrappers = (*self._extensions, self._table_drops)
             # Every write asks these, so the other extensions cost it nothing.
             self._write_observers = tuple(
                 one for one in self._extensions if type(one).before_write is not EngineExtension.before_write
@@ -406,6 +410,9 @@ class Engine:
             else:
                 with self._d1_limits.enforce_for_dialect(query.dialect):
                     self._run_query(query)
+            if self.authorizer.saw_pragma_setting and not query.transaction:
+                sent = (one.compiled_statement.sql for one in trace.finished_statements)
+                check_settings_have_effect(sent, query.dialect)
         except QUERY_ERRORS as caught:
             if self._commits.is_commit_callback_unfinished:
                 raise
@@ -540,7 +547,7 @@ class Engine:
     def begin_subtransaction(self, query: Query) -> None:
         """Open a savepoint in the open transaction, so that the writes of `query` can be undone separately.
 
-        Extensions and `PRAGMA foreign_keys` treat this as the start of a new transaction. If this method or
+        Extensions treat this as the start of a new transaction. If this method or
         `end_subtransaction` raises an `Error`, the whole transaction was rolled back.
         """
         self.running_query = query
@@ -580,6 +587,15 @@ class Engine:
     @property
     def has_deferred_foreign_key_violation(self) -> bool:
         return bool(self.connection.status(apsw.SQLITE_DBSTATUS_DEFERRED_FKS)[0])
+
+    def check_foreign_keys(self) -> None:
+        """Raise `ConstraintError` if the open transaction could not commit now because of a foreign key."""
+        if self.has_deferred_foreign_key_violation:
+            raise ConstraintError("FOREIGN KEY constraint failed", apsw.SQLITE_CONSTRAINT_FOREIGNKEY)
+        try:
+            self._table_drops.check_child_rows()
+        except apsw.Error as error:
+            raise self._translate_error(error) from error
 
     # Extensions and jobs
 
@@ -649,7 +665,7 @@ class Engine:
         """
         if self._is_read_only or first_word(sql) not in DDL_KEYWORDS:
             return _NO_OP_CONTEXT_MANAGER
-        watchers = [one for one in self._extensions if one.should_wrap_statement(sql)]
+        watchers = [one for one in self._statement_wrappers if one.should_wrap_statement(sql)]
         return self._wrap_in_extension_hooks(watchers, sql) if watchers else _NO_OP_CONTEXT_MANAGER
 
     @contextlib.contextmanager
@@ -876,10 +892,13 @@ class Engine:
     # The write transaction
 
     def _begin_transaction(self) -> None:
+        self._table_drops.old_orphans_by_table.clear()
         self.internal_sql_runner.execute(BEGIN_SQL)
 
     def _commit(self) -> None:
         """Write the extensions' pending changes and commit. The caller then passes the commit to `on_commit`."""
+        if self._table_drops.old_orphans_by_table:
+            self._table_drops.check_child_rows()
         self._flush_extension_writes()
         self.internal_sql_runner.execute(COMMIT_SQL)
 
@@ -1115,7 +1134,6 @@ class Engine:
         If an extension records writes, as the change feed does, the statements run in a transaction, between that
         extension's `before_write` and `after_write` hooks.
         """
-        self._table_rebuilds.start_query()
         for extension in self._write_observers:
             if extension.needs_write_hooks and self._prepare_extensions_for_write():
                 break
@@ -1241,12 +1259,12 @@ class Engine:
         if self._is_read_only:
             self._compile_and_run(statement)
         else:
+            is_off = FOREIGN_KEYS_PRAGMA in statement.switched_pragmas
             with (
+                configured(self.connection, _FOREIGN_KEYS_OFF) if is_off else _NO_OP_CONTEXT_MANAGER,
                 self.extension_hooks_for_statement(statement.sql),
-                self._table_rebuilds.settings_for(statement),
             ):
                 self._compile_and_run(statement)
-            self._table_rebuilds.record_foreign_keys_pragma(self.authorizer.foreign_keys_pragma_value)
 
     def _translate_statement(self, sql: str) -> str:
         if not (may_use_statement_cache(sql) or self.authorizer.applies_d1_rules):
@@ -1265,8 +1283,9 @@ class Engine:
         before = len(self.query_tracer.finished_statements)
         self.authorizer.foreign_keys_pragma_value = None
         self.query_tracer.collect_rows(self._traced_cursor.execute(sql, params, can_cache=kept))
-        if self.in_transaction:
-            self._apply_foreign_keys_pragma()
+        if (value := self.authorizer.foreign_keys_pragma_value) is not None:
+            # SQLite itself ignores this PRAGMA in a transaction.
+            set_foreign_key_enforcement(self.connection, is_pragma_value_on(value))
         # A comment that follows the statement has ended it already.
         if self.query_tracer.has_current_statement or len(self.query_tracer.finished_statements) == before:
             self.query_tracer.finish_statement()
@@ -1275,27 +1294,11 @@ class Engine:
         if kept:
             self.query_tracer.cache_last_statement()
 
-    def _apply_foreign_keys_pragma(self) -> None:
-        """Switch foreign keys on or off if the last statement set `PRAGMA foreign_keys`.
-
-        SQLite itself ignores that PRAGMA inside a transaction. Raises `NotAllowed` if it would switch them
-        off after a write in the same transaction.
-        """
-        value = self.authorizer.foreign_keys_pragma_value
-        if value is None or is_pragma_value_on(value) == enforces_foreign_keys(self.connection):
-            return
-        if not is_pragma_value_on(value) and (
-            self._transaction_has_written or self.query_tracer.has_query_written
-        ):
-            raise NotAllowed(
-                "PRAGMA foreign_keys=OFF after a write in the same transaction",
-                "Foreign keys are still on. Run the PRAGMA before the first write.",
-            )
-        set_foreign_key_enforcement(self.connection, is_pragma_value_on(value))
-
     def _run_script(self, script: str) -> None:
         is_recorded = self._prepare_extensions_for_write()
-        if not (is_recorded or any(one.should_wrap_script_statements(script) for one in self._extensions)):
+        if not (
+            is_recorded or any(one.should_wrap_script_statements(script) for one in self._statement_wrappers)
+        ):
             self._run_sql_without_parameters(script)
             return
         self._schema.may_have_changed = True

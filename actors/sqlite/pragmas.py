@@ -10,8 +10,6 @@ import apsw
 
 FOREIGN_KEYS_PRAGMA: Final = "foreign_keys"
 DEFER_FOREIGN_KEYS_PRAGMA: Final = "defer_foreign_keys"
-SCHEMA_PRAGMA_DEFAULTS: Final = {FOREIGN_KEYS_PRAGMA: True, "legacy_alter_table": False}
-"""The PRAGMAs that change what DROP TABLE and ALTER TABLE do, and whether each is on by default."""
 
 
 class Pragma(NamedTuple):

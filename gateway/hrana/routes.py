@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Hashable
 from contextlib import aclosing, closing, suppress
 from typing import Annotated, Final, TypeVar
+from urllib.parse import quote
 
 import msgspec
 from starlette.requests import Request
@@ -12,7 +14,6 @@ from starlette.responses import Response
 from starlette.routing import BaseRoute, Route, WebSocketRoute
 from starlette.types import Receive, Scope, Send
 
-from raylite.gateway.hrana.affinity import Affinity
 from raylite.gateway.hrana.batons import OpenStream, StreamExpired, StreamTable
 from raylite.gateway.hrana.forwarding import Forwarder, count_long_poll
 from raylite.gateway.hrana.lone_statement import needs_stream, run_lone_statement
@@ -30,7 +31,6 @@ from raylite.gateway.http.access import Access, Rules
 from raylite.gateway.http.budget import THREAD_THRESHOLD_BYTES
 from raylite.gateway.http.envelope import OUTCOME_UNKNOWN_HTTP_STATUS
 from raylite.gateway.http.guard import report_internal_error
-from raylite.gateway.http.leftover_pragmas import LeftoverPragmas, Owner, SchemaPragmas
 from raylite.gateway.http.ports import Authorizer, DatabaseFinder, TargetDatabase
 from raylite.gateway.http.queries import BOOKMARK_HEADER
 from raylite.gateway.http.reading import (
@@ -97,11 +97,10 @@ class HranaRoutes:
     """An ASGI application with the routes below `/db/NAME`. It belongs to one event loop."""
 
     def __init__(self, databases: DatabaseFinder, authorizer: Authorizer, advertised_url: str = "") -> None:
-        self._affinity = Affinity(advertised_url)
+        self._advertised_url = advertised_url.rstrip("/")
         self._databases = databases
         self._authorizer = authorizer
         self._streams = StreamTable()
-        self._leftover_pragmas = LeftoverPragmas()
 
     def routes(self) -> list[Route]:
         """Return the routes that run SQL, the busiest first."""
@@ -149,17 +148,19 @@ class HranaRoutes:
         )
         return access, await authorize_query(access, self._databases)
 
+    def _base_url(self, request: Request) -> str | None:
+        """Return the URL that reaches only this gateway, at which the client continues its stream."""
+        if not self._advertised_url:
+            return None
+        url = f"{self._advertised_url}/db/{quote(request.path_params['database'])}/"
+        return f"{url}{option}/" if (option := request.path_params.get("option")) else url
+
     def _new_stream(self, access: Access, target: TargetDatabase, default: str = FIRST_PRIMARY) -> Stream:
-        pragmas = SchemaPragmas(self._leftover_pragmas, _owner(access, target))
         where = header(access.request, _SNAPSHOT_HEADER) or "primary"
         if where not in ("primary", "anywhere"):
             raise RejectedRequest(400, "x-raylite-snapshot must be `primary` or `anywhere`. Nothing was run.")
         return Stream(
-            target,
-            _constraint(access, default),
-            pragmas,
-            may_write=access.may_write,
-            anywhere=where == "anywhere",
+            target, _constraint(access, default), may_write=access.may_write, anywhere=where == "anywhere"
         )
 
     def _open_stream(self, access: Access, target: TargetDatabase, baton: str | None) -> OpenStream:
@@ -194,7 +195,6 @@ class HranaRoutes:
         requests = [one for one in body.requests if not isinstance(one, ExtensionRequest)]
         if len(requests) < len(body.requests):
             raise RejectedRequest(400, "a `raylite_` request must be alone in its stream. Nothing was run.")
-        self._affinity.check_pipeline(access.request, requests)
         if body.baton is None and requests and isinstance(requests[-1], Close):
             results, stream = await self._run_and_close(access, target, requests)
             return _with_bookmark(_last_response(results), stream.bookmark)
@@ -203,7 +203,7 @@ class HranaRoutes:
             with CancelOnDisconnect(access.request):
                 results = await Pipeline(entry.stream, access).run(requests)
             baton = None if entry.stream.is_closed else entry.baton
-            base_url = self._affinity.base_url(access.request) if baton else None
+            base_url = self._base_url(access.request) if baton else None
             response = JsonResponse({"baton": baton, "base_url": base_url, "results": results})
         return _with_bookmark(response, entry.stream.bookmark)
 
@@ -211,7 +211,6 @@ class HranaRoutes:
         self, access: Access, target: TargetDatabase, request: Execute | RunBatch
     ) -> Response:
         """Run a request of Hrana 1, which has a stream to itself."""
-        self._affinity.check_pipeline(access.request, [request, Close()])
         (result, _), stream = await self._run_and_close(access, target, [request, Close()])
         # No status is 5xx, because a proxy might then repeat a write.
         response = (
@@ -234,7 +233,7 @@ class HranaRoutes:
                     await send({"type": "http.response.body", "body": lines, "more_body": True})
 
         async with self._streams.use(entry):
-            head = encode_lines([{"baton": baton, "base_url": self._affinity.base_url(access.request)}])
+            head = encode_lines([{"baton": baton, "base_url": self._base_url(access.request)}])
             try:
                 # A driver disconnects to skip rows, and then continues the stream.
                 with suppress(RejectedRequest), CancelOnDisconnect(access.request):
@@ -271,8 +270,8 @@ def malformed_body_error(error: Exception) -> RejectedRequest:
     return RejectedRequest(400, f"invalid request body: {str(error)[:500]}. Nothing was run.")
 
 
-def _owner(access: Access, target: TargetDatabase) -> Owner:
-    return Owner(target.database_id, (bearer_token(access.request), access.ticket.who), access.may_write)
+def _owner(access: Access, target: TargetDatabase) -> Hashable:
+    return target.database_id, bearer_token(access.request), access.ticket.who, access.may_write
 
 
 def _constraint(access: Access, default: str = FIRST_PRIMARY) -> str:

@@ -9,12 +9,12 @@ from typing import Final, NamedTuple
 import msgspec
 
 from raylite.actors.sqlite.control import COMMIT, Action, Control, parse_control
+from raylite.actors.sqlite.pragmas import is_pragma_value_on
 from raylite.client.execution.parameters import build_validated_statement
 from raylite.client.execution.read_transactions import ReadTransactionExecutor
 from raylite.client.execution.results import response_or_raise
 from raylite.client.execution.session_order import SessionExecutor
 from raylite.client.execution.transactions import TransactionExecutor
-from raylite.gateway.http.leftover_pragmas import SchemaPragmas
 from raylite.gateway.http.ports import TargetDatabase
 from raylite.integrations.dbapi.pragmas import PragmaSettings, build_client_side_result, parse_if_pragma
 from raylite.integrations.dbapi.savepoints import Savepoints
@@ -30,9 +30,12 @@ from raylite.protocol.errors import (
 from raylite.protocol.hrana.messages import (
     Batch,
     Close,
+    Execute,
     GetAutocommit,
     RunBatch,
+    RunSequence,
     SqlText,
+    Step,
     StreamRequest,
 )
 from raylite.protocol.query import Answer, Mode, Query, Rows, Statement
@@ -98,7 +101,6 @@ class Stream:
         self,
         target: TargetDatabase,
         constraint: str,
-        schema_pragmas: SchemaPragmas,
         *,
         may_write: bool,
         anywhere: bool = False,
@@ -116,7 +118,6 @@ class Stream:
         self._may_write = may_write
         self._pragmas = PragmaSettings()
         self._savepoints = Savepoints()
-        self._schema_pragmas = schema_pragmas
         self._transaction: _Transaction | None = None
         self._stored_sql: dict[int, str] = {}
 
@@ -163,8 +164,18 @@ class Stream:
                     "SAVEPOINT outside a transaction with this driver",
                     "The driver would commit the later statements one by one. Run BEGIN first.",
                 )
-            case _, Close():  # a stream that expires leaves no settings
-                self._schema_pragmas.close()
+            case [_, Close()] | [_, GetAutocommit(), Close()], (
+                Execute(text) | RunBatch(Batch([Step(text)])) | (RunSequence() as text)
+            ):
+                # drizzle-kit sends `foreign_keys` like this, and programs send other settings when they connect.
+                name, value = parse_if_pragma((text.sql or "")[: limits.SQL_BYTES]) or ("", None)
+                if name == "legacy_alter_table" and value is not None and is_pragma_value_on(value):
+                    raise NotAllowed(
+                        "PRAGMA legacy_alter_table on a stream that ends with it",
+                        "Send it in one call with the statements that need it, such as `executeMultiple()`.",
+                    )
+            case _:
+                pass
 
     def close(self) -> None:
         """End the stream, and roll back its transaction."""
@@ -207,7 +218,6 @@ class Stream:
             else:
                 await self._run_savepoint_statement(statement, control)
             return NO_ROWS
-        self._schema_pragmas.record(statement.sql)
         if rows := self._run_pragma(statement.sql, self._pragmas):
             return Executed(rows)
         answer = await self.run(Mode.RUN, (statement,))
@@ -225,7 +235,6 @@ class Stream:
 
     async def run(self, mode: Mode, statements: tuple[Statement, ...]) -> Answer:
         """Run statements atomically, in the open transaction if there is one."""
-        statements = tuple(map(self._schema_pragmas.apply, statements))
         if self._transaction is not None:
             return await self._transaction.run(mode, statements)
         if not self._needs_pragmas(statements):

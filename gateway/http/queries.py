@@ -15,7 +15,6 @@ from raylite.gateway.http.endpoints import DATABASE_URL_PATH, EndpointRegistry
 from raylite.gateway.http.envelope import Answered, error_response, success_response
 from raylite.gateway.http.error_text import InvalidQueryRequest, query_error_text
 from raylite.gateway.http.guard import access_of
-from raylite.gateway.http.leftover_pragmas import LeftoverPragmas, Owner
 from raylite.gateway.http.models import (
     AccountIdParameter,
     Batch,
@@ -25,7 +24,7 @@ from raylite.gateway.http.models import (
     Sql,
 )
 from raylite.gateway.http.ports import DatabaseFinder
-from raylite.gateway.http.reading import CancelOnDisconnect, bearer_token
+from raylite.gateway.http.reading import CancelOnDisconnect
 from raylite.gateway.http.request_session import (
     ROWS_AND_COLUMNS_FORMAT,
     HttpRequestDatabaseSession,
@@ -53,7 +52,6 @@ class QueryRoutes:
 
     def __init__(self, databases: DatabaseFinder) -> None:
         self._database_finder = databases
-        self._leftover_pragmas = LeftoverPragmas()
 
     def register(self, endpoints: EndpointRegistry) -> None:
         add = partial(endpoints.add, "POST", max_body_bytes=limits.HTTP_BODY_BYTES)
@@ -96,12 +94,9 @@ class QueryRoutes:
         access = access_of(request)
         target = await access.find_target(self._database_finder)
         sent = body.batch if isinstance(body, Batch) else [body]
-        owner = Owner(target.database_id, (bearer_token(request), access.ticket.who), access.may_write)
         groups = await access.ticket.client.run(
             partial(_split_into_single_statements, sent), len(await request.body())
         )
-        statements = self._leftover_pragmas.carry(owner, tuple([one.statements[0] for one in groups]))
-        groups = [StatementGroup((one,)) for one in statements]
         request_session = HttpRequestDatabaseSession(
             target,
             session,

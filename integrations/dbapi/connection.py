@@ -363,7 +363,6 @@ class Connection:
     InternalError = errors.InternalError
     ProgrammingError = errors.ProgrammingError
     NotSupportedError = errors.NotSupportedError
-    _imitates_file = False  # if true, SQLAlchemy's dialect keeps the quirks of its dialect for `sqlite3`
 
     __slots__ = (
         "__weakref__",
@@ -586,7 +585,6 @@ class Connection:
             One cursor for each statement, holding the statement's rows.
 
         Raises:
-            NotSupportedError: The batch contains `PRAGMA foreign_keys=OFF` while foreign keys are enabled.
             DatabaseError: A statement failed. See `Cursor.execute`.
 
         Example:
@@ -1045,8 +1043,6 @@ class Connection:
     def _run_batch(self, texts: list[Statement]) -> list[Rows]:
         """Run statements in one transaction, and return their results. An empty batch sends no request."""
         self.check_open()
-        for text in texts:
-            self._pragma_settings.check_allowed_in_batch(text.sql)
         return self._run_statements(texts, Mode.BATCH, "").results if texts else []
 
     def _run_statements(self, texts: list[Statement], mode: Mode, word: str) -> Answer:

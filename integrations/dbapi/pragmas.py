@@ -13,7 +13,6 @@ from raylite.actors.sqlite.pragmas import (
     is_pragma_value_on,
     parse_pragma,
 )
-from raylite.integrations.dbapi import errors
 from raylite.protocol.query import Rows, Statement, StatementMeta, Value
 from raylite.protocol.sql.tokens import first_word
 
@@ -74,12 +73,12 @@ class PragmaSettings:
         self._has_set_foreign_keys = False
 
     def with_sqlite_default(self, statement: Statement) -> Statement:
-        """Switch foreign keys off for a DROP or ALTER, unless the connection has set `foreign_keys` itself.
+        """Switch foreign keys off for an ALTER, unless the connection has set `foreign_keys` itself.
 
-        A tool for `sqlite3` takes them to be off, and so rebuilds a table without any PRAGMA. With foreign keys on,
-        its DROP TABLE would delete the child rows.
+        A tool for `sqlite3` takes them to be off. With foreign keys on, SQLite cannot add a reference that has a
+        default, and a rename rewrites the children's references despite `legacy_alter_table`.
         """
-        if self._has_set_foreign_keys or first_word(statement.sql) not in ("DROP", "ALTER"):
+        if self._has_set_foreign_keys or first_word(statement.sql) != "ALTER":
             return statement
         return replace(statement, switched_pragmas=(FOREIGN_KEYS_PRAGMA,))
 
@@ -114,23 +113,6 @@ class PragmaSettings:
             if value is None or name in _PRAGMAS_RETURNING_NEW_VALUE
             else build_client_side_result()
         )
-
-    def check_allowed_in_batch(self, sql: str) -> None:
-        """Raise `NotSupportedError` for `PRAGMA foreign_keys=OFF`, unless foreign keys are already off.
-
-        A batch runs in a transaction, where SQLite would silently ignore that PRAGMA.
-        """
-        name, value = parse_if_pragma(sql) or ("", None)
-        if (
-            name == FOREIGN_KEYS_PRAGMA
-            and value is not None
-            and not is_pragma_value_on(value)
-            and name not in self.changed_pragma_sql_by_name
-        ):
-            raise errors.NotSupportedError(
-                "PRAGMA foreign_keys=OFF has no effect in a batch. Nothing was run. "
-                "Run it with execute() first, outside a transaction"
-            )
 
     def on_transaction_end(self) -> None:
         """Reset `defer_foreign_keys`, as SQLite does at the end of a transaction."""

@@ -16,7 +16,7 @@ from raylite.actors.features.vectors.libsql.names import parse_dropped_index, tr
 from raylite.actors.sqlite.authorizer import creates_or_drops_trigger
 from raylite.actors.sqlite.control import parse_control
 from raylite.actors.sqlite.schema import virtual_table_module
-from raylite.actors.sqlite.table_rebuilds import dropped_table
+from raylite.actors.sqlite.table_drops import dropped_table
 from raylite.protocol import limits
 from raylite.protocol.errors import Invalid, LimitExceeded
 from raylite.protocol.sql import tokens

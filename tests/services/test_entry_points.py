@@ -1,5 +1,6 @@
 """Every entry point leaves the rows that SQLite leaves, except for the differences that the SQL guide lists."""
 
+import itertools
 import random
 import re
 from contextlib import closing, suppress
@@ -8,12 +9,12 @@ from types import SimpleNamespace
 
 import apsw
 import pytest
-from tests.services.gateway.by_url.test_hrana import Connection, ok
+from tests.services.gateway.by_url.test_hrana import Connection, execute, ok
 from tests.services.http_server import call, local_gateway
 from tests.services.local_cli import cli
 
 import raylite
-from raylite import dbapi
+from raylite import dbapi, migrations
 from raylite.ui.scripts import run_sql
 
 GUIDE = (Path(__file__).parents[2] / "docs/guides/sql.md").read_text()
@@ -36,7 +37,8 @@ ROWS = """SELECT 't', n FROM t UNION ALL SELECT 'user', id FROM users UNION ALL 
 
 ADD = "INSERT INTO t SELECT max(n) + 100 FROM t"
 DELETE = "DELETE FROM users WHERE id = 1"
-OFF, *REBUILD, ON = GUIDE.partition("```sql\n")[2].partition(";\n```")[0].split(";\n")
+OFF, ON = "PRAGMA foreign_keys = OFF", "PRAGMA foreign_keys = ON"
+REBUILD = GUIDE.partition("```sql\n")[2].partition(";\n```")[0].split(";\n")
 MODES = {"BEGIN READONLY": True, "begin transaction readonly": True, "BEGIN CONCURRENT": False}
 BEGINS = [
     "BEGIN",
@@ -93,6 +95,7 @@ TABLE = [
     [OFF, *REBUILD, ON, DELETE],
     [OFF, "BEGIN", ADD, "COMMIT", *REBUILD],
     [ON, *REBUILD],
+    [OFF, DELETE, ON, "DELETE FROM users"],
     [
         "CREATE INDEX i ON t (n + 1) WHERE n > -9",
         "ALTER TABLE t ADD b DEFAULT 3",
@@ -156,12 +159,8 @@ def in_sqlite(script, where):
                     continue
                 if sql in MODES and differs("libSQL's modes"):
                     plain.execute(f"BEGIN; PRAGMA query_only = {MODES[sql]}")
-                elif (
-                    sql.startswith("DROP")
-                    and differs("`DROP TABLE` keeps children")
-                    and "PRAGMA" not in script[0]
-                ):
-                    plain.execute(f"{OFF}; {sql}; {ON}")
+                elif sql.startswith("DROP") and differs("`DROP TABLE` keeps children"):
+                    plain.execute(f"{OFF}; {sql}; PRAGMA foreign_keys = {plain.pragma('foreign_keys')}")
                 elif drops_failed_rows and differs("`FAIL` as `ABORT`"):
                     plain.execute(f"BEGIN; {sql}; COMMIT")
                 else:
@@ -217,6 +216,22 @@ def by_d1(to, path):
     return call(f"{to.url}{path}/shop/query", to.token, {"sql": to.text})[1]["success"]
 
 
+def by_migration(to):
+    to.db.execute("DROP TABLE IF EXISTS d1_migrations")
+    migrations.apply(to.db, to.file.parent)
+
+
+def by_separate_streams(to):
+    """Send each statement on a new stream, as `client.execute` of @libsql/client does."""
+    connection = Connection(f"{to.url}/db/shop", to.token)
+    return all("result" in connection.send(execute(sql), {"type": "close"})[0] for sql in to.script)
+
+
+def by_separate_requests(to):
+    path = "/client/v4/accounts/a/d1/database"
+    return all(by_d1(SimpleNamespace(url=to.url, token=to.token, text=sql), path) for sql in to.script)
+
+
 def by_command(*arguments, stdin=None):
     return cli(*arguments, status=None, stdin=stdin).exit_code == 0
 
@@ -229,6 +244,7 @@ ENTRY_POINTS = {
     "execute": ("`raylite execute`", lambda to: by_command("execute", "shop", "--command", to.text)),
     "execute-file": ("files", lambda to: by_command("execute", "shop", "--file", to.file)),
     "import": ("files", lambda to: to.db.import_file(to.file)),
+    "migration": ("files", by_migration),
     "shell": ("shell", lambda to: by_command("shell", "shop", stdin=to.text)),
     "dbapi": ("DB-API", by_dbapi),
     "dbapi-by-url": ("DB-API", lambda to: by_dbapi(SimpleNamespace(db=to.remote, script=to.script))),
@@ -238,6 +254,11 @@ ENTRY_POINTS = {
     "d1-rest": ("D1's routes", lambda to: by_d1(to, "/client/v4/accounts/a/d1/database")),
     "d1-binding": ("D1's routes", lambda to: by_d1(to, "/d1")),
     "ui": ("web UI", lambda to: run_sql(to.db, to.text)),
+}
+SEPARATE_CALLS = {
+    "execute-each": ("", lambda to: [*map(to.db.execute, to.script)]),
+    "hrana-each": ("", by_separate_streams),
+    "d1-each": ("", by_separate_requests),
 }
 
 
@@ -250,21 +271,33 @@ def target():
 
 
 @pytest.fixture(params=ENTRY_POINTS)
-def check(request, target, tmp_path):
-    where, run = ENTRY_POINTS[request.param]
+def entry_point(request):
+    return request.param
 
-    def check(script):
+
+@pytest.fixture
+def run_script(entry_point, target, tmp_path):
+    """Return a function that sets the database up, runs a script, and returns whether that succeeded."""
+
+    def run_script(script, setup):
         text = "".join(f"{sql};\n" for sql in script)
-        to = SimpleNamespace(**target, script=script, text=text, file=tmp_path / "script.sql")
-        to.file.write_text(text)
-        to.db.batch(SETUP)
+        file = tmp_path / "0001_script.sql"
+        file.write_text(text)
+        target["db"].batch(setup)
+        _, run = (ENTRY_POINTS | SEPARATE_CALLS)[entry_point]
         try:
-            succeeded = run(to) is not False
+            return run(SimpleNamespace(**target, script=script, text=text, file=file)) is not False
         except (raylite.Error, dbapi.Error):
-            succeeded = False
-        if OFF in script:  # a gateway carries the setting to the token's later streams
-            by_hrana(to, {"type": "sequence", "sql": ON})
-        assert (succeeded, to.db.execute(ROWS).rows) == in_sqlite(script, where), text
+            return False
+
+    return run_script
+
+
+@pytest.fixture
+def check(entry_point, run_script, target):
+    def check(script):
+        outcome = run_script(script, SETUP), target["db"].execute(ROWS).rows
+        assert outcome == in_sqlite(script, ENTRY_POINTS[entry_point][0]), script
 
     return check
 
@@ -287,3 +320,61 @@ def test_script_leaves_the_rows_that_sqlite_leaves(check, scripts):
 def test_random_script_leaves_the_rows_that_sqlite_leaves(check, seeds):
     for seed in seeds:
         check(random_script(random.Random(seed)))
+
+
+FAMILY = [
+    *(f"DROP TABLE IF EXISTS {table}" for table in ("orders", "new_users", "__new_users", "other", "users")),
+    "CREATE TABLE users (id INTEGER PRIMARY KEY, name TEXT)",
+    "CREATE TABLE orders (user DEFAULT NULL REFERENCES users ON DELETE {})",
+    "INSERT INTO users VALUES (1, 'ada'), (2, 'bob')",
+    "INSERT INTO orders VALUES (1), (2)",
+]
+DROP = "DROP TABLE users"
+DRIZZLE = [OFF, *(one.replace("new_", "__new_") for one in REBUILD), ON]
+DEFER = "PRAGMA defer_foreign_keys = ON"
+ATOMIC = {
+    "batch",
+    "transaction",
+    "execute-file",
+    "import",
+    "migration",
+    "executescript",
+    "d1-rest",
+    "d1-binding",
+}
+ALL = {*ENTRY_POINTS, *SEPARATE_CALLS}
+DROPS = {
+    "rebuild": (REBUILD, ALL),
+    "drop": ([DROP], set()),
+    "rebuild after OFF": (DRIZZLE, ALL - {"execute-each"}),
+    "Drizzle's second rebuild": ([*DRIZZLE, *DRIZZLE[1:-1]], ALL - {"execute-each"}),
+    "deferred rebuild": ([DEFER, *REBUILD], ALL - {"execute-each"}),
+    "copy with any name": ([one.replace("new_users", "other") for one in REBUILD], ATOMIC),
+    "copy that lacks a parent": ([REBUILD[0], f"{REBUILD[1]} WHERE id > 1", *REBUILD[2:]], set()),
+    "copy without the key": ([REBUILD[0].replace("PRIMARY KEY", ""), *REBUILD[1:]], set()),
+    "empty successor": ([DROP, FAMILY[5]], set()),
+    "refilled successor": ([DROP, FAMILY[5], FAMILY[7]], ATOMIC),
+    "other spelling": (['/* ; */ drop table if exists main."USERS"'], set()),
+    "rename first": (["ALTER TABLE users RENAME TO other", FAMILY[5], FAMILY[7], "DROP TABLE other"], set()),
+}  # fmt: skip
+"""Scripts, with the entry points at which they succeed."""
+
+
+@pytest.mark.parametrize("entry_point", [*ENTRY_POINTS, *SEPARATE_CALLS])
+@pytest.mark.parametrize(
+    ("actions", "names"),
+    [
+        (["CASCADE"], ["drop"]),
+        pytest.param(["CASCADE", "SET NULL"], DROPS, marks=pytest.mark.slow),
+        pytest.param(["SET DEFAULT", "RESTRICT", "NO ACTION"], DROPS, marks=pytest.mark.release),
+    ],
+    ids=["main", "more", "all"],
+)
+def test_drop_table_keeps_child_rows_and_their_parents(entry_point, run_script, target, actions, names):
+    for action, name in itertools.product(actions, names):
+        script, succeeds_at = DROPS[name]
+        succeeded = run_script(script, [one.format(action) for one in FAMILY])
+        found = [
+            target["db"].execute(sql).rows for sql in ("SELECT * FROM orders", "PRAGMA foreign_key_check")
+        ]
+        assert (succeeded, *found) == (entry_point in succeeds_at, [(1,), (2,)], []), (action, name)

@@ -6,8 +6,6 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-import apsw
-
 from raylite.actors.features.calls.pool import FunctionProcess, FunctionProcessPool
 from raylite.actors.features.calls.process import describe_exit_status
 from raylite.actors.features.calls.protocol import (
@@ -24,7 +22,6 @@ from raylite.protocol import limits
 from raylite.protocol.config import Config
 from raylite.protocol.errors import (
     Cancelled,
-    ConstraintError,
     Error,
     FunctionError,
     Interrupted,
@@ -265,8 +262,8 @@ class FunctionCallRunner:
             raise LimitExceeded("the function's pickled result", size, limit, "bytes", "Return less data.")
         if finished.should_commit_writes and self._rollback_cause is not None:
             raise self._rollback_cause
-        if finished.should_commit_writes and self._file.engine.has_deferred_foreign_key_violation:
-            raise ConstraintError("FOREIGN KEY constraint failed", apsw.SQLITE_CONSTRAINT_FOREIGNKEY)
+        if finished.should_commit_writes:
+            self._file.engine.check_foreign_keys()
         self.should_commit_writes = finished.should_commit_writes
         self._last_rowid_and_changes = finished.last_rowid_and_changes
         if finished.failure is None:

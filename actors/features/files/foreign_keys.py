@@ -43,12 +43,11 @@ class ImportForeignKeyChecker:
         self._internal_sql = internal
         self._run_statement = run
         self._is_enforcing = True
-        self._is_off_until_commit = self._is_disabled_by_file = self._needs_violation_check = False
+        self._is_off_until_commit = self._needs_violation_check = False
         self._tables_before_import: set[str] = set()
         self._changed_tables: set[str] = set()
         # About the current statement:
         self._is_statement_compiled = self._statement_only_inserts = self._is_off_for_statement = False
-        self._dropped_table: str | None = None
 
     def start_deferring_violations(self) -> None:
         """Start deferring foreign key violations until the end of the import. The transaction must be open."""
@@ -57,7 +56,6 @@ class ImportForeignKeyChecker:
 
     def apply_foreign_keys_pragma(self, *, on: bool, in_transaction: bool) -> None:
         """Apply `PRAGMA foreign_keys`. `in_transaction` is True between the file's own BEGIN and COMMIT."""
-        self._is_disabled_by_file |= not on
         if on == self._is_enforcing:
             return
         if not in_transaction:
@@ -66,7 +64,7 @@ class ImportForeignKeyChecker:
         elif on:
             self.resume_enforcement()
         else:
-            # SQLite would ignore OFF here, and a table rebuild would delete the child rows. Honour it until COMMIT.
+            # SQLite would ignore OFF here, and a DELETE would cascade. Honour it until COMMIT.
             self._is_off_until_commit = True
             self._set_enforcement(False)
 
@@ -88,7 +86,6 @@ class ImportForeignKeyChecker:
         """
         self._is_statement_compiled = False
         self._statement_only_inserts = word in _INSERT_KEYWORDS
-        self._dropped_table = None
         try:
             self._run_statement(sql)
         except apsw.SQLError:
@@ -112,12 +109,10 @@ class ImportForeignKeyChecker:
         if action in _AUTHORIZER_WRITE_ACTIONS:
             self._changed_tables.add((first or "").lower())
             self._statement_only_inserts &= action == apsw.SQLITE_INSERT
-            if action == apsw.SQLITE_DROP_TABLE:
-                self._dropped_table = first
         elif action == apsw.SQLITE_ALTER_TABLE:
             self._changed_tables.add((second or "").lower())
 
-    def on_statement_compiled(self, cursor: apsw.Cursor) -> None:
+    def on_statement_compiled(self, _cursor: apsw.Cursor) -> None:
         """Switch foreign keys off for the statement that is about to run, if a later check of the rows suffices.
 
         That check is `PRAGMA foreign_key_check` on the affected tables, before the commit.
@@ -126,8 +121,7 @@ class ImportForeignKeyChecker:
         if not self._is_enforcing or self._is_off_for_statement:
             return
         # A statement without actions gains nothing from the counter once the rows must be checked anyway.
-        is_covered_by_check = self._statement_only_inserts and self._needs_violation_check
-        if is_covered_by_check or (self._drops_parent_table_for_rebuild() and not cursor.is_explain):
+        if self._statement_only_inserts and self._needs_violation_check:
             self._skip_enforcement_for_statement()
 
     def check_changed_tables(self) -> None:
@@ -152,19 +146,6 @@ class ImportForeignKeyChecker:
                 message = f"FOREIGN KEY constraint failed: {row} of {child!r} has no parent in {parent!r}"
                 raise ConstraintError(message, apsw.SQLITE_CONSTRAINT_FOREIGNKEY, -1)
         self._needs_violation_check = False
-
-    def _drops_parent_table_for_rebuild(self) -> bool:
-        """Return whether the statement seems to drop a parent table only to replace it with a new version.
-
-        This is assumed if the imported file has switched foreign keys off before. The Drizzle ORM switches them
-        on again after the first of several rebuilds, and the later drops would delete their child rows. If the
-        table is not replaced, its orphans fail the foreign key check before the commit.
-        """
-        if self._dropped_table is None or not self._is_disabled_by_file:
-            return False
-        return self._dropped_table.lower() in {
-            parent.lower() for _, parent in self._read_child_and_parent_tables()
-        }
 
     def _skip_enforcement_for_statement(self) -> None:
         """Run the current statement without foreign keys. SQLite compiles it again."""

@@ -9,7 +9,7 @@ from typing import Final
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.extension import EngineExtension
 from raylite.actors.sqlite.schema import can_open_virtual_table, edit_schema
-from raylite.actors.sqlite.table_rebuilds import dropped_table
+from raylite.actors.sqlite.table_drops import dropped_table
 
 _IS_VIRTUAL_TABLE_SQL: Final = "type = 'table' AND NOT rootpage AND name = ? COLLATE NOCASE"
 _REPLACE_MODULE_SQL: Final = f"""UPDATE sqlite_schema

@@ -74,10 +74,10 @@ def test_python_driver_rebuilds_and_recovers_as_on_a_file(gateways, database, dr
     connection = driver.connect(database.url, auth_token=gateways.token)
     for sql in (
         "PRAGMA foreign_keys=OFF",
-        "CREATE TABLE next (id INTEGER PRIMARY KEY)",
-        "INSERT INTO next SELECT * FROM team",
+        "CREATE TABLE new_team (id INTEGER PRIMARY KEY)",
+        "INSERT INTO new_team SELECT * FROM team",
         "DROP TABLE team",
-        "ALTER TABLE next RENAME TO team",
+        "ALTER TABLE new_team RENAME TO team",
     ):
         connection.execute(sql)
     connection.commit()

@@ -107,7 +107,7 @@ def test_migration_that_rebuilds_a_table_keeps_child_rows(wrangler: Wrangler) ->
         "INSERT INTO team VALUES (1); INSERT INTO member VALUES (1);"
     )
     (migrations / "0002_rebuild.sql").write_text(
-        "PRAGMA foreign_keys=OFF; CREATE TABLE next (id INTEGER PRIMARY KEY, name);"
+        "PRAGMA defer_foreign_keys=ON; CREATE TABLE next (id INTEGER PRIMARY KEY, name);"
         "INSERT INTO next SELECT id, 'a' FROM team; DROP TABLE team; ALTER TABLE next RENAME TO team;"
     )
     wrangler.run("migrations", "apply", "teams", "--remote")

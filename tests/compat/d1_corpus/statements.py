@@ -72,7 +72,9 @@ BATCHES: Final = [
     rows("SELECT name FROM sqlite_schema ORDER BY name"),
     batch("PRAGMA defer_foreign_keys = on", "SELECT 1"),
     batch(("SELECT ?",)),
-    batch("PRAGMA foreign_keys = off", "PRAGMA foreign_keys"),
+    batch("PRAGMA foreign_keys = off", "PRAGMA foreign_keys").but(
+        "raylite applies the setting, which D1 ignores."
+    ),
 ]
 
 SCHEMA: Final = [

@@ -184,50 +184,83 @@ def test_only_the_drop_runs_without_foreign_keys(database, run):
     other = "CREATE TABLE a (id PRIMARY KEY); CREATE TABLE b (id REFERENCES a);"
     run("migration", f"{OFF} {ON} {other} DROP TABLE a; {DELETE} {DELETE} DROP TABLE b;")
     assert orders(database) == [3]
-    with pytest.raises(ConstraintError, match="orders' has no parent in 'users'"):
+    with pytest.raises(ConstraintError, match="rows of 'orders' without their parents in 'users'"):
         run("migration", f"{OFF} {ON} DROP TABLE users;")
-    run("migration", "DROP TABLE users;")
-    assert orders(database) == []
+    assert orders(database) == [3]
 
 
 @pytest.mark.parametrize("path", ["transaction", "transaction batch"])
-def test_off_in_the_middle_of_a_transaction_is_refused(database, run, path):
-    script = DELETE + OFF + REBUILD
-    with pytest.raises(NotAllowed, match="foreign_keys=OFF"):
-        run(path, script)
-    assert orders(database) == [1, 2, 3]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("script", "kept"),
-    [
-        (OFF + REBUILD + ON, [1, 2, 3]),
-        (DEFER + OFF + REBUILD + ON + UNDEFER, [1, 2, 3]),
-        (OFF + REBUILD + DELETE, [2, 3]),
-        (OFF + ON + REBUILD, []),
-        (OFF + ON + REBUILD.replace("new_users", "__new_users"), [1, 2, 3]),
-    ],
-)
-def test_off_in_a_batch_applies_only_to_dropped_tables(database, script, kept):
-    database.exec(SHOP)
-    database.batch(split_sql_statements(script))
-    assert orders(database) == kept
+def test_off_takes_effect_in_the_middle_of_a_transaction(database, run, path):
+    run(path, DELETE + OFF + DELETE + ON + DELETE)
+    assert orders(database) == [2]
 
 
 def test_off_in_a_batch_ends_with_it(database):
     database.exec(SHOP)
-    for failing in (ORPHAN, "DROP TABLE missing", "DROP TABLE users; DROP TABLE users"):
+    for failing in ("DROP TABLE missing", "DROP TABLE users; DROP TABLE users"):
         with pytest.raises(StatementError):
             database.batch(split_sql_statements(OFF + failing))
-    database.execute("DROP TABLE users")
-    assert orders(database) == []
+    database.batch([OFF, DELETE])
+    database.execute(DELETE)
+    assert orders(database) == [1, 3]
+
+
+def test_pragma_by_itself_is_refused(database):
+    for send in (
+        database.execute,
+        database.with_session().execute,
+        database.exec,
+        lambda sql: database.batch([sql]),
+    ):
+        with pytest.raises(NotAllowed, match="foreign_keys=OFF by itself"):
+            send(OFF)
+        send(ON)
 
 
 @pytest.mark.parametrize("drop", ["`users`;", 'IF EXISTS main."USERS" -- why', "[users] ; ;"])
-def test_drizzle_copy_keeps_child_rows_without_the_pragma(database, drop):
+def test_drop_by_itself_needs_a_complete_copy(database, drop):
     database.exec(SHOP + "CREATE TABLE __new_users (id INTEGER PRIMARY KEY)")
+    with pytest.raises(ConstraintError, match="rows of 'orders' without their parents"):
+        database.execute(f"/* rebuild */ drop table {drop}")
+    database.execute("INSERT INTO __new_users SELECT * FROM users")
     database.execute(f"/* rebuild */ drop table {drop}")
+    assert orders(database) == [1, 2, 3]
+
+
+def test_parent_can_be_dropped_before_its_child_in_a_transaction(database):
+    database.exec(SHOP)
+    database.batch(["DROP TABLE users", "DROP TABLE orders"])
+    assert database.execute("SELECT 1 FROM sqlite_schema WHERE name IN ('users', 'orders')").rows == []
+
+
+def test_old_orphan_does_not_block_a_rebuild(database):
+    database.exec(SHOP + OFF + ORPHAN)
+    database.exec(REBUILD)
+    assert orders(database) == [1, 2, 3, 9]
+
+
+@pytest.mark.slow
+def test_rebuild_compares_keys_as_a_foreign_key_does(database):
+    parent = "CREATE TABLE {} (a TEXT COLLATE NOCASE, b INTEGER, PRIMARY KEY (a, b)) WITHOUT ROWID;"
+    database.exec(
+        parent.format("p") + "CREATE TABLE c (x, y TEXT, FOREIGN KEY (x, y) REFERENCES p ON DELETE CASCADE);"
+        "INSERT INTO p VALUES ('ada', 1); INSERT INTO c VALUES ('ADA', '01'), (NULL, 5)"
+    )
+    rebuild = (
+        parent.format("copy") + "INSERT INTO copy SELECT * FROM p; DROP TABLE p; ALTER TABLE copy RENAME TO p"
+    )
+    with pytest.raises(ConstraintError):
+        database.batch(split_sql_statements(rebuild.replace("COLLATE NOCASE", "")))
+    database.batch(split_sql_statements(rebuild))
+    assert database.execute("SELECT count(*) FROM c").rows == [(2,)]
+
+
+def test_drop_of_a_table_that_refers_to_itself_fires_no_trigger(database):
+    database.exec(
+        SHOP + "CREATE TABLE tree (id PRIMARY KEY, up REFERENCES tree ON DELETE CASCADE);"
+        "INSERT INTO tree VALUES (1, NULL), (2, 1);"
+        "CREATE TRIGGER gone AFTER DELETE ON tree BEGIN DELETE FROM orders; END; DROP TABLE tree"
+    )
     assert orders(database) == [1, 2, 3]
 
 
@@ -242,8 +275,6 @@ def test_failed_query_leaves_keys_on(database, run):
     for sql in (OFF + OFF, OFF + "VACUUM", "PRAGMA foreign_keys(OFF", "PRAGMA foreign_keys = OFF)"):
         with pytest.raises(dbapi.Error):
             connection.execute(sql)
-    with pytest.raises(dbapi.NotSupportedError, match="no effect in a batch"):
-        connection.batch((sql, ()) for sql in split_sql_statements(OFF + REBUILD))
     connection.execute(DELETE)
     assert orders(database) == [3]
 
@@ -254,8 +285,6 @@ def test_failed_query_leaves_keys_on(database, run):
     "script",
     [
         REBUILD,
-        ON + REBUILD,
-        OFF + ON + REBUILD,
         f"BEGIN; {ON} {REBUILD} COMMIT;",
         f"INSERT INTO users VALUES (4); {REBUILD}",
         """PRAGMA legacy_alter_table = ON; ALTER TABLE users RENAME TO old;

@@ -120,16 +120,6 @@ def test_transaction_continues_at_any_worker(urls, token, database):
     assert rows_in(database, "parent") == 2
 
 
-@pytest.mark.parametrize("run", [pipeline, rest_query])
-def test_leftover_pragma_keeps_child_rows_at_any_worker(urls, token, database, run):
-    database.execute("CREATE TABLE child (id REFERENCES parent ON DELETE CASCADE)")
-    database.execute("INSERT INTO parent (id) VALUES (1)")
-    database.execute("INSERT INTO child VALUES (1)")
-    run(urls[0], token, database, "PRAGMA foreign_keys=OFF", close=True)
-    run(urls[1], token, database, "DROP TABLE parent", close=True)
-    assert (rows_in(database, "sqlite_schema WHERE name = 'parent'"), rows_in(database, "child")) == (0, 1)
-
-
 @pytest.mark.slow
 def test_import_and_export_continue_at_any_worker(urls, token, database):
     def step(worker, route, **body):

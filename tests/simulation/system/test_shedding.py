@@ -8,11 +8,9 @@ from starlette.responses import Response
 from tests.simulation.system.helpers import insert, rows, until, used
 from tests.simulation.system.test_failover import FIVE, fleet, node_of
 
-from raylite.gateway.http.leftover_pragmas import LeftoverPragmas, Owner
 from raylite.gateway.http.shedding import SheddingMiddleware
 from raylite.gateway.partitions.reach import Reach, ReachWatch
 from raylite.gateway.partitions.tracking import TrackingTransport
-from raylite.protocol.query import Statement
 from raylite.runtime.platform.cancellation import cancelled_query_numbers
 
 pytestmark = pytest.mark.slow
@@ -94,20 +92,6 @@ def test_request_is_not_repeated_after_its_first_write():
             await rows(database)
 
         assert await gateway.request(work) == 424
-
-    beside_a_replica(case)
-
-
-def test_table_rebuild_is_not_sent_to_a_gateway_without_its_pragma():
-    async def case(system, gateway, database):
-        async def run(sql):
-            leftovers.carry(Owner("id", "token", True), (Statement(sql, ()),))
-            await asyncio.sleep(4)
-
-        leftovers = LeftoverPragmas()
-        system.network.cut([gateway.node], gateway.others)
-        for sql, status in ("DROP TABLE t", 503), ("PRAGMA foreign_keys=OFF", 200), ("DROP TABLE t", 200):
-            assert await gateway.request(lambda sql=sql: run(sql)) == status
 
     beside_a_replica(case)
 

@@ -5,10 +5,7 @@ import urllib.request
 
 import pytest
 from tests.services.gateway.by_url.test_hrana import Connection, execute, ids, transaction
-from tests.services.http_server import new_token
 
-import raylite
-from raylite.gateway.http.leftover_pragmas import LeftoverPragmas, Owner
 from raylite.protocol import limits
 
 FAMILY = """
@@ -19,10 +16,10 @@ CREATE TABLE child (
 CREATE TABLE late (id REFERENCES t DEFERRABLE INITIALLY DEFERRED);
 INSERT INTO t (id) VALUES (1), (2); INSERT INTO child VALUES (1, NULL, NULL), (NULL, 2, 2);
 """
-CHILDREN, ORPHANED = [(1, None, None), (None, 2, 2)], [(None, None, None)]
+CHILDREN = [(1, None, None), (None, 2, 2)]
 OFF, ON, DROP = "PRAGMA foreign_keys=OFF;", "PRAGMA foreign_keys=ON;", "DROP TABLE t"
-CREATE = "CREATE TABLE next (id INTEGER PRIMARY KEY, v DEFAULT 1)"
-REBUILD = [CREATE, "INSERT INTO next SELECT * FROM t", DROP, "ALTER TABLE next RENAME TO t"]
+CREATE = "CREATE TABLE new_t (id INTEGER PRIMARY KEY, v DEFAULT 1)"
+REBUILD = [CREATE, "INSERT INTO new_t SELECT * FROM t", DROP, "ALTER TABLE new_t RENAME TO t"]
 ORPHAN, PARENT = "INSERT INTO late VALUES (7)", "INSERT INTO t (id) VALUES (7)"
 CONFLICT = "INSERT OR ROLLBACK INTO t (id) VALUES (1)"
 ASK, CLOSE = {"type": "get_autocommit"}, {"type": "close"}
@@ -85,54 +82,22 @@ def test_rebuild_keeps_child_rows(client, direct, path):
     assert "DEFAULT 1" in direct.execute("SELECT sql FROM sqlite_schema WHERE name = 't'").rows[0][0]
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("run", [separately, rest])
-def test_rebuild_that_renames_first_keeps_references(client, direct, run):
-    run(client, OFF, "PRAGMA legacy_alter_table=ON", "ALTER TABLE t RENAME TO old")
-    run(client, CREATE.replace("next", "t"), "INSERT INTO t SELECT * FROM old", "DROP TABLE old")
-    assert (children(direct), direct.execute("PRAGMA foreign_key_check").rows) == (CHILDREN, [])
-    direct.execute("ALTER TABLE t RENAME TO renamed")
-    assert {row[2] for row in direct.execute("PRAGMA foreign_key_list(child)")} == {"renamed"}
+def test_legacy_alter_table_is_refused_if_it_ends_with_its_request(client):
+    legacy = "PRAGMA legacy_alter_table=ON"
+    for requests in [execute(legacy)], [{"type": "sequence", "sql": legacy}]:
+        assert client.send(*requests, CLOSE)[0]["code"] == "NOT_ALLOWED"
+    assert client.send(batch(legacy), ASK, CLOSE)[0]["code"] == "NOT_ALLOWED"
+    with pytest.raises(urllib.error.HTTPError, match="400") as refusal:
+        rest(client, legacy)
+    refusal.value.close()
+    assert (client.run(legacy), client.run("PRAGMA legacy_alter_table")) == ([], [["1"]])
 
 
-def test_leftover_setting_weakens_no_row_change(client, direct):
-    separately(client, OFF, "DELETE FROM t WHERE id = 1")
-    assert (client.run(ORPHAN), children(direct)) == ("SQLITE_CONSTRAINT", CHILDREN[1:])
+def test_setting_ends_with_its_stream(client, direct):
+    separately(client, OFF)
+    assert (client.run(ORPHAN), client.run(DROP)) == ("SQLITE_CONSTRAINT", "SQLITE_CONSTRAINT")
+    assert children(direct) == CHILDREN
     assert client.run("PRAGMA foreign_keys") == [["1"]]  # drizzle-kit sends OFF only after this answer
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "case", ["other token", "other database", "still open", "opened earlier", "on", "own on", "expired"]
-)
-def test_drop_runs_actions_unless_the_setting_is_left_over(client, direct, monkeypatch, case):
-    other = Connection(client.url, client.token)
-    if case == "other token":
-        other.token = new_token("migrations", "write")
-    elif case == "other database":
-        other.url += "-other"
-        raylite.connect(f"{direct.name}-other", create=True)
-    elif case == "opened earlier":
-        client.run("SELECT 1")
-    elif case == "expired":
-        monkeypatch.setattr(limits, "HRANA_IDLE_SECONDS", 0)
-    other.send(execute(OFF), *[CLOSE] * (case != "still open"))
-    monkeypatch.undo()
-    if case == "on":
-        separately(other, ON)
-    elif case == "own on":
-        client.run(ON)
-    assert (client.run(DROP), children(direct)) == ([], ORPHANED)
-
-
-def test_only_a_writer_of_the_same_database_can_displace_a_setting():
-    leftovers, mine = LeftoverPragmas(), Owner("shop", "token", may_write=True)
-    leftovers.leave(mine, "foreign_keys", is_switched=True)
-    for number in range(5000):
-        for other in (Owner("shop", number, False), Owner("blog", number, True), Owner(str(number), 0, True)):
-            leftovers.leave(other, "foreign_keys", is_switched=True)
-    assert leftovers.switched_by(mine) == {"foreign_keys"}
-    assert leftovers.switched_by(Owner("blog", 0, may_write=True)) == set()
 
 
 @pytest.mark.slow

@@ -9,9 +9,9 @@ from functools import partial
 
 import pytest
 from starlette.routing import Router
-from tests.services.gateway.by_url.test_hrana import Connection, execute, ids, transaction, values
-from tests.services.gateway.by_url.test_hrana_sqlite import ASK, CLOSE, OFF, ON, batch
-from tests.services.http_server import send, serving
+from tests.services.gateway.by_url.test_hrana import Connection, ids, transaction, values
+from tests.services.gateway.by_url.test_hrana_sqlite import ASK, CLOSE, batch
+from tests.services.http_server import serving
 
 import raylite.dbapi
 from raylite.gateway import hosted
@@ -145,20 +145,10 @@ def test_cursor_reports_each_error_in_order(client, statements):
 
 
 @pytest.mark.parametrize("option", ["", "extended-codes/"])
-def test_gateway_advertises_its_url_and_refuses_a_pragma_that_others_would_miss(
-    tokens, direct, monkeypatch, option
-):
+def test_gateway_advertises_its_url(tokens, direct, monkeypatch, option):
     monkeypatch.setattr(hosted, "hosted", partial(hosted.hosted, advertise_url="https://one.example/"))
     with serving(hosted.own_application()) as base:
         path = f"/db/{direct.name}/{option}"
         client = Connection(base + path, tokens["write"])
         for route, body in [("v2/pipeline", {"requests": []}), ("/v3/cursor", {"batch": {"steps": []}})]:
             assert post(client, route, **body)[1]["base_url"] == f"https://one.example{path}"
-        for request in (execute(OFF), batch(OFF), {"type": "sequence", "sql": OFF}):
-            assert client.send(request, ASK, CLOSE) == (400, "REQUEST_REJECTED")
-        assert client.send(execute(ON), CLOSE)[1] == client.send(batch(OFF, INSERT, ON), CLOSE)[1] == CLOSE
-        for headers, status in [({}, 400), ({"host": "one.example"}, 200), ({"x-raylite-sticky": "1"}, 200)]:
-            with closing(
-                send(f"{client.url}v1/execute", client.token, execute(OFF), headers=headers)
-            ) as sent:
-                assert sent.getresponse().status == status

@@ -9,7 +9,7 @@ from tests.services.http_server import call
 
 import raylite
 from raylite.gateway.hrana import forwarding, responses
-from raylite.gateway.hrana.affinity import Affinity
+from raylite.gateway.hrana.routes import HranaRoutes
 from raylite.gateway.http import binding
 from raylite.gateway.websocket import outbox
 
@@ -40,8 +40,8 @@ def test_error_after_a_write_has_status_424(gateway, tokens, direct, monkeypatch
 @pytest.mark.parametrize(
     ("path", "body", "broken", "status"),
     [
-        ("/v3/pipeline", {"requests": [execute(INSERT)]}, (Affinity, "base_url"), 424),
-        ("/v3/cursor", BATCH, (Affinity, "base_url"), 424),
+        ("/v3/pipeline", {"requests": [execute(INSERT)]}, (HranaRoutes, "_base_url"), 424),
+        ("/v3/cursor", BATCH, (HranaRoutes, "_base_url"), 424),
         ("/v3/cursor", BATCH, (responses, "encode_in_parts"), 200),
     ],
 )

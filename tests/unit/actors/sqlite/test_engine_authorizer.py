@@ -112,7 +112,7 @@ def test_a_pragma_that_is_not_listed_is_refused_by_name(engine: Engine, sql: str
 @pytest.mark.parametrize("name", list(ALLOWED_PRAGMAS))
 def test_every_listed_pragma_passes(engine: Engine, name: str) -> None:
     argument = (
-        "=off"
+        f"={name == 'foreign_keys'}"
         if ALLOWED_PRAGMAS[name] is AllowedPragmaKind.PER_QUERY_SETTING
         else "(t)"
         if "info" in name or "list(" in name
@@ -132,15 +132,24 @@ def test_optimize_counts_as_a_write(engine: Engine) -> None:
     assert run(engine, "PRAGMA optimize").wrote
 
 
-@pytest.mark.parametrize("mode", list(Mode))
+@pytest.mark.parametrize("mode", [Mode.BATCH, Mode.SCRIPT])
 def test_a_setting_holds_until_the_query_ends(engine: Engine, mode: Mode) -> None:
-    for _ in range(2):
-        assert execute(engine, mode, "PRAGMA recursive_triggers=on").error is None
-        assert value(engine, "PRAGMA recursive_triggers") == 0
-        assert execute(engine, mode, "PRAGMA ignore_check_constraints=on").error is None
-        assert run(engine, "INSERT INTO t VALUES (-1, 'x')").error is not None
-        assert execute(engine, mode, "PRAGMA foreign_keys=off").error is None
-        assert value(engine, "PRAGMA foreign_keys") == 1
+    for pragma, changed in [
+        ("recursive_triggers", 1),
+        ("ignore_check_constraints", 1),
+        ("foreign_keys", 0),
+    ] * 2:
+        sql = [f"PRAGMA {pragma}={changed};", f"PRAGMA {pragma};"]
+        done = execute(engine, mode, *(sql if mode is Mode.BATCH else ["".join(sql)]))
+        assert (done.results[-1].rows, value(engine, f"PRAGMA {pragma}")) == ([(changed,)], 1 - changed)
+
+
+@pytest.mark.parametrize("mode", [Mode.RUN, Mode.BATCH, Mode.SCRIPT])
+def test_a_setting_that_nothing_follows_is_refused(engine: Engine, mode: Mode) -> None:
+    for pragma, changed in ("legacy_alter_table", 1), ("defer_foreign_keys", 1), ("foreign_keys", 0):
+        assert "by itself" in str(execute(engine, mode, f"PRAGMA {pragma}={changed}").error)
+        assert value(engine, f"PRAGMA {pragma}") == 1 - changed
+        assert execute(engine, mode, f"PRAGMA {pragma}={1 - changed}").error is None
 
 
 def test_a_setting_ends_with_a_query_that_failed_too(engine: Engine) -> None:

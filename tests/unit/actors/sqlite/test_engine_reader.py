@@ -149,7 +149,8 @@ def test_what_earlier_writes_did_only_the_primary_can_tell(pair: Pair) -> None:
 
 def test_settings_do_not_leak_on_a_reader(pair: Pair) -> None:
     reader = pair[1]
-    assert run(reader, "PRAGMA reverse_unordered_selects=on").error is None
+    statements = Statement("PRAGMA reverse_unordered_selects=on"), Statement("SELECT 1")
+    assert reader.execute(Query("", Mode.BATCH, statements, "", 5.0), 5.0).error is None
     assert run(reader, "PRAGMA reverse_unordered_selects").results[0].rows == [(0,)]
 
 
