@@ -207,7 +207,7 @@ def alembic(
     """Run a project's Alembic revisions on many databases.
 
     The command runs the project's env.py for each database, and leads the connections that env.py opens to that
-    database. Each revision has the effect that it has on a SQLite file, but one that fails leaves nothing behind.
+    database. Each revision has the effect that it has in plain Alembic, but one that fails leaves nothing behind.
 
     A database that fails does not stop the others. The command then lists the failures, and the exit status is 1. To
     resume after a failure or an interruption, run the command again.

@@ -184,7 +184,7 @@ class RayliteDialect(SQLiteDialect):
 
     def get_isolation_level(self, dbapi_connection: DBAPIConnection) -> Any:
         mine = cast("dbapi.Connection", dbapi_connection)
-        return "AUTOCOMMIT" if mine.isolation_level is None and not mine._imitates_file else "SERIALIZABLE"
+        return "AUTOCOMMIT" if mine.isolation_level is None else "SERIALIZABLE"
 
     def set_isolation_level(self, dbapi_connection: DBAPIConnection, level: IsolationLevel) -> None:
         cast("dbapi.Connection", dbapi_connection).isolation_level = None if level == "AUTOCOMMIT" else ""
@@ -232,7 +232,7 @@ class RayliteDialect(SQLiteDialect):
         """
         mine = cast("dbapi.Connection", connection.connection.dbapi_connection)
         _apply_options(mine, connection.get_execution_options())
-        if not (mine.in_transaction or mine.isolation_level is None or mine._imitates_file):
+        if not (mine.in_transaction or mine.isolation_level is None):
             mine.execute("BEGIN")
         super().do_savepoint(connection, name)  # type: ignore[no-untyped-call]  # SQLAlchemy's
 

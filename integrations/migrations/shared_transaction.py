@@ -1,8 +1,8 @@
-"""Makes a migration atomic, while its connections behave as those of `sqlite3` do on a file.
+"""Makes a migration atomic, while its connections behave as they do in a plain `alembic upgrade`.
 
-A plain BEGIN around a migration would change what it does. SQLite ignores `PRAGMA foreign_keys` in a transaction, and
-the migration's own BEGIN and COMMIT would fail or end that transaction. Here, each connection keeps the transaction
-state and the PRAGMAs that it would have on a file. Its transactions are savepoints of one transaction on the primary.
+A plain BEGIN around a migration would change what it does. A connection ignores `PRAGMA foreign_keys` in a transaction,
+and the migration's own BEGIN and COMMIT would fail or end that transaction. Here, each connection keeps the transaction
+state and the PRAGMAs that it would have by itself. Its transactions are savepoints of one transaction on the primary.
 """
 
 # The two classes extend the internals of `Connection`.
@@ -15,22 +15,12 @@ from contextlib import suppress
 from typing import Any, Final
 
 from raylite import dbapi
-from raylite.actors.sqlite.pragmas import FOREIGN_KEYS_PRAGMA, Pragma
+from raylite.actors.sqlite.pragmas import FOREIGN_KEYS_PRAGMA
 from raylite.client.sync import Transaction
 from raylite.integrations.dbapi.pragmas import PragmaSettings
-from raylite.protocol.errors import NotAllowed
 from raylite.protocol.query import Answer, Mode, Statement
 
 _SAVEPOINT: Final = "raylite_connection"
-_WORDS_THAT_IGNORE_FOREIGN_KEYS: Final = frozenset(
-    ("SELECT", "CREATE", "PRAGMA", "BEGIN", "SAVEPOINT", "RELEASE", "ROLLBACK")
-)
-
-
-def _sqlite_default_pragmas() -> PragmaSettings:
-    settings = PragmaSettings()
-    settings.try_run_on_client(Pragma(FOREIGN_KEYS_PRAGMA, "OFF"), in_transaction=False)
-    return settings
 
 
 class SharedTransaction:
@@ -96,7 +86,7 @@ class SharedTransaction:
         if sender.in_transaction or (self._is_held and not (self._is_dry_run and word == "SELECT")):
             self._begin()
         if self._connection.in_transaction:
-            self._apply_pragmas(sender._pragma_settings, word)
+            self._apply_pragmas(sender._pragma_settings)
         if sender.in_transaction and self._owner is None:
             self._send(f"SAVEPOINT {_SAVEPOINT}")
             self._owner = sender
@@ -124,8 +114,8 @@ class SharedTransaction:
 
     def _begin(self) -> None:
         if not self._connection.in_transaction:
-            self._connection._pragma_settings = _sqlite_default_pragmas()
-            self._pragmas = {FOREIGN_KEYS_PRAGMA}
+            self._connection._pragma_settings = PragmaSettings()
+            self._pragmas = set()
             self._connection.execute("BEGIN IMMEDIATE")
 
     def _commit(self) -> None:
@@ -133,25 +123,11 @@ class SharedTransaction:
         while self.on_commit:
             self.on_commit.pop(0)()
 
-    def _apply_pragmas(self, settings: PragmaSettings, word: str) -> None:
-        """Change the transaction's PRAGMAs to a connection's.
-
-        The primary cannot switch foreign keys off after a write, so they stay off until a statement depends on them.
-        """
+    def _apply_pragmas(self, settings: PragmaSettings) -> None:
+        """Change the transaction's PRAGMAs to a connection's."""
         wanted = settings.changed_pragma_sql_by_name
         for name in sorted(self._pragmas ^ wanted.keys()):
-            is_foreign_keys = name == FOREIGN_KEYS_PRAGMA
-            if is_foreign_keys and word in _WORDS_THAT_IGNORE_FOREIGN_KEYS:
-                continue
-            try:
-                self._send(wanted.get(name, f"PRAGMA {name} = {'ON' if is_foreign_keys else 'OFF'}"))
-            except dbapi.Error as error:
-                if not (is_foreign_keys and isinstance(error.__cause__, NotAllowed)):
-                    raise
-                raise dbapi.NotSupportedError(
-                    "a revision cannot switch foreign keys off after it has made a change with them on. "
-                    "Move the PRAGMA to the start of the revision, use only `op.get_bind()`, or split the revision"
-                ) from error
+            self._send(wanted.get(name, f"PRAGMA {name} = {'ON' if name == FOREIGN_KEYS_PRAGMA else 'OFF'}"))
             self._pragmas ^= {name}
 
     def _send(self, sql: str) -> Answer:
@@ -166,18 +142,16 @@ class _Cursor(dbapi.Cursor):
 
 
 class SharingConnection(dbapi.Connection):
-    """A connection whose statements run in a `SharedTransaction`. As on a file, foreign keys are off at first.
+    """A connection whose statements run in a `SharedTransaction`.
 
     Its own `Transaction` sends nothing, and only marks that `sqlite3` would be in a transaction.
     """
 
     __slots__ = ("_shared",)
-    _imitates_file = True
 
     def __init__(self, shared: SharedTransaction, real: dbapi.Connection, **options: Any) -> None:
         super().__init__(real._session, real.timeout, **options)
         self._shared = shared
-        self._pragma_settings = _sqlite_default_pragmas()
 
     def cursor(self, factory: Callable[[dbapi.Connection], dbapi.Cursor] = _Cursor) -> dbapi.Cursor:
         """Create a cursor, by default one that also suits SQLAlchemy's asyncio mode."""

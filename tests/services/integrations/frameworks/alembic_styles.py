@@ -98,17 +98,13 @@ class Style(NamedTuple):
     Attributes:
         app: Code for the module `app`, which a process imports once.
         imports: What the revisions import.
-        refused: The scenarios that work on a file, but that a rollout must refuse.
-        reference: The `env.py` for the file, if it needs another one.
         url: The URL in a rollout, where `{}` is that of the template.
     """
 
     env: str
     app: str = ""
     imports: str = ""
-    refused: tuple[str, ...] = ()
     scenarios: tuple[str, ...] = tuple(SCENARIOS)
-    reference: str = ""
     url: str = "raylite+{}"
     parallel: int = 1
     downgrades: bool = False
@@ -129,15 +125,14 @@ with engine.connect() as connection:
 STYLES = {
     "pragma in env.py": Style(PRAGMA_IN_ENV, GLOBAL_LISTENER, scenarios=FEW),
     "pragma in env.py, with workers": Style(
-        PRAGMA_IN_ENV, GLOBAL_LISTENER, refused=("own-engine",), scenarios=(*FEW, "pragma", "own-engine"), parallel=2
+        PRAGMA_IN_ENV, GLOBAL_LISTENER, scenarios=(*FEW, "pragma", "own-engine"), parallel=2
     ),
-    "global listener": Style("import app\n" + template("generic"), GLOBAL_LISTENER, refused=("pragma-after-alter",)),
+    "global listener": Style("import app\n" + template("generic"), GLOBAL_LISTENER),
     "default template": Style(template("generic"), scenarios=(*FEW, "pragma-after-ddl", "failure")),
     "async template": Style(
         "import app\n" + template("async"),
         GLOBAL_LISTENER,
         scenarios=(*FEW, "autocommit-block", "failure"),
-        reference="import app\n" + template("generic"),
         url="raylite+aio{}",
     ),
     "engine of the application": Style(
@@ -174,7 +169,6 @@ from app import *
 with sa.create_engine(URL, isolation_level="AUTOCOMMIT").connect() as connection: migrate(connection)
 """,
         GLOBAL_LISTENER,
-        refused=("pragma-after-write",),
         scenarios=("pragma", "pragma-after-write", "vacuum", "failure"),
     ),
     "config.attributes, other PRAGMAs and seeds": Style(

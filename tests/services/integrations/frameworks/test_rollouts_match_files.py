@@ -1,4 +1,4 @@
-"""A rollout does to each tenant what the framework's own command does to a SQLite file."""
+"""A rollout does to each tenant what the framework's own command does: Alembic's on raylite, Django's on a file."""
 
 import json
 import sqlite3
@@ -9,6 +9,7 @@ from tests.services.integrations.frameworks.alembic_styles import (
     FEW,
     MIGRATE,
     OWN_ENGINE,
+    PRAGMA_IN_ENV,
     SCHEMA,
     STYLES,
     Style,
@@ -69,8 +70,8 @@ def report_of(done):
 @pytest.mark.slow(except_first=True)
 @pytest.mark.parametrize("style", STYLES.values(), ids=STYLES)
 def test_alembic(style, run, variables, tmp_path):
-    files, project = tmp_path / "files", tmp_path / "project"
-    write_project(files, style._replace(env=style.reference or style.env))
+    plain, project = tmp_path / "plain", tmp_path / "project"
+    write_project(plain, style)
     write_project(project, style)
     variables |= write_config(project, style.url.format(variables["RAYLITE_URL"] + "/db/template"))
     template = create_tenant("template", SCHEMA)
@@ -79,34 +80,39 @@ def test_alembic(style, run, variables, tmp_path):
     tenants = {name: create_tenant(f"tenant-{name}", script) for name, script in scripts.items()}
     assert len(tenants) > style.parallel
 
-    def on_file(name, *command):
-        done = run(files, write_config(files, f"sqlite:///{name}.db"), "alembic", *command)
-        return done, file_contents(files / f"{name}.db")
+    def in_plain_alembic(name, *command):
+        url = (style.url if "{}" in style.url else "raylite+{}").format(
+            f"{variables['RAYLITE_URL']}/db/plain-{name}"
+        )
+        done = run(plain, variables | write_config(plain, url), "alembic", *command)
+        return done, tenant_contents(raylite.connect(f"plain-{name}"))
 
     failed = report_of(run(project, variables, *ROLLOUT, f"--parallel={style.parallel}"))["failed"]
     for name, tenant in tenants.items():
-        expected = file_contents(files / f"{name}.db", scripts[name])
-        done, after = on_file(name, "upgrade", "head")
+        expected = tenant_contents(create_tenant(f"plain-{name}", scripts[name]))
+        done, after = in_plain_alembic(name, "upgrade", "head")
         assert bool(done.returncode) == (name == "failure"), done.stderr
-        if name in style.refused:
-            assert "Move the PRAGMA" in failed.pop(tenant.name)["message"]
-        elif name == "failure":  # the file keeps a part of the failed revision, which the tenant must not
+        if name == "failure":  # plain Alembic keeps a part of the failed revision, which the tenant must not
             assert "no such table: missing" in failed.pop(tenant.name)["message"]
             if after[0].get("alembic_version"):
-                file_contents(files / "first.db", scripts[name])
-                expected = on_file("first", "upgrade", "first")[1]
+                create_tenant("plain-first", scripts[name])
+                expected = in_plain_alembic("first", "upgrade", "first")[1]
                 # After the failure, env.py does not reach its seeds.
                 expected[0]["log"] = [row for row in expected[0]["log"] if row != ("seed",)]
         else:
             expected = after
         assert tenant.name not in failed
         assert tenant_contents(tenant) == expected, name
+        if name == "rebuild":
+            assert len(expected[0]["child"]) == 3
+        if name == "delete" and style.env != PRAGMA_IN_ENV:
+            assert tenant.execute("PRAGMA foreign_key_check").rows == []
 
     if style.downgrades:
         few = [*ROLLOUT[:3], "tenant-[dr]e*", "--json", "--parallel=1"]
         assert not report_of(run(project, variables, *few, "--downgrade", "--revision=base"))["failed"]
         for name in FEW:
-            assert tenant_contents(tenants[name]) == on_file(name, "downgrade", "base")[1], name
+            assert tenant_contents(tenants[name]) == in_plain_alembic(name, "downgrade", "base")[1], name
     assert tenant_contents(template) == untouched
 
 
@@ -185,7 +191,7 @@ def test_alembic_skips_a_revision_that_another_run_has_applied_meanwhile(run, va
     [tenant] = prepare(tmp_path, variables, Style(OWN_ENGINE + MIGRATE, OVERTAKEN), ["delete"])
     report = report_of(run(tmp_path, variables, *ROLLOUT, "--parallel=1"))
     assert (report["applied"], report["failed"]) == ({tenant.name: ["first"]}, {})
-    assert tenant.execute("SELECT * FROM log").rows == [("first: call 0",)]
+    assert tenant.execute("SELECT * FROM log").rows == [("child 1",), ("child 2",), ("first: call 0",)]
 
 
 @pytest.mark.slow
