@@ -9,6 +9,7 @@ from typing import Final
 
 import apsw
 
+from raylite.actors.features.vectors.catalog import describe_indexes
 from raylite.actors.features.vectors.functions import VectorSqlFunctions
 from raylite.actors.features.vectors.indexer import VectorIndexer
 from raylite.actors.sqlite.authorizer import creates_or_drops_trigger
@@ -16,7 +17,8 @@ from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.errors import QUERY_ERRORS
 from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.sqlite.extension import EngineExtension
-from raylite.protocol.errors import Error
+from raylite.actors.sqlite.table_drops import dropped_table
+from raylite.protocol.errors import Error, NotAllowed
 from raylite.protocol.features.vectors import (
     INDEX_DDL_REQUESTS_SCHEMA_SQL,
     INSERT_INDEX_REQUEST_SQL,
@@ -82,6 +84,8 @@ class VectorExtension(EngineExtension):
 
     def on_statement_compiled(self, sql: str, cursor: apsw.Cursor) -> None:
         """Schedule the indexer if the statement requests a vector index, or is a schema change that can affect one."""
+        if self._may_have_indexes and (table := dropped_table(sql)) is not None:
+            self._check_drop_keeps_metric(table)
         if VECTOR_SCHEMA_OBJECT_PREFIX not in sql.lower():
             self.has_indexing_work = self.has_indexing_work or self._may_have_indexes
         elif not cursor.is_readonly:
@@ -116,6 +120,18 @@ class VectorExtension(EngineExtension):
         yield
         with self._bypass_authorizer():
             self._indexer.adapt_to_schema_change(requested)
+
+    def _check_drop_keeps_metric(self, table: str) -> None:
+        """Refuse to drop a table whose index gives its searches a metric. After a rebuild they would use cosine."""
+        with self._bypass_authorizer():
+            indexes = describe_indexes(self._engine.connection)
+        for index in indexes:
+            if index.metric != "cosine" and index.table.encode().lower() == table.encode().lower():
+                raise NotAllowed(
+                    f"dropping the table {index.table!r}, which has a vector index with the metric {index.metric}",
+                    f"Without the index on {index.column!r}, searches would rank by cosine. Drop it first, with "
+                    "`drop_vector_index` or libSQL's DROP INDEX, and create it again after a table rebuild.",
+                )
 
     def _request_indexing(self) -> None:
         self.has_indexing_work = True

@@ -246,3 +246,20 @@ def test_invalid_index_is_explained(small):
     with pytest.raises(raylite.ParameterError, match="WITHOUT ROWID"):
         small.vector_search("keyed", "e", QUERY)
     assert small.vector_indexes() == []
+
+
+def test_table_rebuild_cannot_change_the_metric(indexed):
+    database = raylite.connect("places", create=True)
+    database.exec(CREATE)
+    database.create_vector_index("docs", "e", dimensions=2, metric="l2")
+    points = [(1, np.float32([1, 0.2])), (2, np.float32([100, 0]))]
+    database.executemany("INSERT INTO docs VALUES (?, 0, ?)", points)
+    rebuild = "CREATE TABLE copy AS SELECT * FROM docs; DROP TABLE [Docs]; ALTER TABLE copy RENAME TO docs"
+    for run in (lambda: database.batch(rebuild.split(";")), lambda: database.exec("DROP TABLE docs")):
+        with pytest.raises(raylite.errors.NotAllowed, match="drop_vector_index"):
+            run()
+    assert ids(database.vector_search("docs", "e", [1, 0], k=1)) == [1]
+    database.drop_vector_index("docs", "e")
+    database.create_vector_index("docs", "e")
+    database.exec(rebuild)
+    assert ids(database.vector_search("docs", "e", [1, 0], k=1)) == [2]
