@@ -7,12 +7,15 @@ from typing import Final
 
 from raylite.actors.sqlite.authorizer import parse_setting
 from raylite.actors.sqlite.control import COMMIT, ROLLBACK, Action, Control, parse_control
-from raylite.client.execution.results import Result
-from raylite.client.sync import Database, Session
+from raylite.client.execution.parameters import build_validated_statement
+from raylite.client.execution.results import Result, results_from_response
+from raylite.client.sync import Session
 from raylite.integrations.dbapi.pragmas import PragmaSettings, parse_if_pragma
 from raylite.protocol.errors import Error, NotAllowed, PartlyApplied
+from raylite.protocol.query import Mode
 from raylite.protocol.sql.splitting import split_sql_statements
 from raylite.protocol.wording import count_with_noun
+from raylite.runtime.platform.machine import boottime
 
 _BLOCK_ADVICE: Final = "Run BEGIN, the statements and COMMIT or ROLLBACK together, each with a semicolon."
 
@@ -75,17 +78,17 @@ class Script:
                 # These settings are for other blocks. Outside a transaction, the server would refuse them as useless.
                 block.begin = Control(Action.BEGIN, is_read_only=True)
 
-    def run(self, database: Database, session: Session, timeout: float | None = None) -> list[Result]:
+    def run(self, session: Session, timeout: float | None = None) -> list[Result]:
         """Run the script up to its first error. A statement outside a transaction commits by itself.
 
-        The session must read from the primary. Consecutive statements outside a transaction bypass it.
+        The session must read from the primary.
         """
         results: list[Result] = []
         finished = 0
         has_written = False
         for block in self._blocks:
             try:
-                found = _run_block(database, session, block, timeout) if block.body else []
+                found = _run_block(session, block, timeout) if block.body else []
             except Error as error:
                 if not has_written:
                     raise
@@ -98,12 +101,15 @@ class Script:
         return results
 
 
-def _run_block(database: Database, session: Session, block: _Block, timeout: float | None) -> list[Result]:
+def _run_block(session: Session, block: _Block, timeout: float | None) -> list[Result]:
     texts = [*(f"{one};" for one in block.settings), *block.body]
     if block.begin is None:
         if len(texts) == 1:
             return [session.execute(texts[0], timeout=timeout)]
-        return database.exec("".join(texts), timeout=timeout)
+        began = boottime()
+        script = build_validated_statement(Mode.SCRIPT, "".join(texts))
+        answer = session.answer([script], mode=Mode.SCRIPT, timeout=timeout)
+        return results_from_response(answer, (boottime() - began) * 1000, 1)
     if block.end == COMMIT and not (block.has_savepoints or block.settings or block.begin.is_read_only):
         return session.batch(texts, timeout=timeout)  # one request, which a read token may send too
     with session.transaction(read_only=block.begin.is_read_only) as transaction:

@@ -154,7 +154,8 @@ class Query(msgspec.Struct, frozen=True, array_like=True, tag=True):
         transaction: The random id of the interactive transaction in which the query runs, or empty.
         step: The number of earlier queries in that transaction. Step 0 begins it.
         only_reads: The client is not permitted to write.
-        recalls: The session's `last_insert_rowid()` and `changes()`. With None they are those of the latest write.
+        recalls: The session's `last_insert_rowid()` and `changes()`. Without a session, only D1's dialect
+            has values for them, which are those of the latest write.
         expect_read: Run on a read-only connection. If the query would write, the response is
             `RESEND_AS_WRITE_RESPONSE`. With `transaction`, the transaction is read-only, and a write fails.
         watch: Set if the query is a long poll.

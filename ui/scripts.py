@@ -19,7 +19,4 @@ def run_sql(database: Database, sql: str, *, explain: bool = False) -> tuple[lis
             raise ParameterError("a query plan needs exactly one statement", "Select the statement.")
         script = Script(f"EXPLAIN QUERY PLAN {script.statements[0]}")
     session = database.with_session(ALWAYS_PRIMARY)
-    results = script.run(database, session)
-    if len(script.statements) > 1:
-        session.execute("SELECT 1")  # for the bookmark
-    return results, session.bookmark
+    return script.run(session), session.bookmark

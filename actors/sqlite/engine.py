@@ -216,6 +216,12 @@ class Engine:
                 register_sql_functions(self.connection)
                 register_describe_function(self.connection, self._translate_statement)
                 self.connection.create_scalar_function("changes", self.query_tracer.sql_changes_function, 0)
+                self.connection.create_scalar_function(
+                    "last_insert_rowid",
+                    self.query_tracer.sql_last_insert_rowid_function,
+                    0,
+                    flags=apsw.SQLITE_INNOCUOUS,
+                )
             if on_primary:
                 self.connection.create_scalar_function(
                     "total_changes", lambda: self._last_rowid_and_change_counts[2], 0
@@ -392,7 +398,7 @@ class Engine:
         # D1 keeps no row of a failed statement, whatever its conflict resolution.
         is_d1_write = query.dialect is Dialect.D1 and query.mode is Mode.RUN and not self._is_read_only
         mode = Mode.BATCH if is_d1_write else query.mode
-        trace.start_query(mode, seconds, query.number, refusal, budget_seconds, query.recalls)
+        trace.start_query(mode, seconds, query.number, refusal, budget_seconds, query.recalls, query.dialect)
         self._commits.defers_commit_callback = query.mode is not Mode.SCRIPT
         try:
             if self._is_read_only and not self.in_transaction:
@@ -477,7 +483,9 @@ class Engine:
             for query in queries:
                 self.running_query = query
                 validate_query(query)
-                self.query_tracer.start_query(query.mode, seconds, query.number, recalls=query.recalls)
+                self.query_tracer.start_query(
+                    query.mode, seconds, query.number, recalls=query.recalls, dialect=query.dialect
+                )
                 with self._d1_limits.enforce_for_dialect(query.dialect):
                     self._run_with_extension_write_hooks(query)
                 if self.query_tracer.has_query_written and self.has_deferred_foreign_key_violation:

@@ -38,7 +38,7 @@ from raylite.protocol.config import Config
 from raylite.protocol.errors import Error, NotAllowed, StatementError
 from raylite.protocol.features.vector_guard import check_vector_object_access
 from raylite.protocol.features.vectors import VECTOR_SCHEMA_OBJECT_PREFIX
-from raylite.protocol.query import Mode, Statement, Value
+from raylite.protocol.query import Dialect, Mode, Statement, Value
 from raylite.protocol.sql.tokens import is_empty_sql
 from raylite.protocol.sql.validation import params_fit_statement_cache
 from raylite.runtime.platform.machine import boottime
@@ -137,9 +137,10 @@ class QueryTracer:
         self._current_sql_text = ""
         self._current_sql_characters = 0
         self.query_mode = Mode.RUN
-        self._is_script = False
+        self._is_script = self._lacks_session = False
         self._is_running_bulk_job = False
         self._keeps_bulk_job_results = False
+        self._total_changes_before_bulk_job = 0
         self.bulk_job_statement_count = self.bulk_job_rows_scanned = self.last_row_id = 0
         self.session_last_rowid_and_changes: tuple[int, int] | None = None
         self.finished_statements: list[StatementRun] = []
@@ -164,6 +165,7 @@ class QueryTracer:
         refusal: Error | None = None,
         budget_seconds: float = math.inf,
         recalls: tuple[int, int] | None = None,
+        dialect: Dialect = Dialect.RAYLITE,
     ) -> None:
         """Reset the per-query state, and start the deadline of a new query.
 
@@ -175,7 +177,11 @@ class QueryTracer:
             budget_seconds: The run time after which a query that has not written is stopped, so that it can
                 restart on another connection. This sets `sql_over_time_budget`. Scripts are exempt.
             recalls: The values that `last_insert_rowid()` and `changes()` have in the client's session.
+            dialect: Without `recalls`, a query of D1's dialect sees the values of any client's latest write.
         """
+        self._lacks_session = recalls is None and dialect is Dialect.RAYLITE
+        if self._lacks_session:
+            recalls = (0, 0)
         if recalls is not None:
             if self.session_last_rowid_and_changes is None:
                 self.last_row_id = self._connection.last_insert_rowid()
@@ -225,6 +231,7 @@ class QueryTracer:
         """
         self.start_query(Mode.SCRIPT, seconds)
         self._is_running_bulk_job = True
+        self._total_changes_before_bulk_job = self.change_counter.total_changes()
         self.bulk_job_statement_count = 0
         self.bulk_job_rows_scanned = 0
         self._keeps_bulk_job_results = keeps_results
@@ -506,11 +513,25 @@ class QueryTracer:
             )
         self.finished_statements.append(current)
 
+    def sql_last_insert_rowid_function(self) -> int:
+        """Implement SQL's `last_insert_rowid()`. Without a session, the query itself must have inserted a row."""
+        row_id = self._connection.last_insert_rowid()
+        if not row_id and self._lacks_session:
+            raise NotAllowed(
+                "last_insert_rowid() without a session or an earlier INSERT in the same query",
+                "Use the INSERT's `meta.last_row_id` or RETURNING, or send both statements in one batch, "
+                "transaction or session.",
+            )
+        return row_id
+
     def sql_changes_function(self) -> int:
         """Implement SQL's `changes()`. Sessions share the connection, so each sees the count of its own last write.
 
         Inside a trigger, and after a write in the same query, this is SQLite's value.
         """
+        if self._is_running_bulk_job:  # it keeps no record of most statements
+            has_written = self.change_counter.total_changes() != self._total_changes_before_bulk_job
+            return self.change_counter.changes() if has_written else 0
         current = self._current_statement
         wrote = any(
             statement_may_change_rows(one.compiled_statement.sql) and not one.compiled_statement.readonly
@@ -524,6 +545,11 @@ class QueryTracer:
         ):
             return (
                 self.rows_changed_by_last_write if self._is_read_connection else self.change_counter.changes()
+            )
+        if self._lacks_session:
+            raise NotAllowed(
+                "changes() without a session or an earlier write in the same query",
+                "Use the write's `meta.changes`, or send both statements in one batch, transaction or session.",
             )
         return self.session_last_rowid_and_changes[1]
 

@@ -56,7 +56,7 @@ class ExecuteCommand(msgspec.Struct, frozen=True):
                 self._run_statement(database.prepare(one))
         else:
             with show_progress_spinner(f"Running SQL on {self.target}"):
-                results = script.run(database, database.with_session(ALWAYS_PRIMARY), self.timeout)
+                results = script.run(database.with_session(ALWAYS_PRIMARY), self.timeout)
             for result in results:
                 self.printer.add_result(result)
         if script.has_rollback:

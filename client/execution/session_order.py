@@ -22,6 +22,7 @@ from raylite.protocol.errors import (
     Unreachable,
 )
 from raylite.protocol.query import Answer, Dialect, Failure, Mode, Query, Statement, error_from_failure
+from raylite.protocol.sql.splitting import split_sql_statements
 from raylite.protocol.sql.tokens import first_word
 from raylite.router.query.ports import QueryReply
 from raylite.router.query.request import QueryRequest
@@ -282,9 +283,12 @@ def last_rowid_and_changes_after_query(
     `answer` is the query's response, and `before` has the two values from before the query.
     """
     row_id, changes = before
-    for statement, rows in zip(query.statements, answer.results, strict=False):
+    texts = [one.sql for one in query.statements]
+    if query.mode is Mode.SCRIPT:
+        texts = [*split_sql_statements(texts[0])]
+    for sql, rows in zip(texts, answer.results, strict=False):
         row_id = rows.meta.last_row_id
-        reads = rows.columns and statement.sql.lstrip()[:4].upper() == "WITH"
-        if rows.meta.own_changes or (first_word(statement.sql) in _ROW_WRITE_KEYWORDS and not reads):
+        reads = rows.columns and sql.lstrip()[:4].upper() == "WITH"
+        if rows.meta.own_changes or (first_word(sql) in _ROW_WRITE_KEYWORDS and not reads):
             changes = rows.meta.own_changes
     return row_id, changes

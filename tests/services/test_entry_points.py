@@ -378,3 +378,39 @@ def test_drop_table_keeps_child_rows_and_their_parents(entry_point, run_script, 
             target["db"].execute(sql).rows for sql in ("SELECT * FROM orders", "PRAGMA foreign_key_check")
         ]
         assert (succeeded, *found) == (entry_point in succeeds_at, [(1,), (2,)], []), (action, name)
+
+
+@pytest.mark.parametrize("entry_point", [one for one in ENTRY_POINTS | SEPARATE_CALLS if "d1" not in one])
+def test_counters_are_never_another_clients(entry_point, run_script, target):
+    """The set-up is another client's, and ends by inserting two orders."""
+    for function in ("last_insert_rowid()", "changes()") * (
+        entry_point != "migration"
+    ):  # it records itself first
+        run_script([f"INSERT INTO t VALUES (-1 - {function})"], SETUP)
+        assert target["db"].execute("SELECT n FROM t WHERE n").rows in ([], [(-1,)]), function
+    script = [
+        "INSERT INTO users VALUES (7, 'eve')",
+        "SELECT 1",
+        "INSERT INTO t VALUES (last_insert_rowid() + changes())",
+    ]
+    if entry_point in ("execute", "ui"):
+        script[2:] = ["BEGIN", script[2], "COMMIT"]
+    if entry_point != "hrana-each":  # each stream is a new connection
+        assert run_script(script, SETUP) == (entry_point != "execute-each")
+        assert target["db"].execute("SELECT n FROM t WHERE n").rows == [(8,)] * (
+            entry_point != "execute-each"
+        )
+
+
+def test_plain_handle_refuses_counters_that_it_does_not_have(target):
+    for db in target["db"], target["remote"]:
+        db.batch(SETUP)
+        assert db.execute("SELECT 1").meta.last_row_id == 0
+        for function, advice in ("last_insert_rowid", "meta.last_row_id"), ("changes", "meta.changes"):
+            with pytest.raises(raylite.errors.NotAllowed, match=advice):
+                db.execute(f"SELECT {function}()")
+        db.execute(
+            "CREATE TRIGGER own AFTER INSERT ON users BEGIN INSERT INTO t VALUES (last_insert_rowid()); END"
+        )
+        db.execute("INSERT INTO users VALUES (7, 'eve')")
+        assert db.execute("SELECT n FROM t WHERE n").rows == [(7,)]

@@ -66,7 +66,8 @@ def _run_load_job(
     )
     if execution.error is None:
         load.results = execution.results
-        load.last_row_id = engine.query_tracer.last_row_id = engine.connection.last_insert_rowid()
+        load.last_row_id = engine.connection.last_insert_rowid()
+        engine.query_tracer.last_row_id = load.last_row_id or engine.query_tracer.last_row_id
         engine.save_change_counters_for_readers()
     return execution.error
 

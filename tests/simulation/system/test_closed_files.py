@@ -78,7 +78,7 @@ def test_idle_guest_frees_its_page_cache_and_stays_open():
 
 def test_read_does_not_open_the_writer_and_sees_its_counters():
     async def use(system, driver, database):
-        assert await database.prepare("SELECT n, last_insert_rowid() FROM t").raw() == [[1, 1]]
+        assert await database.prepare("SELECT n, total_changes() FROM t").raw() == [[1, 1]]
         assert not file_of(system).is_open
         assert (await system.service("primary:shop").status()).database_bytes > 0
 

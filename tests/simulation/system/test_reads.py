@@ -139,16 +139,6 @@ def test_deleting_a_database_with_queued_reads_does_not_crash_its_primary() -> N
     used(use)
 
 
-def test_read_connection_reports_the_last_row_id_of_the_writer() -> None:
-    async def use(system: System, driver: Driver) -> None:
-        database = await prepared(driver, "shop")
-        await insert(database, 0)
-        last = await database.prepare("SELECT last_insert_rowid() AS id FROM t").all()
-        assert (last.results, last.meta.last_row_id) == ([{"id": 1}], 1)
-
-    used(use)
-
-
 def test_slow_read_waits_while_the_wal_is_large() -> None:
     """SQLite restarts a WAL only while no read is running. Fast reads continue in the express lane."""
 

@@ -18,6 +18,7 @@ from raylite.protocol.errors import Error, LimitExceeded, StatementError
 from raylite.protocol.query import (
     RESEND_AS_WRITE_RESPONSE,
     Answer,
+    Dialect,
     Failure,
     Mode,
     Query,
@@ -104,13 +105,14 @@ def test_read_connections_report_the_counters_of_committed_writes(tmp_path: Path
     async def case(shop: Shop) -> None:
         sql = "SELECT last_insert_rowid(), changes(), total_changes()"
         await shop.send(PRIMARY, "INSERT INTO t VALUES (4), (5), (6)")
-        assert await shop.rows(sql) == await shop.rows(sql) == [(6, 3, 3)]
-        assert await shop.rows(sql, only_reads=True) == [(6, 3, 3)]
+        d1 = {"dialect": Dialect.D1}
+        assert await shop.rows(sql, **d1) == await shop.rows(sql, **d1) == [(6, 3, 3)]
+        assert await shop.rows(sql, only_reads=True, **d1) == [(6, 3, 3)]
         assert await shop.rows(sql, recalls=(40, 2)) == [(40, 2, 3)]
         await shop.send(PRIMARY, "INSERT INTO t VALUES (9)", transaction=TRANSACTION)
-        assert await shop.rows(sql) == [(6, 3, 3)]
+        assert await shop.rows(sql, **d1) == [(6, 3, 3)]
         await shop.send(PRIMARY, "", mode=Mode.COMMIT, transaction=TRANSACTION, step=1)
-        assert await shop.rows(sql) == [(9, 1, 4)]
+        assert await shop.rows(sql, **d1) == [(9, 1, 4)]
 
     run(tmp_path, case)
 

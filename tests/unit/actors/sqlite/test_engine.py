@@ -27,7 +27,7 @@ from raylite.protocol.errors import (
     StatementError,
     Unreachable,
 )
-from raylite.protocol.query import Mode, Query, Rows, Statement, Value
+from raylite.protocol.query import Dialect, Mode, Query, Rows, Statement, Value
 from raylite.protocol.unreadable import Unreadable
 from raylite.runtime.platform.machine import boottime
 
@@ -101,7 +101,7 @@ def test_a_write_then_a_read_give_rows_columns_and_what_they_did(database: Datab
     assert read.results[0].rows == [(2, "bob")]
     meta = read.results[0].meta
     assert meta.own_changes == 0
-    assert (meta.changes, meta.last_row_id, meta.changed_db, meta.rows_written) == (0, 2, False, 0)
+    assert (meta.changes, meta.last_row_id, meta.changed_db, meta.rows_written) == (0, 0, False, 0)
     assert meta.size_after == database.writer.page_count * 4096
     assert meta.duration_ms > 0
 
@@ -567,7 +567,8 @@ def test_after_a_shared_transaction_that_failed_the_last_row_is_the_one_before(d
     ]
     with pytest.raises(GroupCommitRolledBack):
         database.writer.execute_group_commit(sent, 1.0)
-    assert database.run("SELECT last_insert_rowid()").results[0].rows == [(50,)]
+    counter = Query("test", Mode.RUN, (Statement("SELECT last_insert_rowid()"),), "", 1.0, dialect=Dialect.D1)
+    assert database.writer.execute(counter, 1.0).results[0].rows == [(50,)]
     assert database.writer.last_rowid_and_change_counts[0] == 50
 
 

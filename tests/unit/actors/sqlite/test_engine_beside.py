@@ -14,7 +14,7 @@ from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT
 from raylite.protocol.errors import StatementError
-from raylite.protocol.query import Mode, Query, Statement
+from raylite.protocol.query import Dialect, Mode, Query, Statement
 
 COUNTERS = "SELECT last_insert_rowid(), changes(), total_changes()"
 WRITES = ["INSERT INTO t VALUES (1)", "SELECT hidden_write()"]
@@ -52,7 +52,8 @@ def test_reader_reports_the_writers_counters(writer: Engine, reader: Engine) -> 
     assert writer.last_rowid_and_change_counts == (7, 2, 3)
     for recalls, expected in [(None, (7, 2, 3)), ((5, 1), (5, 1, 3)), (None, (7, 2, 3))]:
         reader.set_change_counters(writer.last_rowid_and_change_counts)
-        assert reader.execute(replace(query(COUNTERS), recalls=recalls), 10.0).results[0].rows == [expected]
+        sent = replace(query(COUNTERS), recalls=recalls, dialect=Dialect.RAYLITE if recalls else Dialect.D1)
+        assert reader.execute(sent, 10.0).results[0].rows == [expected]
 
 
 @pytest.mark.parametrize(("end", "expected"), [(Mode.COMMIT, (7, 2, 3)), (Mode.ROLLBACK, (5, 1, 1))])

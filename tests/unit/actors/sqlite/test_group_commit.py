@@ -76,7 +76,8 @@ QUERIES = [
 
 @pytest.mark.parametrize("dialect", Dialect)
 def test_each_query_has_what_it_has_by_itself(dialect: Dialect, database: Database, tmp_path: Path) -> None:
-    queries = [msgspec.structs.replace(one, dialect=dialect) for one in QUERIES]
+    recalls = None if dialect is Dialect.D1 else (1, 1)
+    queries = [msgspec.structs.replace(one, dialect=dialect, recalls=recalls) for one in QUERIES]
     together = database.engine.execute_group_commit(queries, SECONDS)
     assert database.commits == [together]
     (tmp_path / "other").mkdir()

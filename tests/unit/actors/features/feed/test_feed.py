@@ -452,14 +452,14 @@ def test_counters_do_not_show_the_feeds_own_writes(db):
     counters = "SELECT changes(), total_changes(), last_insert_rowid()"
     [inserted] = db.run(f"{count_to(29)} INSERT INTO t (id) SELECT n FROM c")
     assert (inserted.meta.changes, inserted.meta.rows_written, inserted.meta.last_row_id) == (29, 29, 29)
-    assert db.run(counters)[0].rows == [(29, 29, 29)]
+    assert db.run(counters, dialect=Dialect.D1)[0].rows == [(29, 29, 29)]
     db.alter(keep_bytes=0)
-    assert db.run(counters)[0].rows == [(29, 29, 29)]
+    assert db.run(counters, dialect=Dialect.D1)[0].rows == [(29, 29, 29)]
     assert db.engine.last_rowid_and_change_counts == (29, 29, 29)
     db.run("DELETE FROM t WHERE id < 0")
-    assert db.run(counters)[0].rows == [(0, 29, 29)]
+    assert db.run(counters, dialect=Dialect.D1)[0].rows == [(0, 29, 29)]
     db.run("DELETE FROM t WHERE id = 1")
-    assert db.run(counters)[0].rows == [(1, 30, 29)]
+    assert db.run(counters, dialect=Dialect.D1)[0].rows == [(1, 30, 29)]
 
 
 def test_full_text_index_stays_out_of_the_feed(db):

@@ -226,7 +226,7 @@ def test_index_does_not_change_the_last_rowid(db, stored):
     result = db.execute(Statement("INSERT INTO docs (rowid, e) VALUES (7777, ?)", (stored[1].tobytes(),)))
     db.settle()
     assert (result.meta.last_row_id, result.meta.own_changes) == (7777, 1)
-    assert db.rows("SELECT last_insert_rowid()") == [(7777,)]
+    assert db.engine.query_tracer.last_row_id == 7777
 
 
 @pytest.mark.parametrize(("where", "modulus"), [("rowid % 97 = 0", 97), ("rowid % 500 = 0 -- two rows", 500)])
