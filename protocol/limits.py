@@ -400,6 +400,8 @@ DEFAULT_MIGRATION_PROCESSES = 4
 """Default number of processes that run Django's or Alembic's migrations for many databases."""
 MIGRATION_STATEMENT_SECONDS = 600.0
 """Timeout of one statement in a Django or Alembic migration, unless the connection has a longer one."""
+BOOKMARK_COOKIES = 16
+"""Number of databases for which Django gives a browser a bookmark's cookie. Beyond that, the user reads the primary."""
 URL_KEEPALIVE_SECONDS = 4.0
 """Time for which a Python client reuses an idle HTTP connection. Gateways before 0.4 close it after 5 s."""
 URL_SILENCE_SECONDS = 3.0

@@ -23,6 +23,7 @@ from raylite.client.execution.cursors import RowBatch, ServerCursorReader, with_
 from raylite.client.execution.json_encoding import NotJsonEncodable
 from raylite.client.execution.long_transactions import LongTransactionExecutor
 from raylite.client.execution.parameters import build_validated_statement
+from raylite.client.execution.read_transactions import ReadTransactionExecutor
 from raylite.client.execution.session_order import SessionExecutor
 from raylite.client.sessions import AsyncSession, AsyncTransaction
 from raylite.client.sync import Session, Transaction
@@ -44,7 +45,7 @@ from raylite.integrations.dbapi.user import User
 from raylite.policies.session import FIRST_PRIMARY, initial_session_state
 from raylite.protocol import limits
 from raylite.protocol.config import DEFAULT_CONFIG
-from raylite.protocol.errors import BookmarkError, DatabaseNotFound, NotAllowed
+from raylite.protocol.errors import BookmarkError, DatabaseNotFound, NotAllowed, StatementError
 from raylite.protocol.query import Answer, Mode, Rows, Statement
 from raylite.protocol.sql.splitting import split_sql_statements
 from raylite.protocol.sql.tokens import first_word, is_empty_sql, statement_type_keyword
@@ -440,6 +441,11 @@ class Connection:
     @property
     def _database_id(self) -> str:
         return self._session._executor.database_id  # pyright: ignore[reportPrivateUsage]
+
+    @property
+    def _is_in_snapshot(self) -> bool:
+        transaction = self._transaction
+        return transaction is not None and isinstance(transaction._inner.executor, ReadTransactionExecutor)
 
     @property
     def _router(self) -> Router:
@@ -1051,6 +1057,15 @@ class Connection:
         except errors.Error as error:
             if errors.needs_new_connection(error):
                 known_databases.forget(self._router.name)
+            if (
+                self._user
+                and isinstance(error.__cause__, StatementError)
+                and word != "SELECT"
+                and not self.read_only
+            ):
+                self._user.record(
+                    self.bookmark, may_have_written=True
+                )  # it may have met a row that replicas lack
             if self._reconnect is None or not isinstance(error.__cause__, DatabaseNotFound):
                 raise
             with errors.translate_to_dbapi_errors():

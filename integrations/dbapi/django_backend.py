@@ -27,6 +27,7 @@ from raylite import dbapi
 from raylite.client import api
 from raylite.integrations.dbapi.errors import needs_new_connection
 from raylite.integrations.dbapi.user import User
+from raylite.integrations.web.django_cookies import request_cookies
 from raylite.policies.session import FIRST_PRIMARY
 from raylite.protocol import limits
 from raylite.protocol.config import RANGES_BY_SETTING
@@ -39,8 +40,6 @@ _SUPPORTED_OPTIONS: Final = frozenset(
 )
 """The supported keys of OPTIONS, which are arguments of `raylite.dbapi.connect`."""
 
-request_users: Final = ContextVar[dict[str, User]]("raylite.users")
-"""By alias, from `BookmarkMiddleware`. They outlast the response, for its streamed content."""
 is_request_read_only: Final = ContextVar("raylite.read_only", default=False)
 
 _FOREIGN_KEY_CHILD_TABLES_SQL: Final = """
@@ -309,17 +308,27 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
         return Cursor(self._connection_for_request())
 
     @property
+    def cookie_owner(self) -> str | None:
+        """The part of a cookie's name that stands for this database."""
+        return f"db.{self.alias}"
+
+    @property
     def user(self) -> User | None:
-        """The current request's user, if `BookmarkMiddleware` has one for this database."""
-        return request_users.get({}).get(self.alias)
+        """The current request's user, if a middleware carries bookmarks."""
+        cookies, owner = request_cookies.get(), self.cookie_owner
+        return cookies.user(owner) if cookies and owner else None
 
     def _connection_for_request(self) -> dbapi.Connection:
         connection: dbapi.Connection = self.connection
         connection.read_only = is_request_read_only.get()
         connection._enter_scope(_current_request.identity)
-        connection.serve(self.user)
-        if self.user and not connection.is_current:
-            connection.see_untrusted(self.user.start)
+        connection.serve(user := self.user)
+        if user and not connection.is_current:
+            connection.see_untrusted(user.start)
+        if user and self.in_atomic_block and (cookies := request_cookies.get()) and cookies.is_submission:
+            user.record(
+                "", may_have_written=True
+            )  # a repeated submission may only find its row at the primary
         return connection
 
     def _close(self) -> None:

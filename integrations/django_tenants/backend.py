@@ -106,6 +106,11 @@ class DatabaseWrapper(django_backend.DatabaseWrapper):
             state = visit.states[self] = _copy_values(self._initial_state)
         return state
 
+    @property
+    def cookie_owner(self) -> str | None:
+        """The current tenant."""
+        return current_tenant()
+
     def get_connection_params(self) -> dict[str, Any]:
         """Return the arguments for the current tenant, or raise `NoTenant`."""
         params = {**super().get_connection_params(), "name": _current_target(self.settings_dict)}
@@ -116,19 +121,14 @@ class DatabaseWrapper(django_backend.DatabaseWrapper):
         return params
 
     def get_new_connection(self, conn_params: dict[str, Any]) -> dbapi.Connection:
-        """Open a connection that sees the writes of this visit, and those that its cookie names."""
+        """Open a connection to the visit's database. Only a request has a bookmark from which to read a replica."""
         visit = current_visit()
-        if conn_params["consistency"] == FIRST_UNCONSTRAINED and (visit.cookie is None or visit.connections):
-            conn_params = {
-                **conn_params,
-                "consistency": FIRST_PRIMARY,
-            }  # only a request has a bookmark to start from
+        has_bookmark = visit.is_request and not visit.has_ended
+        if conn_params["consistency"] == FIRST_UNCONSTRAINED and not has_bookmark:
+            conn_params = {**conn_params, "consistency": FIRST_PRIMARY}
         if (database_id := visit.database_id) is not None:
             conn_params = {**conn_params, "name": self._handle_of(visit, database_id)}
-        connection = super().get_new_connection(conn_params)
-        if visit.cookie and conn_params["consistency"] == FIRST_UNCONSTRAINED:
-            connection.see_untrusted(visit.cookie)
-        visit.add_connection(self, connection)
+        connection = visit.connections[self] = super().get_new_connection(conn_params)
         return connection
 
     def _handle_of(self, visit: Visit, database_id: str) -> Database:

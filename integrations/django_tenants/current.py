@@ -39,10 +39,10 @@ def enclosing_visits() -> list[Visit]:
     return [*(one.visit for one in open_blocks.get()), _default]
 
 
-def visiting(name: str | None, cookie: str | None = None) -> Block:
+def visiting(name: str | None, *, is_request: bool = False) -> Block:
     """Begin a visit, or continue an enclosing one to the same tenant, so that its transaction covers the block."""
     outer = next((one for one in enclosing_visits() if one.name == name and _can_continue(one)), None)
-    return Block(outer) if outer else Block(Visit(name, cookie), ends_visit=True)
+    return Block(outer) if outer else Block(Visit(name, is_request=is_request), ends_visit=True)
 
 
 def _can_continue(visit: Visit) -> bool:

@@ -1,11 +1,11 @@
-"""Gives each request its tenant, and carries the bookmark of its writes in a cookie."""
+"""Gives each request its tenant."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Any
 
-from asgiref.sync import iscoroutinefunction, markcoroutinefunction, sync_to_async
+from asgiref.sync import sync_to_async
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseNotFound
@@ -19,19 +19,16 @@ from raylite.integrations.django_tenants.current import (
     visiting,
 )
 from raylite.integrations.django_tenants.databases import configured_databases
-from raylite.integrations.django_tenants.visit import Visit
-from raylite.integrations.web.django_cookies import read_bookmark, store_bookmark
+from raylite.integrations.web.django_middleware import BookmarkMiddleware
 from raylite.protocol.errors import DatabaseNotFound, InvalidName
 
 
-class TenantMiddleware:
+class TenantMiddleware(BookmarkMiddleware):
     """Runs each request in the tenant that the function `settings.RAYLITE_TENANT` returns for it.
 
     The function takes the request, and returns a name, or None for a page that has no tenant. A name that is invalid
     or has no database gets status 404. Put this class before every middleware that uses the database or a cache.
     """
-
-    sync_capable = async_capable = True
 
     def __init__(self, get_response: Callable[[HttpRequest], Any]) -> None:
         if not (function := getattr(settings, "RAYLITE_TENANT", None)):
@@ -40,28 +37,23 @@ class TenantMiddleware:
             )
         check_middleware()
         self._name_of = import_string(function) if isinstance(function, str) else function
-        self._get_response = get_response
-        self._is_async = iscoroutinefunction(get_response)
-        if self._is_async:
-            markcoroutinefunction(self)
+        super().__init__(get_response)
 
-    def __call__(self, request: HttpRequest) -> Any:
-        if self._is_async:
-            return self._respond_async(request)
+    def _respond(self, request: HttpRequest) -> Any:
         try:
             name = self._find_tenant(request)
         except Http404:
             return _not_found()
-        with visiting(name, read_bookmark(request, name)) as visit:
-            return _finish(request, self._get_response(request), visit)
+        with visiting(name, is_request=True):
+            return self.get_response(request)
 
     async def _respond_async(self, request: HttpRequest) -> Any:
         try:
             name = await sync_to_async(self._find_tenant)(request)
         except Http404:
             return _not_found()
-        with visiting(name, read_bookmark(request, name)) as visit:
-            return _finish(request, await self._get_response(request), visit)
+        with visiting(name, is_request=True):
+            return await self.get_response(request)
 
     def process_exception(self, request: HttpRequest, error: Exception) -> HttpResponse | None:
         """Internal: respond with 404 if the view's query has found that another process deleted the tenant."""
@@ -103,8 +95,3 @@ def _is_live_server_host(request: HttpRequest, name: str) -> bool:
 def _not_found() -> HttpResponse:
     """The project's own 404 page may need a tenant."""
     return HttpResponseNotFound("Not found", content_type="text/plain")
-
-
-def _finish(request: HttpRequest, response: Any, visit: Visit) -> Any:
-    store_bookmark(request, response, visit.name, visit.written_bookmark)
-    return response

@@ -24,17 +24,16 @@ class Visit:
     Attributes:
         states: For each thread's `DatabaseWrapper`, its attributes that describe a connection.
         connections: The latest connection of each thread, even if Django has closed it.
-        cookie: A request's untrusted bookmark or "". It is None outside a request.
+        is_request: Whether it is the visit to a request's own tenant, which can start from the user's bookmark.
     """
 
-    def __init__(self, name: str | None, cookie: str | None = None, database_id: str | None = None) -> None:
+    def __init__(self, name: str | None, *, is_request: bool = False, database_id: str | None = None) -> None:
         self.name = name
-        self.cookie = cookie
+        self.is_request = is_request
         self.states: dict[object, dict[str, Any]] = {}
         self.connections: dict[object, Connection] = {}
         self.has_ended = False
         self._database_id = database_id
-        self._earlier_bookmark = ""
 
     @property
     def database_id(self) -> str | None:
@@ -50,19 +49,8 @@ class Visit:
 
     def forget_database(self) -> None:
         """Let the visit reach a later database of the same name, because its own code has deleted this one."""
-        self._database_id, self._earlier_bookmark = None, ""
+        self._database_id = None
         self.connections.clear()
-
-    @property
-    def written_bookmark(self) -> str:
-        """A bookmark that includes the visit's writes, or "" if it has changed no row."""
-        written = [one.bookmark for one in [*self.connections.values()] if one.total_changes]
-        return max([self._earlier_bookmark, *written])
-
-    def add_connection(self, owner: object, connection: Connection) -> None:
-        """Record a thread's new connection."""
-        self._earlier_bookmark = self.written_bookmark
-        self.connections[owner] = connection
 
     def in_transaction(self, owner: object) -> bool:
         """Return whether a thread is inside `atomic()`. The blocks around a `TestCase` do not count."""

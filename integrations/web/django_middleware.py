@@ -4,26 +4,24 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Callable, Generator
-from contextlib import AbstractContextManager, contextmanager, suppress
-from contextvars import ContextVar
+from contextlib import contextmanager, suppress
 from typing import Any, Final, TypeVar
 
 from django.conf import settings
 from django.db import DatabaseError, connections
-from django.http import HttpRequest, HttpResponse, HttpResponseBase
+from django.http import HttpRequest, HttpResponse
 from django.urls import Resolver404, resolve
 from django.utils.deprecation import MiddlewareMixin
 
-from raylite.integrations.dbapi.django_backend import DatabaseWrapper, is_request_read_only, request_users
-from raylite.integrations.dbapi.user import User
+from raylite.integrations.dbapi.django_backend import DatabaseWrapper, is_request_read_only
 from raylite.integrations.web import replay
-from raylite.integrations.web.django_cookies import read_bookmark, store_bookmark
+from raylite.integrations.web.django_cookies import BookmarkCookies, request_cookies
+from raylite.integrations.web.django_housekeeping import permit_housekeeping
 from raylite.router.background import background
 
 ViewT = TypeVar("ViewT", bound=Callable[..., Any])
 
 _READ_BYTES: Final = 1 << 16
-_is_in_request: Final = ContextVar("raylite.in_request", default=False)
 
 
 def writes(view: ViewT) -> ViewT:
@@ -55,65 +53,77 @@ def _wrappers() -> list[DatabaseWrapper]:
 
 
 @contextmanager
-def _setting(variable: ContextVar[bool], value: bool) -> Generator[None]:
-    token = variable.set(value)
+def _cookies_of(request: HttpRequest) -> Generator[BookmarkCookies]:
+    """A nested request, such as a preview, has the same user. So has a second middleware."""
+    outer = request_cookies.get()
+    if outer and not outer.has_ended:
+        yield outer
+        return
+    request_cookies.set(cookies := BookmarkCookies(request))
     try:
-        yield
+        yield cookies
     finally:
-        variable.reset(token)
+        cookies.has_ended = True
 
 
-class _ScopedMiddleware(MiddlewareMixin):
-    """Runs the later middleware and the view inside `_scope`, under WSGI and ASGI."""
+class BookmarkMiddleware(MiddlewareMixin):
+    """Shows users their own writes at any replica, with a cookie for each database that a request has tried to write.
+
+    Put it before every middleware that uses the database. `TenantMiddleware` includes it.
+    """
 
     get_response: Any
-    _scope: Callable[..., AbstractContextManager[None]]
 
     def __call__(self, request: HttpRequest) -> Any:
         if self.async_mode:
             return self.__acall__(request)
-        with self._scope(request):
-            return self._finish(request, self.get_response(request))
-
-    async def __acall__(self, request: HttpRequest) -> HttpResponseBase:
-        with self._scope(request):
-            return self._finish(request, await self.get_response(request))
-
-    def _finish(self, request: HttpRequest, response: HttpResponseBase) -> HttpResponseBase:
+        with _cookies_of(request) as cookies:
+            cookies.store(response := self._respond(request))
         return response
 
-
-class BookmarkMiddleware(_ScopedMiddleware):
-    """Shows users their own writes at any replica, with a cookie for each database of the engine `raylite.django`.
-
-    Put it before every middleware that uses the database. `TenantMiddleware` does the same for tenants.
-    """
-
-    @contextmanager
-    def _scope(self, request: HttpRequest) -> Generator[None]:
-        if not _is_in_request.get():  # a nested request, such as a preview, has the same user
-            aliases = [one.alias for one in _wrappers() if not one.has_tenants]
-            request_users.set({one: User(read_bookmark(request, f"db.{one}")) for one in aliases})
-        with _setting(_is_in_request, True):
-            yield
-
-    def _finish(self, request: HttpRequest, response: HttpResponseBase) -> HttpResponseBase:
-        for alias, user in request_users.get().items():
-            store_bookmark(request, response, f"db.{alias}", user.next_bookmark)
+    async def __acall__(self, request: HttpRequest) -> Any:
+        with _cookies_of(request) as cookies:
+            cookies.store(response := await self._respond_async(request))
         return response
 
+    def _respond(self, request: HttpRequest) -> Any:
+        return self.get_response(request)
 
-class ReadOnlyMiddleware(_ScopedMiddleware):
+    async def _respond_async(self, request: HttpRequest) -> Any:
+        return await self.get_response(request)
+
+
+@contextmanager
+def _read_only_if_reading(request: HttpRequest) -> Generator[None]:
+    token = is_request_read_only.set(not _may_write(request))
+    try:
+        yield
+    finally:
+        is_request_read_only.reset(token)
+
+
+class ReadOnlyMiddleware(MiddlewareMixin):
     """Makes the database read-only for the views of GET, HEAD and OPTIONS, unless they are marked with `writes`.
 
-    Each transaction from `atomic()` or `ATOMIC_REQUESTS` then reads one snapshot and blocks no writer. Put this
-    class last, so that other middleware can still save a session.
+    Each transaction from `atomic()` or `ATOMIC_REQUESTS` then reads one snapshot and blocks no writer. Django can
+    still write its sessions and its `DatabaseCache`. Put this class last, so that other middleware can write too.
     """
 
-    @contextmanager
-    def _scope(self, request: HttpRequest) -> Generator[None]:
-        with _setting(is_request_read_only, not _may_write(request)):
-            yield
+    get_response: Any
+
+    def __init__(self, get_response: Callable[[HttpRequest], Any]) -> None:
+        super().__init__(get_response)
+        permit_housekeeping()
+
+    def __call__(self, request: HttpRequest) -> Any:
+        if self.async_mode:
+            return self.__acall__(request)
+        with _read_only_if_reading(request):
+            return self.get_response(request)
+
+    async def __acall__(self, request: HttpRequest) -> Any:
+        with _read_only_if_reading(request):
+            return await self.get_response(request)
 
     def process_exception(self, request: HttpRequest, error: Exception) -> None:
         """Internal: say how to permit a refused write."""

@@ -1,5 +1,8 @@
 """The middleware for several regions, with and without tenants, under WSGI and ASGI."""
 
+import shutil
+from pathlib import Path
+
 import pytest
 
 pytestmark = pytest.mark.slow
@@ -155,3 +158,23 @@ def test_only_a_requests_later_reads_use_a_replica_by_default(django_project, se
         f"from notes.settings import *\n{settings}\nALLOWED_HOSTS, RAYLITE_TENANT = ['*'], lambda _: '000'"
     )
     assert "done" in django_project.manage("shell", "--settings=own", "-c", DEFAULT_CONSISTENCY).stdout
+
+
+WITH_SESSIONS = """
+INSTALLED_APPS += [f"django.contrib.{one}" for one in ("auth", "contenttypes", "sessions")]
+MIDDLEWARE[-1:-1] = [
+    "django.contrib.sessions.middleware.SessionMiddleware",
+    "django.contrib.auth.middleware.AuthenticationMiddleware",
+]
+CACHES["default"] |= {"BACKEND": "django.core.cache.backends.db.DatabaseCache", "LOCATION": "cache"}
+PASSWORD_HASHERS = ["django.contrib.auth.hashers.MD5PasswordHasher"]
+if "raylite.django.tenants" not in INSTALLED_APPS:
+    del CACHES["default"]["KEY_FUNCTION"]
+"""
+
+
+@pytest.mark.parametrize("settings", ["", ONE_DATABASE], ids=["tenants", "one database"])
+def test_users_see_their_writes_and_django_keeps_house_in_a_get(django_project, settings):
+    (django_project.folder / "own.py").write_text(f"from notes.regions import *\n{settings}\n{WITH_SESSIONS}")
+    shutil.copy(Path(__file__).with_name("django_write_cases.py"), django_project.folder)
+    assert "Ran 11 tests" in django_project.manage("test", "--settings=own", "django_write_cases").stderr
