@@ -25,9 +25,9 @@ from django.db.backends.sqlite3.schema import DatabaseSchemaEditor
 
 from raylite import dbapi
 from raylite.client import api
+from raylite.integrations.dbapi.django_cookies import request_cookies
 from raylite.integrations.dbapi.errors import needs_new_connection
 from raylite.integrations.dbapi.user import User
-from raylite.integrations.web.django_cookies import request_cookies
 from raylite.policies.session import FIRST_PRIMARY
 from raylite.protocol import limits
 from raylite.protocol.config import RANGES_BY_SETTING

@@ -14,8 +14,8 @@ from django.urls import Resolver404, resolve
 from django.utils.deprecation import MiddlewareMixin
 
 from raylite.integrations.dbapi.django_backend import DatabaseWrapper, is_request_read_only
+from raylite.integrations.dbapi.django_cookies import BookmarkCookies, request_cookies
 from raylite.integrations.web import replay
-from raylite.integrations.web.django_cookies import BookmarkCookies, request_cookies
 from raylite.integrations.web.django_housekeeping import permit_housekeeping
 from raylite.router.background import background
 
@@ -59,7 +59,8 @@ def _cookies_of(request: HttpRequest) -> Generator[BookmarkCookies]:
     if outer and not outer.has_ended:
         yield outer
         return
-    request_cookies.set(cookies := BookmarkCookies(request))
+    cookies = BookmarkCookies(request, is_submission=request.method not in replay.READING_METHODS)
+    request_cookies.set(cookies)
     try:
         yield cookies
     finally:

@@ -9,7 +9,6 @@ from django.conf import settings
 from django.http import HttpRequest, HttpResponseBase
 
 from raylite.integrations.dbapi.user import User
-from raylite.integrations.web.replay import READING_METHODS
 from raylite.policies.session import FIRST_PRIMARY
 from raylite.protocol import limits
 
@@ -31,8 +30,8 @@ class BookmarkCookies:
         has_ended: Whether the middleware has returned.
     """
 
-    def __init__(self, request: HttpRequest) -> None:
-        self.is_submission = request.method not in READING_METHODS
+    def __init__(self, request: HttpRequest, *, is_submission: bool) -> None:
+        self.is_submission = is_submission
         self.has_ended = False
         self._received = {name: value for name, value in request.COOKIES.items() if name.startswith(_PREFIX)}
         self._users: dict[str, User] = {}
