@@ -280,9 +280,8 @@ def bind_orm() -> None:
     if apps.is_installed("django.contrib.contenttypes"):
         generic = import_module("django.contrib.contenttypes.fields")
         _around(generic, "create_generic_related_manager", _create_related_manager)
-        descriptor = getattr(
-            generic, "GenericForeignKeyDescriptor", generic.GenericForeignKey
-        )  # from Django 6.1 on
+        # In Django 5.2, the field is its own descriptor.
+        descriptor = getattr(generic, "GenericForeignKeyDescriptor", generic.GenericForeignKey)
         _before(descriptor, "__get__", _check_references)
 
     for queryset in (QuerySet, query.RawQuerySet):

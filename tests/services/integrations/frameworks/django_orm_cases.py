@@ -87,7 +87,6 @@ class TwoTenants(TestCase):
             lambda one: one.save(using="default", update_fields=["name"]),
             lambda one: async_to_sync(one.asave)(),
             lambda one: one.delete(using="default"),
-            lambda one: Collector("default").collect([one]),
             lambda one: one.refresh_from_db(using="default"),
             lambda one: one.book,
             lambda one: one.parts.count(),
@@ -138,17 +137,19 @@ class TwoTenants(TestCase):
                 (lambda: Item.objects.only("id").get(id=1), lambda one: one.name),
                 (lambda: Item.objects.get(id=2), lambda one: one.parent),
                 (Tag.objects.get, lambda one: one.target),
+                (Tag.objects.get, lambda one: Collector("default").collect([one])),
+                (ContentType.objects.first, lambda one: one.delete()),
                 (lambda: first().groups, lambda one: one.clear()),
             ]
         )
 
     def test_queryset_is_refused_in_another_tenant(self):
-        def fetched():
-            len(items := Item.objects.all())
+        def fetched(make=Item.objects.all):
+            len(items := make())
             return items
 
-        def started():
-            next(items := Item.objects.iterator())
+        def started(make=Item.objects.all):
+            next(items := make().iterator())
             return [items]
 
         async def iterate(items):
@@ -169,6 +170,8 @@ class TwoTenants(TestCase):
             lambda one: Item.objects.update(name=Subquery(one.values("name")[:1])),
             lambda one: list(Item.objects.union(one)),
             lambda one: list(Item.objects.filter(id=1) | one),
+            lambda one: list(Item.objects.filter(id=1) & one),
+            lambda one: list(Item.objects.filter(id=1) ^ one),
             lambda one: list(Item.objects.prefetch_related(Prefetch("parts", one))),
         ]
         raw = partial(Item.objects.raw, "SELECT * FROM shop_item")
@@ -176,10 +179,13 @@ class TwoTenants(TestCase):
             [
                 *((Item.objects.all, use) for use in reads + uses),
                 *((fetched, use) for use in reads),
+                (fetched, lambda one: one.contains(first())),
+                (partial(started, raw), lambda one: next(one[0])),
                 (lambda: pickle.loads(pickle.dumps(Item.objects.all())), list),
                 (lambda: first().parts.all(), lambda one: one.all().count()),
                 (started, lambda one: next(one[0])),
                 (raw, list),
+                (partial(fetched, raw), list),
                 (raw, lambda one: list(one.using("default").iterator())),
             ]
         )
