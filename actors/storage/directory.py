@@ -140,7 +140,8 @@ class DatabaseDirectory:
         """Create the directory if needed and lock it. Raise `Unreachable` if it is still locked after `seconds`."""
         while True:
             try:
-                path.mkdir(parents=True, exist_ok=True)
+                # The data directory may be one that other users can read.
+                path.mkdir(mode=0o700, parents=True, exist_ok=True)
                 lock = RealFileSystem().lock(path / _LOCK_FILE, seconds)
             except FileNotFoundError:  # another process has just removed it
                 continue
