@@ -14,7 +14,6 @@ from raylite.files.tables.arrow_batches import arrow_compute
 from raylite.files.tables.batches import ColumnBatch
 from raylite.files.tables.csv_cells import CsvCellReader, LineReader
 from raylite.files.tables.csv_layout import CsvLayout
-from raylite.files.tables.csv_separators import choose_number_formats
 from raylite.files.tables.csv_types import ColumnProfile
 from raylite.files.tables.formats import Format
 from raylite.files.tables.options import TableLoadOptions, TargetColumnType
@@ -66,7 +65,8 @@ class CsvBatchReader:
                 for name in names
             ]
             last_row = _profile_columns_and_spool_cells(reader, columns, scratch, self._file.report_progress)
-        self._user_notes += choose_number_formats(columns, layout.delimiter, self._load_options.decimal)
+        proven = {one.proven_separator(layout.delimiter) for one in columns} - {""}
+        self._user_notes += [note for one in columns for note in one.choose_reading(layout.delimiter, proven)]
         # A file that also has empty fields without quotes tells NULL from empty text.
         has_quoted_nulls = reader.is_every_field_quoted and not reader.has_unquoted_empty_field
         if has_quoted_nulls and reader.has_quoted_empty_field:

@@ -134,7 +134,7 @@ for name in ("alembic", "django", "flask", "mcp", "openpyxl", "pandas", "pyarrow
     sys.modules[name] = None
 import raylite
 need_more = ("dataset", "datasink", "sqlalchemy_dialect", "yoyo_backend")
-need_more += ("arrow_batches", "csv_batches", "csv_cells", "csv_separators", "csv_types", "tables.sources")
+need_more += ("arrow_batches", "csv_batches", "csv_cells", "csv_types", "tables.sources")
 need_more += ("arrow_sizes", "parquet_batches", "saved_index", "xlsx_batches", "xlsx_cells", "xlsx_package")
 need_more += ("alembic_runner", "migrations.listeners", "migrations.redirection", "mcp.server", "raylite.sqlalchemy")
 for module in pkgutil.walk_packages(raylite.__path__, "raylite."):

@@ -94,13 +94,13 @@ READINGS = {
         'a,b\n"3,740,582","1,783"\n"1,881",950\n',
         {},
         [(3740582, 1783), (1881, 950)],
-        "thousands in 'a', 'b'",
+        "thousands in 'a'.*thousands in 'b'",
     ),
     "grouping points": (
         "a;b\n3.740.582;1.783\n1.881;950\n",
         {},
         [(3740582, 1783), (1881, 950)],
-        "thousands in 'a', 'b'",
+        "thousands in 'a'.*thousands in 'b'",
     ),
     "blob literals": ("a,b\n1,X'8950'\n", {}, [(1, b"\x89P")], "'b' was read as BLOBs"),
     "digits as written": (
