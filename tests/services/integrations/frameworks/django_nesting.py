@@ -310,11 +310,11 @@ def command(run, place):
 
     name, is_atomic = run.name(), run.flip()
     get_commands()["nested"] = Command()
-    with ExitStack() as stack:
-        if is_atomic:
-            stack.enter_context(tenant(name))
-            stack.enter_context(transaction.atomic())
+    if is_atomic:
+        with tenant(name), transaction.atomic():
             run.write(place.at("before with_tenant", name))
+            call_command("with_tenant", name, "nested")
+    else:
         call_command("with_tenant", name, "nested")
 
 
