@@ -34,6 +34,7 @@ from raylite.integrations.dbapi.chunks import (
     prefetch_executemany_chunks,
     split_executemany_rows,
 )
+from raylite.integrations.dbapi.functions import matches_built_in_function
 from raylite.integrations.dbapi.like import rewrite_like_to_glob
 from raylite.integrations.dbapi.parameters import Parameters, to_positional_values
 from raylite.integrations.dbapi.pragmas import PragmaSettings, build_client_side_result, parse_if_pragma
@@ -64,8 +65,6 @@ _MIN_TIMEOUT_SECONDS: Final = 1.0
 _PREVIOUS_COMMIT_FAILED_MESSAGE: Final = (
     "the previous commit raised an error, so this call was not run. Call rollback() to continue"
 )
-_BUILT_IN_SQL_FUNCTIONS: Final = frozenset(("regexp", "percentile", "uuid4"))
-"""SQL functions that raylite provides, and that programs often register because many SQLite builds lack them."""
 _IMPLICIT_BEGIN_KEYWORDS: Final = frozenset(("INSERT", "UPDATE", "DELETE", "REPLACE"))
 """The first keywords of the statements that implicitly begin a transaction, as in `sqlite3`."""
 
@@ -683,19 +682,19 @@ class Connection:
     def create_function(self, name: str, narg: int, func: object, *, deterministic: bool = False) -> None:
         """Raise `NotSupportedError`, because SQL runs in another process and cannot call your Python functions.
 
-        The names `regexp`, `percentile` and `uuid4` raise no error. For these names, `func` is ignored and SQL uses
-        raylite's built-in function of the same name.
+        raylite has built-in functions named `regexp`, `percentile` and `uuid4`. For these names, `func` is tried on a
+        few examples. If it gives the same results, the call succeeds, and SQL uses the built-in function.
 
         Args:
             name: The name of the SQL function.
             narg: Ignored.
-            func: Ignored.
+            func: The function, or the class of an aggregate.
             deterministic: Ignored.
 
         Raises:
-            NotSupportedError: `name` is not one of the accepted names.
+            NotSupportedError: raylite has no function that matches `name` and `func`.
         """
-        if name.lower() not in _BUILT_IN_SQL_FUNCTIONS:
+        if not matches_built_in_function(name, func):
             self._raise_not_supported()
 
     def _raise_not_supported(self, *_: Any, **__: Any) -> NoReturn:

@@ -6,8 +6,10 @@ import contextlib
 import datetime
 import inspect
 import pickle
+import re
 import sqlite3
 import threading
+import uuid
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -65,8 +67,34 @@ def test_pragmas_for_what_raylite_settles_itself_say_what_holds(connection: dbap
     assert (connection.timeout, connection.in_transaction) == (7.0, False)
     with pytest.raises(dbapi.NotSupportedError):
         connection.create_function("f", 0, lambda: 1)
-    connection.create_function("REGEXP", 2, print)  # there is one
+    connection.create_function("REGEXP", 2, re.search)  # there is one
     assert connection.execute("SELECT 'shop 7' REGEXP '^\\w+ [0-9]$', 'x' REGEXP 'y'").fetchone() == (1, 0)
+
+
+def test_function_that_differs_from_the_built_in_one_is_refused(connection):
+    def percentile(scale):
+        class Percentile(list):
+            def step(self, value, rank):
+                self.append(value)
+                self.rank = rank
+
+            def finalize(self):
+                return min(self) + (max(self) - min(self)) * self.rank / scale
+
+        return Percentile
+
+    connection.create_aggregate("percentile", 2, percentile(100))
+    connection.create_function("uuid4", 0, lambda: str(uuid.uuid4()))
+    for name, function in [
+        ("regexp", re.match),
+        ("regexp", lambda pattern, text: re.search(pattern, text, re.IGNORECASE)),
+        ("regexp", lambda text, pattern: re.search(pattern, text)),
+        ("uuid4", lambda: uuid.uuid4().hex),
+        ("uuid4", lambda: uuid.uuid4().bytes),
+        ("percentile", percentile(1)),
+    ]:
+        with pytest.raises(dbapi.NotSupportedError):
+            connection.create_function(name, -1, function)
 
 
 def test_foreign_keys_are_not_checked_where_a_program_says_so(connection: dbapi.Connection) -> None:
