@@ -900,12 +900,12 @@ class Engine:
     # The write transaction
 
     def _begin_transaction(self) -> None:
-        self._table_drops.old_orphans_by_table.clear()
+        self._table_drops.old_orphans = None
         self.internal_sql_runner.execute(BEGIN_SQL)
 
     def _commit(self) -> None:
         """Write the extensions' pending changes and commit. The caller then passes the commit to `on_commit`."""
-        if self._table_drops.old_orphans_by_table:
+        if self._table_drops.old_orphans is not None:
             self._table_drops.check_child_rows()
         self._flush_extension_writes()
         self.internal_sql_runner.execute(COMMIT_SQL)

@@ -72,7 +72,7 @@ def test_python_transactions(gateways, database, driver):
     assert connection.execute("SELECT n FROM t").fetchall() == [(0,), (0,), (2,), (2,)]
 
 
-def test_schema_push_stops_before_it_can_lose_child_rows(gateways, ports, database):
+def test_schema_push_keeps_child_rows_through_any_gateway(gateways, database):
     def push(url, default):
         options = "--dialect", "sqlite", "--schema", HERE / "pushed_schema.mjs"
         url = f"{url}/?authToken={gateways.token}"
@@ -80,7 +80,5 @@ def test_schema_push_stops_before_it_can_lose_child_rows(gateways, ports, databa
 
     push(database.url, "old")
     database.exec("INSERT INTO team (id) VALUES (1); INSERT INTO member (id, team) VALUES (1, 1)")
-    with pytest.raises(AssertionError, match="Run the migration at"):
-        push(database.url, "new")
-    assert "Changes applied" in push(f"http://127.0.0.1:{ports[0]}/db/{database.name}", "new")
+    assert "Changes applied" in push(database.url, "new")
     assert database.execute("SELECT id, team FROM member").rows == [(1, 1)]

@@ -17,6 +17,9 @@ CREATE TABLE orders (user REFERENCES users (id) ON DELETE CASCADE);
 INSERT INTO users VALUES (1), (2), (3); INSERT INTO orders VALUES (1), (2), (3);"""
 REBUILD = """CREATE TABLE new_users (id INTEGER PRIMARY KEY, name); INSERT INTO new_users (id) SELECT id FROM users;
 DROP TABLE users; ALTER TABLE new_users RENAME TO users;"""
+REFILL = (
+    "DROP TABLE users; CREATE TABLE users (id INTEGER PRIMARY KEY); INSERT INTO users VALUES (1), (2), (3);"
+)
 OFF, ON = "PRAGMA foreign_keys = OFF;", "PRAGMA foreign_keys = ON;"
 DEFER, UNDEFER = "PRAGMA defer_foreign_keys = ON;", "PRAGMA defer_foreign_keys = OFF;"
 ORPHAN = "INSERT INTO orders VALUES (9);"
@@ -227,10 +230,67 @@ def test_drop_by_itself_needs_a_complete_copy(database, drop):
     assert orders(database) == [1, 2, 3]
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "copy", ["new_{}", "new__{}", "_alembic_tmp_{}", "temporary_{}", "{}_new_4f", "{}__tmp__"]
+)
+@pytest.mark.parametrize("table", ["Users", "my_new_users", 'a""b c'])
+def test_separate_statements_rebuild_a_table_with_each_tools_copy(database, table, copy):
+    script = (SHOP + REBUILD).replace("new_users", f'"{copy.format("users")}"').replace(" users", ' "users"')
+    database.exec(script.replace("users", table))
+    assert (orders(database), database.execute("PRAGMA foreign_key_check").rows) == ([1, 2, 3], [])
+
+
 def test_parent_can_be_dropped_before_its_child_in_a_transaction(database):
     database.exec(SHOP)
     database.batch(["DROP TABLE users", "DROP TABLE orders"])
     assert database.execute("SELECT 1 FROM sqlite_schema WHERE name IN ('users', 'orders')").rows == []
+
+
+@pytest.mark.parametrize(
+    "script",
+    [
+        f"{DEFER} INSERT INTO payments VALUES (9); {REFILL}",
+        f"{DEFER} {REFILL.replace('INSERT', 'INSERT INTO payments VALUES (9); INSERT')}",
+        REBUILD.replace("FROM users", "FROM users WHERE id > 1") + "ALTER TABLE users RENAME TO people",
+    ],
+    ids=["before", "after", "renamed"],
+)
+def test_rebuild_hides_no_violation(database, script):
+    database.exec(SHOP + "CREATE TABLE cards (id PRIMARY KEY); CREATE TABLE payments (card REFERENCES cards)")
+    with pytest.raises(ConstraintError):
+        database.batch(split_sql_statements(script))
+    assert database.execute("PRAGMA foreign_key_check").rows == []
+
+
+def test_drop_ends_the_deferred_violations_of_its_rows(database):
+    database.exec(
+        SHOP
+        + "CREATE TABLE carts (id PRIMARY KEY, user REFERENCES users); CREATE TABLE items (cart REFERENCES carts);"
+        "INSERT INTO carts VALUES (1, 1); INSERT INTO items VALUES (1)"
+    )
+    database.batch(
+        [DEFER, DELETE, "DROP TABLE carts", "DROP TABLE items", ORPHAN, "INSERT INTO users VALUES (9)"]
+    )
+    assert orders(database) == [2, 3, 9]
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "DROP TABLE new_users",
+        "CREATE TABLE users (id INTEGER PRIMARY KEY)",
+        "ALTER TABLE new_users RENAME TO old",
+    ],
+)
+def test_copy_is_protected_until_it_has_the_tables_name(database, sql):
+    *interrupted, rename = split_sql_statements(REBUILD)
+    database.exec(SHOP + "".join(interrupted))
+    for send in database.execute, database.exec:
+        with pytest.raises(ConstraintError, match="'orders' without their parents"):
+            send(sql)
+    database.execute(rename)
+    assert (orders(database), database.execute("PRAGMA foreign_key_check").rows) == ([1, 2, 3], [])
 
 
 def test_old_orphan_does_not_block_a_rebuild(database):

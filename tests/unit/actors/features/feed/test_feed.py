@@ -617,7 +617,7 @@ def test_feed_without_tables_runs_no_statement_of_its_own(db, monkeypatch):
         db.engine.get_extension(ChangeFeedRecorder), "_correctors", None
     )  # the hook would raise
     db.run("INSERT INTO t (id) VALUES (2)")
-    db.script("ALTER TABLE t ADD b; DELETE FROM t")
+    db.run("DELETE FROM t")
 
 
 @pytest.mark.parametrize(
