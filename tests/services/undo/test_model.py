@@ -286,6 +286,18 @@ def check_indexes(after, earlier, excluded):
             assert found + end == before + start, name
 
 
+def make_mistake(world, is_one_commit):
+    """Return False if the schema's constraints refuse each kind of write that it has."""
+    for _ in range(100):
+        for _ in range(world.rng.randint(1, 2)):
+            if not is_one_commit:
+                world.commit()
+            world.write()
+        if world.pending:
+            return True
+    return False
+
+
 def play(seed):
     """Make a mistake in a new database, write some more, and undo the mistake. Return the outcome."""
     world = World(seed)
@@ -300,11 +312,8 @@ def play(seed):
 
     observe()
     is_one_commit = rng.random() < 0.6
-    while not world.pending:
-        for _ in range(rng.randint(1, 2)):
-            if not is_one_commit:
-                world.commit()
-            world.write()
+    if not make_mistake(world, is_one_commit):
+        return "no mistake"
     observe()
     for _ in range(later := rng.randint(0, 3)):
         world.write()
