@@ -6,11 +6,13 @@ Django takes an alias for one database, and has no hook for this. A router would
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from functools import cache, wraps
 from importlib import import_module
 from typing import Any, Final
 
 from django.apps import apps
+from django.core.exceptions import ObjectDoesNotExist
 from django.db import connections, router
 from django.db.models import Model, QuerySet, query
 from django.db.models.base import ModelState
@@ -29,10 +31,15 @@ _Owner = tuple[str, str | None]
 _OWNER: Final = "_raylite_owner"
 """The attribute of a `ModelState` or a `Query`, and that of a queryset that has fetched its rows."""
 
+_HOLDS_KEY: Final = "_raylite_holds_key"
+"""The attribute of a `Query` that filters by an instance."""
+
 _INSTANCE_ADVICE: Final = (
     "Fetch it in this tenant. To insert a copy, set its `pk` to None and its `_state.adding` to True."
 )
-_QUERYSET_ADVICE: Final = "Call `list()` on it in its own tenant, or `.all()` to run it in this one."
+_QUERYSET_ADVICE: Final = (
+    "Call `list()` on it in its own tenant. Unless it filters by an instance, `.all()` runs it in this one."
+)
 _MANAGER_METHODS: Final = (
     "_apply_rel_filters", "add", "clear", "create", "get_or_create", "remove", "set", "update_or_create"
 )  # fmt: skip
@@ -53,12 +60,13 @@ def _check(holder: object, model: Any, kind: str, advice: str) -> None:
     if (owner := getattr(holder, _OWNER, None)) is None or visit.name is None:
         return
     name, database_id = owner
-    if name != visit.name:
-        whose = f"the tenant {name!r}, but the current one is {visit.name!r}"
-    elif database_id is not None and identify_database(visit) not in (database_id, None):
+    current_id = database_id and identify_database(visit)
+    if current_id == database_id if current_id else name == visit.name:  # a rename keeps the id
+        return
+    if name == visit.name:
         whose = f"an earlier tenant with the name {name!r}"
     else:
-        return
+        whose = f"the tenant {name!r}, but the current one is {visit.name!r}"
     label = f"{model._meta.label} {kind}" if model else kind
     raise NoTenant(f"This {label} belongs to {whose}. Nothing was run. {advice}")
 
@@ -117,9 +125,30 @@ def _check_references(*arguments: Any, **options: Any) -> None:
     for one in (*arguments, *options.values()):
         if type(one) in (list, tuple):
             _check_references(*one)
-        # Packages such as Wagtail keep content types in global variables. Tenants get theirs from the template.
-        elif isinstance(one, Model) and one._meta.label != "contenttypes.ContentType":
-            _check_row(one)
+        elif isinstance(one, Model):
+            try:
+                _check_row(one)
+            except NoTenant:
+                if not _is_same_content_type(one):
+                    raise
+
+
+def _is_content_type(instance: Model) -> bool:
+    return instance._meta.label == "contenttypes.ContentType"
+
+
+def _is_same_content_type(instance: Any) -> bool:
+    """Packages such as Wagtail keep content types in global variables. Tenants get theirs from the template."""
+    if _is_content_type(instance):
+        with suppress(ObjectDoesNotExist):
+            return bool(type(instance).objects.get_by_natural_key(*instance.natural_key()).pk == instance.pk)
+    return False
+
+
+def _check_filter_value(sql: Query, value: Any, *_: Any) -> None:
+    _check_references(value)
+    if isinstance(value, Model) and getattr(value._state, _OWNER, None) and not _is_content_type(value):
+        setattr(sql, _HOLDS_KEY, True)
 
 
 def _check_save(
@@ -158,7 +187,14 @@ def _bulk_create(
     _check_queryset(queryset)
     if update_conflicts:
         _check_references(objs)
-    return original(queryset, objs, batch_size, ignore_conflicts, update_conflicts, *arguments, **options)
+    # A skipped instance must not come to stand for the row that has its key here.
+    owners = [(one._state, getattr(one._state, _OWNER, None)) for one in objs if ignore_conflicts]
+    try:
+        return original(queryset, objs, batch_size, ignore_conflicts, update_conflicts, *arguments, **options)
+    finally:
+        for state, owner in owners:
+            if owner is not None:
+                setattr(state, _OWNER, owner)
 
 
 def _bulk_update(original: Any, queryset: Any, objs: Iterable[Model], *arguments: Any, **options: Any) -> Any:
@@ -198,9 +234,9 @@ def _initialize(original: Any, queryset: Any, *arguments: Any, **options: Any) -
 
 
 def _all(original: Any, queryset: Any) -> Any:
-    """Django's views and forms call this to copy a shared queryset. A related manager's holds a row's key."""
+    """Django's views and forms call this to copy a shared queryset. One that holds a row's key keeps its tenant."""
     copy = original(queryset)
-    if "instance" not in copy._hints:
+    if "instance" not in copy._hints and not getattr(copy.query, _HOLDS_KEY, False):
         _bind(copy.query)
     return copy
 
@@ -263,12 +299,12 @@ def bind_orm() -> None:
     _before(Model, "_prepare_related_fields_for_save", _check_foreign_keys)
     _before(Model, "refresh_from_db", _check_row)
     _before(Model, "delete", _check_row)
+    _before(Query, "check_query_object_type", _check_filter_value)
     _around(QuerySet, "bulk_create", _bulk_create)
     _around(QuerySet, "bulk_update", _bulk_update)
     for target, name in (
         (Model, "prepare_database_save"),
         (Collector, "collect"),
-        (Query, "check_query_object_type"),
         (QuerySet, "contains"),
         (query, "prefetch_one_level"),
         (related_descriptors.ForwardManyToOneDescriptor, "get_queryset"),

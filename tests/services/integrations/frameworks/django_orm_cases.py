@@ -22,7 +22,10 @@ from django.test import RequestFactory, TestCase
 from django.views.generic import ListView
 from shop.models import Book, Item, Tag
 
+import raylite
 from raylite.django.tenants import NoTenant, create_tenant, delete_tenant, temporary_tenant, tenant
+from raylite.integrations.django_tenants.databases import configured_databases
+from raylite.router.remote.address import database_name
 
 SHARED = """
 from django.db.models import Prefetch
@@ -204,6 +207,17 @@ class TwoTenants(TestCase):
             item.save()
             assert names(items) == ["changed", "acme's part"]
 
+    def test_objects_follow_a_renamed_tenant(self):
+        url = configured_databases().target
+        create_tenant("before")
+        with tenant("before"):
+            cached = pickle.dumps(Item.objects.create(name="kept"))
+        raylite.rename_database(url("before"), database_name(url("after")))
+        self.addCleanup(delete_tenant, "after")
+        with tenant("after"):
+            pickle.loads(cached).save()
+            assert names() == ["kept"]
+
     def test_rows_can_be_copied_to_another_tenant(self):
         with tenant("acme"):
             new, forced, bulk, moved = (first() for _ in range(4))
@@ -222,6 +236,29 @@ class TwoTenants(TestCase):
             for one in serializers.deserialize("json", text):
                 one.save()
             assert dump() == text
+
+    def test_keys_do_not_reach_another_tenant_indirectly(self):
+        def skip_and_save(one):
+            Item.objects.bulk_create([one], ignore_conflicts=True)
+            one.save()
+
+        with tenant("globex"):
+            for model in ("one", "other"):
+                ContentType.objects.create(app_label="x", model=model)
+        self.assert_refused(
+            [
+                (first, skip_and_save),
+                (lambda: Item.objects.filter(parent=first()), lambda items: items.all().update(name="x")),
+                (lambda: Item.objects.exclude(parent__in=[first()]), lambda items: names(items.all())),
+                *(
+                    (
+                        partial(ContentType.objects.create, app_label="x", model=model),
+                        lambda kind: Tag.objects.create(content_type=kind, object_id=1),
+                    )
+                    for model in ("other", "missing")
+                ),
+            ]
+        )
 
     def test_fetched_values_can_be_read_anywhere(self):
         with tenant("acme"):

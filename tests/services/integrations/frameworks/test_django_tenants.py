@@ -87,7 +87,7 @@ def test_instances_and_querysets_remember_their_tenant(django_project):
     (django_project.folder / "shop").mkdir()
     (django_project.folder / "shop/models.py").write_text(SHOP)
     shutil.copy(Path(__file__).with_name("django_orm_cases.py"), django_project.folder)
-    assert "Ran 9 tests" in django_project.manage("test", "django_orm_cases").stderr
+    assert "Ran 11 tests" in django_project.manage("test", "django_orm_cases").stderr
 
 
 @pytest.mark.slow
