@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import os
 import shlex
+import socket
 from collections.abc import Callable, Mapping
 from enum import Enum, auto
+from ipaddress import ip_address
 from typing import Final
+from urllib.parse import urlsplit
 
 import click
 
@@ -23,8 +26,10 @@ class Effect(Enum):
     UNRELATED = auto()
     """The command works only on its arguments, or on a temporary system."""
     READS = auto()
+    STARTS = auto()
+    """The command starts the system or its gateway, so no gateway need respond."""
     CHANGES = auto()
-    """The command loses no data, so a script may run it while no gateway responds."""
+    """The command loses no data, so a script may run it while the gateway on this machine is stopped."""
     DESTROYS = auto()
     """The command can delete or replace data."""
 
@@ -47,11 +52,12 @@ _EFFECTS: Final[Mapping[str, Effect | Callable[[Mapping[str, object]], Effect]]]
     ),
     **dict.fromkeys(("prometheus", "time-travel info", "token list", "top", "usage", "verify"), Effect.READS),
     **dict.fromkeys(("time-travel diff", "time-travel log"), Effect.READS),
-    **dict.fromkeys(("backup", "down", "drain", "rebalance", "replace-follower"), Effect.CHANGES),
-    **dict.fromkeys(("restore", "serve", "up", "upgrade"), Effect.CHANGES),
+    **dict.fromkeys(("backup", "down", "drain", "rebalance", "replace-follower", "upgrade"), Effect.CHANGES),
+    **dict.fromkeys(("restore", "up"), Effect.STARTS),
     "durability": lambda given: Effect.CHANGES if given["choice"] else Effect.READS,
     "placement": lambda given: Effect.CHANGES if given["mode"] else Effect.READS,
-    "recover": lambda given: Effect.DESTROYS if given["name"] else Effect.CHANGES,
+    "recover": lambda given: Effect.DESTROYS if given["name"] else Effect.STARTS,
+    "serve": lambda given: Effect.CHANGES if given["stop"] else Effect.STARTS,
     "tail": lambda given: Effect.CHANGES if given["enable"] else Effect.READS,
 }
 """Every other command counts as one that destroys data. A new command therefore gets the strictest check."""
@@ -68,7 +74,7 @@ def refuse_change_meant_for_another_system(context: click.Context) -> None:
 
     Raises:
         NotAllowed: The URL names another system.
-        Unreachable: The URL does not tell which system it names, and the command can destroy data.
+        Unreachable: The URL does not tell which system it names.
     """
     url = os.environ.get(URL_VARIABLE)
     effect = effect_of(context)
@@ -84,7 +90,7 @@ def refuse_change_meant_for_another_system(context: click.Context) -> None:
         gateway = DatabaseUrl.parse(url).gateway
         named = _system_id_at(gateway)
     except Error as error:
-        if effect is Effect.CHANGES:
+        if effect is Effect.STARTS or (effect is Effect.CHANGES and _is_closed_port_on_this_machine(url)):
             return
         raise Unreachable(
             f"cannot tell whether {URL_VARIABLE} names the local system", error.summary, advice
@@ -94,6 +100,25 @@ def refuse_change_meant_for_another_system(context: click.Context) -> None:
             f"changing the local system while {URL_VARIABLE} names another one ({gateway})",
             f"{advice} For the other system, run the command on one of its nodes.",
         )
+
+
+def _is_closed_port_on_this_machine(url: str) -> bool:
+    import psutil
+
+    own = {one.address for addresses in psutil.net_if_addrs().values() for one in addresses}
+    try:
+        parts = urlsplit(DatabaseUrl.parse(url).gateway)
+        place = (parts.hostname, parts.port or (443 if parts.scheme == "https" else 80))
+        hosts = {str(found[4][0]) for found in socket.getaddrinfo(*place)}
+        if all(host in own or ip_address(host).is_loopback for host in hosts):
+            socket.create_connection(place, limits.CONNECT_TIMEOUT_SECONDS, all_errors=True).close()
+    except (
+        ExceptionGroup
+    ) as failures:  # `localhost` can also have an IPv6 address that the machine cannot use
+        return failures.subgroup(ConnectionRefusedError) is not None
+    except (OSError, UnicodeError, Error):
+        pass
+    return False
 
 
 def _command_name(context: click.Context) -> str:
