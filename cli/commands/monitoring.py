@@ -30,6 +30,7 @@ from raylite.router.remote.address import URL_VARIABLE, database_name, is_url
 
 @click.command(
     cls=DatabaseCommand,
+    covers_all=True,
     help_glossaries={"Columns": ACTOR_TABLE_COLUMN_HELP},
     examples=["raylite status", "raylite status shop", "raylite status --json | jq .tolerated_nodes"],
 )

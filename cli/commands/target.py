@@ -99,10 +99,12 @@ class DatabaseCommand(Command):
 
     Args:
         target: An option that takes the place of the first argument.
+        covers_all: Whether the command is about the whole system unless it is given a name.
     """
 
-    def __init__(self, *args: Any, target: str = "", **kwargs: Any) -> None:
+    def __init__(self, *args: Any, target: str = "", covers_all: bool = False, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
+        self._covers_all = covers_all
         self.target = target or str(self.params[0].name)
         option = click.Option(["--url"], metavar="URL", help=_URL_HELP)
         self.params.insert([one.name for one in self.params].index("data_dir"), option)
@@ -115,9 +117,8 @@ class DatabaseCommand(Command):
         argument = "pattern" if ctx.params.get("pattern") else self.target
         name = ctx.params[argument]
         chosen = None if url is None and is_url(name) else _chosen_url(url, data_dir)
-        if (
-            chosen and url is None and argument == "pattern"
-        ):  # an application's database must not narrow a list
+        # The database of an application's RAYLITE_URL must not narrow a list.
+        if chosen and url is None and (self._covers_all or argument == "pattern"):
             chosen = DatabaseUrl(chosen.gateway, "")
             url = chosen.gateway
         if name or name is None or (chosen and chosen.name):

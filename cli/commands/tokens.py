@@ -99,13 +99,15 @@ def create(
         output.print_key_value_pairs(_details(created) | {"token": created.token}, as_json=as_json)
 
 
-@token.command(name="list", cls=DatabaseCommand, target="database", examples=["raylite token list"])
+@token.command(
+    name="list", cls=DatabaseCommand, target="database", covers_all=True, examples=["raylite token list"]
+)
 @click.option(
     "--database",
     default="",
     metavar="NAME",
     callback=refuse_empty,
-    help="List only the tokens of this database.  [default: the database in the URL, or else all tokens]",
+    help="List only the tokens of this database.  [default: the database in --url, or else all tokens]",
 )
 @_pattern_option("List only the tokens for this pattern, and those that they have created, instead.")
 @data_dir_option
@@ -119,14 +121,14 @@ def list_tokens_command(database: str, pattern: str, data_dir: Path | None, as_j
         output.print_table([*map(_details, found)], as_json=as_json, empty="There are no tokens.")
 
 
-@token.command(cls=DatabaseCommand, target="database", examples=["raylite token revoke app"])
+@token.command(cls=DatabaseCommand, target="database", covers_all=True, examples=["raylite token revoke app"])
 @argument("name", "The name of the token, as shown by `raylite token list`.")
 @click.option(
     "--database",
     default="",
     metavar="NAME",
     callback=refuse_empty,
-    help="Look only among the tokens of this database.  [default: the database in the URL, or else all tokens]",
+    help="Look only among the tokens of this database.  [default: the database in --url, or else all tokens]",
 )
 @_pattern_option("Look only among the tokens of this pattern, instead.")
 @data_dir_option

@@ -26,6 +26,7 @@ LEAVE_THE_SYSTEM_ALONE = {
     *("cold copy", "cold extract", "cold new-key", "cold rotate-key", "demo", "migrations create", "simulate"),
     *("logs", "prometheus", "top"),
 }  # fmt: skip
+START = {"up", "serve", "restore", "recover"}
 DESTROY = {"recover shop", "resolve"}
 OTHER_FORMS = ["recover shop", "serve --stop"]
 EVERY_COMMAND = [path.removeprefix("raylite ") for path in COMMANDS if path not in GROUPS]
@@ -93,7 +94,7 @@ def test_command_follows_the_url_or_changes_nothing_or_checks_the_system(
         own_url: 0,
         other_url: 3 * is_checked,
         dead_url: 1 * (line in DESTROY),
-        mute_url: 1 * (line in DESTROY),
+        mute_url: 1 * (is_checked and line not in START),
     }
     for url, status in statuses.items():
         monkeypatch.setenv("RAYLITE_URL", url)
@@ -128,6 +129,17 @@ def test_commands_use_the_system_in_the_variable_although_a_local_one_runs(own_u
     cli("delete", "doomed", "--yes")
     assert (raylite.list_databases(other_url), raylite.list_databases("doomed")) == (["tenant"], ["doomed"])
     assert "give its NAME" in cli("status", status=2).stderr
+
+
+def test_database_in_the_variable_does_not_narrow_a_command_about_all(own_url, monkeypatch):
+    raylite.connect("app", create=True)
+    monkeypatch.setenv("RAYLITE_TOKEN", new_token("operator", "admin"))
+    new_token("global", "read")
+    monkeypatch.setenv("RAYLITE_URL", f"{own_url}/db/app")
+    assert "give its NAME" in cli("status", status=2).stderr
+    assert "global" in [one["name"] for one in json.loads(cli("token", "list", "--json").stdout)]
+    assert "global" not in cli("token", "list", "--json", "--database", "app").stdout
+    cli("token", "revoke", "global")
 
 
 @pytest.mark.parametrize("token", ["none", "for one database", "wrong"])
