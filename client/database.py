@@ -313,7 +313,7 @@ class AsyncDatabase(AsyncDatabaseOrSession):
         quotes: bool | None = None,
         key: str | None = None,
         sheet: str | None = None,
-        index: bool = True,
+        index: bool | None = None,
         progress: ProgressCallback | None = None,
         timeout: float | None = None,
     ) -> Loaded:

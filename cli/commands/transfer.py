@@ -258,7 +258,11 @@ def _parse_column_types(
     help="The key that holds the rows in a JSON object, such as data.items. It is needed if the object has other data.",
 )
 @click.option("--sheet", metavar="NAME", help="The sheet to read from an Excel workbook that has several.")
-@click.option("--no-index", is_flag=True, help="Leave out the index that pandas saved in a Parquet file.")
+@click.option(
+    "--index/--no-index",
+    default=None,
+    help="Whether to load the index that pandas saved in a Parquet file. By default, only row numbers are left out.",
+)
 @timeout_option
 @create_if_missing_option
 @url_option
@@ -279,7 +283,7 @@ def import_file_command(
     quotes: bool | None,
     key: str | None,
     sheet: str | None,
-    no_index: bool,
+    index: bool | None,
     timeout: float | None,
     create_it: bool | None,
     url: str | None,
@@ -303,11 +307,11 @@ def import_file_command(
     target, path = _resolve_target_and_file(name, file, path, INPUT_FILE_PARAM_TYPE, url, data_dir)
     if table is None and is_positional:
         table = table_name_for_file(path)
-    table_options = (kind, delimiter, decimal, skip_lines, quotes, key, sheet)
-    if table is None and (types or no_header or no_index or any(one is not None for one in table_options)):
+    table_options = (kind, delimiter, decimal, skip_lines, quotes, key, sheet, index)
+    if table is None and (types or no_header or any(one is not None for one in table_options)):
         raise click.UsageError(
             "--format, --type, --delimiter, --decimal, --no-header, --skip-lines, --quotes, --key, --sheet and "
-            "--no-index require --table."
+            "--index require --table."
         )
     with open_target(target, data_dir):
         database = connect_to_target(target, create=create_it)
@@ -337,7 +341,7 @@ def import_file_command(
                 quotes=quotes,
                 key=key,
                 sheet=sheet,
-                index=not no_index,
+                index=index,
                 progress=progress,
                 timeout=timeout,
             )

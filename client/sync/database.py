@@ -752,7 +752,7 @@ class Database(DatabaseOrSession):
         quotes: bool | None = None,
         key: str | None = None,
         sheet: str | None = None,
-        index: bool = True,
+        index: bool | None = None,
         progress: ProgressCallback | None = None,
         timeout: float | None = None,
     ) -> Loaded:
@@ -776,12 +776,12 @@ class Database(DatabaseOrSession):
             header: Whether a CSV file has a row of column names. Without one, columns are matched by position.
             skip_lines: The number of lines above the header of a CSV file. By default, a title is detected and skipped.
             quotes: Whether quotes enclose the fields of a CSV or TSV file. With False, a quote is ordinary text. By
-                default they do, but a file whose quotes may be part of the text is refused.
+                default they do, but a TSV file whose quotes may be part of the text is refused.
             key: The key that holds the rows in a JSON object, such as `"items"` or `"data.items"`. It is needed if the
                 object has other data.
             sheet: The name of the sheet to read from an Excel workbook. It is needed if several sheets have data.
-            index: Whether to load the index of a pandas data frame, also from Parquet or Arrow data. A range without a
-                name is never loaded.
+            index: Whether to load the index of a pandas data frame, also from Parquet or Arrow data. By default it is
+                loaded, unless it consists of integers and has no name.
             progress: A function that is called periodically with a `Step`, from any thread. It must not block.
             timeout: The time limit for the load, in seconds. The default is 3,600.
 

@@ -71,7 +71,7 @@ class ArrowToSqliteConverter:
         `rows` is the length of the whole source, if known.
         """
         check_column_names(schema.names)
-        index = SavedPandasIndex(schema, rows, self._target, is_wanted=self.load_options.index)
+        index = SavedPandasIndex(schema, rows, self._target, option=self.load_options.index)
         # `Schema.empty_table` would import pandas, which takes tens of megabytes.
         empty = pa.RecordBatch.from_arrays([pa.nulls(0, one.type) for one in schema], schema=schema)
         yield from index.add_or_drop_index_columns(
@@ -81,15 +81,14 @@ class ArrowToSqliteConverter:
     def batches_from_pandas(self, frame: pd.DataFrame) -> Iterator[ColumnBatch]:
         """Convert a data frame to size-limited batches of SQLite values, and yield at least one.
 
-        The levels of the index become columns, unless it is a range without a name.
+        The levels of the index become columns, unless it only numbers the rows.
         """
         labels = [_pandas_label_to_column_name(one) for one in frame.columns]
-        is_row_number = type(frame.index).__name__ == "RangeIndex" and frame.index.name is None
+        is_row_number = frame.index.name is None and frame.index.dtype.kind in "iu"
+        is_wanted = not is_row_number if self.load_options.index is None else self.load_options.index
         levels = [
             at
-            for at, name in enumerate(
-                frame.index.names if self.load_options.index and not is_row_number else ()
-            )
+            for at, name in enumerate(frame.index.names if is_wanted else ())
             if name is None
             or not (
                 name in frame.columns and frame.index.get_level_values(at).equals(frame.set_index(name).index)

@@ -81,7 +81,7 @@ class TableLoadOptions(msgspec.Struct):
     quotes: bool | None = None
     key: str | None = None
     sheet: str | None = None
-    index: bool = True
+    index: bool | None = None
 
     def __post_init__(self) -> None:
         for name, kind in self.types.items():

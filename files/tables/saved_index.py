@@ -37,9 +37,12 @@ class SavedPandasIndex:
     """The pandas index that is described in the schema of Arrow or Parquet data.
 
     `rows` is the source's length, or None if that is unknown or the source is only a part of the data frame.
+    `option` is the `index` argument of the load.
     """
 
-    def __init__(self, schema: pa.Schema, rows: int | None, target: TargetTable, *, is_wanted: bool) -> None:
+    def __init__(
+        self, schema: pa.Schema, rows: int | None, target: TargetTable, *, option: bool | None
+    ) -> None:
         self._new_names: dict[str, str | None] = {}
         self._ranges: dict[str, range] = {}
         try:
@@ -47,27 +50,30 @@ class SavedPandasIndex:
                 (schema.metadata or {}).get(b"pandas", b"{}"), type=_PandasMetadata
             )
         except (msgspec.DecodeError, UnicodeError):
-            if is_wanted:
+            if option is not False:
                 raise ParameterError(
                     "the pandas metadata is invalid, so an index that it describes cannot be loaded",
                     _NO_INDEX_ADVICE,
                 ) from None
             return
         levels = metadata.index_columns
+        is_row_number = len(levels) == 1 and _is_row_number(levels[0], schema)
+        is_wanted = not is_row_number if option is None else option
         for at, level in enumerate(levels):
             if isinstance(level, str):
-                if level in schema.names and not is_wanted:
-                    self._new_names[level] = None
-                elif level in schema.names and not target.column(level):
-                    label = None if _UNNAMED_INDEX_PATTERN.fullmatch(level) else level
-                    others = [one for one in schema.names if one != level]
-                    self._new_names[level] = name_index_column(label, at, len(levels), others, target)
-            elif (
-                is_wanted
-                and level.name is not None
-                and casefold_identifier(str(level.name)) not in map(casefold_identifier, schema.names)
+                if level not in schema.names or (option is not False and target.column(level)):
+                    continue
+                label = None if _UNNAMED_INDEX_PATTERN.fullmatch(level) else level
+                others = [one for one in schema.names if one != level]
+                self._new_names[level] = (
+                    name_index_column(label, at, len(levels), others, target) if is_wanted else None
+                )
+            elif is_wanted and (
+                level.name is None
+                or casefold_identifier(str(level.name)) not in map(casefold_identifier, schema.names)
             ):
-                self._ranges[name_index_column(level.name, at, 1, schema.names, target)] = _keys(level, rows)
+                name = name_index_column(level.name, at, len(levels), schema.names, target)
+                self._ranges[name] = _keys(name, level, rows)
 
     def add_or_drop_index_columns(self, batches: Iterable[ColumnBatch]) -> Iterator[ColumnBatch]:
         """Yield the batches with the index as named columns, or without it if it is not wanted."""
@@ -103,13 +109,21 @@ def name_index_column(
     raise ParameterError(f"cannot load the pandas index, because {problem}", _NO_INDEX_ADVICE)
 
 
-def _keys(level: _RangeIndex, rows: int | None) -> range:
+def _is_row_number(level: str | _RangeIndex, schema: pa.Schema) -> bool:
+    """Return whether an index consists of integers and has no name."""
+    if isinstance(level, _RangeIndex):
+        return level.name is None
+    is_unnamed = level in schema.names and _UNNAMED_INDEX_PATTERN.fullmatch(level) is not None
+    return is_unnamed and pa.types.is_integer(schema.field(level).type)
+
+
+def _keys(name: str, level: _RangeIndex, rows: int | None) -> range:
     keys = range(level.start, level.stop, level.step or 1)
     fits = rows is not None and not keys[rows:] and len(keys) == rows
     if fits and level.step and all(one in INT64_RANGE for one in (*keys[:1], *keys[-1:])):
         return keys
     # Arrow keeps the metadata when rows are filtered or split.
     raise ParameterError(
-        f"the pandas index {quote_for_message(str(level.name))} was saved as {keys}, which may not match these rows",
+        f"the pandas index {quote_for_message(name)} was saved as {keys}, which may not match these rows",
         f"Call `reset_index()` before you save or convert the data frame. {_NO_INDEX_ADVICE}",
     )

@@ -52,11 +52,25 @@ def test_range_index_of_other_rows_is_not_invented(path):
     assert load(path, index=False).rows == [(8,), (9,)]
 
 
-def test_unnamed_index_is_loaded(path):
-    pd.DataFrame({"a": [1, 2, 3]}, index=[0, 2, 3]).to_parquet(path)
-    assert load(path)[:2] == ({"a": "INTEGER", "index": "INTEGER"}, [(1, 0), (2, 2), (3, 3)])
-    assert load(path, existing={"a": "", "__index_level_0__": ""}).rows == [(1, 0), (2, 2), (3, 3)]
-    assert load(path, existing={"a": "INTEGER"}, index=False).rows == [(1,), (2,), (3,)]
+@pytest.mark.parametrize("numbers", [range(0, 6, 2), [0, 2, 3]], ids=["even", "uneven"])
+def test_row_numbers_are_loaded_only_on_request(path, numbers):
+    frame = pd.DataFrame({"a": [1, 2, 3]}, index=numbers)
+    frame.to_parquet(path)
+    for source in (lambda **options: load(path, **options), lambda **options: read(frame, **options)):
+        assert source().rows == source(existing={"a": "INTEGER"}).rows == [(1,), (2,), (3,)]
+        table = source(index=True)
+        assert [row[list(table.columns).index("index")] for row in table.rows] == list(numbers)
+
+
+def test_unnamed_labels_are_loaded(path):
+    pd.DataFrame({"a": [1]}, index=["ada"]).to_parquet(path)
+    assert load(path)[:2] == ({"a": "INTEGER", "index": "TEXT"}, [(1, "ada")])
+    assert load(path, existing={"a": "", "__index_level_0__": ""}).rows == [(1, "ada")]
+    assert load(path, existing={"a": "INTEGER"}, index=False).rows == [(1,)]
+    years = pd.concat({2020: pd.DataFrame({"a": [1]})})
+    years.to_parquet(path)
+    for table in (load(path), read(years)):
+        assert dict(zip(table.columns, table.rows[0], strict=True)) == {"level_0": 2020, "level_1": 0, "a": 1}
 
 
 def test_int96_keeps_far_dates_and_nanoseconds(path):
