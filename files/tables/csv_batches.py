@@ -10,7 +10,6 @@ from typing import Any
 import pyarrow as pa
 
 from raylite.files.tables import csv_header, csv_layout
-from raylite.files.tables.arrow_batches import arrow_compute
 from raylite.files.tables.batches import ColumnBatch
 from raylite.files.tables.csv_cells import CsvCellReader, LineReader
 from raylite.files.tables.csv_layout import CsvLayout
@@ -67,20 +66,16 @@ class CsvBatchReader:
             last_row = _profile_columns_and_spool_cells(reader, columns, scratch, self._file.report_progress)
         proven = {one.proven_separator(layout.delimiter) for one in columns} - {""}
         self._user_notes += [note for one in columns for note in one.choose_reading(layout.delimiter, proven)]
-        # A file that also has empty fields without quotes tells NULL from empty text.
-        has_quoted_nulls = reader.is_every_field_quoted and not reader.has_unquoted_empty_field
-        if has_quoted_nulls and reader.has_quoted_empty_field:
-            self._user_notes.append(
-                'The file quotes even its header and has no other empty fields, so "" is NULL.'
-            )
         if reader.empty_row_count:
             self._user_notes.append(f"Empty rows were skipped: {reader.empty_row_count:,}.")
         self._user_notes += csv_header.warnings_about_last_row(last_row)
         yield {column.name: column.convert_cells(pa.nulls(0, pa.string())) for column in columns}
         with pa.OSFile(str(scratch), "rb") as source:
             for block in pa.ipc.open_stream(source):
-                cells = list(map(_nullify_empty_text, block.columns)) if has_quoted_nulls else block.columns
-                yield {one.name: one.convert_cells(part) for one, part in zip(columns, cells, strict=True)}
+                yield {
+                    one.name: one.convert_cells(part)
+                    for one, part in zip(columns, block.columns, strict=True)
+                }
                 report(Step("converting", source.tell(), source.size()))
         scratch.unlink()
 
@@ -110,10 +105,6 @@ class CsvBatchReader:
         )
 
 
-def _nullify_empty_text(cells: Any) -> Any:
-    return arrow_compute.if_else(arrow_compute.equal(cells, ""), None, cells)
-
-
 def _profile_columns_and_spool_cells(
     reader: CsvCellReader, columns: Sequence[ColumnProfile], path: Path, report: Callable[[], None]
 ) -> list[str]:
@@ -130,7 +121,7 @@ def _profile_columns_and_spool_cells(
 
         def profile_and_spool(block: list[Any]) -> None:
             for column, cells in zip(columns, block, strict=True):
-                column.observe_cells(_nullify_empty_text(cells) if reader.is_every_field_quoted else cells)
+                column.observe_cells(cells)
             # An OSError of the reader is about the user's file instead.
             with translate_temp_file_os_errors(path):
                 writer.write_batch(pa.RecordBatch.from_arrays(block, schema=schema))

@@ -58,18 +58,15 @@ class CsvCellReader:
 
     Attributes:
         empty_row_count: The number of rows so far that were skipped because all their cells are empty.
-        is_every_field_quoted: Whether the header suggests that the file quotes every field, even a missing one.
-        has_unquoted_empty_field: Whether a row so far had an empty field without quotes.
-        has_quoted_empty_field: Whether a row so far had `""`.
     """
 
     def __init__(self, lines: LineReader, layout: CsvLayout) -> None:
         self._lines = lines
         self._layout = layout
         self._lines_consumed = layout.preamble_line_count
-        self.is_every_field_quoted = self.has_unquoted_empty_field = self.has_quoted_empty_field = False
         self.empty_row_count = 0
-        self._stray_quotes = _StrayQuoteCheck(layout) if layout.uses_quotes is None else None
+        may_lack_quoting = layout.uses_quotes is None and layout.delimiter == "\t"
+        self._stray_quotes = _StrayQuoteCheck(layout) if may_lack_quoting else None
 
     def read_header(self) -> list[str]:
         lines = [self._lines.next_line()]
@@ -78,14 +75,9 @@ class CsvCellReader:
         except CsvError as error:
             raise self._quoting_error(error, lines, 0) from None
         self._lines_consumed += len(lines)
-        quoted = self._layout.find_quoted_cells(cells, "".join(lines))
-        names = cells[: self._layout.column_count]
-        self.is_every_field_quoted = all(quoted[: len(names)]) and not all(
-            map(NEEDS_QUOTES_PATTERN.search, names)
-        )
-        if any(quoted):
+        if any(self._layout.find_quoted_cells(cells, "".join(lines))):
             self._stray_quotes = None
-        return names
+        return cells[: self._layout.column_count]
 
     def read_row_blocks(self) -> Iterator[list[Any]]:
         """Yield the CSV file's rows in blocks. A block has one Arrow array of text for each column."""
@@ -99,7 +91,6 @@ class CsvCellReader:
                     _swap_null_and_empty(pa.array(cells[at::width], pa.string())) for at in range(width)
                 ]
                 row_count += len(columns[0])
-                self.has_unquoted_empty_field |= any(one.null_count for one in columns)
                 yield columns
             check_empty_row_limit(self._lines.file_name, self.empty_row_count, row_count)
         if self._stray_quotes:
@@ -160,7 +151,7 @@ class CsvCellReader:
         width = self._layout.column_count
         text = "".join(lines)
         has_quotes = '"' in text
-        if not any(map(str.strip, cells)) and (not has_quotes or self.is_every_field_quoted):
+        if not any(map(str.strip, cells)) and not has_quotes:
             self.empty_row_count += 1
             return ()
         if len(cells) != width and (len(cells) < width or any(map(str.strip, cells[width:]))):
@@ -179,9 +170,7 @@ class CsvCellReader:
             self._stray_quotes = None
         if '""' in text and "" in cells:
             quoted = self._layout.find_quoted_cells(cells, text)
-            row = [None if quoted[at] and not cell else cell for at, cell in enumerate(cells[:width])]
-            self.has_quoted_empty_field |= None in row
-            return row
+            return [None if quoted[at] and not cell else cell for at, cell in enumerate(cells[:width])]
         return cells[:width]
 
     def _quoting_error(self, error: Exception, lines: list[str], start: int) -> Exception:
@@ -203,10 +192,10 @@ class CsvCellReader:
 
 
 class _StrayQuoteCheck:
-    """Finds quotes that may be part of the text, in a file that has not yet shown that it quotes its fields.
+    """Finds quotes that may be part of the text, in a TSV file that has not yet shown that it quotes its fields.
 
-    Two stray quotes join the rows between them. In a TSV file, which often has no quoting, a pair of
-    quotes around a field may also belong to the value.
+    A TSV file often has no quoting. Two stray quotes would then join the rows between them, and a pair of
+    quotes around a field would belong to the value.
 
     Attributes:
         comma_count: The commas outside quoted fields. A spreadsheet quotes every field of a TSV file that has one.
@@ -220,23 +209,15 @@ class _StrayQuoteCheck:
 
     def is_disproved_by(self, cells: list[str], lines: list[str], number: int) -> bool:
         """Return whether a row makes sense only with quoting. Otherwise remember it if it has two readings."""
-        delimiter = self._layout.delimiter
-        if any(line.count(delimiter) != len(cells) - 1 for line in lines if line.strip()):
+        if any(line.count("\t") != len(cells) - 1 for line in lines if line.strip()):
             return True
-        text = "".join(lines)
-        if len(lines) == 1 and delimiter != "\t" and '""' not in text:
-            return False
-        is_quoted = self._layout.find_quoted_cells(cells, text)
+        is_quoted = self._layout.find_quoted_cells(cells, "".join(lines))
         quoted = [cell for at, cell in enumerate(cells) if is_quoted[at] and cell]
-        if any('"' in cell for cell in quoted):
+        if any('"' in cell for cell in quoted) or (len(lines) > 1 and quoted == list(filter(None, cells))):
             return True
-        if delimiter == "\t":
-            is_doubtful = len(lines) > 1 or not all(map(NEEDS_QUOTES_PATTERN.search, quoted))
-        else:  # an address of two lines has a space after its comma
-            is_doubtful = len(lines) > 1 and len(cells) > 1 and f"{delimiter} " not in text
-        if is_doubtful:
+        if len(lines) > 1 or not all(map(NEEDS_QUOTES_PATTERN.search, quoted)):
             self._doubtful_row = self._doubtful_row or (number, lines[0])
-        elif delimiter == "\t" and (commas := sum(cell.count(",") for cell in quoted)):
+        elif commas := sum(cell.count(",") for cell in quoted):
             self.comma_count -= commas
             self._row_with_quoted_comma = self._row_with_quoted_comma or (number, lines[0])
         return False

@@ -20,7 +20,7 @@ from raylite.protocol.features.table_load import casefold_identifier
 _DECIMAL_NUMBER_PATTERN: Final = re.compile(r"-?\d+[.,]\d+")
 _YEAR_PATTERN: Final = re.compile(r"(?:1[89]|2[01])\d\d")
 _NUMBER_PATTERN: Final = re.compile(r"[-+]?\d+(?:[.,]\d+)*")
-_ANY_NUMBER_PATTERN: Final = re.compile(r"\s*[-+]?\d[\d.,]*\s*")
+_ANY_NUMBER_PATTERN: Final = re.compile(r"\s*[-+]?\d[\d.,]*(?:[eE][-+]\d+)?\s*")
 _EMAIL_URL_BOOL_OR_UUID_PATTERN: Final = re.compile(
     r"(?P<email>\S+@\S+\.\w+)|(?P<url>https?://\S+)|(?P<boolean>true|false)"
     r"|(?P<uuid>[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12})",
@@ -37,10 +37,16 @@ _FOOTNOTE_PATTERN: Final = re.compile(r"\s*\S+\s+\S+\s+\S")
 
 
 class SampleRow(NamedTuple):
-    """One of the first rows of a file, which is not empty. `line_index` is the number of lines above it."""
+    """One of the first rows of a file, which is not empty.
+
+    Attributes:
+        line_index: The number of lines above the row.
+        line_count: The lines of the row, and of the rows of empty texts below it.
+    """
 
     line_index: int
     cells: list[str]
+    line_count: int = 1
 
     @property
     def filled_columns(self) -> set[int]:
@@ -82,14 +88,11 @@ def find_header(
         return 0
     at = count_title_rows(rows, options, target)
     header = rows[at]
-    if not header.names_columns_of(target) and (doubt := _find_doubt_about_header(rows[at:])):
-        text = ", ".join(cell.strip() for cell in header.cells if cell.strip())
-        raise ParameterError(
-            f"line {header.line_index + 1} of {file} {doubt}: {quote_for_message(text)}",
-            f"If that line is the header, pass `skip_lines={header.line_index}` or `--skip-lines {header.line_index}`. "
-            "If another is, pass the number of lines above it. "
-            "If the file has no header, pass `header=False` or `--no-header`.",
-        )
+    if not header.names_columns_of(target):
+        if at and _may_be_header_that_lacks_names(rows, at - 1):
+            raise _doubtful_header_error(rows[at - 1], "may be a title or the header", file)
+        if doubt := _find_doubt_about_header(rows[at:]):
+            raise _doubtful_header_error(header, doubt, file)
     if at:
         title = " ".join(cell.strip() for row in rows[:at] for cell in row.cells if cell.strip())
         notes.append(
@@ -100,8 +103,27 @@ def find_header(
     return at
 
 
+def _doubtful_header_error(row: SampleRow, doubt: str, file: str) -> ParameterError:
+    text = ", ".join(cell.strip() for cell in row.cells if cell.strip())
+    return ParameterError(
+        f"line {row.line_index + 1} of {file} {doubt}: {quote_for_message(text)}",
+        f"If that line is the header, pass `skip_lines={row.line_index}` or `--skip-lines {row.line_index}`. "
+        "If another is, pass the number of lines above it. "
+        "If the file has no header, pass `header=False` or `--no-header`.",
+    )
+
+
+def _may_be_header_that_lacks_names(rows: Sequence[SampleRow], at: int) -> bool:
+    """Return whether a row has as many fields as the table, is directly above it, and is not a comment."""
+    return (
+        len(rows[at].cells) >= usual_width(rows)
+        and at + 1 not in _indexes_below_gaps(rows[: at + 3])
+        and not rows[at].cells[0].startswith("# ")
+    )
+
+
 def count_title_rows(rows: Sequence[SampleRow], options: TableLoadOptions, target: TargetTable) -> int:
-    """Return the number of rows above the header that are clearly a title or comments. If in doubt, return 0."""
+    """Return the number of rows above the header that look like a title or comments. If in doubt, return 0."""
     if options.skip_lines is not None or not options.header:
         return 0
     width = usual_width(rows)
@@ -142,7 +164,7 @@ def _lower_rows(rows: Sequence[SampleRow]) -> Sequence[SampleRow]:
 
 def _indexes_below_gaps(rows: Sequence[SampleRow]) -> set[int]:
     """Return the indexes of the rows below an empty line. Some files have one below every row, which means nothing."""
-    steps = [below.line_index - above.line_index for above, below in pairwise(rows)]
+    steps = [below.line_index - above.line_index - above.line_count for above, below in pairwise(rows)]
     return {at for at, step in enumerate(steps, 1) if step > min(steps)}
 
 
@@ -167,6 +189,24 @@ def _names_and_columns(rows: Sequence[SampleRow]) -> tuple[list[str], list[list[
 
 def _find_doubt_about_header(rows: Sequence[SampleRow]) -> str:
     """Return why the first row may not be the header, or "" if there is no reason."""
+    names, _ = _names_and_columns(rows)
+    if not _has_words_above_numbers(rows) and (doubt := _find_sign_of_data(rows)):
+        return doubt
+    if 2 * names[1:].count("") >= len(names):
+        return f"names only {sum(map(bool, names))} of the {len(names)} columns"
+    if len(rows) < 3 or any(map(is_number, rows[1].cells)):
+        return ""
+    if (
+        (len(names) == 1 and 1 in _indexes_below_gaps(rows))
+        or (rows[0].has_space_after_delimiters and not rows[1].has_space_after_delimiters)
+        or (names[0].startswith("#") and names[0] != "#" and _has_words_above_numbers(rows[1:]))
+    ):
+        return "may be a title or the header"
+    return ""
+
+
+def _find_sign_of_data(rows: Sequence[SampleRow]) -> str:
+    """Return why the first row may be data, or "" if there is no reason."""
     names, columns = _names_and_columns(rows)
     if (
         is_number(names[0])
@@ -178,16 +218,6 @@ def _find_doubt_about_header(rows: Sequence[SampleRow]) -> str:
         for name, cells in zip(names, columns, strict=True):
             if name in cells:
                 return f"may be data, because {quote_for_message(name)} is also a value below it"
-    if 2 * names[1:].count("") >= len(names):
-        return f"names only {sum(map(bool, names))} of the {len(names)} columns"
-    if len(rows) < 3 or any(map(is_number, rows[1].cells)):
-        return ""
-    if (
-        (len(names) == 1 and 1 in _indexes_below_gaps(rows))
-        or (rows[0].has_space_after_delimiters and not rows[1].has_space_after_delimiters)
-        or (names[0].startswith("#") and names[0] != "#" and _has_words_above_numbers(rows[1:]))
-    ):
-        return "may be a title or the header"
     return ""
 
 

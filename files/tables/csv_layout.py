@@ -191,8 +191,11 @@ def _parse_sample_rows(lines: Sequence[str], layout: CsvLayout, skipped: int = 0
     reader: Any = layout.create_reader(lines, strict=False)
     with contextlib.suppress(CsvError):  # the error is reported, with its line, when the file is read
         for cells in reader:
+            line_count = reader.line_num - line
             if any(map(str.strip, cells)):
-                rows.append(SampleRow(skipped + line, cells[:_MAX_SAMPLED_CELLS_PER_ROW]))
+                rows.append(SampleRow(skipped + line, cells[:_MAX_SAMPLED_CELLS_PER_ROW], line_count))
+            elif rows and '"' in lines[line]:  # a row of empty texts is no gap
+                rows[-1] = rows[-1]._replace(line_count=rows[-1].line_count + line_count)
             if len(rows) == _MAX_SAMPLE_ROWS:
                 break
             line = reader.line_num

@@ -1,14 +1,16 @@
 """Choose the type of each CSV column from all of its cells, and convert the cells.
 
 A column becomes numeric only if every cell is a number in one notation. Digits that identify something rather than
-count it, such as 01234, +4930123456 or 1.10 beside 1.9, stay text. So do numbers that SQLite would round.
+count it, such as 01234 or +4930123456, stay text. So do numbers that SQLite would round. A column that can be either,
+such as 1.10 beside 1.9, is refused.
 """
 
 from __future__ import annotations
 
 import contextlib
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable
+from itertools import chain
 from typing import Any, Final, NamedTuple
 
 import pyarrow as pa
@@ -53,17 +55,14 @@ _NOT_IP_ADDRESS: Final = _Trait(r"^(?:(?:25[0-5]|2[0-4]\d|1?\d?\d)\.){3}(?:25[0-
 _LEADING_ZERO: Final = _Trait(r"^-?0\d")
 _PLUS: Final = _Trait(r"^\+")
 _MINUS: Final = _Trait(r"^-")
-_SHORTER_FRACTION_BY_VERSION: Final = {
-    _Trait(r"^\d{1,4}\.[1-9]0$"): _Trait(r"\.\d$"),
-    _Trait(r"^\d{1,4}\.[1-9]\d0$"): _Trait(r"\.\d\d?$"),
+_VERSION_TRAITS: Final = {
+    one: [(_Trait(rf"^\d+[{one}]\d{{{n}}}0$"), _Trait(rf"[{one}]\d{{1,{n}}}$")) for n in (1, 2)]
+    for one in ".,"
 }
-"""Pairs of traits, as in 1.10 and 1.9. Decimals have a fixed number of places, or no trailing zeros."""
+"""Pairs of a trailing zero and a shorter fraction, as in 1.10 and 1.9. Longer fractions are measurements."""
 _TRAITS_OF_DIGITS: Final = (_NOT_BLOB, _NOT_IP_ADDRESS, _LEADING_ZERO)
 _TRAITS_OF_INTEGERS: Final = (*_TRAITS_OF_DIGITS, _NOT_PLAIN_INTEGER, _NOT_CODE, _PLUS, _MINUS)
-_TRAITS_OF_FRACTIONS: Final = (
-    *_NOT_NUMBER.values(), *_NOT_WHOLE.values(), *_CONTAINS.values(),
-    *_SHORTER_FRACTION_BY_VERSION, *_SHORTER_FRACTION_BY_VERSION.values(),
-)  # fmt: skip
+_TRAITS_OF_FRACTIONS: Final = (*_NOT_NUMBER.values(), *_NOT_WHOLE.values(), *_CONTAINS.values())
 
 
 class ColumnProfile:
@@ -101,13 +100,15 @@ class ColumnProfile:
         self._find_traits(_TRAITS_OF_DIGITS if are_digits else _TRAITS_OF_INTEGERS, cleaned, first_row)
         if not are_digits and _NOT_PLAIN_INTEGER in self._traits:
             self._find_traits(_TRAITS_OF_FRACTIONS, cleaned, first_row)
+            for separator in self._separators:
+                self._find_traits(chain(*_VERSION_TRAITS[separator]), cleaned, first_row)
             self._comma_count += arrow_compute.match_substring(cleaned, ",").true_count
         if self._separators:
             self._find_long_numbers(cleaned)
         elif self._target_type is not None:
             raise type_mismatch_error(self.name, self._target_type, self._describe_non_number())
 
-    def _find_traits(self, traits: Sequence[_Trait], cells: Any, first_row: int) -> None:
+    def _find_traits(self, traits: Iterable[_Trait], cells: Any, first_row: int) -> None:
         for trait in traits:
             if trait not in self._traits:
                 found = arrow_compute.match_substring_regex(cells, trait.pattern)
@@ -159,9 +160,6 @@ class ColumnProfile:
             return f"{traits[_NOT_PLAIN_INTEGER]}, which may be a code"
         if _PLUS in traits and _MINUS not in traits and not all(one in traits for one in _NOT_WHOLE.values()):
             return f"{traits[_PLUS]}, which may be a phone number"
-        for version, shorter in _SHORTER_FRACTION_BY_VERSION.items():
-            if version in traits and shorter in traits:
-                return f"{traits[version]}, which may be a version"
         return "it has integers beyond 64 bits" if self._overflows_int64 else ""
 
     def proven_separator(self, delimiter: str) -> str:
@@ -185,7 +183,8 @@ class ColumnProfile:
     def choose_reading(self, delimiter: str, proven: set[str]) -> list[str]:
         """Choose how to read the cells, and return notes for the user. `proven` has the file's proven separators.
 
-        Raise `ParameterError` if nothing shows whether a separator, as in 1,234, marks thousands or a fraction.
+        Raise `ParameterError` if nothing shows whether a separator, as in 1,234, marks thousands or a fraction,
+        or whether the cells are numbers or versions.
         """
         column = f"Column {quote_for_message(self.name)}"
         if not self._must_be_numeric and (not self._value_count or _LEADING_ZERO in self._traits):
@@ -214,6 +213,7 @@ class ColumnProfile:
             self._decimal = None
             hint = column_type_option_hint(self.name, "REAL")
             return [f"{column} is TEXT, because {reason}. To read numbers, pass {hint}."]
+        self._refuse_possible_versions()
         notes = []
         if self._decimal == "," and not self._is_whole and len(self._allowed_separators) > 1:
             notes.append(f"Commas were read as decimal separators in {quote_for_message(self.name)}.")
@@ -222,6 +222,19 @@ class ColumnProfile:
         if self._marker_count and not self._needs_per_value_conversion:
             notes.append(f"{column} has NULL in place of NA or a similar marker.")
         return notes
+
+    def _refuse_possible_versions(self) -> None:
+        """Raise `ParameterError` if a trailing zero may matter. As text, prices would compare wrongly."""
+        if self._decimal is None or self._must_be_numeric or _MINUS in self._traits:
+            return
+        for padded, shorter in _VERSION_TRAITS[self._decimal]:
+            if padded in self._traits and shorter in self._traits:
+                raise ParameterError(
+                    f"column {quote_for_message(self.name)} can hold numbers or versions: {self._traits[padded]}, "
+                    f"whose last zero a number would lose, and {self._traits[shorter]}",
+                    f"For numbers, pass {column_type_option_hint(self.name, 'REAL')}. "
+                    f"To keep the text, pass {column_type_option_hint(self.name, 'TEXT')}.",
+                )
 
     def _choose_separator(self, delimiter: str, proven: set[str]) -> str | None:
         """Return the decimal separator of a column of numbers, or None if they are more likely text."""

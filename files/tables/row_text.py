@@ -40,6 +40,11 @@ class CsvDialect:
         """Return the row without a line ending."""
         return self.delimiter.join(map(self._format_field, row))
 
+    def format_quoted_row(self, row: Sequence[Value]) -> str:
+        """Return the row with quotes around every field that is not empty."""
+        fields = map(self._format_field, row)
+        return self.delimiter.join([one if one[:1] in ("", '"') else _quote(one) for one in fields])
+
     def _format_field(self, value: Value) -> str:
         if isinstance(value, str):
             text = self._escape(value) if self._escape else value

@@ -21,6 +21,7 @@ Rows = Sequence[Sequence[Value]]
 NEEDS_QUOTES_PATTERN: Final = re.compile(r'[,;\t|"\r\n]|^(?:\s|\ufeff|$)|\s$')
 """Matches a CSV field that needs quotes, such as one with any delimiter that a reader might detect."""
 _SPREADSHEET_FORMULA_PATTERN: Final = re.compile(r"\s*[=+\-@＝＋－＠]|[\t\r\n]")
+_THOUSANDS_PATTERN: Final = re.compile(r"-?[1-9]\d{0,2}\.\d{3}")
 _ROW_GROUP_BYTES: Final = 16 << 20
 
 
@@ -34,6 +35,13 @@ class TableWriter(Protocol):
         """Complete the file after the last row. `check` is polled during long work, and may raise to stop it."""
 
 
+class _PaddedReal(float):
+    """Prints 1.234 as 1.2340, in which no reader takes the point for a thousands separator."""
+
+    def __str__(self) -> str:
+        return f"{self:.4f}"
+
+
 class CsvWriter:
     """Writes a table as CSV or TSV. NULL becomes an empty field, and empty text becomes `""`."""
 
@@ -44,11 +52,22 @@ class CsvWriter:
         self.write([columns])
 
     def write(self, rows: Rows) -> None:
-        lines = map(self._dialect.format_row, rows)
         delimiter = self._dialect.delimiter
+        lines = map(self._format_tsv_row if delimiter == "\t" else self._dialect.format_row, rows)
         # Readers skip a row in which every field is empty.
         text = "".join([f"{line}\n" if line.strip(delimiter) else f'""{line}\n' for line in lines])
         self._file.write(text.encode())
+
+    def _format_tsv_row(self, row: Sequence[Value]) -> str:
+        """Format a row so that it has one reading, although TSV has no standard for quotes or numbers."""
+        row = [
+            _PaddedReal(one) if type(one) is float and _THOUSANDS_PATTERN.fullmatch(str(one)) else one
+            for one in row
+        ]
+        line = self._dialect.format_row(row)
+        if "\n" in line or "\r" in line:  # a single pair of quotes could be stray
+            line = self._dialect.format_quoted_row(row)
+        return line
 
     def finish(self, check: Callable[[], None]) -> None:
         """Do nothing, because a CSV file has no trailer."""

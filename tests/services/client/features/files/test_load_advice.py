@@ -16,6 +16,8 @@ CASES = {
     "title.csv": (b"Staff, by town\na,b\nAnn,1\n", {"skip_lines": 1}, "--skip-lines 1", [("Ann",)]),
     "rows.csv": (b"Ann,1\nBo,2\n", {"header": False}, "--no-header", [("Ann",), ("Bo",)]),
     "thousands.tsv": (b"a\tb\n1.234\t1\n", {"decimal": ","}, "--decimal ,", [(1234,)]),
+    "prices.csv": (b"a\n9.90\n2.5\n", {"types": {"a": "REAL"}}, "--type a=REAL", [(9.9,), (2.5,)]),
+    "versions.csv": (b"a\n1.10\n1.1\n", {"types": {"a": "TEXT"}}, "--type a=TEXT", [("1.10",), ("1.1",)]),
     "nan.json": (b'[{"a": NaN}]', {"types": {"a": "REAL"}}, "--type a=REAL", [(None,)]),
     "page.json": (b'{"page": 1, "rows": [{"a": 1}]}', {"key": "rows"}, "--key rows", [(1,)]),
     "labels.parquet": (LABELLED, {"index": False}, "--no-index", [(5,)]),
