@@ -131,7 +131,7 @@ class _Applier:
         for number in range(len(triggers)):
             select(connection, f"DROP TRIGGER temp.{prefix}{number}")
         for key in keys:
-            key.run(connection, identities)
+            key.run(connection, identities, plan.excluded)
             select(connection, f"DROP TABLE temp.{key.notes}")
         for check in indexes:
             check.run(plan.reversals.get(fold(check.index.name)))

@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Collection, Generator, Iterator, Sequence
 from functools import lru_cache
+from itertools import chain, islice
 from typing import Any, Final
 
 import apsw
@@ -33,7 +34,12 @@ from raylite.protocol.sql.tokens import quote_identifier
 DOUBTFUL_PARENT_ADVICE: Final = (
     "Undo the change of that row first, or fork the earlier state and copy its rows."
 )
+_ONE_COMMIT_ADVICE: Final = (
+    "If the changes are several commits, undo one at a time, newest first. "
+    "Otherwise fork the earlier state, and copy its rows."
+)
 _REMEMBERED_PARENTS: Final = 10_000
+_VALUES_PER_QUERY: Final = 30_000
 
 
 class ForeignKeyCheck:
@@ -79,11 +85,13 @@ class ForeignKeyCheck:
             yield f"AFTER {event} {target} {note}"
             yield f"AFTER UPDATE {target} {condition} {note}"
 
-    def run(self, connection: apsw.Connection, identities: Identities) -> None:
+    def run(self, connection: apsw.Connection, identities: Identities, excluded: Collection[str]) -> None:
         """Raise `UndoConflict` if a row has no parent, or one that may not be its own."""
         self._check_orphans(connection)
         self._check_returning_rows(connection, identities)
         self._check_later_rows(connection, identities)
+        if self._may_be_replaced and fold(self._key.child) not in excluded:
+            self._check_lost_rows(connection, identities)
 
     def _noted(self, condition: str) -> str:
         is_set = " AND ".join(f"{name} NOT NULL" for name in self._names)
@@ -193,9 +201,34 @@ class ForeignKeyCheck:
                         f"{self._describe_child(reference)} is new or has changed, and could pass to another parent: "
                         f"the changes may have given that key to another row of {key.parent!r}",
                         key.parent,
-                        "If the changes are several commits, undo one at a time, newest first. "
-                        "Otherwise fork the earlier state, and copy its rows.",
+                        _ONE_COMMIT_ADVICE,
                     )
+
+    def _check_lost_rows(self, connection: apsw.Connection, identities: Identities) -> None:
+        """Require such parents to have all their earlier children. A later DELETE may have removed only a twin."""
+        key = self._key
+        if (child := identities.table(START, key.child)) is None or not {*map(fold, key.child_columns)} <= {
+            *map(fold, child.columns)
+        }:
+            return
+        noted = self._noted(f"NOT is_reference AND {self._has_parent}")
+        lost = -sum(1 for _ in self._read_children(connection, noted, key.child_columns))
+        row = f"({', '.join('?' * len(self._names))})"
+        with contextlib.closing(
+            connection.execute(f"SELECT DISTINCT * FROM ({noted})", can_cache=False)
+        ) as cursor:
+            while parents := [*islice(cursor, _VALUES_PER_QUERY // len(self._names))]:
+                condition = (
+                    f"({column_list(key.child_columns)}) IN (VALUES {', '.join([row] * len(parents))})"
+                )
+                lost += identities.count_past(START, child, condition, [*chain(*parents)])
+        if lost > 0:
+            raise UndoConflict(
+                f"a row of {key.child!r} has left its parent since, and may have to return: "
+                f"the changes may have given its parent's key to another row of {key.parent!r}",
+                key.parent,
+                _ONE_COMMIT_ADVICE,
+            )
 
 
 def doubtful_parent_conflict(

@@ -140,6 +140,11 @@ class Identities:
         """Return the first row of a past state that meets a condition."""
         return next(iter(self._past.execute(self._lookup(schema, table, condition), values).fetchall()), None)
 
+    def count_past(self, schema: str, table: Table, condition: str, values: Sequence[Any]) -> int:
+        """Return the number of rows of a past state that meet a condition."""
+        sql = f"SELECT count(*) FROM {schema}.{table.quoted} WHERE {condition}"
+        return int(select(self._past, sql, *values)[0][0])
+
     def read_live(self, table: Table, condition: str, values: Sequence[Any]) -> Row | None:
         """Return the first live row that meets a condition. A column that `table` has lost since reads as NULL."""
         sql = f"SELECT {self._live_selection(table)} FROM main.{table.quoted} AS a WHERE {condition} LIMIT 1"

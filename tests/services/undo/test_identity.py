@@ -128,6 +128,13 @@ REFUSED = {
         "INSERT INTO invoices VALUES (3, 2, 30)",
         "customer = 2 is new or has changed, and could pass to another parent",
     ),
+    "deleted twin of an earlier parent's child": (
+        """CREATE TABLE p (id INTEGER PRIMARY KEY, name); INSERT INTO p VALUES (1, 'Ada'), (2, 'Grace');
+        CREATE TABLE c (role TEXT UNIQUE, p REFERENCES p ON DELETE CASCADE); INSERT INTO c VALUES ('owner', 2)""",
+        "DELETE FROM p WHERE id = 2; INSERT INTO p (name) VALUES ('Alan'); INSERT INTO c VALUES ('owner', 2)",
+        "DELETE FROM c",
+        "a row of 'c' has left its parent since",
+    ),
     "later child of a value that passes back": (
         """CREATE TABLE p (id INTEGER PRIMARY KEY AUTOINCREMENT, email UNIQUE);
         CREATE TABLE c (email REFERENCES p (email)); INSERT INTO p VALUES (1, 'a'), (2, 'b')""",

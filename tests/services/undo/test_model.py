@@ -388,6 +388,7 @@ MUTANTS = {
     "no check of orphans": (foreign_keys.ForeignKeyCheck, "_check_orphans", lambda *_: None),
     "no check of returning rows": (foreign_keys.ForeignKeyCheck, "_check_returning_rows", lambda *_: None),
     "no check of later rows": (foreign_keys.ForeignKeyCheck, "_check_later_rows", lambda *_: None),
+    "no check of lost rows": (foreign_keys.ForeignKeyCheck, "_check_lost_rows", lambda *_: None),
     "no check of indexes": (indexes.IndexCheck, "run", lambda *_: None),
 }
 
