@@ -10,6 +10,7 @@ from typing import Any
 import pyarrow as pa
 
 from raylite.files.tables import csv_header, csv_layout
+from raylite.files.tables.arrow_batches import arrow_compute
 from raylite.files.tables.batches import ColumnBatch
 from raylite.files.tables.csv_cells import CsvCellReader, LineReader
 from raylite.files.tables.csv_layout import CsvLayout
@@ -72,10 +73,10 @@ class CsvBatchReader:
         yield {column.name: column.convert_cells(pa.nulls(0, pa.string())) for column in columns}
         with pa.OSFile(str(scratch), "rb") as source:
             for block in pa.ipc.open_stream(source):
-                yield {
-                    one.name: one.convert_cells(part)
-                    for one, part in zip(columns, block.columns, strict=True)
-                }
+                cells = (
+                    map(_nullify_empty_text, block.columns) if reader.is_every_field_quoted else block.columns
+                )
+                yield {one.name: one.convert_cells(part) for one, part in zip(columns, cells, strict=True)}
                 report(Step("converting", source.tell(), source.size()))
         scratch.unlink()
 
@@ -103,6 +104,10 @@ class CsvBatchReader:
             if self._target.should_load_column(name)
             else TargetColumnType.TEXT
         )
+
+
+def _nullify_empty_text(cells: Any) -> Any:
+    return arrow_compute.if_else(arrow_compute.equal(cells, ""), None, cells)
 
 
 def _profile_columns_and_spool_cells(

@@ -58,6 +58,7 @@ class CsvCellReader:
 
     Attributes:
         empty_row_count: The number of rows so far that were skipped because all their cells are empty.
+        is_every_field_quoted: Whether that holds so far. Such a file has no other way to write NULL than `""`.
     """
 
     def __init__(self, lines: LineReader, layout: CsvLayout) -> None:
@@ -65,6 +66,7 @@ class CsvCellReader:
         self._layout = layout
         self._lines_consumed = layout.preamble_line_count
         self.empty_row_count = 0
+        self.is_every_field_quoted = True
         may_lack_quoting = layout.uses_quotes is None and layout.delimiter == "\t"
         self._stray_quotes = _StrayQuoteCheck(layout) if may_lack_quoting else None
 
@@ -75,7 +77,9 @@ class CsvCellReader:
         except CsvError as error:
             raise self._quoting_error(error, lines, 0) from None
         self._lines_consumed += len(lines)
-        if any(self._layout.find_quoted_cells(cells, "".join(lines))):
+        quoted = self._layout.find_quoted_cells(cells, "".join(lines))
+        self.is_every_field_quoted = all(quoted) and not all(map(NEEDS_QUOTES_PATTERN.search, cells))
+        if any(quoted):
             self._stray_quotes = None
         return cells[: self._layout.column_count]
 
@@ -115,6 +119,7 @@ class CsvCellReader:
                     len(cells) != width
                     or not cells[0].strip()
                     or end - start > 1
+                    or self.is_every_field_quoted
                     or (checks_quotes and '"' in lines[start])
                 ):
                     block += self._check_row(cells, lines[start:end], self._lines_consumed + start + 1)
@@ -151,7 +156,10 @@ class CsvCellReader:
         width = self._layout.column_count
         text = "".join(lines)
         has_quotes = '"' in text
-        if not any(map(str.strip, cells)) and not has_quotes:
+        if self.is_every_field_quoted and (has_quotes or any(cells)):
+            # Each field has its two quotes, and doubles those that it contains.
+            self.is_every_field_quoted = text.count('"') == 2 * (len(cells) + "".join(cells).count('"'))
+        if not any(map(str.strip, cells)) and (not has_quotes or self.is_every_field_quoted):
             self.empty_row_count += 1
             return ()
         if len(cells) != width and (len(cells) < width or any(map(str.strip, cells[width:]))):

@@ -32,7 +32,7 @@ _NAME_EQUALS_VALUE_LINE_PATTERN: Final = re.compile(r" *[^,;\t|=]+ = ")
 _TOTALS_ROW_LABEL_PATTERN: Final = re.compile(
     r"\s*(?:(?:grand |sub)?totals?|sum|summe|gesamt)\s*:?\s*", re.IGNORECASE
 )
-_FOOTNOTE_PATTERN: Final = re.compile(r"\s*\S+\s+\S+\s+\S")
+_SENTENCE_PATTERN: Final = re.compile(r"\s*\S+\s+\S+\s+\S")
 """Text of at least three words."""
 
 
@@ -114,11 +114,14 @@ def _doubtful_header_error(row: SampleRow, doubt: str, file: str) -> ParameterEr
 
 
 def _may_be_header_that_lacks_names(rows: Sequence[SampleRow], at: int) -> bool:
-    """Return whether a row has as many fields as the table, is directly above it, and is not a comment."""
+    """Return whether a row directly above the table could be a header that names more than a first column of many."""
+    cells = rows[at].cells
     return (
-        len(rows[at].cells) >= usual_width(rows)
+        len(cells) >= usual_width(rows)
+        and (len(cells) <= 2 or rows[at].filled_columns != {0})
+        and not any(map(_SENTENCE_PATTERN.match, cells))
         and at + 1 not in _indexes_below_gaps(rows[: at + 3])
-        and not rows[at].cells[0].startswith("# ")
+        and not cells[0].startswith("# ")
     )
 
 
@@ -260,7 +263,7 @@ def warnings_about_last_row(last_row: Sequence[str]) -> list[str]:
         return [
             f"The last row has {quote_for_message(total)}, so it may be a total. It was loaded like any row."
         ]
-    if len(last_row) > 2 and _FOOTNOTE_PATTERN.match(last_row[0]) and not any(map(str.strip, last_row[1:])):
+    if len(last_row) > 2 and _SENTENCE_PATTERN.match(last_row[0]) and not any(map(str.strip, last_row[1:])):
         return [
             f"The last row has only {quote_for_message(last_row[0])}, so it may be a footnote. "
             "It was loaded like any row."

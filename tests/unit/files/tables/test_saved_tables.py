@@ -78,10 +78,9 @@ def save_csv(rng, table, delimiter, has_quoting):
         for row in zip(*table.values(), strict=True)
     ]
     quoting = rng.choice([csv.QUOTE_MINIMAL, csv.QUOTE_MINIMAL, csv.QUOTE_ALL]) if has_quoting else None
-    empty_rows = [[]] if quoting == csv.QUOTE_ALL else [[], [""] * len(table)]
     first = int("column_2" in table)  # one word above an empty row is a title
     for _ in range(rng.choice([0, 0, 2])):
-        rows.insert(rng.randint(first, len(rows)), rng.choice(empty_rows))
+        rows.insert(rng.randint(first, len(rows)), rng.choice([[], [""] * len(table)]))
     title = rng.choice([[], rng.choice(TITLES)]) if has_quoting else []
     if rng.random() < 0.5:  # a spreadsheet gives every row the same number of fields
         title = [row + [""] * (len(table) - len(row)) for row in title]
@@ -93,11 +92,6 @@ def save_csv(rng, table, delimiter, has_quoting):
         text = "".join(delimiter.join(row) + end for row in rows)
     name = rng.choice(["t.csv", "t.txt", "t.tsv" if delimiter == "\t" else "t.csv"])
     options = {"delimiter": delimiter, "decimal": decimal, "skip_lines": len(title), "quotes": has_quoting}
-    if quoting == csv.QUOTE_ALL:  # the file then says "" for a missing text
-        table = {
-            name: ["" if one is None and is_text(values) else one for one in values]
-            for name, values in table.items()
-        }
     return name, rng.choice([text, text.removesuffix(end)]), options, table
 
 

@@ -62,8 +62,14 @@ READINGS = {
         [("", 1), ("x", None), (None, 3)],
         "'b' has NULL",
     ),
-    "every field quoted": ('"a","b"\n"","1"\n"x",""\n', {}, [("", 1), ("x", None)], "'b' has NULL"),
-    "row of empty texts": ('"a","b"\n"",""\n"x","y"\n', {}, [("", ""), ("x", "y")], "^$"),
+    "every field quoted": ('"a","b"\n"","1"\n"x",""\n', {}, [(None, 1), ("x", None)], "'b' has NULL"),
+    "row of empty texts": ('a,b\n"",""\n"x","y"\n', {}, [("", ""), ("x", "y")], "^$"),
+    "title as a spreadsheet saves it": (
+        "Staff,,\nname,town,age\nAnn,Ulm,3\nBo,Au,4\n",
+        {},
+        [("Ann", "Ulm", 3), ("Bo", "Au", 4)],
+        "title",
+    ),
     "empty text for a table": (
         '"a","b"\n1,""\n',
         {"existing": {"a": "INTEGER", "b": "TEXT"}},
