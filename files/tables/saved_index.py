@@ -1,4 +1,4 @@
-"""Load a pandas index that was saved with Arrow or Parquet data, as that of a data frame is loaded.
+"""Load a pandas index that was saved with Arrow or Parquet data, by the rules for a data frame's index.
 
 pandas stores an index as columns, or as a range in the schema's metadata if its values are evenly spaced.
 """

@@ -29,7 +29,7 @@ _Owner = tuple[str, str | None]
 """A tenant's name, and its database's id once a query has shown it. Pickles and copies keep these plain values."""
 
 _OWNER: Final = "_raylite_owner"
-"""The attribute of a `ModelState` or a `Query`, and that of a queryset that has fetched its rows."""
+"""The attribute of a `ModelState` or a `Query`. A queryset has it too, once it has fetched its rows."""
 
 _HOLDS_KEY: Final = "_raylite_holds_key"
 """The attribute of a `Query` that filters by an instance."""
