@@ -44,7 +44,9 @@ DEEP = b"[" * 500 + b"]" * 500
 def endpoints(application: FastAPI) -> Iterator[tuple[str, str]]:
     """All methods and paths of the application, about the shop."""
     for route in _flat(application.routes):
-        filled = route.path_format.format(account="a", database="shop", key="x", name="x", action="query")
+        filled = route.path_format.format(
+            account="a", database="shop", pattern="s*", key="x", name="x", action="query"
+        )
         yield from ((method, filled) for method in route.methods or ())
 
 
