@@ -20,7 +20,6 @@ from raylite.router.background import background
 from raylite.router.transport.routing_table import RoutingTableWatcher
 from raylite.sqlalchemy import get_bookmark
 
-pytestmark = pytest.mark.slow
 
 INSERT, COUNT = "INSERT INTO t (v) VALUES (1)", sqlalchemy.text("SELECT count(*) FROM t")
 
@@ -66,6 +65,7 @@ def insert_and_await_replica(direct):
 
 @pytest.mark.usefixtures("transport")
 @pytest.mark.parametrize("scope", ["write", "read"])
+@pytest.mark.slow
 def test_client_by_url(direct, url, tokens, at_primary, scope):
     session = raylite.connect(url, token=tokens[scope]).with_session()
     with session.transaction(read_only=True, anywhere=True) as tx:
@@ -77,6 +77,7 @@ def test_client_by_url(direct, url, tokens, at_primary, scope):
     assert (ids(session), at_primary) == ([1], [INSERT])
 
 
+@pytest.mark.slow
 def test_hrana(direct, url, tokens, at_primary):
     def send(baton, *statements, where="anywhere"):
         headers = {"x-d1-bookmark": "first-unconstrained", "x-raylite-snapshot": where}
@@ -102,6 +103,7 @@ def test_dbapi_reads_from_the_primary_by_default(direct, at_primary):
     assert at_primary == READS
 
 
+@pytest.mark.slow
 def test_hrana_reads_from_a_replica_only_within_a_request_by_default(url, tokens, at_primary):
     baton = None
     for sql in READS:
@@ -112,6 +114,7 @@ def test_hrana_reads_from_a_replica_only_within_a_request_by_default(url, tokens
     assert at_primary == [*READS, READS[0]]
 
 
+@pytest.mark.slow
 def test_sqlalchemy_reads_from_a_replica_only_within_a_transaction_by_default(direct, at_primary):
     def reads_at_primary(run):
         at_primary.clear()
@@ -134,6 +137,7 @@ def test_sqlalchemy_reads_from_a_replica_only_within_a_transaction_by_default(di
     engine.dispose()
 
 
+@pytest.mark.slow
 def test_dbapi(direct, at_primary):
     with closing(dbapi.connect(direct.name, consistency="first-unconstrained")) as connection:
         connection.read_only = True
@@ -148,6 +152,7 @@ def test_dbapi(direct, at_primary):
         assert (ids(connection), [one for one in at_primary if one != "ROLLBACK"]) == ([1], [INSERT])
 
 
+@pytest.mark.slow
 def test_sqlalchemy(direct, engine, at_primary):
     with orm.Session(engine.execution_options(raylite_read_only=True)) as session, session.begin_nested():
         assert session.scalar(COUNT) == 0
@@ -161,6 +166,7 @@ def test_sqlalchemy(direct, engine, at_primary):
         assert pooled.cursor().execute(INSERT).rowcount == 1
 
 
+@pytest.mark.slow
 def test_write_in_doubt_holds_up_only_its_user_and_queries_without_one(engine, at_primary):
     def count(bind):
         with bind.connect() as connection:
@@ -183,6 +189,7 @@ def test_write_in_doubt_holds_up_only_its_user_and_queries_without_one(engine, a
     assert get_bookmark(ada) == get_bookmark(later) != "first-primary"
 
 
+@pytest.mark.slow
 def test_cut_off_gateway_is_ready_for_reads_only_with_a_replica(direct, tokens, at_primary, monkeypatch):
     def statuses():
         return [call(base + path, method="GET")[0] for path in ("/ready", "/ready?reads")]
@@ -194,6 +201,7 @@ def test_cut_off_gateway_is_ready_for_reads_only_with_a_replica(direct, tokens, 
         assert statuses() == [503, 200]
 
 
+@pytest.mark.slow
 def test_connection_settles_its_own_write_in_doubt_after_it_has_served_a_user(engine, at_primary):
     at_primary.append("cut")
     writer = engine.execution_options(isolation_level="AUTOCOMMIT")
@@ -206,6 +214,7 @@ def test_connection_settles_its_own_write_in_doubt_after_it_has_served_a_user(en
     assert at_primary[0] == "", "a SETTLE has no SQL"
 
 
+@pytest.mark.slow
 def test_connection_notices_at_once_that_a_hibernating_database_was_deleted(direct, url, tokens, monkeypatch):
     monkeypatch.setattr(
         Hibernator,
