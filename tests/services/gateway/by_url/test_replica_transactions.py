@@ -20,7 +20,6 @@ from raylite.router.background import background
 from raylite.router.transport.routing_table import RoutingTableWatcher
 from raylite.sqlalchemy import get_bookmark
 
-
 INSERT, COUNT = "INSERT INTO t (v) VALUES (1)", sqlalchemy.text("SELECT count(*) FROM t")
 
 
