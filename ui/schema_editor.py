@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import partial
 from typing import Final, NamedTuple
 
 from nicegui import ui
@@ -14,11 +13,10 @@ from nicegui import ui
 from raylite.client.sync import Database
 from raylite.protocol.errors import ParameterError
 from raylite.protocol.sql.tokens import quote_identifier
-from raylite.ui.deletion import cascading_tables
 from raylite.ui.dialogs import FormDialog
 from raylite.ui.edits import PendingEdits
 from raylite.ui.location import Location
-from raylite.ui.parts import INPUT_FIELD_STYLE_PROPS, add_warning, run_or_show_error, show_error
+from raylite.ui.parts import INPUT_FIELD_STYLE_PROPS, add_warning, show_error
 
 
 class _Change(NamedTuple):
@@ -34,7 +32,6 @@ class _Change(NamedTuple):
 
 
 CREATE_TABLE: Final = "Create table"
-_DROP_TABLE: Final = "Drop table"
 SCHEMA_CHANGES: Final = {
     CREATE_TABLE: _Change("CREATE TABLE {name} ({definitions})", shows="name"),
     "Add column": _Change("ALTER TABLE {table} ADD COLUMN {name} {type}"),
@@ -44,7 +41,7 @@ SCHEMA_CHANGES: Final = {
     ),
     "Create index": _Change("CREATE INDEX {name} ON {table} ({column})"),
     "Rename table": _Change("ALTER TABLE {table} RENAME TO {name}", shows="name", removes_name=True),
-    _DROP_TABLE: _Change(
+    "Drop table": _Change(
         "DROP TABLE {table}", "This deletes all of the table's rows.", shows="", removes_name=True
     ),
 }
@@ -62,11 +59,6 @@ async def change_schema(
     change = SCHEMA_CHANGES[title]
     if change.removes_name and table in edits.tables:
         show_error(f"{table} has unsaved changes. Save or discard them in the Tables tab first.")
-        return None
-    children = (
-        await run_or_show_error(partial(cascading_tables, database, table)) if title == _DROP_TABLE else []
-    )
-    if children is None:
         return None
     fields: dict[str, ui.input | ui.select] = {}
 
@@ -99,10 +91,6 @@ async def change_schema(
                 fields[key].value = value
         preview = ui.label(build_sql()).classes("code w-full")
         add_warning(change.warning)
-        if others := [one for one in children if one != table]:
-            add_warning(
-                f"The deletion cascades to {', '.join(others)}, and from there to any further tables."
-            )
     for one in fields.values():
         one.on_value_change(lambda: preview.set_text(build_sql()))
     return await form.ask("Apply", apply, "negative" if change.warning else "primary")

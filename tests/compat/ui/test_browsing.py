@@ -308,10 +308,14 @@ def test_schema_is_changed_through_forms(page, people, screenshot):
         expect(shown(page, expected)).to_be_visible()
     open_table(page, "people")
     change_schema(page, "Drop table")
-    expect(shown(page, "The deletion cascades to posts")).to_be_visible()
     screenshot("drop-table")
     click(page, "Apply")
-    expect(page.locator("nav a")).to_have_text(["posts0", "tags0"])
+    expect(shown(page, "would leave rows of 'posts' without their parents")).to_be_visible()
+    click(page, "Cancel")
+    open_table(page, "posts")
+    change_schema(page, "Drop table")
+    click(page, "Apply")
+    expect(page.locator("nav a")).to_have_text(["people3", "tags0"])
 
 
 def test_sql_schema_and_queries(page, shop, screenshot):
