@@ -403,6 +403,10 @@ HRANA_STORED_CHARACTERS = 250_000
 """Maximum total length of those texts."""
 URL_CLIENT_QUERIES = 64
 """Number of reads, and of writes, that a Python client sends to a database's URL at a time. Further ones wait."""
+URL_HTTP_QUERIES = 128
+"""Number of queries that a Python client sends to a gateway at a time over HTTP, not counting slow ones."""
+URL_TURN_SECONDS = 0.25
+"""Time after which a query over HTTP counts as slow, and no longer holds up the client's other queries."""
 KNOWN_DATABASES = 10_000
 """Number of databases that a process remembers, so that a new DB-API connection to one of them costs no request."""
 DEFAULT_MIGRATION_PROCESSES = 4

@@ -36,7 +36,8 @@ class GatewayConnections:
 
     Attributes:
         client_id: Tells this client's query numbers from those of others, such as a forked sibling.
-        queues: Limit the concurrent queries to each database, each of which needs a connection over HTTP.
+        queues: Limit the concurrent queries to each database.
+        http_turns: Limit the queries that have just been sent to each gateway over HTTP.
         rollbacks: Ends each open transaction, by its id. The primary cannot see this process exit, and would keep
             other writers waiting until the idle timeout.
     """
@@ -50,6 +51,7 @@ class GatewayConnections:
             limits.WAITING_QUERIES
         )
         self.queues = QueryQueues(limits.URL_CLIENT_QUERIES)
+        self.http_turns = QueryQueues(limits.URL_HTTP_QUERIES)
         self._lifetime = self._close_with_loop()
 
     @classmethod

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Hashable, Sequence
+from contextlib import ExitStack, suppress
 from functools import partial
 from typing import TypeVar, cast
 
@@ -37,7 +37,7 @@ from raylite.protocol.query import (
 )
 from raylite.router.background import background
 from raylite.router.query.ports import BlockingSocket, DatabaseRoute, QueryReply
-from raylite.router.query.queues import queue_kind
+from raylite.router.query.queues import QueryQueues, queue_kind
 from raylite.router.query.read import try_read_on_calling_thread
 from raylite.router.query.request import QueryRequest
 from raylite.router.query.rollback import rollback_after
@@ -118,18 +118,22 @@ class GatewayTransport:
             return await self._send(connections, query)
         key = query.database, kind
         if not connections.queues.try_enter(key):
-            until = boottime() + seconds
-            try:
-                async with asyncio.timeout(seconds):
-                    await connections.queues.enter(key)
-            except TimeoutError:
-                reason = f"the query timed out after {seconds:.3g} s behind this client's earlier queries"
-                raise Unreachable(actor, reason) from None
-            query = msgspec.structs.replace(query, seconds=max(0.001, until - boottime()))
+            query = await self._wait_for_turn(connections.queues, key, query, seconds)
         try:
             return await self._send(connections, query)
         finally:
             connections.queues.leave(key)
+
+    async def _wait_for_turn(self, queues: QueryQueues, key: Hashable, query: Query, seconds: float) -> Query:
+        """Take a place in a queue, and return the query with the time that it has left."""
+        until = boottime() + seconds
+        try:
+            async with asyncio.timeout(seconds):
+                await queues.enter(key)
+        except TimeoutError:
+            reason = f"the query timed out after {seconds:.3g} s behind this client's earlier queries"
+            raise Unreachable(self._gateway.url, reason) from None
+        return msgspec.structs.replace(query, seconds=max(0.001, until - boottime()))
 
     def send_if_connected(self, actor: str, query: Query) -> asyncio.Future[Answer | Failure]:
         """Start the first attempt. It needs no task if a WebSocket is open, and the query need not wait for others."""
@@ -179,6 +183,18 @@ class GatewayTransport:
             raise NoReply(self._gateway.url, f"no response within {query.seconds:g} s") from None
 
     async def _post(self, connections: GatewayConnections, query: Query) -> Answer | Failure:
+        """Each request needs a connection, so a burst takes turns. A slow query passes its turn on while it runs."""
+        if queue_kind(query) is None:
+            return await self._post_now(connections, query)
+        turns, key = connections.http_turns, self._gateway.url
+        if not turns.try_enter(key):
+            query = await self._wait_for_turn(turns, key, query, query.seconds)
+        with ExitStack() as turn:
+            turn.callback(turns.leave, key)
+            turn.callback(asyncio.get_running_loop().call_later(limits.URL_TURN_SECONDS, turn.close).cancel)
+            return await self._post_now(connections, query)
+
+    async def _post_now(self, connections: GatewayConnections, query: Query) -> Answer | Failure:
         self.last_used = "http"
         request = x.RunQuery.from_query(query, self._begin_attempt(connections, query))
         seconds = query.seconds + limits.CLIENT_WAIT_PAST_TIMEOUT_SECONDS

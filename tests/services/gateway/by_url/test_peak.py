@@ -19,6 +19,7 @@ from raylite.client.process import process
 from raylite.protocol import limits
 from raylite.router.background import background
 from raylite.router.query.router import Router
+from raylite.router.remote import connections
 
 BLOB_INSERT = "INSERT INTO t (v) VALUES (length(?))"
 
@@ -119,6 +120,40 @@ def test_large_write_waits_before_it_is_uploaded(direct, tokens, transport, monk
     monkeypatch.setattr(limits, "HTTP_MEMORY_BYTES", 24 << 20)
     with serving_gateway() as base:
         assert asyncio.run(main(f"{base}/db/{direct.name}")) == {1}
+
+
+def test_burst_over_http_shares_few_connections(direct, tokens, url, monkeypatch):
+    async def main():
+        db = await raylite.connect_async(url, token=tokens["write"])
+        results = await asyncio.gather(*(db.execute("SELECT ?", [one]) for one in range(30)))
+        assert [one.rows for one in results] == [[(one,)] for one in range(30)]
+
+    sockets, new_socket = [], connections.new_socket
+    monkeypatch.setattr(
+        connections, "new_socket", lambda address: sockets.append(address) or new_socket(address)
+    )
+    monkeypatch.setenv("RAYLITE_TRANSPORT", "http")
+    monkeypatch.setattr(limits, "URL_HTTP_QUERIES", 3)
+    monkeypatch.setattr(limits, "URL_TURN_SECONDS", 60)
+    asyncio.run(main())
+    assert len(sockets) == 3
+
+
+def test_slow_query_over_http_passes_its_turn_on(direct, tokens, url, monkeypatch):
+    async def main():
+        db = await raylite.connect_async(url, token=tokens["write"])
+        async with db.transaction() as transaction:
+            await transaction.execute(INSERT)
+            blocked = asyncio.create_task(db.execute(INSERT))
+            await asyncio.sleep(0.01)
+            await db.execute("SELECT 1", timeout=5)
+        await blocked
+
+    monkeypatch.setenv("RAYLITE_TRANSPORT", "http")
+    monkeypatch.setattr(limits, "URL_HTTP_QUERIES", 1)
+    monkeypatch.setattr(limits, "URL_TURN_SECONDS", 0.05)
+    asyncio.run(main())
+    assert count(direct) == 2
 
 
 def has_queued_write(db):
