@@ -49,7 +49,7 @@ class Mode(enum.StrEnum):
     SETTLE = "settle"
 
 
-class Kind(enum.Enum):
+class Kind(enum.StrEnum):
     """What a query's fields ask for. `Query.kind` derives it, so it is not sent.
 
     A subclass of `Query` runs on the primary's write connection, even if its fields ask for a read.

@@ -139,6 +139,11 @@ async def run_within_share(
     return answer
 
 
+def is_reserved(results: Sequence[Rows]) -> bool:
+    """Return whether `run_within_share` has found these results too large for one step, and reserved their memory."""
+    return bool(results) and type(results[0].rows) is _ReservedRows
+
+
 def _estimate_memory(results: Sequence[Rows], json_bytes_per_blob_byte: float) -> _ResultMemory:
     batches = [one.rows for one in results]
     columns = count_columns(results)

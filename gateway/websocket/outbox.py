@@ -4,19 +4,19 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
+from collections.abc import Sequence
 from contextlib import aclosing, suppress
 from typing import Final
 
 import msgspec
 from starlette.types import Message, Send
 
-from raylite.client.execution.cursors import RowBatch
 from raylite.gateway.http.budget import Client, Ticket
-from raylite.gateway.http.results import count_columns, dropped_rows_error, encode_in_parts, is_small
+from raylite.gateway.http.results import count_columns, dropped_rows_error, encode_in_parts, is_reserved
 from raylite.gateway.http.waiting import run_until_waiting
 from raylite.protocol import limits, websocket
 from raylite.protocol.errors import LimitExceeded, Overloaded
-from raylite.protocol.query import Answer
+from raylite.protocol.query import Answer, Rows
 
 WRITE_BUFFER_BYTES: Final = 16 << 10
 """The size of the server's buffer above which ASGI's `send` waits. It is part of a connection's fixed memory."""
@@ -91,18 +91,16 @@ class Outbox:
         self._is_due.set()
 
     async def send_answer(self, number: int, answer: Answer, ticket: Ticket, *, is_urgent: bool) -> None:
-        """Send an answer. Large results go in parts, one in each frame, so that other responses can overtake them.
+        """Send an answer of `run_within_share`. Large results go in parts, so that other responses can overtake them.
 
         An urgent answer goes ahead of the waiting messages, and does not wait for the end of the loop's iteration.
 
         Raise the errors of `encode_results` if the results do not fit the client's share.
         """
-        batches = [one.rows for one in answer.results]
-        column_count = count_columns(answer.results)
         ends_burst = len(self._messages) + 1 == limits.WEBSOCKET_BURST_READS and not answer.wrote
         try:
-            if not is_small(batches, column_count):
-                await self._send_batches(number, batches, column_count, ticket)
+            if is_reserved(answer.results):
+                await self._send_batches(number, answer.results, ticket)
             elif (is_urgent or ends_burst) and not self.is_closing:
                 self._messages.appendleft(self._encode(websocket.Answered(number, answer)))
                 if not self._sending.locked():
@@ -123,11 +121,10 @@ class Outbox:
         self._memory.add(len(data))
         return data
 
-    async def _send_batches(
-        self, number: int, batches: list[RowBatch], column_count: int, ticket: Ticket
-    ) -> None:
-        """Send the rows, and empty the batches."""
+    async def _send_batches(self, number: int, results: Sequence[Rows], ticket: Ticket) -> None:
+        """Send the rows, and empty their lists."""
         index = 0
+        batches, column_count = [one.rows for one in results], count_columns(results)
         arrays = encode_in_parts(ticket, batches, lambda _, rows: websocket.encode(rows), column_count)
         async with aclosing(arrays):
             async for array in arrays:
