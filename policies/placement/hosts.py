@@ -125,18 +125,20 @@ def choose_host_for_waking_database(hosts: Sequence[HostActorOccupancy], node: s
     )
 
 
-def needs_another_host_actor(hosts: Sequence[HostActorOccupancy], *, for_primary: bool) -> bool:
+def needs_another_host_actor(
+    hosts: Sequence[HostActorOccupancy], open_capacity: int, *, for_primary: bool
+) -> bool:
     """Return whether a region should start another host actor to place a primary or replica.
 
-    For a replica, every host actor must be full. For a primary, each must be half full or run at least
-    `GUESTS_PER_HOST_BEFORE_SCALE_OUT` primaries and replicas.
+    For a replica, every host actor must be full. For a primary, each must be half full, or have
+    `GUESTS_PER_HOST_BEFORE_SCALE_OUT` guests, or as many as can have open files.
     """
     if not for_primary:
         return all(host.primary_and_replica_count >= host.max_primaries_and_replicas > 0 for host in hosts)
     return all(
         host.max_primaries_and_replicas
         and host.primary_and_replica_count
-        >= min(GUESTS_PER_HOST_BEFORE_SCALE_OUT, host.max_primaries_and_replicas // 2)
+        >= min(GUESTS_PER_HOST_BEFORE_SCALE_OUT, open_capacity, host.max_primaries_and_replicas // 2)
         for host in hosts
     )
 

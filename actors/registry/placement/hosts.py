@@ -175,7 +175,9 @@ class HostPool:
             others = [
                 one for one in self._host_occupancies(host.group) if one.name != host.name and one.has_room
             ]
-            is_needed = guests(host.name) or needs_another_host_actor(others, for_primary=True)
+            is_needed = guests(host.name) or needs_another_host_actor(
+                others, self._settings.config.host_capacity, for_primary=True
+            )
             allowed = self._settings.config.hosts_per_node if is_needed else 1
             is_extra = counts[host.group, host.node] > allowed
             if host.node in healthy and (is_extra or host.is_stray):
@@ -209,17 +211,20 @@ class HostPool:
             self._last_node_by_closed_actor.put(actor, supervisor.node)
         self.notify_slot_waiters()
 
-    async def choose_host(self, actor: str, wish: Wish) -> str:
+    async def choose_host(self, actor: str, wish: Wish, *, may_wait: bool = False) -> str:
         """Return a host with room for a primary or replica. The caller reserves the slot before it awaits anything.
 
         A primary's host is in the nearest region that works. One on `wish.node` is preferred, or else one on the node
         where the actor last ran. A node that cannot write, is suspect, or has another copy is the last choice.
 
+        With `may_wait`, a host that is starting is preferred to one with `host_capacity` guests. A primary stays where
+        it is placed, so a burst would otherwise make the guests of one host close their files for good.
+
         Raises:
             Overloaded: The region's host actors are full of databases that are in use.
             Unreachable: No host actor of the region responds.
         """
-        node = wish.node
+        node, capacity = wish.node, self._settings.config.host_capacity
         is_primary = actor == primary_actor_name(database_of_actor(actor))
         began = boottime()
         while True:
@@ -228,10 +233,12 @@ class HostPool:
                 raise Unreachable(actor, f"no node in region {wish.region!r} works")
             in_region = await self._nodes_in_region(group.region)
             loads = [one for one in self._host_occupancies(group) if not self[one.name].is_stray]
-            if needs_another_host_actor(
-                [one for one in loads if not self[one.name].is_about_to_stop], for_primary=is_primary
-            ):
-                self._start_host(group, in_region)
+            staying = [one for one in loads if not self[one.name].is_about_to_stop]
+            is_starting = not all(one.max_primaries_and_replicas for one in staying)
+            if needs_another_host_actor(staying, capacity, for_primary=is_primary):
+                is_starting = self._start_host(group, in_region)
+            if may_wait and is_starting and boottime() - began < _FREE_SLOT_WAIT_SECONDS:
+                loads = [one for one in loads if one.primary_and_replica_count < capacity]
             last_node = self._last_node_by_closed_actor.get(actor, "")
             loads = self._best_candidates(loads, set() if node else self._nodes_of_other_copies(actor))
             if (
@@ -369,10 +376,11 @@ class HostPool:
             if one.group == group and not one.is_lost
         ]
 
-    def _start_host(self, group: HostGroup, nodes: list[Node]) -> None:
+    def _start_host(self, group: HostGroup, nodes: list[Node]) -> bool:
         node = self._choose_node_for_new_host(group, nodes)
         if node is not None:
             self._start_host_on(group, node)
+        return node is not None
 
     def _start_host_on(self, group: HostGroup, node: str) -> None:
         name = next(name for number in count() if (name := group.host_name(number)) not in self._supervisors)

@@ -322,9 +322,9 @@ class DatabaseActorReconciler:
             and await self._locations.is_in_outage(database_wish(entry, actor))
         )
         if is_displaced or not is_dedicated:
-            node = self.node_with_file.get(entry.database_id, "")
+            wish = self._wish(entry, actor, node=self.node_with_file.get(entry.database_id, ""))
             try:
-                host = await self._host_pool.choose_host(actor, self._wish(entry, actor, node=node))
+                host = await self._host_pool.choose_host(actor, wish, may_wait=not is_displaced)
             except Overloaded:
                 if not (is_displaced and await self._locations.is_head_up()):
                     raise

@@ -457,3 +457,14 @@ def test_sleeper_with_a_damaged_file_is_opened_anew(damage):
         assert await rows(database) == [1]
 
     with_sleeping_shop(use)
+
+
+def test_burst_of_new_tenants_waits_for_the_next_host():
+    async def use(system, driver):
+        await prepared(driver, "first")
+        await asyncio.gather(*(prepared(driver, f"tenant-{number}") for number in range(11)))
+        counts = Counter(host for name, (host, _) in system.guests.items() if name.startswith("primary:"))
+        assert len(counts) == 2
+        assert max(counts.values()) <= 8
+
+    used(use, config=Config(placement="shared", host_capacity=8), cold=True)

@@ -24,12 +24,15 @@ def test_own_placement_overrides_the_systems(own, system, expected):
 
 
 def test_further_host_starts_ahead_for_primaries_only():
-    assert needs_another_host_actor([], for_primary=False)
-    assert not needs_another_host_actor([HostActorOccupancy("a", "n", 63, 1000)], for_primary=True)
-    assert needs_another_host_actor([HostActorOccupancy("a", "n", 64, 1000)], for_primary=True)
-    assert not needs_another_host_actor([HostActorOccupancy("a", "n", 999, 1000)], for_primary=False)
+    assert needs_another_host_actor([], 1000, for_primary=False)
+    assert not needs_another_host_actor([HostActorOccupancy("a", "n", 63, 1000)], 1000, for_primary=True)
+    assert needs_another_host_actor([HostActorOccupancy("a", "n", 64, 1000)], 1000, for_primary=True)
+    assert needs_another_host_actor([HostActorOccupancy("a", "n", 25, 54)], 25, for_primary=True)
+    assert not needs_another_host_actor([HostActorOccupancy("a", "n", 999, 1000)], 1000, for_primary=False)
     assert not needs_another_host_actor(
-        [HostActorOccupancy("a", "n", 64, 1000), HostActorOccupancy("starting", "n", 0, 0)], for_primary=True
+        [HostActorOccupancy("a", "n", 64, 1000), HostActorOccupancy("starting", "n", 0, 0)],
+        1000,
+        for_primary=True,
     )
 
 
