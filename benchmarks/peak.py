@@ -2,6 +2,7 @@
 
 The server is `raylite serve --local`, so its memory includes the databases'. Each caller starts its next read, write or
 transaction as soon as the last has ended. A rate counts from the start until the last caller has finished.
+A machine's speed drifts, so a series whose rate falls runs twice more, and the medians of the three rounds count.
 
 The exit status is 1 if a rate falls below 0.7 of an earlier level's, anything fails except by a timeout or a stated
 limit, the committed writes differ from the acknowledged ones, or the server's memory exceeds the gateway's budget.
@@ -16,6 +17,7 @@ import os
 import re
 import resource
 import secrets
+import statistics
 import subprocess
 import sys
 import tempfile
@@ -44,6 +46,7 @@ LEVELS = (32, 128, 512, 2048, 4096)
 WORKS = ("reads", "writes", "transactions")
 TRANSPORTS = ("websocket", "http")
 LEAST_SHARE = 0.7
+ROUNDS = 3
 MEMORY_CAP_BYTES = 2 * limits.HTTP_MEMORY_BYTES
 TIMEOUT, LIMIT, OTHER = KINDS = ("timeout", "limit", "other")
 ROWS_PER_WORK = {"reads": 0, "writes": 1, "transactions": 2}
@@ -241,6 +244,19 @@ def measure_level(
     }
 
 
+def combine(rounds: list[dict[str, Any]]) -> dict[str, Any]:
+    """Return a level with the median rate of its rounds, and with the failures of them all."""
+    return {
+        "callers": rounds[0]["callers"],
+        "rounds": [one["per_second"] for one in rounds],
+        **{key: statistics.median(one[key] for one in rounds) for key in ("per_second", "seconds")},
+        "failures": {kind: sum(one["failures"][kind] for one in rounds) for kind in KINDS},
+        "examples": {name: text for one in rounds for name, text in one["examples"].items()},
+        **{key: sum(one[key] for one in rounds) for key in ("wrong_writes", "by_other_transport")},
+        "peak_mb": max(one["peak_mb"] for one in rounds),
+    }
+
+
 def judge(levels: list[dict[str, Any]]) -> None:
     """Add each level's `share` of the peak, and its `faults`. Few callers need not reach the peak."""
     rates = [one["per_second"] for one in levels]
@@ -264,6 +280,8 @@ def report(series: dict[str, Any]) -> None:
     for one in series["levels"]:
         rate = f"{one['per_second']:,.0f}", f"{one['share']:.2f}", one["seconds"]
         print_row(one["callers"], *rate, *one["failures"].values(), one["wrong_writes"], one["peak_mb"])
+        if len(one["rounds"]) > 1:
+            print(f"    the median of {one['rounds']}")
         for name, text in one["examples"].items():
             print(f"    {name}: {text}")
         if one["by_other_transport"]:
@@ -279,9 +297,12 @@ def measure(given: argparse.Namespace) -> list[dict[str, Any]]:
         ProcessPoolExecutor(max(CLIENTS[one].processes for one in given.clients), context) as pool,
         serving(given.databases) as server,
     ):
-        for work, name, transport in product(given.work, given.clients, given.transport):
-            processes, shares_token = CLIENTS[name]
-            tokens = server.shared_tokens if shares_token else server.own_tokens
+
+        def measure_round(work: str, clients: Clients, transport: str) -> list[dict[str, Any]]:
+            processes, tokens = (
+                clients.processes,
+                server.shared_tokens if clients.shares_token else server.own_tokens,
+            )
             levels = []
             for callers in sorted(given.callers):
                 # Consecutive numbers give each process callers for every database.
@@ -291,6 +312,14 @@ def measure(given: argparse.Namespace) -> list[dict[str, Any]]:
                 ]
                 jobs = [Job(work, transport, tokens, one, given.seconds, next(first_ids)) for one in parts]
                 levels.append(measure_level(server, pool, jobs, manager.Barrier(processes)))
+            return levels
+
+        for work, name, transport in product(given.work, given.clients, given.transport):
+            rounds = [measure_round(work, CLIENTS[name], transport)]
+            judge(rounds[0])
+            if any("rate" in one["faults"] for one in rounds[0]):
+                rounds += [measure_round(work, CLIENTS[name], transport) for _ in range(ROUNDS - 1)]
+            levels = [combine([*one]) for one in zip(*rounds, strict=True)]
             judge(levels)
             found.append({"work": work, "clients": name, "transport": transport, "levels": levels})
             report(found[-1])
