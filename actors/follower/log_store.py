@@ -38,7 +38,6 @@ from raylite.actors.follower.records import (
     JournalRecord,
     StoreFollowerJoined,
 )
-from raylite.actors.service.service import SpawnTaskCallback
 from raylite.protocol import limits
 from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
 from raylite.protocol.config import DEFAULT_CONFIG
@@ -47,6 +46,7 @@ from raylite.protocol.query import error_to_failure
 from raylite.protocol.replication import messages as m
 from raylite.runtime.platform import threads
 from raylite.runtime.platform.machine import boottime, token_hex, wall_us
+from raylite.runtime.platform.tasks import SpawnTaskCallback
 from raylite.runtime.stream.codec import WireMessage
 from raylite.runtime.stream.connection import Connection, DeferredReply, WriteBatcher
 

@@ -8,9 +8,9 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Final
 
-from raylite.actors.service.service import SpawnTaskCallback
 from raylite.protocol import limits
 from raylite.protocol.replication.messages import ReadPriority
+from raylite.runtime.platform.tasks import SpawnTaskCallback
 from raylite.runtime.stream.connection import Connection
 
 MAX_RUNNING_READS: Final = 4

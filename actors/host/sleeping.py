@@ -16,9 +16,9 @@ from raylite.actors.host.load import GuestActivitySampler
 from raylite.actors.primary.primary import Primary
 from raylite.actors.primary.sleep import SleepRecord
 from raylite.actors.scheduler.fairness import MAX_HOST_QUERIES_IN_FLIGHT
-from raylite.actors.service.service import SpawnTaskCallback
 from raylite.protocol.errors import Overloaded
 from raylite.runtime.platform.machine import boottime
+from raylite.runtime.platform.tasks import SpawnTaskCallback
 
 ROOM_WAIT_SECONDS: Final = 3.0
 """Time that a request waits for other guests to sleep."""

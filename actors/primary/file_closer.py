@@ -7,12 +7,12 @@ from functools import partial
 
 from raylite.actors.primary.replicator import Replicator
 from raylite.actors.scheduler.workers import DatabaseWorkerThreads
-from raylite.actors.service.service import SpawnTaskCallback
 from raylite.actors.writer.file import PrimaryDatabaseFile
 from raylite.actors.writer.writer import Writer, WriterState
 from raylite.protocol import limits
 from raylite.protocol.errors import Error
 from raylite.runtime.platform.machine import boottime
+from raylite.runtime.platform.tasks import SpawnTaskCallback
 
 
 class FileCloser:

@@ -8,11 +8,11 @@ from collections.abc import Callable
 from raylite.actors.core.entry_writer import NewlyWrittenChunk, WalChunk
 from raylite.actors.core.sending import SendAppend
 from raylite.actors.core.window import RecentLogChunkWindow
-from raylite.actors.service.service import SpawnTaskCallback
 from raylite.protocol import limits
 from raylite.protocol.errors import Corrupt
 from raylite.runtime.platform import threads
 from raylite.runtime.platform.executor import DaemonThreadPoolExecutor
+from raylite.runtime.platform.tasks import SpawnTaskCallback
 
 _wal_chunk_read_executor = DaemonThreadPoolExecutor(2, "chunks")
 """The threads that read chunks from the WAL for replication.

@@ -59,7 +59,6 @@ from raylite.actors.registry.repair.reconciler import FollowerReconciler
 from raylite.actors.registry.supervision.liveness import FailureDetector
 from raylite.actors.registry.supervision.node_watch import NodeWatch
 from raylite.actors.registry.usage.collector import UsageCollector
-from raylite.actors.registry.work_queue import Job, WorkQueue
 from raylite.actors.service.metrics import MetricSample
 from raylite.policies.backoff import Backoff
 from raylite.policies.failover import NodeState, PrimaryReport
@@ -119,6 +118,7 @@ from raylite.protocol.system import (
 )
 from raylite.protocol.tokens import Token, TokenChanges, TokenCursor
 from raylite.runtime.platform.machine import boottime, token_hex, wall_us
+from raylite.runtime.platform.work_queue import Job, WorkQueue
 from raylite.runtime.ports.cluster import ActorEnvironment, Cluster
 from raylite.runtime.stream.handshake import Endpoint
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Awaitable, Callable, Collection, Coroutine
+from collections.abc import Awaitable, Collection, Coroutine
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
@@ -44,8 +44,6 @@ from raylite.runtime.stream.handshake import (
 from raylite.runtime.stream.server import Server, connect, reject_all_requests, simulated_region_delay
 from raylite.runtime.stream.socket_pool import MultiplexedSocketPool
 
-SpawnTaskCallback = Callable[[Coroutine[object, object, None]], object]
-"""Starts a background task of an actor. If the task fails, the actor crashes."""
 _LOOP_ITERATIONS_TO_SEND_REJECTIONS: Final = 2
 """Event loop iterations that `ActorService.stop` waits, so that rejected requests' errors reach their connections."""
 

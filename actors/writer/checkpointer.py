@@ -8,7 +8,6 @@ from functools import partial
 from typing import NamedTuple
 
 from raylite.actors.core.leader import Leader
-from raylite.actors.service.service import SpawnTaskCallback
 from raylite.actors.writer import result_expiry
 from raylite.actors.writer.file import PrimaryDatabaseFile
 from raylite.actors.writer.writer import Writer, WriterState
@@ -16,6 +15,7 @@ from raylite.protocol import limits
 from raylite.protocol.bookmark import Bookmark
 from raylite.protocol.errors import Overloaded, StorageFull, Unreachable
 from raylite.runtime.platform.machine import boottime
+from raylite.runtime.platform.tasks import SpawnTaskCallback
 
 
 class OldDataDue(NamedTuple):

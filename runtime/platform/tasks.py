@@ -1,8 +1,12 @@
-"""Stops asyncio tasks."""
+"""Helpers for asyncio tasks."""
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable, Coroutine
+
+SpawnTaskCallback = Callable[[Coroutine[object, object, None]], object]
+"""Starts a background task of an actor. If the task fails, the actor crashes."""
 
 
 async def cancel_and_wait(*tasks: asyncio.Task[object]) -> None:

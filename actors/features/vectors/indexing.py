@@ -8,7 +8,6 @@ from typing import Final
 
 from raylite.actors.features.vectors.extension import VectorExtension
 from raylite.actors.features.vectors.functions import IndexerStatus, indexer_status_by_path
-from raylite.actors.service.service import SpawnTaskCallback
 from raylite.actors.writer.file import JobResult, PrimaryDatabaseFile
 from raylite.actors.writer.jobs import InternalWriteJob, InternalWriteJobRunner
 from raylite.policies.backoff import Backoff
@@ -16,6 +15,7 @@ from raylite.protocol import limits
 from raylite.protocol.database_limits import describe_exceeded_limit
 from raylite.protocol.errors import Error
 from raylite.runtime.platform import machine
+from raylite.runtime.platform.tasks import SpawnTaskCallback
 
 _INDEX_STEP_RETRY_BACKOFF: Final = Backoff(0.05, 60.0)
 _MAX_INDEX_STEP_ATTEMPTS: Final = 14

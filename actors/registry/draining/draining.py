@@ -19,7 +19,6 @@ from raylite.actors.registry.draining.evacuation import NodeEvacuator
 from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
 from raylite.actors.registry.repair.audit import FollowerLogAudit, member_follower_names
 from raylite.actors.registry.repair.reconciler import FollowerReconciler
-from raylite.actors.registry.work_queue import Job, WorkQueue
 from raylite.policies.placement.draining import (
     has_usable_node_after_drain,
     is_expected_to_return,
@@ -38,6 +37,7 @@ from raylite.protocol.system import (
 )
 from raylite.runtime.platform import log
 from raylite.runtime.platform.machine import boottime
+from raylite.runtime.platform.work_queue import Job, WorkQueue
 from raylite.runtime.ports.cluster import Cluster
 
 _NO_OTHER_NODE_MESSAGE = "there is no other node that raylite may use"

@@ -18,7 +18,6 @@ from raylite.actors.registry.placement.moves import PRIMARY_DRAIN_TIMEOUT_SECOND
 from raylite.actors.registry.placement.placer import Placer
 from raylite.actors.registry.placement.reconciler import DatabaseActorReconciler
 from raylite.actors.registry.placement.route_publisher import RoutePublisher
-from raylite.actors.registry.work_queue import WorkQueue
 from raylite.policies.backoff import Backoff
 from raylite.policies.failover import Urgency
 from raylite.policies.placement.actors import Wish
@@ -34,6 +33,7 @@ from raylite.protocol.system import (
     primary_actor_name,
 )
 from raylite.runtime.platform import log
+from raylite.runtime.platform.work_queue import WorkQueue
 from raylite.runtime.ports.cluster import Cluster
 from raylite.runtime.ports.rpc import actor_display_name
 

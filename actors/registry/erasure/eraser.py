@@ -15,7 +15,6 @@ from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
 from raylite.actors.registry.lifecycle.deletion import DatabaseDeleter
 from raylite.actors.registry.lifecycle.removal import ColdStorageRemover, SendDropRequest
 from raylite.actors.registry.repair.audit import member_follower_names
-from raylite.actors.registry.work_queue import WorkQueue
 from raylite.policies.backoff import Backoff
 from raylite.protocol import limits
 from raylite.protocol.catalogue import DatabaseEntry
@@ -25,6 +24,7 @@ from raylite.protocol.features.erasure import Erasure
 from raylite.protocol.replication import messages as m
 from raylite.protocol.system import Settings
 from raylite.runtime.platform.machine import boottime
+from raylite.runtime.platform.work_queue import WorkQueue
 
 _MAX_CONCURRENT_PLACES: Final = 32
 _STEPS_PER_BATCH: Final = 16

@@ -16,7 +16,6 @@ from raylite.actors.registry.placement.moves import DatabaseMover, in_batches
 from raylite.actors.registry.placement.reconciler import DatabaseActorReconciler
 from raylite.actors.registry.placement.route_publisher import RoutePublisher
 from raylite.actors.registry.placement.supervisor import Supervision
-from raylite.actors.registry.work_queue import WorkQueue
 from raylite.policies.backoff import Backoff
 from raylite.policies.failover import (
     PROCESS_FAULTS,
@@ -36,6 +35,7 @@ from raylite.protocol.lru import BoundedStringKeyCache
 from raylite.protocol.system import database_of_actor, primary_actor_name
 from raylite.runtime.platform import log
 from raylite.runtime.platform.machine import boottime
+from raylite.runtime.platform.work_queue import WorkQueue
 
 _CHECK_SECONDS: Final = 0.5
 _MAX_CONCURRENT_FAILOVERS: Final = 256

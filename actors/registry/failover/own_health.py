@@ -12,7 +12,6 @@ from raylite.actors.host.host import Host
 from raylite.actors.primary.warm_file import check_readiness
 from raylite.actors.registry.catalogue.primary import CataloguePrimary
 from raylite.actors.registry.placement.locations import ActorLocations
-from raylite.actors.registry.work_queue import WorkQueue
 from raylite.actors.storage.disk_probe import DiskProbe
 from raylite.policies.backoff import Backoff
 from raylite.policies.failover import POLL_SECONDS, Candidate, NodeReport, PrimaryReport, decide_failover
@@ -21,6 +20,7 @@ from raylite.protocol.health import Readiness, Trouble
 from raylite.protocol.system import REGISTRY_ACTOR_NAME, PrimaryConfig
 from raylite.runtime.platform import log, machine
 from raylite.runtime.platform.machine import boottime
+from raylite.runtime.platform.work_queue import WorkQueue
 from raylite.runtime.ports.cluster import Cluster
 
 _STANDBY_FIRST_SECONDS: Final = 3.0

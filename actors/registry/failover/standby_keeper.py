@@ -12,7 +12,6 @@ from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
 from raylite.actors.registry.placement.locations import ActorLocations
 from raylite.actors.registry.supervision import restarts
 from raylite.actors.registry.supervision.liveness import FailureDetector
-from raylite.actors.registry.work_queue import WorkQueue
 from raylite.actors.service.service import ActorService
 from raylite.policies.placement.actors import control_wish, is_misplaced, rank_nodes
 from raylite.protocol import limits
@@ -23,6 +22,7 @@ from raylite.protocol.rebuilt import RecoveryPoint
 from raylite.protocol.standby import ClusterView
 from raylite.protocol.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME, STANDBY_ACTOR_NAME
 from raylite.runtime.platform.machine import boottime
+from raylite.runtime.platform.work_queue import WorkQueue
 from raylite.runtime.ports.cluster import ActorProcessState, Cluster
 from raylite.runtime.ports.rpc import is_actor_not_running_error
 

@@ -16,13 +16,13 @@ from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.catalogue.catalogue import Catalogue
 from raylite.actors.registry.catalogue.expiry import ExpirySchedule
 from raylite.actors.registry.lifecycle.hibernation import MIN_IDLE_SECONDS_BEFORE_EVICTION
-from raylite.actors.registry.work_queue import WorkQueue
 from raylite.protocol import limits
 from raylite.protocol.catalogue import DatabaseEntry
 from raylite.protocol.errors import DatabaseNotFound, Error, Unavailable, Unreachable
 from raylite.protocol.jurisdictions import id_suffix_of
 from raylite.protocol.system import Settings
 from raylite.runtime.platform.machine import boottime
+from raylite.runtime.platform.work_queue import WorkQueue
 
 MAX_CONCURRENT_EXPIRIES: Final = 4
 """Maximum number of hibernating databases that are inspected or awake for a sweep at a time."""

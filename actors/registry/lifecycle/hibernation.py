@@ -11,7 +11,7 @@ from typing import Final
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
 from raylite.actors.registry.placement.reconciler import DatabaseActorReconciler, has_always_on_replicas
-from raylite.actors.service.service import ActorService, SpawnTaskCallback
+from raylite.actors.service.service import ActorService
 from raylite.policies.placement.hosts import guest_count_to_evict
 from raylite.protocol import limits
 from raylite.protocol.catalogue import DatabaseEntry, DatabaseState
@@ -20,6 +20,7 @@ from raylite.protocol.hosting import ProcessReport
 from raylite.protocol.quorum import Members
 from raylite.protocol.system import Settings, database_of_actor, primary_actor_name
 from raylite.runtime.platform.machine import boottime
+from raylite.runtime.platform.tasks import SpawnTaskCallback
 from raylite.runtime.ports.cluster import Cluster
 
 MIN_IDLE_SECONDS_BEFORE_EVICTION: Final = 0.25

@@ -18,7 +18,6 @@ from raylite.actors.registry.lifecycle.waking import DatabaseWaker
 from raylite.actors.registry.placement.hosts import Destination, HostPool
 from raylite.actors.registry.placement.locations import ActorLocations
 from raylite.actors.registry.placement.moves import DatabaseMover
-from raylite.actors.registry.work_queue import WorkQueue
 from raylite.policies.backoff import Backoff
 from raylite.policies.failover import Urgency
 from raylite.policies.placement.actors import Wish
@@ -27,6 +26,7 @@ from raylite.protocol import limits
 from raylite.protocol.catalogue import DatabaseEntry
 from raylite.protocol.errors import DatabaseNotFound, Unreachable
 from raylite.protocol.system import primary_actor_name
+from raylite.runtime.platform.work_queue import WorkQueue
 from raylite.runtime.ports.cluster import Cluster
 
 _RETRY_BACKOFF: Final = Backoff(1.0, 15.0)

@@ -14,7 +14,6 @@ from raylite.actors.cold.fork import fork
 from raylite.actors.cold.retention import advance_lagging_retention_clock, delete_archive, find_orphaned_forks
 from raylite.actors.cold.store import Store
 from raylite.actors.registry.catalogue.catalogue import Catalogue, DeletedDatabase, Tombstone
-from raylite.actors.registry.work_queue import WorkQueue
 from raylite.protocol.catalogue import Fork
 from raylite.protocol.errors import Error, NotAllowed, Unavailable
 from raylite.protocol.jurisdictions import Jurisdiction, id_suffix_of
@@ -29,6 +28,7 @@ from raylite.protocol.limits import (
 from raylite.protocol.replication import messages as m
 from raylite.protocol.system import Settings
 from raylite.runtime.platform.machine import boottime
+from raylite.runtime.platform.work_queue import WorkQueue
 
 SendDropRequest = Callable[[str, m.DeleteDatabaseLogRequest], Awaitable[object]]
 

@@ -7,10 +7,10 @@ from typing import Final
 
 from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
 from raylite.actors.registry.placement.reconciler import DatabaseActorReconciler, has_always_on_replicas
-from raylite.actors.service.service import SpawnTaskCallback
 from raylite.protocol import limits
 from raylite.protocol.catalogue import DatabaseEntry
 from raylite.protocol.errors import Error, Overloaded, Unreachable
+from raylite.runtime.platform.tasks import SpawnTaskCallback
 
 _DATABASE_WAKE_TIMEOUT_SECONDS: Final = 0.8 * limits.ACTOR_CALL_TIMEOUT_SECONDS
 """Time that a request waits for a database to wake.

@@ -15,7 +15,6 @@ from raylite.actors.registry.placement.host_supervisor import HostSupervisor
 from raylite.actors.registry.placement.hosts import Destination, HostPool
 from raylite.actors.registry.placement.moves import DatabaseMover
 from raylite.actors.registry.placement.supervisor import Supervision
-from raylite.actors.registry.work_queue import WorkQueue
 from raylite.policies.backoff import Backoff
 from raylite.policies.failover import Urgency
 from raylite.policies.placement import promotion
@@ -28,6 +27,7 @@ from raylite.protocol.hosting import PlacementMode, ProcessReport
 from raylite.protocol.system import database_of_actor, primary_actor_name
 from raylite.runtime.platform import log
 from raylite.runtime.platform.machine import boottime
+from raylite.runtime.platform.work_queue import WorkQueue
 
 _MOVE_RETRY_SECONDS: Final = 15.0
 """Longest time before a failed move of a database is tried again. Each attempt pauses the database's queries."""

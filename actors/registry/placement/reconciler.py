@@ -25,7 +25,6 @@ from raylite.actors.registry.placement.route_publisher import RoutePublisher
 from raylite.actors.registry.placement.start_queue import CONCURRENT_STARTS_PER_NODE, ActorStartQueue
 from raylite.actors.registry.placement.supervisor import Supervision, Supervisor
 from raylite.actors.registry.supervision.liveness import ActorFailure
-from raylite.actors.registry.work_queue import WorkQueue
 from raylite.actors.service.service import ActorService
 from raylite.policies.backoff import Backoff
 from raylite.policies.placement import hosts as host_placement
@@ -41,6 +40,7 @@ from raylite.protocol.hosting import PlacementMode
 from raylite.protocol.rebuilt import UNREAD_RECOVERY_POINT
 from raylite.protocol.system import PrimaryConfig, database_of_actor, primary_actor_name, replica_actor_name
 from raylite.runtime.platform import log
+from raylite.runtime.platform.work_queue import WorkQueue
 from raylite.runtime.ports.cluster import Cluster
 
 _RECONCILE_RETRY_BACKOFF: Final = Backoff(0.2, 2 * limits.REGISTRY_MAINTENANCE_INTERVAL_SECONDS)

@@ -10,10 +10,11 @@ import contextlib
 from collections.abc import Callable
 from typing import Final
 
-from raylite.actors.service.service import ActorService, SpawnTaskCallback
+from raylite.actors.service.service import ActorService
 from raylite.protocol import limits
 from raylite.protocol.errors import Error
 from raylite.protocol.system import database_of_actor, primary_actor_name
+from raylite.runtime.platform.tasks import SpawnTaskCallback
 from raylite.runtime.ports.cluster import Cluster
 
 CONCURRENT_STARTS_PER_NODE: Final = 2

@@ -14,7 +14,6 @@ from typing import Final
 from raylite.actors.registry.placement.locations import ActorLocations
 from raylite.actors.registry.supervision import restarts
 from raylite.actors.registry.supervision.liveness import ActorFailure, FailureDetector
-from raylite.actors.registry.work_queue import WorkQueue
 from raylite.actors.service.service import ActorService
 from raylite.policies.backoff import Backoff
 from raylite.policies.failover import CRASH_LOOP_RESTARTS, NodeState, judge_process
@@ -24,6 +23,7 @@ from raylite.protocol.health import Fault, Trouble
 from raylite.protocol.hosting import ProcessReport
 from raylite.protocol.restarts import RestartCause
 from raylite.runtime.platform.machine import boottime
+from raylite.runtime.platform.work_queue import WorkQueue
 from raylite.runtime.ports.cluster import Cluster
 
 REPORT_LONG_POLL_SECONDS: Final = 1.0

@@ -11,11 +11,11 @@ from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
 from raylite.actors.registry.followers.bootstrap import LogBootstrapper
 from raylite.actors.registry.followers.vacancies import Vacancies
 from raylite.actors.registry.repair.audit import member_follower_names
-from raylite.actors.registry.work_queue import WorkQueue
 from raylite.policies.backoff import Backoff
 from raylite.protocol import limits
 from raylite.protocol.catalogue import DatabaseEntry
 from raylite.protocol.system import primary_actor_name
+from raylite.runtime.platform.work_queue import WorkQueue
 from raylite.runtime.ports.cluster import Cluster
 
 _MAX_CONCURRENT_LOG_BOOTSTRAPS: Final = 8

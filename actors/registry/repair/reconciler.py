@@ -22,7 +22,6 @@ from raylite.actors.registry.lifecycle.hibernation import MIN_IDLE_SECONDS_BEFOR
 from raylite.actors.registry.lifecycle.waking import DatabaseWaker
 from raylite.actors.registry.repair.audit import FollowerLogAudit
 from raylite.actors.registry.repair.requests import RepairRequest, RepairRequests
-from raylite.actors.registry.work_queue import Job, WorkQueue
 from raylite.actors.service.service import ActorService
 from raylite.policies.backoff import Backoff
 from raylite.policies.placement.followers import (
@@ -46,6 +45,7 @@ from raylite.protocol.system import (
 )
 from raylite.runtime.platform import machine
 from raylite.runtime.platform.machine import boottime
+from raylite.runtime.platform.work_queue import Job, WorkQueue
 from raylite.runtime.ports.cluster import Cluster
 
 _DATABASES_PER_CATALOGUE_READ: Final = 256

@@ -13,12 +13,12 @@ from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
 from raylite.actors.registry.usage import store
 from raylite.actors.registry.usage.queries import build_statement
 from raylite.actors.registry.usage.sizes import list_sizes
-from raylite.actors.registry.work_queue import WorkQueue
 from raylite.protocol import limits
 from raylite.protocol.errors import Error, Overloaded
 from raylite.protocol.features.usage import HOUR_SECONDS, ReportId, UsageQuery, UsageRows, is_statement_label
 from raylite.protocol.lru import BoundedStringKeyCache
 from raylite.protocol.operations import ListSizes, SizePage
+from raylite.runtime.platform.work_queue import WorkQueue
 from raylite.runtime.ports.actors import UsageReporter
 from raylite.runtime.ports.cluster import Cluster
 

@@ -19,7 +19,6 @@ from raylite.actors.registry.placement.reconciler import DatabaseActorReconciler
 from raylite.actors.registry.supervision import liveness
 from raylite.actors.registry.supervision.node_watch import NodeWatch
 from raylite.actors.registry.supervision.registry_failure import detect_registry_failure
-from raylite.actors.registry.work_queue import WorkQueue
 from raylite.policies.failover import NodeReport
 from raylite.protocol import limits
 from raylite.protocol.bookmark import empty_log_bookmark
@@ -32,6 +31,7 @@ from raylite.protocol.quorum import Member, Members
 from raylite.protocol.regions import Regions
 from raylite.protocol.replication import messages as m
 from raylite.protocol.system import FollowerLocation, Node, Settings
+from raylite.runtime.platform.work_queue import WorkQueue
 from raylite.runtime.ports.cluster import ActorProcessState
 
 MEMBERS = Members(tuple(Member(f"follower:{number}", "x") for number in range(5)))

@@ -1,4 +1,4 @@
-"""The registry's background work: one task for each name, with a limit, retries, and the last error in the status."""
+"""An actor's background work: periodic jobs and lanes of named work, with retries and the last error in the status."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from collections.abc import Awaitable, Callable
 from itertools import islice
 from typing import Final
 
-from raylite.actors.service.service import SpawnTaskCallback
 from raylite.policies.backoff import Backoff
 from raylite.protocol.errors import Error
 from raylite.runtime.platform import machine
+from raylite.runtime.platform.tasks import SpawnTaskCallback
 
 _MAX_LISTED_PROBLEMS: Final = 10
 _FIRST_JOB_RETRY_SECONDS: Final = 3.0
@@ -68,7 +68,7 @@ class Lane:
 
 
 class Job:
-    """Work that is repeated for as long as the registry runs.
+    """Work that is repeated for as long as the actor runs.
 
     Attributes:
         error: Why the last run failed, or "". A single failure is not reported, because a retry often succeeds.
@@ -113,7 +113,7 @@ class Job:
 
 
 class WorkQueue:
-    """Creates the lanes and jobs, and reports their errors. `spawn` starts a background task of the registry."""
+    """Creates the lanes and jobs, and reports their errors. `spawn` starts a background task of the actor."""
 
     def __init__(self, spawn: SpawnTaskCallback) -> None:
         self.spawn = spawn

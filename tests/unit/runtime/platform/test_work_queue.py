@@ -1,8 +1,8 @@
 import asyncio
 
-from raylite.actors.registry.work_queue import WorkQueue
 from raylite.policies.backoff import Backoff
 from raylite.protocol.errors import Unreachable
+from raylite.runtime.platform.work_queue import WorkQueue
 
 
 async def settle():
