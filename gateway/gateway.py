@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
 from collections.abc import Callable, Sequence
 
@@ -33,6 +32,7 @@ from raylite.protocol.system import Node, Settings
 from raylite.runtime.platform import log
 from raylite.runtime.platform.paths import node_data_directory
 from raylite.runtime.platform.retry import retry
+from raylite.runtime.platform.tasks import wait_for_event
 from raylite.runtime.ports.rpc import outcome_unknown_if_unreachable
 
 
@@ -65,9 +65,7 @@ class Gateway:
                 f"a second gateway with different settings on port {listen.port} of the same node",
                 f"Use another port, or stop the running gateway with `raylite serve --stop --port {listen.port}`.",
             )
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(listen.start_seconds / 2):
-                await self._listen_attempted.wait()
+        await wait_for_event(self._listen_attempted, listen.start_seconds / 2)
         if self._listen_error:
             raise Unreachable(self.name, self._listen_error, LISTEN_FAILURE_ADVICE)
         if not self._listen_attempted.is_set():

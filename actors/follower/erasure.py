@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -12,6 +11,7 @@ from raylite.actors.follower.scrubbing import JournalScrubber
 from raylite.actors.storage.node_files import list_discarded_journals
 from raylite.runtime.platform import threads
 from raylite.runtime.platform.machine import describe_exception
+from raylite.runtime.platform.tasks import wait_for_event
 
 JOURNAL_EXPIRY_SECONDS = 3600.0
 """Interval at which a follower replaces its newest journal file, and overwrites the entries of deleted databases."""
@@ -44,9 +44,7 @@ class JournalEraser:
         if database not in self._erased:
             attempt = self._requests.setdefault(database, asyncio.Event())
             self._has_requests.set()
-            with suppress(TimeoutError):
-                async with asyncio.timeout(_ERASURE_WAIT_SECONDS):
-                    await attempt.wait()
+            await wait_for_event(attempt, _ERASURE_WAIT_SECONDS)
         return database in self._erased
 
     async def serve_requests(self) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from itertools import islice
@@ -37,6 +36,7 @@ from raylite.protocol.status import ActorStatus, QueryInFlight
 from raylite.protocol.system import PrimaryConfig, Settings
 from raylite.runtime.platform import machine, threads
 from raylite.runtime.platform.machine import boottime
+from raylite.runtime.platform.tasks import wait_for_event
 from raylite.runtime.ports.cluster import ActorEnvironment
 from raylite.runtime.stream.group import LocalActorConnectionContext
 
@@ -125,9 +125,7 @@ class Host(ActorService):
 
     async def report(self, seconds: float, kept: Collection[str] = ()) -> ProcessReport:
         """Return early if the host needs its assignments, or cannot stop a guest. See `ActorService.report`."""
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(seconds):
-                await self._report_due.wait()
+        await wait_for_event(self._report_due, seconds)
         self._report_due.clear()
         guest_supervisor = self.guest_supervisor
         kept = frozenset(kept)

@@ -21,6 +21,7 @@ from raylite.protocol.errors import Error
 from raylite.protocol.quorum import Member, is_quorum
 from raylite.protocol.replication import messages as m
 from raylite.protocol.system import PrimaryConfig
+from raylite.runtime.platform.tasks import wait_for_event
 
 UPLOAD_CHECK_SECONDS: Final = 30.0
 """Interval at which a host with unopened primaries asks for uncompacted logs. A replaced primary can still write."""
@@ -89,9 +90,7 @@ class UploadCheck:
     async def run(self) -> None:
         """Check after each assignment and periodically, until cancelled. Without cold storage, nothing is compacted."""
         while self._host.settings.cold:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(UPLOAD_CHECK_SECONDS if self._unopened else None):
-                    await self._is_due.wait()
+            await wait_for_event(self._is_due, UPLOAD_CHECK_SECONDS if self._unopened else None)
             await asyncio.sleep(_MIN_UPLOAD_CHECK_SECONDS)
             self._is_due.clear()
             by_follower: dict[str, dict[str, HostedActor]] = {}

@@ -36,6 +36,7 @@ from raylite.protocol.errors import Corrupt, Error, NotAllowed, StorageFull
 from raylite.protocol.system import Settings
 from raylite.runtime.platform import machine, threads
 from raylite.runtime.platform.machine import boottime, wall_seconds
+from raylite.runtime.platform.tasks import wait_for_event
 
 _RETENTION_PASS_TIME_FILE_NAME: Final = "swept"
 """The file in the primary's directory that holds the Unix time of the last retention pass."""
@@ -266,9 +267,7 @@ class ArchiveMaintenance:
             if seconds <= 0:
                 return
             self._is_waiting.set()
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(max(seconds, 1e-6)):
-                    await self._schedule_changed.wait()
+            await wait_for_event(self._schedule_changed, max(seconds, 1e-6))
 
     async def _read_state_and_maintain_archive(
         self, scrub: ScrubAndUpload | None, *, runs_retention: bool

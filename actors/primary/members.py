@@ -22,6 +22,7 @@ from raylite.protocol.errors import Error, NotAllowed, NotPrimary, Unreachable
 from raylite.protocol.quorum import Member, Members
 from raylite.protocol.replication import messages as m
 from raylite.runtime.platform.machine import boottime
+from raylite.runtime.platform.tasks import wait_for_event
 from raylite.runtime.ports.actors import RegistryMethodsForActors
 from raylite.runtime.stream.codec import WireMessage
 
@@ -52,9 +53,7 @@ class _MembershipReviewTimer:
     async def wait_for_next_review(self) -> None:
         if self._reviews_only_on_request:
             await self.review_requested_event.wait()
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(limits.FOLLOWER_REJOIN_DELAY_SECONDS / 4):
-                await self._urgent.wait()
+        await wait_for_event(self._urgent, limits.FOLLOWER_REJOIN_DELAY_SECONDS / 4)
         self._urgent.clear()
         self.review_requested_event.clear()
 

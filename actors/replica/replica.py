@@ -59,6 +59,7 @@ from raylite.protocol.system import ReplicaConfig, Settings, primary_actor_name,
 from raylite.runtime.platform import operations, threads
 from raylite.runtime.platform.machine import boottime, wall_seconds
 from raylite.runtime.platform.shutdown import RunOnceShutdown
+from raylite.runtime.platform.tasks import wait_for_event
 from raylite.runtime.ports.cluster import ActorEnvironment
 from raylite.runtime.stream.codec import WireMessage
 from raylite.runtime.stream.connection import Connection
@@ -114,9 +115,7 @@ class Replica(ActorService):
         A host actor uses this to pace the starts of its replicas. A dedicated replica returns at once.
         """
         if self.runs_in_host_actor:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(limits.ACTOR_START_TIMEOUT_SECONDS):
-                    await self._open_finished.wait()
+            await wait_for_event(self._open_finished, limits.ACTOR_START_TIMEOUT_SECONDS)
 
     async def _open_database_and_subscribe(self) -> None:
         config = self.config

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections import OrderedDict
 from collections.abc import Iterable
 from typing import Final
@@ -11,6 +10,7 @@ from typing import Final
 from raylite.protocol import limits
 from raylite.protocol.routes import MAX_CACHED_ROUTES_PER_CLIENT
 from raylite.runtime.platform.machine import token_hex
+from raylite.runtime.platform.tasks import wait_for_event
 
 MAX_ROUTE_SUBSCRIPTIONS: Final = 10_000
 """The number of clients that the routing actor tracks at most. A client that was dropped subscribes again."""
@@ -49,9 +49,7 @@ class ClientRouteSubscription:
         """
         if acknowledged != self.last_response_version:
             return
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(limits.ROUTE_LONG_POLL_SECONDS):
-                await self.has_changes_event.wait()
+        await wait_for_event(self.has_changes_event, limits.ROUTE_LONG_POLL_SECONDS)
 
     def take_changed_databases(self, acknowledged: int) -> list[str]:
         """Advance the response version, and return the names of the databases whose routes the response must carry.

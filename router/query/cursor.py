@@ -19,6 +19,7 @@ from raylite.protocol.errors import CursorLost, Error, LimitExceeded, OutcomeUnk
 from raylite.protocol.query import error_from_failure
 from raylite.router.query.request import CLIENT_SHUTDOWN_MESSAGE
 from raylite.router.query.router import Router
+from raylite.runtime.platform.tasks import wait_for_event
 
 _RENEWALS_PER_CURSOR_LEASE_PERIOD: Final = 4
 _running_fetch_and_close_tasks: Final[set[asyncio.Task[None]]] = set()
@@ -164,11 +165,7 @@ class CursorBatchFetcher:
     async def _renew_lease_until_batch_taken(self) -> None:
         interval = limits.CURSOR_LEASE_SECONDS / _RENEWALS_PER_CURSOR_LEASE_PERIOD
         idle = 0.0
-        while True:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(interval):
-                    await self._taken.wait()
-                return
+        while not await wait_for_event(self._taken, interval):
             idle = 0.0 if self.was_read_since_lease_renewal else idle + interval
             self.was_read_since_lease_renewal = False
             if idle >= limits.CURSOR_IDLE_SECONDS:

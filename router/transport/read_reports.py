@@ -8,6 +8,7 @@ import contextlib
 from raylite.protocol import limits
 from raylite.protocol.errors import Error
 from raylite.protocol.read_counts import MIN_REPORT_INTERVAL_SECONDS
+from raylite.runtime.platform.tasks import wait_for_event
 from raylite.runtime.ports.client import ReplicaFileReader
 from raylite.runtime.ports.rpc import ActorMethodCaller
 
@@ -49,9 +50,7 @@ class InProcessReadReporter:
     async def _report_read_counts_until_idle(self, reader: ReplicaFileReader) -> None:
         try:
             while not self._closing_event.is_set():
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(MIN_REPORT_INTERVAL_SECONDS):
-                        await self._closing_event.wait()
+                await wait_for_event(self._closing_event, MIN_REPORT_INTERVAL_SECONDS)
                 if not await self._send_read_counts(reader):
                     return
         finally:

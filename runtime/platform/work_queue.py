@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Awaitable, Callable
 from itertools import islice
 from typing import Final
@@ -11,7 +10,7 @@ from typing import Final
 from raylite.policies.backoff import Backoff
 from raylite.protocol.errors import Error
 from raylite.runtime.platform import machine
-from raylite.runtime.platform.tasks import SpawnTaskCallback
+from raylite.runtime.platform.tasks import SpawnTaskCallback, wait_for_event
 
 _MAX_LISTED_PROBLEMS: Final = 10
 _FIRST_JOB_RETRY_SECONDS: Final = 3.0
@@ -87,7 +86,7 @@ class Job:
     async def run(self, delay_seconds: float) -> None:
         """Repeat the work until cancelled."""
         if delay_seconds:
-            await self._pause(delay_seconds)
+            await wait_for_event(self._is_due, delay_seconds)
         retry_seconds = 0.0
         while True:
             self._is_due.clear()
@@ -101,15 +100,10 @@ class Job:
             else:
                 self.error, retry_seconds = "", 0.0
                 pause = self._seconds_after(None)
-            await self._pause(pause)
+            await wait_for_event(self._is_due, pause)
 
     def _seconds_after(self, error: Error | None) -> float:
         return self._seconds(error) if callable(self._seconds) else self._seconds
-
-    async def _pause(self, seconds: float) -> None:
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(seconds):
-                await self._is_due.wait()
 
 
 class WorkQueue:

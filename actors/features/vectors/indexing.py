@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from typing import Final
 
 from raylite.actors.features.vectors.extension import VectorExtension
@@ -15,7 +14,7 @@ from raylite.protocol import limits
 from raylite.protocol.database_limits import describe_exceeded_limit
 from raylite.protocol.errors import Error
 from raylite.runtime.platform import machine
-from raylite.runtime.platform.tasks import SpawnTaskCallback
+from raylite.runtime.platform.tasks import SpawnTaskCallback, wait_for_event
 
 _INDEX_STEP_RETRY_BACKOFF: Final = Backoff(0.05, 60.0)
 _MAX_INDEX_STEP_ATTEMPTS: Final = 14
@@ -91,9 +90,7 @@ class VectorIndexScheduler:
                     seconds = _INDEX_STEP_RETRY_BACKOFF.delay_seconds(
                         failures, machine.current_machine.random()
                     )
-                    with contextlib.suppress(TimeoutError):
-                        async with asyncio.timeout(seconds):
-                            await self._restart_event.wait()
+                    await wait_for_event(self._restart_event, seconds)
                 failures = 0 if error is None or self._restart_event.is_set() else failures + 1
         finally:
             self._is_running = False
