@@ -9,7 +9,6 @@ import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Iterable
 from functools import partial
-from itertools import count
 from typing import Final, NamedTuple, TypeVar
 
 from raylite.client import api
@@ -30,7 +29,7 @@ from raylite.protocol.errors import (
 from raylite.protocol.patterns import is_glob_pattern as is_glob_pattern  # noqa: PLC0414
 from raylite.router.background import background
 from raylite.router.remote.address import beside, database_name
-from raylite.runtime.platform import machine
+from raylite.runtime.platform.retry import retry
 
 _DatabaseT = TypeVar("_DatabaseT")
 _ResultT = TypeVar("_ResultT")
@@ -175,19 +174,10 @@ async def map_databases_concurrently(
 
 async def with_retries(attempt: Callable[[], Awaitable[_ResultT]]) -> _ResultT:
     """Run an idempotent operation, and retry it with backoff after a transient error or an unknown outcome."""
-    loop = asyncio.get_running_loop()
-    deadline = loop.time() + RETRY_DEADLINE_SECONDS
-    for failures in count():
-        try:
-            return await attempt()
-        except (StorageFull, Unauthorized):  # these need an operator
-            raise
-        except (Unavailable, OutcomeUnknown):
-            seconds = RETRY_BACKOFF.delay_seconds(failures, machine.current_machine.random())
-            if loop.time() + seconds > deadline:
-                raise
-        await asyncio.sleep(seconds)
-    raise AssertionError("unreachable: the deadline ends the loop")
+    seconds = RETRY_DEADLINE_SECONDS
+    # The first two need an operator.
+    patience = {StorageFull: 0.0, Unauthorized: 0.0, Unavailable: seconds, OutcomeUnknown: seconds}
+    return await retry(attempt, patience, RETRY_BACKOFF)
 
 
 def iterate_async_generator_blocking(results: AsyncGenerator[_ResultT]) -> Generator[_ResultT]:

@@ -9,6 +9,7 @@ import asyncio
 import os
 from collections.abc import Awaitable
 from contextlib import closing, suppress
+from math import inf
 
 from raylite.actors.cold.catch_up import open_archive
 from raylite.actors.cold.prefetch import prefetch
@@ -46,6 +47,7 @@ from raylite.protocol.status import ActorStatus
 from raylite.protocol.system import Settings, primary_or_replica_directory
 from raylite.runtime.platform import log, progress, threads
 from raylite.runtime.platform.machine import boottime, describe_exception
+from raylite.runtime.platform.retry import retry
 from raylite.runtime.ports.cluster import ActorEnvironment
 from raylite.runtime.stream.codec import WireMessage
 from raylite.runtime.stream.connection import Connection, DeferredReply
@@ -220,10 +222,10 @@ class Follower(ActorService):
 
     async def _check_cold_storage_until_readable(self, database: str) -> None:
         """Let `status` report a node without access even if no primary asks for a compaction."""
-        while True:
-            await asyncio.sleep(_COLD_CHECK_PAUSE_SECONDS)
-            with suppress(Error):
-                return await self._check_cold_storage_readable(database)
+        await asyncio.sleep(_COLD_CHECK_PAUSE_SECONDS)
+        await retry(
+            lambda: self._check_cold_storage_readable(database), {Error: inf}, _COLD_CHECK_PAUSE_SECONDS
+        )
 
     async def _check_cold_storage_readable(self, database: str) -> None:
         """Raise if this node cannot read the database's cold storage, and record the problem for `status`."""

@@ -9,6 +9,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable
+from functools import partial
+from math import inf
 from pathlib import Path
 from typing import Final
 
@@ -21,7 +23,7 @@ from raylite.policies.backoff import Backoff
 from raylite.protocol import limits
 from raylite.protocol.bookmark import Bookmark
 from raylite.protocol.errors import Corrupt, Error
-from raylite.runtime.platform import machine
+from raylite.runtime.platform.retry import retry
 
 _DELAY_SECONDS: Final = 2.0
 """Time that the other databases of a failover have to open first."""
@@ -87,15 +89,11 @@ class AdoptionCheck:
                 if not self.problem_message:
                     self._store(_Record(str(position), await self._archive.digest_snapshot(snapshot)))
             self.holds_snapshot = False
-        failures = 0
-        while (record := self._record) is not None and not record.differs:
-            try:
-                async with pools.acquire_restore_check_slot():
-                    digest = await self._archive.digest_archived_state(Bookmark.parse(record.bookmark))
-            except (Error, OSError):  # the status already reports a failing disk or store
-                await asyncio.sleep(_RETRY_BACKOFF.delay_seconds(failures, machine.current_machine.random()))
-                failures += 1
-                continue
+        if (record := self._record) is not None and not record.differs:
+            # The status already reports a failing disk or store.
+            digest = await retry(
+                partial(self._digest_archived_state, record), {Error: inf, OSError: inf}, _RETRY_BACKOFF
+            )
             differs = digest not in ("", record.digest)
             self._store(msgspec.structs.replace(record, differs=True) if differs else None)
             if differs:
@@ -103,6 +101,10 @@ class AdoptionCheck:
                 self._discard_file(
                     Corrupt("the primary's database file", f"at bookmark {record.bookmark}", reason)
                 )
+
+    async def _digest_archived_state(self, record: _Record) -> str:
+        async with pools.acquire_restore_check_slot():
+            return await self._archive.digest_archived_state(Bookmark.parse(record.bookmark))
 
     def _store(self, record: _Record | None) -> None:
         self._record = record

@@ -36,6 +36,7 @@ from raylite.protocol.errors import Corrupt, Error, NotAllowed, StorageFull
 from raylite.protocol.system import Settings
 from raylite.runtime.platform import machine, threads
 from raylite.runtime.platform.machine import boottime, wall_seconds
+from raylite.runtime.platform.retry import back_off
 from raylite.runtime.platform.tasks import wait_for_event
 
 _RETENTION_PASS_TIME_FILE_NAME: Final = "swept"
@@ -220,7 +221,7 @@ class ArchiveMaintenance:
             except Error as error:
                 self.problem_message = describe_error_for_status(error)
                 self._on_sweep_ended(self.problem_message)
-                await asyncio.sleep(backoff.delay_seconds(failures, machine.current_machine.random()))
+                await back_off(backoff, failures)
                 failures += 1
                 self._schedule_archive_state_read(boottime())
                 continue

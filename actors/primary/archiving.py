@@ -55,8 +55,9 @@ from raylite.protocol.errors import BookmarkError, Corrupt, Error, NotAllowed, U
 from raylite.protocol.query import Query
 from raylite.protocol.status import TimeSpan, Verified
 from raylite.protocol.system import Settings
-from raylite.runtime.platform import machine, threads
+from raylite.runtime.platform import threads
 from raylite.runtime.platform.machine import boottime, wall_seconds, wall_us
+from raylite.runtime.platform.retry import back_off
 from raylite.runtime.platform.transfer_files import translate_temp_file_os_errors
 
 ResultT = TypeVar("ResultT")
@@ -342,7 +343,7 @@ class ArchiveManager:
                 failures = 0
                 self._maintenance.on_archive_repaired()
             except Error:  # the next upload fails too, and reports the reason
-                await asyncio.sleep(backoff.delay_seconds(failures, machine.current_machine.random()))
+                await back_off(backoff, failures)
                 failures += 1
             self._uploader.source_log_gap_event.clear()
 

@@ -7,6 +7,7 @@ import os
 from collections.abc import Awaitable, Collection, Coroutine
 from contextlib import suppress
 from functools import partial
+from math import inf
 from pathlib import Path
 
 import msgspec
@@ -58,6 +59,7 @@ from raylite.protocol.status import ActorStatus, DatabaseFileCheck
 from raylite.protocol.system import ReplicaConfig, Settings, primary_actor_name, replica_actor_name
 from raylite.runtime.platform import operations, threads
 from raylite.runtime.platform.machine import boottime, wall_seconds
+from raylite.runtime.platform.retry import retry
 from raylite.runtime.platform.shutdown import RunOnceShutdown
 from raylite.runtime.platform.tasks import wait_for_event
 from raylite.runtime.ports.cluster import ActorEnvironment
@@ -177,15 +179,11 @@ class Replica(ActorService):
         trust cold storage and return None, so that a partitioned region can still read.
         """
         request = m.ReadChunksRequest(self.config.database_id, "", position, 0)
+        ask = partial(self.request_over_new_connection, primary_actor_name(self.config.database), request)
         with suppress(TimeoutError):
             async with asyncio.timeout(limits.ARCHIVED_LOG_VALIDATION_WAIT_SECONDS):
-                while True:
-                    with suppress(Error):
-                        reply = await self.request_over_new_connection(
-                            primary_actor_name(self.config.database), request
-                        )
-                        return reply.log_base_position if isinstance(reply, m.PositionNotFound) else None
-                    await asyncio.sleep(limits.ACTOR_LOOKUP_RETRY_SECONDS)
+                reply = await retry(ask, {Error: inf}, limits.ACTOR_LOOKUP_RETRY_SECONDS)
+                return reply.log_base_position if isinstance(reply, m.PositionNotFound) else None
         return None
 
     # Requests

@@ -8,8 +8,8 @@ from collections.abc import Callable
 from raylite.actors.service.service import ActorService
 from raylite.policies.backoff import Backoff
 from raylite.protocol.errors import Error
-from raylite.runtime.platform import machine
 from raylite.runtime.platform.machine import boottime
+from raylite.runtime.platform.retry import back_off
 from raylite.runtime.stream.codec import WireMessage
 from raylite.runtime.stream.connection import Connection, ReplyCallback, RequestHandler
 
@@ -109,9 +109,7 @@ class ReconnectingActorLink:
                 await self._wait_for_connect_request()
 
     async def _pause_before_reconnect(self, failures: int) -> None:
-        await asyncio.sleep(
-            (self._backoff or RECONNECT_BACKOFF).delay_seconds(failures, machine.current_machine.random())
-        )
+        await back_off(self._backoff or RECONNECT_BACKOFF, failures)
         await self._wait_for_connect_request()
 
     async def _wait_for_connect_request(self) -> None:

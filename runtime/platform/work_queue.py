@@ -9,7 +9,7 @@ from typing import Final
 
 from raylite.policies.backoff import Backoff
 from raylite.protocol.errors import Error
-from raylite.runtime.platform import machine
+from raylite.runtime.platform.retry import back_off
 from raylite.runtime.platform.tasks import SpawnTaskCallback, wait_for_event
 
 _MAX_LISTED_PROBLEMS: Final = 10
@@ -61,7 +61,7 @@ class Lane:
                 self.errors[name], is_done = error.summary, False
             if not is_done:
                 self.pending[name] = True
-                await asyncio.sleep(self._backoff.delay_seconds(failures, machine.current_machine.random()))
+                await back_off(self._backoff, failures)
                 failures += 1
         del self.pending[name]
 

@@ -13,7 +13,7 @@ from raylite.protocol.errors import CursorLost, Error, Interrupted, NoQuorum, No
 from raylite.protocol.features.transfer import CloseTransferRequest, TransferReply, TransferRequest
 from raylite.protocol.query import Failure, Mode, Query, Statement, error_from_failure
 from raylite.router.query.router import Router
-from raylite.runtime.platform import machine
+from raylite.runtime.platform.retry import back_off
 from raylite.runtime.platform.stop import CancellationToken
 
 ResultT = TypeVar("ResultT")
@@ -77,9 +77,7 @@ async def run_transfer_with_restarts(
     for failures in range(_MAX_TRANSFER_RESTARTS):
         with contextlib.suppress(Unreachable, NotPrimary, NoQuorum, Interrupted, CursorLost):
             return await transfer()
-        await asyncio.sleep(
-            _TRANSFER_RESTART_BACKOFF.delay_seconds(failures, machine.current_machine.random())
-        )
+        await back_off(_TRANSFER_RESTART_BACKOFF, failures)
         stop.raise_if_cancelled_or_expired()
         seconds = min(stop.seconds_left, router.config.query_seconds)
         reply = await router.run_query(

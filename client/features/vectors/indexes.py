@@ -4,7 +4,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from functools import partial
 from itertools import count
 from typing import Any, Final
@@ -47,7 +46,7 @@ from raylite.protocol.features.vectors import (
 )
 from raylite.protocol.query import Mode, Value
 from raylite.protocol.sql.tokens import quote_identifier
-from raylite.runtime.platform import machine
+from raylite.runtime.platform.retry import back_off
 from raylite.runtime.platform.stop import CancellationToken
 
 _INDEX_BUILD_POLL_BACKOFF: Final = Backoff(0.005, 0.25)
@@ -240,9 +239,7 @@ class _ColumnIndexManager:
             index = await self.find_index()
             if index is None or not index.building or index.stalled:
                 break
-            await asyncio.sleep(
-                _INDEX_BUILD_POLL_BACKOFF.delay_seconds(attempt, machine.current_machine.random())
-            )
+            await back_off(_INDEX_BUILD_POLL_BACKOFF, attempt)
         return index
 
     async def find_index(self) -> VectorIndex | None:
