@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
@@ -11,9 +10,9 @@ from raylite.cli.printing.progress import show_progress_spinner
 from raylite.client import api
 from raylite.client.database import AsyncDatabase
 from raylite.protocol import limits
-from raylite.protocol.errors import Error
 from raylite.router.background import background
 from raylite.router.remote.address import database_name
+from raylite.runtime.platform.work_queue import Job
 
 ResultT = TypeVar("ResultT")
 
@@ -25,18 +24,13 @@ def run_with_progress(verb: str, target: str, work: Callable[[AsyncDatabase], Aw
         database = await api.connect_async(target)
 
         async def poll() -> None:
-            while True:
-                await asyncio.sleep(limits.PROGRESS_POLL_SECONDS)
-                with contextlib.suppress(Error):
-                    info = await database.info()
-                    steps = (
-                        info.move_problem,
-                        info.move_step,
-                        *(step for one in info.actors for step in one.progress),
-                    )
-                    show(next(filter(None, steps), "waiting"))
+            info = await database.info()
+            steps = info.move_problem, info.move_step, *(step for one in info.actors for step in one.progress)
+            show(next(filter(None, steps), "waiting"))
 
-        polling = asyncio.create_task(poll())
+        polling = asyncio.create_task(
+            Job(poll, limits.PROGRESS_POLL_SECONDS).run(limits.PROGRESS_POLL_SECONDS)
+        )
         try:
             return await work(database)
         finally:

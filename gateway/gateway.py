@@ -115,12 +115,12 @@ class Gateway:
         await draining
 
     async def status(self) -> ActorStatus:
-        """Return the gateway's state, and the reason if it cannot listen or a worker is missing."""
+        """Return the gateway's state, and the reason if it cannot listen, a worker is missing or a job fails."""
         state = self._server.state
         problems = (
             (f"{self._listen_error}. {LISTEN_FAILURE_ADVICE}",)
             if self._listen_error
-            else self._workers.problems
+            else (*self._workers.problems, *self._server.jobs.problem_messages)
         )
         return ActorStatus(self.name, "gateway", self.options.region, os.getpid(), state, problems=problems)
 

@@ -41,6 +41,7 @@ from raylite.protocol import limits
 from raylite.protocol.gateways import GATEWAY_NAME_PREFIX
 from raylite.protocol.system import Settings
 from raylite.runtime.platform.tasks import cancel_and_wait
+from raylite.runtime.platform.work_queue import WorkQueue
 from raylite.runtime.ports.rpc import make_actor_proxy
 
 
@@ -60,6 +61,7 @@ async def hosted(
     websocket: bool = False,
     is_leaving: Callable[[], bool] = lambda: False,
     on_socket_requests: Callable[[int], None] = lambda _: None,
+    on_jobs: Callable[[WorkQueue], None] = lambda _: None,
 ) -> AsyncGenerator[ASGIApp]:
     """Run the HTTP API on this event loop for the duration of the block, and yield its ASGI application.
 
@@ -81,6 +83,7 @@ async def hosted(
         websocket: Whether raylite's client may send its queries on a WebSocket.
         is_leaving: Sends the clients on WebSockets elsewhere once it returns true.
         on_socket_requests: Gets the number of requests in each frame of a WebSocket.
+        on_jobs: Gets the background jobs, which know their errors.
     """
     is_open = isinstance(authorizer, AllowAllAuthorizer)
     origins = checked_origins(allow_origins, local=is_open)
@@ -96,11 +99,11 @@ async def hosted(
     async with AsyncExitStack() as stack:
         stack.push_async_callback(runtime.close)
         stack.push_async_callback(databases.open_work.close)
+        jobs = WorkQueue(lambda work: stack.push_async_callback(cancel_and_wait, asyncio.create_task(work)))
+        on_jobs(jobs)
         if authorizer is None:
             authorizer = tokens = TokenAuthorizer(runtime.actor_client.registry_proxy, databases, root_token)
-            stack.push_async_callback(
-                cancel_and_wait, asyncio.create_task(tokens.refresh_tokens_periodically())
-            )
+            tokens.refresh_periodically(jobs)
         app = application(databases, authorizer, databases, spool, is_stopping)
         await stack.enter_async_context(app.router.lifespan_context(app))
         hrana = HranaRoutes(databases, authorizer, advertise_url)
@@ -135,7 +138,7 @@ async def hosted(
             app, authorizer, rate, local=is_open, allowed_origins=origins, count_request=count_request
         )
         shedding = SheddingMiddleware(admission, watch, transport)
-        stack.push_async_callback(cancel_and_wait, asyncio.create_task(shedding.run()))
+        jobs.spawn(shedding.run(jobs))
         layers = GatewayLayers(
             shedding, admission, authorizer, databases, databases.open_work, is_leaving, on_socket_requests
         )

@@ -29,6 +29,7 @@ from raylite.protocol.system import Settings
 from raylite.protocol.wording import count_with_noun
 from raylite.runtime.platform import log
 from raylite.runtime.platform.paths import node_data_directory
+from raylite.runtime.platform.work_queue import WorkQueue
 
 _ADVERTISED_URL: Final = re.compile(r"https?://([\w.-]+|\[[\w:.]+\])(:\d{1,5})?(/[\w.~:%/-]*)?", re.ASCII)
 _LISTEN_BACKLOG: Final = 2048
@@ -73,6 +74,7 @@ class HttpServer:
         self._uvicorn: uvicorn.Server | None = None
         self._is_stop_announced = False
         self._recent_requests = 0
+        self.jobs = WorkQueue(asyncio.create_task)  # empty until the server has started
 
     @property
     def state(self) -> str:
@@ -148,6 +150,7 @@ class HttpServer:
             websocket=True,
             is_leaving=lambda: self._is_stop_announced or self.state == "draining",
             on_socket_requests=self._count_requests,
+            on_jobs=lambda jobs: setattr(self, "jobs", jobs),
         ) as application:
             configuration = uvicorn.Config(
                 self._with_stop_notice(worker.application if worker else application),

@@ -8,7 +8,8 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Awaitable
-from contextlib import closing, suppress
+from contextlib import closing
+from functools import partial
 from math import inf
 
 from raylite.actors.cold.catch_up import open_archive
@@ -48,6 +49,7 @@ from raylite.protocol.system import Settings, primary_or_replica_directory
 from raylite.runtime.platform import log, progress, threads
 from raylite.runtime.platform.machine import boottime, describe_exception
 from raylite.runtime.platform.retry import retry
+from raylite.runtime.platform.work_queue import WorkQueue
 from raylite.runtime.ports.cluster import ActorEnvironment
 from raylite.runtime.stream.codec import WireMessage
 from raylite.runtime.stream.connection import Connection, DeferredReply
@@ -98,6 +100,8 @@ class Follower(ActorService):
         self._cold_check_lock = asyncio.Lock()
         self._next_cold_checks: dict[str, float] = {}
         self._cold_problems: dict[str, str] = {}
+        self._fork_clones = ForkClones(self.data_subdirectory(""))
+        self._jobs = WorkQueue(self.spawn)
         self.spawn(self._open_journal_and_serve())
 
     async def endpoint(self) -> Endpoint:
@@ -291,11 +295,18 @@ class Follower(ActorService):
         self.spawn(self._eraser.serve_requests())
         self.spawn(self._eraser.expire_periodically())
         self.spawn(self._report_silent_primaries(self._log_store))
-        self.spawn(self._remove_unused_database_copies())
-        self.spawn(self._make_room_on_disk())
-        self.spawn(self._remove_unused_fork_clones())
+        for seconds, work, what in (
+            (_EXPIRED_FILE_CHECK_SECONDS, self._remove_unused_database_copies, "delete expired files"),
+            (_FILLING_DISK_CHECK_SECONDS, self._make_room_on_disk, "make room on the disk"),
+            (limits.UNUSED_FORK_FILE_EXPIRY_SECONDS / 4, self._remove_unused_fork_clones, "delete clones"),
+        ):
+            self._jobs.every(seconds, work, f"could not {what}", delay_seconds=seconds)
         if self.settings.cold:  # without cold storage, no log is ever compacted
-            self.spawn(self._drop_obsolete_logs(self._log_store))
+            seconds = limits.IDLE_LOG_MEMBERSHIP_CHECK_SECONDS / 4
+            drop = partial(self._drop_obsolete_logs, self._log_store)
+            self._jobs.every(
+                seconds, drop, "could not drop the logs of moved databases", delay_seconds=seconds
+            )
             for store in self.settings.cold_stores_used_in(self.region):
                 self.spawn(self._check_cold_storage_until_readable(f"any{store.id_suffix}"))
         await self._run_tick_loop(self._log_store)
@@ -360,55 +371,53 @@ class Follower(ActorService):
                 await asyncio.sleep(lease_seconds)
 
     async def _drop_obsolete_logs(self, logs: LogStore) -> None:
-        """Periodically drop this follower's logs of databases that have moved to other followers.
+        """Drop this follower's logs of databases that have moved to other followers.
 
         All logs share one journal. No primary compacts these, so they would keep its segment files from being
         deleted until the disk is full.
         """
         seconds = limits.IDLE_LOG_MEMBERSHIP_CHECK_SECONDS
-        while True:
-            await asyncio.sleep(seconds / 4)
-            leaderless = logs.leaderless_databases(boottime(), seconds)
-            for start in range(0, len(leaderless), limits.DATABASES_PER_MEMBERSHIP_CHECK):
-                if "" in self._cold_problems:  # current members cannot compact either
-                    break
-                asked = leaderless[start : start + limits.DATABASES_PER_MEMBERSHIP_CHECK]
-                with suppress(Error):  # the next round asks again
-                    registry = self.environment.actor_client.registry_proxy_for_actors()
-                    for database in await registry.find_former_memberships(self.name, asked):
-                        history = await asyncio.to_thread(self._read_cold_storage_log_history, database)
-                        if logs.is_leaderless(database, boottime(), seconds):
-                            logs.drop_obsolete_log(database, history)
-                await asyncio.sleep(_MEMBERSHIP_CHECK_PAUSE_SECONDS)
+        leaderless = logs.leaderless_databases(boottime(), seconds)
+        failure = None
+        for start in range(0, len(leaderless), limits.DATABASES_PER_MEMBERSHIP_CHECK):
+            if "" in self._cold_problems:  # current members cannot compact either
+                break
+            asked = leaderless[start : start + limits.DATABASES_PER_MEMBERSHIP_CHECK]
+            try:
+                registry = self.environment.actor_client.registry_proxy_for_actors()
+                for database in await registry.find_former_memberships(self.name, asked):
+                    history = await asyncio.to_thread(self._read_cold_storage_log_history, database)
+                    if logs.is_leaderless(database, boottime(), seconds):
+                        logs.drop_obsolete_log(database, history)
+            except Error as error:  # one damaged archive must not hold up the later batches
+                failure = error
+            await asyncio.sleep(_MEMBERSHIP_CHECK_PAUSE_SECONDS)
+        if failure is not None:
+            raise failure
 
     def _read_cold_storage_log_history(self, database: str) -> LogHistory | None:
         return read_archived_history(open_archive(self.settings, database))
 
     async def _remove_unused_database_copies(self) -> None:
-        """Periodically delete the files that nothing uses. The first pass lets restarted actors take theirs first."""
-        while True:
-            await asyncio.sleep(_EXPIRED_FILE_CHECK_SECONDS)
-            await threads.run_in_thread(remove_expired_files, self.data_subdirectory(""))
+        """Delete the files that nothing uses. The pause before the first run lets restarted actors take theirs."""
+        await threads.run_in_thread(remove_expired_files, self.data_subdirectory(""))
 
     async def _make_room_on_disk(self) -> None:
         """Delete the oldest files of sleeping, hibernating and moved databases while the disk is nearly full."""
         files, root = self._file_system or RealFileSystem(), self.data_subdirectory("")
-        while True:
-            await asyncio.sleep(_FILLING_DISK_CHECK_SECONDS)
-            with suppress(OSError):
-                await threads.run_in_thread(
-                    remove_oldest_directories,
-                    root / "databases",
-                    _MIN_UNUSED_SECONDS_ON_FILLING_DISK,
-                    lambda: not is_nearly_full(*files.free_and_total_bytes(root)),
-                )
+        try:
+            await threads.run_in_thread(
+                remove_oldest_directories,
+                root / "databases",
+                _MIN_UNUSED_SECONDS_ON_FILLING_DISK,
+                lambda: not is_nearly_full(*files.free_and_total_bytes(root)),
+            )
+        except OSError as error:
+            raise self._disk_error(error) from error
 
     async def _remove_unused_fork_clones(self) -> None:
-        clones = ForkClones(self.data_subdirectory(""))
         seconds = limits.UNUSED_FORK_FILE_EXPIRY_SECONDS
-        while True:
-            await asyncio.sleep(seconds / 4)
-            await threads.run_in_thread(clones.remove_unused, boottime(), seconds)
+        await threads.run_in_thread(self._fork_clones.remove_unused, boottime(), seconds)
 
     async def stop(self) -> None:
         """Stop serving, fsync the pending writes and close the journal."""
@@ -418,7 +427,8 @@ class Follower(ActorService):
         if logs is not None:
             logs.close()
 
-    async def status(self) -> ActorStatus:
+    async def storage_problems(self) -> tuple[str, ...]:
+        """Return the problems because of which the registry moves no logs here. A failing job is none of them."""
         lost = self._log_store.corrupt_database_ids if self._log_store else []
         damaged = [
             f"the follower discarded its corrupt log of database {database}. The log is rebuilt "
@@ -445,7 +455,7 @@ class Follower(ActorService):
             )
         ]
         unerased = self._eraser.problems if self._eraser else []
-        problems = (
+        return (
             *conflicts,
             *damaged,
             *unseen,
@@ -453,6 +463,8 @@ class Follower(ActorService):
             *self._disk_space_problems(),
             *self.listen_port_errors(),
         )
+
+    async def status(self) -> ActorStatus:
         state = "storing" if self._log_store is not None else "opening its journal"
         return ActorStatus(
             self.name,
@@ -461,7 +473,7 @@ class Follower(ActorService):
             os.getpid(),
             state,
             databases=self._log_store.database_log_count if self._log_store else 0,
-            problems=problems,
+            problems=(*await self.storage_problems(), *self._jobs.problem_messages),
             syncs=self._log_store.journal.fsync_count if self._log_store else 0,
             sync_seconds=self._log_store.journal.total_fsync_seconds if self._log_store else 0.0,
         )

@@ -20,6 +20,7 @@ from raylite.gateway.http.gate import RETRY_SOON_SECONDS, rejection_response
 from raylite.gateway.partitions.reach import Reach, ReachWatch
 from raylite.gateway.partitions.tracking import TrackedRequest, TrackingTransport, current_request
 from raylite.protocol import limits
+from raylite.runtime.platform.work_queue import WorkQueue
 
 _SWEEP_SECONDS: Final = 0.1
 _PING_SECONDS: Final = 1.0
@@ -42,10 +43,10 @@ class SheddingMiddleware:
         self._transport = transport
         self._requests: dict[TrackedRequest, None] = {}
 
-    async def run(self) -> None:
+    async def run(self, jobs: WorkQueue) -> None:
         """Watch the nodes, and give up stalled requests while some are out of reach, until cancelled."""
         async with asyncio.TaskGroup() as group:
-            group.create_task(self._watch.run())
+            group.create_task(self._watch.run(jobs))
             group.create_task(self._close_silent_connections())
             while await self._watch.is_cut.wait():
                 for request in self._requests:

@@ -20,6 +20,7 @@ from raylite.protocol.errors import DatabaseNotFound, Error, InvalidName, Overlo
 from raylite.protocol.errors.name_rules import is_database_id
 from raylite.protocol.patterns import is_glob_pattern, is_token_pattern, name_matches_glob, pattern_contains
 from raylite.protocol.tokens import Scope, Token, TokenCursor, parse_token
+from raylite.runtime.platform.work_queue import WorkQueue
 from raylite.runtime.ports.actors import RegistryMethods
 
 _MIN_TOKEN_FETCH_INTERVAL_SECONDS: Final = 0.02
@@ -66,11 +67,10 @@ class TokenAuthorizer:
         self._fetch_lock = asyncio.Lock()
         self._refresh_waiters: Counter[str] = Counter()
 
-    async def refresh_tokens_periodically(self) -> None:
-        """Refresh the cached tokens periodically until cancelled."""
-        while True:
-            await self.refresh()
-            await asyncio.sleep(limits.TOKENS_SECONDS * _POLL_FRACTION)
+    def refresh_periodically(self, jobs: WorkQueue) -> None:
+        """Start the job that refreshes the cached tokens."""
+        failure = "could not refresh the API tokens, so revoked ones may still work"
+        jobs.every(limits.TOKENS_SECONDS * _POLL_FRACTION, self._refresh_token_cache, failure)
 
     async def refresh(self) -> None:
         """Apply the changes up to now, if the registry responds."""
@@ -189,7 +189,8 @@ class TokenAuthorizer:
                 try:
                     await self._fetch_changes()
                 except Error:
-                    if self._cursor is None:  # report the outage instead of calling the token invalid
+                    # A request gets the error only before the first fetch, when a valid token is unknown too.
+                    if self._cursor is None or not token_id:
                         raise
         finally:
             if left := self._refresh_waiters.pop(token_id) - 1:

@@ -14,6 +14,7 @@ from raylite.protocol.quorum import Members, is_quorum, majority
 from raylite.protocol.system import REGISTRY_ACTOR_NAME
 from raylite.runtime.platform import log
 from raylite.runtime.platform.machine import boottime
+from raylite.runtime.platform.work_queue import WorkQueue
 from raylite.runtime.ports.peers import PeerActorClient
 from raylite.runtime.stream.connection import Connection
 from raylite.runtime.stream.handshake import Endpoint
@@ -67,11 +68,11 @@ class ReachWatch:
     def __str__(self) -> str:
         return _DESCRIPTIONS[self.reach]
 
-    async def run(self) -> None:
+    async def run(self, jobs: WorkQueue) -> None:
         """Keep `reach` current until cancelled."""
+        jobs.every(_REFRESH_SECONDS, self._refresh_nodes, "could not list the storage nodes")
         tasks: dict[tuple[object, str], asyncio.Task[None]] = {}
         async with asyncio.TaskGroup() as group:
-            group.create_task(self._refresh_nodes())
             while True:
                 tasks = {key: task for key, task in tasks.items() if not task.done()}
                 self._silent_rounds = {one: self._silent_rounds.get(one, 0) + 1 for one in self._nodes}
@@ -107,12 +108,9 @@ class ReachWatch:
         return Reach.ISOLATED if followers < majority(limits.FOLLOWERS) else Reach.NO_QUORUM
 
     async def _refresh_nodes(self) -> None:
-        while True:
-            with contextlib.suppress(Error):
-                if found := await self._peers.call(REGISTRY_ACTOR_NAME, "storage_endpoints"):
-                    self._members, nodes = found
-                    self._nodes = {endpoint.actor: (endpoint, actors) for endpoint, actors in nodes}
-            await asyncio.sleep(_REFRESH_SECONDS)
+        if found := await self._peers.call(REGISTRY_ACTOR_NAME, "storage_endpoints"):
+            self._members, nodes = found
+            self._nodes = {endpoint.actor: (endpoint, actors) for endpoint, actors in nodes}
 
     async def _ping(self, endpoint: Endpoint) -> None:
         follower = endpoint.actor

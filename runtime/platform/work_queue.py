@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from itertools import islice
+from math import inf
 from typing import Final
 
 from raylite.policies.backoff import Backoff
@@ -13,8 +14,8 @@ from raylite.runtime.platform.retry import back_off
 from raylite.runtime.platform.tasks import SpawnTaskCallback, wait_for_event
 
 _MAX_LISTED_PROBLEMS: Final = 10
-_FIRST_JOB_RETRY_SECONDS: Final = 3.0
-"""Pause after a job's first failure. It doubles with each further failure, up to the job's usual pause."""
+_JOB_BACKOFF: Final = Backoff(3.0, inf)
+"""The pauses after a job's failures. None is longer than the job's usual pause."""
 
 Work = Callable[[str], Awaitable[bool | None]]
 """Does whatever is left to do for a name. It raises an `Error`, or returns False without one, to be retried."""
@@ -87,18 +88,17 @@ class Job:
         """Repeat the work until cancelled."""
         if delay_seconds:
             await wait_for_event(self._is_due, delay_seconds)
-        retry_seconds = 0.0
+        failures = 0
         while True:
             self._is_due.clear()
             try:
                 await self._work()
             except Error as error:
-                self.error = error.summary if retry_seconds else ""
-                pause = retry_seconds = min(
-                    2 * retry_seconds or _FIRST_JOB_RETRY_SECONDS, self._seconds_after(error)
-                )
+                self.error = error.summary if failures else ""
+                pause = min(_JOB_BACKOFF.delay_seconds(failures, 1), self._seconds_after(error))
+                failures += 1
             else:
-                self.error, retry_seconds = "", 0.0
+                self.error, failures = "", 0
                 pause = self._seconds_after(None)
             await wait_for_event(self._is_due, pause)
 

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, NamedTuple
 
+from raylite.actors.follower.follower import Follower
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
 from raylite.actors.registry.catalogue.primary import CataloguePrimary
@@ -22,7 +23,6 @@ from raylite.actors.registry.lifecycle.hibernation import MIN_IDLE_SECONDS_BEFOR
 from raylite.actors.registry.lifecycle.waking import DatabaseWaker
 from raylite.actors.registry.repair.audit import FollowerLogAudit
 from raylite.actors.registry.repair.requests import RepairRequest, RepairRequests
-from raylite.actors.service.service import ActorService
 from raylite.policies.backoff import Backoff
 from raylite.policies.placement.followers import (
     LayoutStrength,
@@ -274,13 +274,14 @@ class FollowerReconciler:
 
     async def _probe(self, site: FollowerLocation, work: _Pass) -> None:
         seconds = limits.ACTOR_STATUS_TIMEOUT_SECONDS
+        follower = self._cluster.actor_proxy(Follower, site.follower, seconds=seconds)
         try:
-            status = await self._cluster.actor_proxy(ActorService, site.follower, seconds=seconds).status()
+            problems = await follower.storage_problems()
         except Error:
             work.is_waiting |= self._node_monitor.is_recently_added_follower(site.follower)
             return
         work.responding.append(site)
-        if not status.problems and site not in self._replaced_by_operator:
+        if not problems and site not in self._replaced_by_operator:
             work.targets.add(site.follower)
 
     async def _reconcile_databases_using(self, followers: Collection[str], work: _Pass) -> None:

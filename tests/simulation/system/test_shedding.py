@@ -12,6 +12,7 @@ from raylite.gateway.http.shedding import SheddingMiddleware
 from raylite.gateway.partitions.reach import Reach, ReachWatch
 from raylite.gateway.partitions.tracking import TrackingTransport
 from raylite.runtime.platform.cancellation import cancelled_query_numbers
+from raylite.runtime.platform.work_queue import WorkQueue
 
 pytestmark = pytest.mark.slow
 
@@ -44,7 +45,7 @@ def beside_a_replica(case):
             return sent.get_nowait()["status"]
 
         middleware = SheddingMiddleware(application, watch, transport)
-        running = asyncio.create_task(middleware.run())
+        running = asyncio.create_task(middleware.run(WorkQueue(asyncio.create_task)))
         database = await driver.connect("db0")
         assert await rows(database) == await rows(database.with_session()) == [0]
         await asyncio.sleep(2)

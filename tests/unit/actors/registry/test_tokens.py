@@ -34,6 +34,7 @@ from raylite.protocol.tokens import (
     parse_token,
     secret_digest,
 )
+from raylite.runtime.platform.work_queue import WorkQueue
 
 SHOP = "5" * 32
 DELETED_SHOP = "4" * 32  # its id before it was deleted and brought back
@@ -173,20 +174,20 @@ def test_a_revoked_token_ends_soon_and_others_stay_while_the_registry_is_away(so
     system = System(first, other)
 
     async def case() -> None:
-        following = asyncio.create_task(system.authorizer.refresh_tokens_periodically())
+        jobs = WorkQueue(asyncio.create_task)
+        system.authorizer.refresh_periodically(jobs)
         assert await system.authorizer.check(first_text, Scope.WRITE, "shop")
         system.tokens.remove(first)
         async with asyncio.timeout(10):
             while await system.authorizer.check(first_text, Scope.WRITE, "shop"):
                 await asyncio.sleep(0.01)
-        system.away, before = True, system.fetched
+        system.away = True
         async with asyncio.timeout(10):
-            while system.fetched <= before + 1:
+            while not jobs.problem_messages:
                 await asyncio.sleep(0.01)
         assert await system.authorizer.check(other_text, Scope.WRITE, "shop")
         await _refused(system, first_text)
-        following.cancel()
-        await asyncio.gather(following, return_exceptions=True)
+        assert "revoked ones may still work" in jobs.problem_messages[0]
 
     run(case)
 
