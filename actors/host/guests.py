@@ -12,6 +12,7 @@ import dataclasses
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from functools import partial
+from itertools import islice
 from typing import Final
 
 import msgspec
@@ -113,6 +114,7 @@ class HostedActorSupervisor:
         self._background_queue: dict[HostedActor, None] = {}
         self._opening_guests: set[HostedActor] = set()
         self._restart_requests: dict[HostedActor, int] = {}
+        self._restart_errors: dict[str, str] = {}
         self._stop_tasks: set[asyncio.Task[None]] = set()
         self._request_count = self.pending_assignments_request_id = 1
         self.guest_names_stuck_stopping: dict[str, None] = {}
@@ -127,6 +129,13 @@ class HostedActorSupervisor:
 
     def __len__(self) -> int:
         return len(self._assigned_guests)
+
+    @property
+    def problem_messages(self) -> list[str]:
+        """The last error of one of the guests that keep failing and await their restart."""
+        errors = self._restart_errors
+        more = f" and {len(errors) - 1:,} more" if len(errors) > 1 else ""
+        return [f"{name}{more} failed again after a restart: {errors[name]}" for name in islice(errors, 1)]
 
     def running_guests(self) -> Iterator[PrimaryOrReplica]:
         """Yield each `Primary` and `Replica` that is running in this host actor."""
@@ -523,12 +532,15 @@ class HostedActorSupervisor:
         if boottime() - guest.started_at > RESTART_BACKOFF_RESET_SECONDS:
             guest.consecutive_failures = 0
         delay = RESTART_BACKOFF.delay_seconds(guest.consecutive_failures, machine.current_machine.random())
+        if error is not None and guest.consecutive_failures:  # the first restart often helps
+            self._restart_errors[guest.name] = machine.describe_exception(error)
         guest.consecutive_failures += 1
         self._host_actor.spawn(self._request_restart(guest, delay))
 
     async def _request_restart(self, guest: HostedActor, delay: float) -> None:
         await guest.stopped_event.wait()
         await asyncio.sleep(delay)
+        self._restart_errors.pop(guest.name, None)
         if self._assigned_guests.get(guest.name) is guest:
             self._restart_requests[guest] = self._request_all_assignments()
 

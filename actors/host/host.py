@@ -215,7 +215,7 @@ class Host(ActorService):
             databases=len(self.guest_supervisor),
             capacity=self._capacity,
             database_bytes=self._sleepers_bytes,
-            problems=self.listen_port_errors(),
+            problems=(*self.listen_port_errors(), *self.guest_supervisor.problem_messages),
             work=msgspec.structs.replace(self.query_responder.overall_query_statistics),
         )
         return self._status_monitor.summarize_host_status(own)

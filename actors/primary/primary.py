@@ -192,6 +192,7 @@ class Primary(ActorService):
         )
         self._limits = config.limits
         self._limits_fetched = asyncio.Event()
+        self._limits_problem = ""
         if resumed is None:
             self.spawn(self._start())
         else:
@@ -338,6 +339,7 @@ class Primary(ActorService):
                 *self.listen_port_errors(),
                 describe_error_for_status(full) if full else "",
                 self._corruption_message,
+                self._limits_problem,
                 self._read_problem()
                 and f"{self._read_problem()}. The log is intact. Repair or replace that disk",
                 self._follower_replacer.problem_message if self._follower_replacer else "",
@@ -474,11 +476,12 @@ class Primary(ActorService):
         while True:
             registry = self.environment.actor_client.registry_proxy_for_actors(seconds)
             try:
-                return await self.set_limits(database_id, await registry.current_limits(database_id))
-            except Error:
-                seconds = (
-                    limits.ACTOR_CALL_TIMEOUT_SECONDS
-                )  # nothing waits any more, and the registry may be late
+                await self.set_limits(database_id, await registry.current_limits(database_id))
+                self._limits_problem = ""
+                return
+            except Error as error:
+                self._limits_problem = f"could not fetch the limits, so older ones may apply: {error.summary}"
+                seconds = limits.ACTOR_CALL_TIMEOUT_SECONDS  # nothing waits now, and the registry may be late
             finally:
                 self._limits_fetched.set()
             await asyncio.sleep(limits.LIVENESS_CHECK_TIMEOUT_SECONDS)

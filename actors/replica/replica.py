@@ -411,7 +411,7 @@ class Replica(ActorService):
         return True
 
     async def _forward_to_primary(self, query: Query, deadline: float) -> WireMessage | None:
-        connection = self._subscription.connection if self._subscription else None
+        connection = self._subscription.primary_link.connection if self._subscription else None
         if connection is None:
             raise Unreachable(
                 primary_actor_name(self.config.database),
@@ -527,8 +527,12 @@ class Replica(ActorService):
     async def status(self) -> ActorStatus:
         subscription = self._subscription
         local = self._database
-        connected = subscription is not None and subscription.connection is not None
-        problems = self.listen_port_errors() + (() if connected else ("no connection to the primary",))
+        link = subscription.primary_link if subscription else None
+        connected = link is not None and link.connection is not None
+        problems = self.listen_port_errors()
+        if not connected:
+            why = f": {link.last_error}" if link and link.last_error else ""
+            problems += (f"no connection to the primary{why}",)
         if local.disk_full_error is not None:
             problems = (
                 *problems,

@@ -51,7 +51,7 @@ class LogSubscription:
         self._primary_skips_idle_heartbeats = False
         self._timed_checkpoints: asyncio.Task[None] | None = None
         self._old_data_removal = service.spawn(local.remove_old_data())
-        self._primary_link = ReconnectingActorLink(
+        self.primary_link = ReconnectingActorLink(
             service,
             primary_actor_name(database),
             on_up=self._subscribe,
@@ -65,12 +65,7 @@ class LogSubscription:
 
     def close(self) -> None:
         """Close the connection to the primary, and stop reconnecting."""
-        self._primary_link.close()
-
-    @property
-    def connection(self) -> Connection | None:
-        """The connection to the primary, or None while there is none."""
-        return self._primary_link.connection
+        self.primary_link.close()
 
     def _subscribe(self, connection: Connection) -> None:
         """Ask the primary to stream its log. A primary that is still starting refuses, and is dialled again."""
@@ -202,8 +197,8 @@ class LogSubscription:
         await asyncio.sleep(limits.DISK_FULL_RETRY_SECONDS)
         self._database.resume_after_disk_full()
         # Such a primary stops probing a silent replica.
-        if self._primary_skips_idle_heartbeats and self.connection is not None:
-            self.connection.close("the replica asks for the log again after its disk was full")
+        if self._primary_skips_idle_heartbeats and (connection := self.primary_link.connection):
+            connection.close("the replica asks for the log again after its disk was full")
 
     def _crash_replica(self, error: BaseException) -> None:
         """Crash the replica, because its in-memory log has entries that the file lacks. Only a restart repairs that."""

@@ -7,8 +7,8 @@ from collections.abc import Callable
 
 from raylite.actors.service.service import ActorService
 from raylite.policies.backoff import Backoff
-from raylite.protocol.errors import Error
-from raylite.runtime.platform.machine import boottime
+from raylite.protocol.errors import Error, Unreachable
+from raylite.runtime.platform.machine import boottime, describe_exception
 from raylite.runtime.platform.retry import back_off
 from raylite.runtime.stream.codec import WireMessage
 from raylite.runtime.stream.connection import Connection, ReplyCallback, RequestHandler
@@ -47,6 +47,7 @@ class ReconnectingActorLink:
         self._connect_requested = asyncio.Event() if on_demand else None
         self.remote_actor_name = actor
         self.connection: Connection | None = None
+        self.last_error = ""
         self._local_actor = service
         self._on_connected = on_up
         self._on_disconnected = on_down
@@ -86,11 +87,15 @@ class ReconnectingActorLink:
         while True:
             try:
                 self.connection = await self._local_actor.dial(self.remote_actor_name, self._request_handler)
-            except (Error, TimeoutError, OSError):  # another system may listen at the address by now
+            except (Error, TimeoutError, OSError) as error:  # another system may listen at the address by now
+                # Without the actor's name, a host's status can list the guests with one cause together.
+                self.last_error = (
+                    error.reason if isinstance(error, Unreachable) else describe_exception(error)
+                )
                 await self._pause_before_reconnect(failures)
                 failures += 1
                 continue
-            since = boottime()
+            since, self.last_error = boottime(), ""
             if self._connect_requested is not None:
                 self._connect_requested.clear()
             self._on_connected(self.connection)

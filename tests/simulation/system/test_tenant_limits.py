@@ -137,9 +137,11 @@ def test_restarted_primary_opens_without_the_registry_and_gets_its_limits_later(
         await database.set_limits(read_only=True)
         await replace_primary(system, driver, database, "crash")
         assert await rows(database) == []
+        assert "could not fetch the limits" in str((await system.service("primary:shop").status()).problems)
         is_reachable = True
         await asyncio.sleep(5)
         await check_read_only(database)
+        assert not (await system.service("primary:shop").status()).problems
 
     monkeypatch.setattr(Registry, "current_limits", if_reachable)
     used(use, config=Config(placement="dedicated"))
