@@ -27,6 +27,7 @@ from raylite.protocol.errors import Corrupt, Error, Unreachable
 from raylite.protocol.errors.unavailable import cold_storage_name
 from raylite.protocol.limits import MAX_UPLOAD_ATTEMPTS_WITH_LOG_GAP
 from raylite.protocol.replication.chunk import decode_header, parse_chunks_metadata
+from raylite.runtime.platform.tasks import wait_for_event
 
 ResultT = TypeVar("ResultT")
 _UPLOAD_ERROR_PREFIX = "uploads to cold storage are failing: "
@@ -210,7 +211,7 @@ class Uploader:
             await self.attempt_upload_if_due()
             at = self.schedule.next_attempt_at()
             seconds = None if at is None else max(0.0, at - self._environment.now())
-            await _wait_for_event(self._wake_event, seconds)
+            await wait_for_event(self._wake_event, seconds)
 
     async def flush(self, position: Bookmark, seconds: float, *, inspects: bool = True) -> None:
         """Wait until the log is in cold storage up to the committed entry `position`.
@@ -244,7 +245,7 @@ class Uploader:
                 self.schedule.skip_interval()
             self._wake_event.set()
             self._attempt_ended.clear()
-            await _wait_for_event(self._attempt_ended, left)
+            await wait_for_event(self._attempt_ended, left)
 
     async def attempt_upload_if_due(self) -> None:
         """Upload one log segment, or find out where the archived log ends, if the schedule says that either is due."""
@@ -420,11 +421,3 @@ def chunks_before_clock_regression(chunks: list[bytes], last_us: int) -> list[by
 
 def _last_chunk_position(after: Bookmark, chunks: list[bytes]) -> Bookmark:
     return parse_chunks_metadata(after, chunks)[-1].position
-
-
-async def _wait_for_event(event: asyncio.Event, seconds: float | None) -> None:
-    try:
-        async with asyncio.timeout(seconds):
-            await event.wait()
-    except TimeoutError:
-        return

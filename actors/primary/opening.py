@@ -15,6 +15,7 @@ from raylite.protocol.bookmark import Bookmark
 from raylite.protocol.errors import Corrupt, NotPrimary, OutcomeUnknown, StorageFull, Unavailable, Unreachable
 from raylite.protocol.query import Answer, Failure, Query
 from raylite.runtime.platform.machine import boottime
+from raylite.runtime.platform.tasks import wait_for_event
 from raylite.runtime.stream.connection import Connection, DeferredReply
 
 
@@ -102,9 +103,7 @@ class StartupRequestGate:
         """Wait for up to `seconds` while the primary is opening, which saves the client a retry."""
         if self._ended.is_set():
             return
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(seconds):
-                await self._ended.wait()
+        await wait_for_event(self._ended, seconds)
 
     async def drain_queries(self, seconds: float, force: bool) -> bool:
         """Reject new queries, and return whether the running queries ended in time.

@@ -30,6 +30,7 @@ from raylite.protocol.status import Survival, SystemOverview
 from raylite.protocol.system import REGISTRY_ACTOR_NAME, FollowerLocation
 from raylite.protocol.wording import count_with_noun
 from raylite.runtime.platform.machine import boottime
+from raylite.runtime.platform.tasks import wait_for_event
 from raylite.runtime.stream.connection import Connection
 
 MAX_DATABASES_PROBED_PER_OVERVIEW: Final = 100
@@ -115,8 +116,8 @@ class ClusterOverviewBuilder:
                     await catalogue.count_databases(),
                 )
                 self._region_sets = await catalogue.follower_region_sets()
-        is_covered = (
-            self._database_count <= len(self._to_probe) or await self._wait_for_first_follower_log_audit()
+        is_covered = self._database_count <= len(self._to_probe) or await wait_for_event(
+            self._log_audit.first_scan_done, _FIRST_LOG_AUDIT_WAIT_SECONDS
         )
         dedicated = [awake.entries_by_name[name] for name in sorted(awake.databases_with_own_processes)]
         entries = [one for one in (*self._to_probe, *dedicated) if one.members is not None]
@@ -191,12 +192,6 @@ class ClusterOverviewBuilder:
             name: survival([site for site in sites if site.follower in chosen[name]])
             for name, sites in candidates.items()
         }
-
-    async def _wait_for_first_follower_log_audit(self) -> bool:
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(_FIRST_LOG_AUDIT_WAIT_SECONDS):
-                await self._log_audit.first_scan_done.wait()
-        return self._log_audit.first_scan_done.is_set()
 
 
 def _compute_fault_tolerance(

@@ -42,6 +42,7 @@ from raylite.protocol.system import (
 )
 from raylite.runtime.platform import log
 from raylite.runtime.platform.machine import boottime, token_hex
+from raylite.runtime.platform.tasks import wait_for_event
 from raylite.runtime.ports.cluster import ActorEnvironment, Cluster
 from raylite.runtime.ports.rpc import actor_display_name
 from raylite.runtime.ports.standby import NOTICE_POLL_SECONDS, StandbyNotice
@@ -111,9 +112,7 @@ class Standby(ActorService):
     async def watch(self, version: str) -> StandbyNotice:
         """Return the notice once it differs from `version`, or after `NOTICE_POLL_SECONDS`."""
         if version == self._notice.version:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(NOTICE_POLL_SECONDS):
-                    await self._notice_changed.wait()
+            await wait_for_event(self._notice_changed, NOTICE_POLL_SECONDS)
         return self._notice
 
     async def call_guest(self, actor: str, method: str, *arguments: object) -> object:

@@ -23,6 +23,7 @@ from raylite.protocol.errors import Error, Unreachable
 from raylite.protocol.system import Settings
 from raylite.runtime.platform import machine
 from raylite.runtime.platform.machine import describe_exception
+from raylite.runtime.platform.retry import back_off
 from raylite.runtime.stream.codec import Frame, FrameParser, ProtocolViolation, WireMessage
 from raylite.runtime.stream.compression import FrameCompressor
 from raylite.runtime.stream.connection import (
@@ -231,9 +232,7 @@ class Server:
     async def _wait_for_port(self, host: str, tls: TlsContexts | None, ports: range) -> None:
         try:
             for attempt in count():
-                await asyncio.sleep(
-                    _PORT_RETRY_BACKOFF.delay_seconds(attempt, machine.current_machine.random())
-                )
+                await back_off(_PORT_RETRY_BACKOFF, attempt)
                 if await self._try_listen_in_port_range(host, tls, ports):
                     return
         except Exception as error:  # noqa: BLE001 - no caller awaits this task

@@ -42,6 +42,7 @@ from raylite.protocol.features.transfer import (
 from raylite.runtime.platform import threads
 from raylite.runtime.platform.machine import boottime
 from raylite.runtime.platform.stop import CancellationToken
+from raylite.runtime.platform.tasks import wait_for_event
 from raylite.runtime.stream.connection import Connection
 
 ImportCounter = Callable[[int, int, int, float], None]
@@ -260,11 +261,7 @@ class ImportRequestHandler:
 
 async def _wait_for_import_progress(upload: FileImport) -> ImportProgress:
     """Return an import's progress when the import ends, or after a short wait. The client polls with this request."""
-    try:
-        async with asyncio.timeout(limits.TRANSFER_LONG_POLL_SECONDS):
-            await upload.finished_event.wait()
-    except TimeoutError:
-        return ImportProgress(upload.file_load_state.applied_bytes)
+    await wait_for_event(upload.finished_event, limits.TRANSFER_LONG_POLL_SECONDS)
     return ImportProgress(upload.file_load_state.applied_bytes)
 
 

@@ -45,6 +45,7 @@ from raylite.protocol.system import (
 )
 from raylite.runtime.platform import machine
 from raylite.runtime.platform.machine import boottime
+from raylite.runtime.platform.tasks import wait_for_event
 from raylite.runtime.platform.work_queue import Job, WorkQueue
 from raylite.runtime.ports.cluster import Cluster
 
@@ -213,9 +214,7 @@ class FollowerReconciler:
     async def _make_pass_if_due(self, primaries_have_moved: asyncio.Event) -> None:
         if not self._node_monitor.has_scanned_disks:
             return
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(_WAIT_FOR_PRIMARY_MOVES_SECONDS):
-                await primaries_have_moved.wait()
+        await wait_for_event(primaries_have_moved, _WAIT_FOR_PRIMARY_MOVES_SECONDS)
         if self._goal is None:
             await self._node_monitor.find_empty_nodes(self.count_databases_using_followers)
         goal = await self._current_goal()

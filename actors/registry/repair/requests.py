@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from dataclasses import dataclass, field
 from typing import Final
 
 from raylite.protocol.errors import Error, Overloaded
 from raylite.protocol.status import FollowerRepairProgress
 from raylite.runtime.platform.machine import boottime
+from raylite.runtime.platform.tasks import wait_for_event
 
 _MAX_REQUESTS: Final = 64
 _POLL_SECONDS: Final = 1.0
@@ -68,9 +68,7 @@ class RepairRequests:
         """Wait briefly for a request to finish, and return its progress."""
         request = self._by_id[request_id]
         request.polled_at = boottime()
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(_POLL_SECONDS):
-                await request.finished.wait()
+        await wait_for_event(request.finished, _POLL_SECONDS)
         done = len(request.new_followers)
         if not request.finished.is_set():
             return FollowerRepairProgress(done, done + self.databases_left)
