@@ -16,6 +16,8 @@ from raylite.actors.registry.catalogue.gateways import GatewayStore
 from raylite.client import api
 from raylite.client.process import process
 from raylite.gateway import gateway
+from raylite.gateway.http.tokens import TokenAuthorizer
+from raylite.protocol import limits
 from raylite.protocol.errors import Error, NotAllowed, Unreachable
 from raylite.protocol.gateways import GatewayOptions, gateway_name
 from raylite.protocol.system import Node
@@ -205,3 +207,31 @@ def test_drain_ends_and_logs_why_if_no_successor_can_listen(leaving, monkeypatch
     monkeypatch.setattr(gateway.log, "write_log_event", events.append)
     background.run(case(), 60)
     assert any("could not start a gateway" in str(one) and "the port is taken" in str(one) for one in events)
+
+
+def test_status_shows_that_the_tokens_cannot_be_refreshed(leaving, monkeypatch):
+    options, settings = leaving
+    options = replace(options, allows_unauthenticated=False)
+
+    async def fetch_changes(self):
+        await original(self)
+        if broken:
+            raise Unreachable("the registry", "it is down")
+
+    async def case():
+        actor = gateway.Gateway("gateway", options, settings)
+        await actor.up(options)
+        while not (found := (await actor.status()).problems):
+            await asyncio.sleep(0.01)
+        assert found == (
+            "could not refresh the API tokens, so revoked ones may still work: the registry: it is down",
+        )
+        broken.clear()
+        while (await actor.status()).problems:
+            await asyncio.sleep(0.01)
+        await actor.drain(0)
+
+    broken, original = [True], TokenAuthorizer._fetch_changes
+    monkeypatch.setattr(limits, "TOKENS_SECONDS", 0.01)
+    monkeypatch.setattr(TokenAuthorizer, "_fetch_changes", fetch_changes)
+    background.run(case(), 60)

@@ -15,6 +15,7 @@ from tests.simulation.system.system import SimulatedCluster
 from tests.simulation.system.test_draining import drained, hibernate, members, on_node, start_drain, writing
 from tests.simulation.system.test_placement import ask, created
 
+from raylite.actors.follower.follower import Follower
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry import overview
 from raylite.actors.registry.lifecycle.waking import DatabaseWaker
@@ -196,6 +197,23 @@ def test_empty_node_that_joined_before_the_registry_restarted_takes_over_too():
         system.start_registry()
         await healed(system, driver)
 
+    used(use)
+
+
+def test_follower_whose_job_fails_still_takes_over(monkeypatch):
+    async def use(system, driver):
+        await populated(system, driver)
+        await asyncio.sleep(40)
+        for number in range(5):
+            assert (await driver.peers.call(follower_actor_name(number), "status")).problems
+        add_node(system)
+        await asyncio.sleep(60)
+        await remove_node(system, driver)
+        await healed(system, driver)
+
+    monkeypatch.setattr(
+        Follower, "_make_room_on_disk", mock.AsyncMock(side_effect=Unavailable("it is broken"))
+    )
     used(use)
 
 
