@@ -1,5 +1,6 @@
 """A stateless Ray Serve deployment that keeps its counters in raylite.
 
+    pip install ".[serve]"
     RAY_ADDRESS=auto python examples/serve_app.py [NAME]
 
 Serve can kill or remove any replica of the deployment without losing a count, because `add` returns only after its

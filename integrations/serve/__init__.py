@@ -1,5 +1,6 @@
 """Ray Serve integration, which users import as `raylite.serve` (docs/guides/ray.md)."""
 
-from raylite.protocol.errors.extras import require_server
+from raylite.protocol.errors.extras import require_extra, require_server
 
 require_server("`raylite.serve`")
+require_extra("`raylite.serve`", "serve", "grpc_reflection", "jinja2", "mmh3")

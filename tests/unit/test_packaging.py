@@ -97,7 +97,7 @@ def test_the_client_distribution_agrees_with_the_full_one() -> None:
         assert client[key] == full[key]
     assert {*client["dependencies"]} < {*full["dependencies"]}
     extras = full["optional-dependencies"]
-    assert extras.keys() - client["optional-dependencies"].keys() == {"data", "test"}
+    assert extras.keys() - client["optional-dependencies"].keys() == {"data", "serve", "test"}
     for name, requirements in client["optional-dependencies"].items():
         expected = set()
         for one in extras.get(name, ()):
@@ -132,8 +132,15 @@ _BARE = """
 import importlib, pkgutil, sys
 for name in ("alembic", "django", "flask", "mcp", "openpyxl", "pandas", "pyarrow", "sqlalchemy", "yoyo"):
     sys.modules[name] = None
+sys.modules["ray.serve"] = sys.modules["grpc_reflection"] = None
 import raylite
-need_more = ("dataset", "datasink", "sqlalchemy_dialect", "yoyo_backend")
+try:
+    import raylite.serve
+except raylite.MissingExtra as error:
+    assert 'pip install ".[serve]"' in str(error)
+else:
+    sys.exit("raylite.serve was imported")
+need_more = (".serve", "dataset", "datasink", "sqlalchemy_dialect", "yoyo_backend")
 need_more += ("arrow_batches", "csv_batches", "csv_cells", "csv_types", "tables.sources")
 need_more += ("arrow_sizes", "parquet_batches", "saved_index", "xlsx_batches", "xlsx_cells", "xlsx_package")
 need_more += ("alembic_runner", "migrations.listeners", "migrations.redirection", "mcp.server", "raylite.sqlalchemy")
