@@ -175,10 +175,7 @@ def start_gateway(data: Path) -> int:
     with socket.create_server(("127.0.0.1", 0)) as unused:
         port = unused.getsockname()[1]
     serve = [
-        sys.executable,
-        "-P",
-        "-m",
-        "raylite.router.cli.main",  # every release has this name
+        str(Path(sys.executable).with_name("raylite")),
         "serve",
         "--insecure",
         f"--port={port}",

@@ -1,7 +1,6 @@
 """The pickle format of handles: calls of `load` with plain values.
 
-Releases must load each other's handles, so `load` keeps its name, and each kind keeps its values. A new value goes at
-the end, with a default. The parts of a handle are kinds too, so that handles that are pickled together share a session.
+The parts of a handle are kinds too, so that handles that are pickled together share a session.
 """
 
 from __future__ import annotations

@@ -7,7 +7,10 @@ from typing import Final
 from raylite.protocol.errors import UnsupportedVersion
 
 RELEASE: Final = "0.7.0"
-"""The version of this release. Other releases read `RELEASE` and `PROTOCOL` on a node, so both names must stay."""
+"""The version of this release.
+
+Other releases read `RELEASE` and `PROTOCOL` on a node, so both names and this module's path must stay.
+"""
 
 DATA_FORMAT_VERSION: Final = 8
 """The format of a data directory and of cold storage (docs/internals/formats.md).

@@ -15,14 +15,11 @@ from functools import cache
 from operator import methodcaller
 from typing import Any, Final
 
-from raylite.protocol.errors import NotAllowed, UnsupportedVersion
-from raylite.protocol.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME
+from raylite.protocol.errors import UnsupportedVersion
 from raylite.protocol.versions import PROTOCOL, RELEASE
 
 _VERSION_STRING_TEMPLATE: Final = "raylite {} (protocol {})"
 RAYLITE_VERSION_STRING: Final = _VERSION_STRING_TEMPLATE.format(RELEASE, PROTOCOL)
-RELEASE_WITHOUT_VERSION_CHECK: Final = "raylite 0.1.0"
-"""The version string for raylite 0.1.0, which neither announces nor checks a version."""
 
 
 def check_cluster_version(found: str) -> None:
@@ -56,20 +53,13 @@ def make_version_checked_task() -> Callable[[str, bytes], tuple[str, object]]:
     def run(expected: str, work: bytes) -> tuple[str, object]:
         importlib.import_module("raylite")
         try:
-            versions = importlib.import_module("raylite.policies.versions")  # every release knows this name
+            versions = importlib.import_module("raylite.protocol.versions")
         except ModuleNotFoundError:
-            return RELEASE_WITHOUT_VERSION_CHECK, None
+            return "raylite 0.3.0 or earlier", None
         found = _VERSION_STRING_TEMPLATE.format(versions.RELEASE, versions.PROTOCOL)
         return found, pickle.loads(work)() if found == expected else None
 
     return run
-
-
-class _OldClientRefused(NotAllowed):
-    """Unpickles as `raylite.NotAllowed`, because raylite 0.1.0 lacks the module that defines the class."""
-
-    def __reduce__(self) -> tuple[Callable[[object], object], tuple[object]]:
-        return methodcaller("NotAllowed", *self.args), (_Package(),)
 
 
 class _OtherReleaseRefused(UnsupportedVersion):
@@ -84,22 +74,8 @@ class _Package:
         return importlib.import_module, ("raylite",)
 
 
-def old_client_error() -> NotAllowed:
-    """Return the error that rejects a raylite 0.1.0 client, which could not unpickle `UnsupportedVersion`."""
-    return _OldClientRefused(
-        f"using a cluster of raylite {RELEASE} from {RELEASE_WITHOUT_VERSION_CHECK}",
-        f"Install raylite {RELEASE} for this program.",
-    )
-
-
-def refuse_caller(actor: str, protocol: int) -> Exception:
-    """Return the error for a call with another protocol version, which is 0 if the caller sent none.
-
-    Releases 0.2.0 and 0.3.0 send it only to the registry and the routing actor. They would take `NotAllowed` as proof
-    that an interrupted write was not applied.
-    """
-    if not protocol and actor in (REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME):
-        return old_client_error()
+def refuse_caller() -> Exception:
+    """Return the error for a call with another protocol version."""
     return _OtherReleaseRefused(
         "the running cluster",
         RAYLITE_VERSION_STRING,
@@ -112,14 +88,13 @@ def refuse_caller(actor: str, protocol: int) -> Exception:
 def make_version_checking_actor_class(service: type) -> type:
     """Return an actor class that wraps the class `service` and rejects callers of other protocol versions.
 
-    Each call must pass the keyword `protocol=PROTOCOL`. A 0.1.0 client checks no version when it joins, and any client
-    may have joined before an upgrade. The constructor takes `service`, a function that returns the error for a
-    refused call, and the service's own arguments.
+    Each call must pass the keyword `protocol=PROTOCOL`. A client may have joined before an upgrade. The constructor
+    takes `service`, a function that returns the error for a refused call, and the service's own arguments.
 
     The wrapper also spares the service's calls to itself the tracing that Ray adds to each method of an actor.
     """
 
-    def construct(self: Any, kind: type, refusal: Callable[[int], Exception], *arguments: object) -> None:
+    def construct(self: Any, kind: type, refusal: Callable[[], Exception], *arguments: object) -> None:
         self.service = kind(*arguments)
         self.refusal = refusal
 
@@ -129,7 +104,7 @@ def make_version_checking_actor_class(service: type) -> type:
     def forwarding(name: str) -> Callable[..., Awaitable[object]]:
         async def forward(self: Any, *arguments: object, protocol: int = 0) -> object:
             if protocol != PROTOCOL and name != "leave":  # an actor sends `leave` to itself
-                raise self.refusal(protocol)
+                raise self.refusal()
             return await getattr(self.service, name)(*arguments)
 
         forward.__name__ = name

@@ -319,4 +319,4 @@ def _start_version_checking_actor(
 ) -> Any:
     """Start an actor that rejects callers with another version of raylite's protocol. Return its handle."""
     actor = ray_actors.NamedActorSpec(compatibility.make_version_checking_actor_class(service), name, options)
-    return actor.get_or_start(service, partial(compatibility.refuse_caller, name), *arguments)
+    return actor.get_or_start(service, compatibility.refuse_caller, *arguments)

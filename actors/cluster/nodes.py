@@ -160,7 +160,9 @@ def scan_data_directories(
 
     Nodes that do not respond in time are omitted. See `run_on_nodes` for other failures.
     """
-    return run_on_nodes(nodes, partial(_holding, data_dir), failed, fatal=fatal, seconds=seconds)
+    return run_on_nodes(
+        nodes, partial(_read_local_data_directory, data_dir), failed, fatal=fatal, seconds=seconds
+    )
 
 
 def store_system_metadata(
@@ -217,11 +219,7 @@ def _move_local_data_to_subfolder(data_dir: str, system_id: str) -> bool:
     return True
 
 
-def _holding(data_dir: str) -> DirectoryContents:
-    """Return the contents of this node's data directory.
-
-    The function must keep its name, because raylite 0.1.0 pickles it by name as the argument of `_call`.
-    """
+def _read_local_data_directory(data_dir: str) -> DirectoryContents:
     return DataDirectory(node_data_directory(data_dir)).read_contents()
 
 
@@ -338,15 +336,6 @@ def _make_remote_task(function: Callable[..., object], **options: Any) -> Any:
     return made
 
 
-def _call(_work: object) -> None:
-    """Reject a raylite 0.1.0 client with `NotAllowed`.
-
-    The function must keep its name, because that release runs it by name, as a Ray task, to read and write
-    a node's disk.
-    """
-    raise compatibility.old_client_error()
-
-
 def run_task_in_disposable_worker() -> bool:
     """Run a task on this node in a worker that then exits. Return whether Ray started a new worker for it. Blocks."""
     here = NodeAffinitySchedulingStrategy(own_node_id(), soft=False)
@@ -440,9 +429,7 @@ def encoded_registry_start_args() -> bytes:
 
 def recorded_version() -> str:
     """Return the version that last started a system in this Ray cluster, or "" if none has."""
-    if stored := ray_private.kv_get(_RAYLITE_VERSION_GCS_KEY):
-        return stored.decode()
-    return compatibility.RELEASE_WITHOUT_VERSION_CHECK if encoded_registry_start_args() else ""
+    return (ray_private.kv_get(_RAYLITE_VERSION_GCS_KEY) or b"").decode()
 
 
 def recorded_storage_nodes() -> set[str]:

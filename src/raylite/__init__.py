@@ -3,7 +3,7 @@
 from importlib import import_module
 from typing import TYPE_CHECKING, Final
 
-from raylite import _moved, errors  # noqa: F401 - importing `_moved` lets older pickles load
+from raylite import errors
 from raylite.errors import (
     BookmarkError,
     Cancelled,

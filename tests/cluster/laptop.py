@@ -71,7 +71,7 @@ def up():
     ray.init(started["address"], log_to_driver=False)  # the printed address works without raylite's help
     shop = create()
     check_node(started["dashboard"])
-    assert "from raylite 0.1.0 is not allowed" in str(call_as_first_release("delete", "shop"))
+    assert "Restart the program with raylite" in str(call_without_protocol("delete", "shop"))
     insert(shop, 1)
     joined = cli("down", "--data", str(DATA / "elsewhere"), RAY_ADDRESS=started["address"])
     assert (joined["upload"], joined["ended"]) == ("complete", []), joined
@@ -86,7 +86,7 @@ def up():
     assert not recorded.live_processes()
 
 
-def call_as_first_release(method, *arguments):
+def call_without_protocol(method, *arguments):
     """Call the registry without naming a protocol, and return its error."""
     with pytest.raises(ray.exceptions.RayTaskError) as raised:
         ray.get(getattr(ray.get_actor("registry", namespace="raylite"), method).remote(*arguments))

@@ -62,7 +62,6 @@ def add(revision):
         scripts = {
             "surface.py": output / "surface.json",
             "write_features.py": output,
-            "write_pickles.py": output,
             "write_data.py": output,
         }
         for script, target in scripts.items():

@@ -24,7 +24,7 @@ PUBLIC_MODULES = (
     "raylite.dbapi",
     "raylite.http",
     "raylite.serve",
-    "raylite.policies.errors",
+    "raylite.errors",
     "raylite.policies.routing",
 )
 SPECIAL_METHOD = re.compile(r"__(a?(enter|exit|iter|next)|call|len|getitem|contains)__")

@@ -29,7 +29,7 @@ ACTOR_MODULES: Final = ("raylite.actors.cluster.ray_calls", "raylite.actors.regi
 GATEWAY_MODULE: Final = GATEWAY_SERVICE.partition(":")[0]
 _VERSIONS: Final = "raylite {} (protocol {}) with Ray {} on Python {}.{}"
 _PRINT_VERSIONS: Final = (
-    "import importlib.metadata, sys, raylite.policies.versions as found;"  # every release knows this name
+    "import importlib.metadata, sys, raylite.protocol.versions as found;"
     f"print({_VERSIONS!r}.format(found.RELEASE, found.PROTOCOL, importlib.metadata.version('ray'), *sys.version_info))"
 )
 _ARRIVAL_POLL_SECONDS: Final = 0.1

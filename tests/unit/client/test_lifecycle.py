@@ -154,7 +154,7 @@ def test_fork_after_shutdown_may_not_reuse_ray(ray, monkeypatch):
 
 def test_importing_raylite_imports_neither_ray_nor_fastapi():
     program = (
-        "import sys, raylite; raylite.policies.routing.Candidate; raylite.policies.errors.Error; "
+        "import sys, raylite; raylite.policies.routing.Candidate; raylite.errors.Error; "
         "print(sorted({'ray', 'fastapi'} & sys.modules.keys()))"
     )
     assert subprocess.check_output([sys.executable, "-c", program], text=True, timeout=60) == "[]\n"

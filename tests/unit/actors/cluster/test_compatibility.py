@@ -26,7 +26,7 @@ from raylite.actors.registry.registry import Registry
 from raylite.actors.startup.data_directory import DataDirectory, DirectoryContents
 from raylite.cli.lifecycle import cluster
 from raylite.policies.placement.actors import Wish
-from raylite.protocol.errors import NotAllowed, Unreachable, UnsupportedVersion
+from raylite.protocol.errors import Unreachable, UnsupportedVersion
 from raylite.protocol.quorum import Members
 from raylite.protocol.system import FollowerLocation, Node
 from raylite.protocol.versions import (
@@ -37,6 +37,7 @@ from raylite.protocol.versions import (
 )
 
 GOOD, OTHER = "a" * 56, "b" * 56
+ANOTHER_VERSION = "raylite 9.0.0 (protocol 99)"
 STARTS = [
     lambda path: raylite.init(data_dir=path),
     lambda path: raylite.init("local", data_dir=path),
@@ -79,16 +80,13 @@ def test_future_data_directory_is_refused_unchanged(tmp_path, start):
 
 
 @pytest.mark.parametrize("start", [STARTS[0], STARTS[2]])
-@pytest.mark.parametrize(("announced", "named"), [(None, "0.1.0"), (b"raylite 9.0.0 (protocol 9)", "9.0.0")])
-def test_running_cluster_of_another_version_is_refused(
-    tmp_path, monkeypatch, stored, start, announced, named
-):
-    stored.update({b"registry-plan": b"not decodable by this release", b"version": announced})
+def test_running_cluster_of_another_version_is_refused(tmp_path, monkeypatch, stored, start):
+    stored.update({b"registry-plan": b"not decodable by this release", b"version": ANOTHER_VERSION.encode()})
     system.write_cluster_file(tmp_path, system.ClusterFile("somewhere", "", ()))
     monkeypatch.setattr(local_clusters, "is_listening", lambda _: True)
     monkeypatch.setattr(system, "connect_to_recorded_cluster", lambda _: None)
     before = contents(tmp_path)
-    with pytest.raises(UnsupportedVersion, match=f"{named}.*{RELEASE}"):
+    with pytest.raises(UnsupportedVersion, match=f"9.0.0.*{RELEASE}"):
         start(tmp_path)
     assert contents(tmp_path) == before
 
@@ -127,8 +125,13 @@ def test_ray_connection_error_is_a_complete_message(
 
 
 @pytest.mark.slow
-def test_node_check_and_guard_load_in_a_release_with_other_modules(tmp_path):
-    (tmp_path / "raylite.py").touch()
+@pytest.mark.parametrize(
+    ("module", "named"), [("protocol/versions.py", ANOTHER_VERSION), ("other.py", "raylite 0.3.0 or earlier")]
+)
+def test_node_check_and_guard_load_in_a_release_with_other_modules(tmp_path, module, named):
+    (tmp_path / "raylite/protocol").mkdir(parents=True)
+    (tmp_path / "raylite/__init__.py").touch()
+    (tmp_path / "raylite" / module).write_text("RELEASE, PROTOCOL = '9.0.0', 99")
     program = "import pickle, sys; task, _ = pickle.load(sys.stdin.buffer); print(task('any', b''))"
     sent = cloudpickle.dumps(
         (
@@ -137,7 +140,7 @@ def test_node_check_and_guard_load_in_a_release_with_other_modules(tmp_path):
         )
     )
     printed = subprocess.check_output([sys.executable, "-c", program], input=sent, cwd=tmp_path, timeout=60)
-    assert printed == b"('raylite 0.1.0', None)\n"
+    assert printed.decode() == f"{(named, None)}\n"
 
 
 def test_work_runs_only_on_a_node_of_the_same_version():
@@ -151,30 +154,18 @@ def test_call_without_a_protocol_does_not_reach_the_service():
         async def create(self, name):
             self.append(name)
 
-    actor = compatibility.make_version_checking_actor_class(Service)(
-        Service, partial(compatibility.refuse_caller, "registry")
-    )
-    with pytest.raises(NotAllowed, match=f"{RELEASE} from raylite 0.1.0"):
+    actor = compatibility.make_version_checking_actor_class(Service)(Service, compatibility.refuse_caller)
+    with pytest.raises(UnsupportedVersion):
         asyncio.run(actor.create("old"))
     asyncio.run(actor.create("new", protocol=PROTOCOL))
     assert actor.service == ["new"]
 
 
-@pytest.mark.parametrize(("actor", "protocol"), [("registry", PROTOCOL - 1), ("host:enam:0", 0)])
-def test_program_that_outlives_an_upgrade_is_told_to_restart(actor, protocol):
-    pickled = pickle.dumps(compatibility.refuse_caller(actor, protocol))
+def test_program_that_outlives_an_upgrade_is_told_to_restart():
+    pickled = pickle.dumps(compatibility.refuse_caller())
     assert b"raylite." not in pickled
     with pytest.raises(UnsupportedVersion, match=f"Restart the program with raylite {RELEASE}"):
         raise pickle.loads(pickled)
-
-
-def test_refusal_of_the_first_release_names_no_module_that_it_lacks():
-    pickled = pickle.dumps(compatibility.old_client_error())
-    assert b"raylite." not in pickled
-    assert (type(error := pickle.loads(pickled)), error.args) == (
-        NotAllowed,
-        compatibility.old_client_error().args,
-    )
 
 
 SITES = [FollowerLocation("follower:0", GOOD, "enam"), FollowerLocation("follower:1", OTHER, "weur")]
@@ -196,7 +187,7 @@ def second_node_answers(monkeypatch, answer):
 @pytest.mark.parametrize("virtual", [(), ("enam",)])
 @pytest.mark.parametrize(
     "answer",
-    [("raylite 0.1.0", None), RayTaskError("run", "", unknown_format_error("/data", "version 9", "1"))],
+    [(ANOTHER_VERSION, None), RayTaskError("run", "", unknown_format_error("/data", "version 9", "1"))],
 )
 def test_one_node_of_another_version_refuses_a_restart(tmp_path, monkeypatch, answer, virtual):
     second_node_answers(monkeypatch, answer)
@@ -205,10 +196,10 @@ def test_one_node_of_another_version_refuses_a_restart(tmp_path, monkeypatch, an
 
 
 def test_later_node_of_another_version_is_reported_and_gets_no_actors(monkeypatch):
-    second_node_answers(monkeypatch, ("raylite 0.1.0", None))
+    second_node_answers(monkeypatch, (ANOTHER_VERSION, None))
     failed = {}
     assert list(nodes.scan_data_directories(nodes.live_nodes(), "", failed)) == [GOOD]
-    assert "raylite 0.1.0" in failed[OTHER]
+    assert ANOTHER_VERSION in failed[OTHER]
     assert OTHER not in str(scheduling.actor_placement_options(Wish(), sites=SITES))
     second_node_answers(monkeypatch, (compatibility.RAYLITE_VERSION_STRING, DirectoryContents()))
     nodes.scan_data_directories(nodes.live_nodes(), "", {})
