@@ -29,7 +29,6 @@ from raylite.cli.commands.migrations import migrations
 from raylite.cli.commands.monitoring import cancel, insights, logs, prometheus, queries, status, top, ui
 from raylite.cli.commands.repair import drain, rebalance, recover, replace_follower, resolve
 from raylite.cli.commands.shell import shell
-from raylite.cli.commands.simulate import simulate
 from raylite.cli.commands.tail import tail
 from raylite.cli.commands.time_travel import backup, fork, restore, time_travel, verify
 from raylite.cli.commands.tokens import token
@@ -65,7 +64,6 @@ COMMANDS_BY_HELP_HEADING: Final = {
     "Monitoring": (status, top, ui, logs, queries, cancel, insights, usage, prometheus),
     "Repair": (recover, resolve, replace_follower, rebalance, drain),
     "HTTP API and agents": (serve, token, mcp),
-    "Development": (simulate,),
 }
 EXIT_STATUS_HELP: Final = {
     "0": "The command succeeded.",

@@ -113,9 +113,6 @@ class AsyncDatabase(AsyncDatabaseOrSession):
         """Internal: the object that runs the queries."""
         return self._executor
 
-    asker = executor
-    """Internal: the former name of `executor`."""
-
     def prepare(self, sql: str) -> AsyncStatement:
         """Create a statement that runs on the primary. See `Database.prepare`."""
         return AsyncStatement(self._executor, build_validated_statement(Mode.RUN, sql))

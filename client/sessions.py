@@ -9,7 +9,6 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from types import TracebackType
 from typing import Any, Self, TypeVar, overload
 
-from raylite.client.deprecated import query_mode_from_deprecated_args
 from raylite.client.execution.executors import QueryExecutor
 from raylite.client.execution.parameters import build_validated_statement, validate_batch_size
 from raylite.client.execution.read_transactions import ReadTransactionExecutor
@@ -97,9 +96,6 @@ class AsyncSession(AsyncDatabaseOrSession):
         """Internal: the object that runs the queries."""
         return self._executor
 
-    asker = executor
-    """Internal: the former name of `executor`."""
-
     @property
     def bookmark(self) -> str:
         """The bookmark of the newest state that the session has seen, or `""` if the session has seen no state yet."""
@@ -133,20 +129,8 @@ class AsyncSession(AsyncDatabaseOrSession):
         asked = self._executor.try_read_on_calling_thread(mode, tuple(texts), seconds)
         return asked.answer if asked else None
 
-    async def answer(
-        self,
-        texts: Sequence[Statement],
-        *,
-        mode: Mode | None = None,
-        timeout: float | None = None,
-        together: bool | None = None,
-        after: str = "",
-    ) -> Answer:
-        """Internal: run statements in this session and return the raw response.
-
-        `together` and `after` are deprecated. Use `mode` and `see` instead.
-        """
-        mode = query_mode_from_deprecated_args(mode, together, after, self.see)
+    async def answer(self, texts: Sequence[Statement], *, mode: Mode, timeout: float | None = None) -> Answer:
+        """Internal: run statements in this session and return the raw response."""
         return (await self._executor.run_query(mode, validate_batch_size(texts), timeout)).answer
 
     def transaction(
@@ -179,9 +163,6 @@ class AsyncTransaction(AsyncQueryMethods):
     def executor(self) -> TransactionExecutor:
         """Internal: the object that runs the queries."""
         return self._executor
-
-    asker = executor
-    """Internal: the former name of `executor`."""
 
     @property
     def is_over(self) -> bool:

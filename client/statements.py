@@ -55,9 +55,6 @@ class AsyncStatement:
         """Internal: the object that runs the queries."""
         return self._executor
 
-    asker = executor
-    """Internal: the former name of `executor`."""
-
     @property
     def sql(self) -> str:
         """The SQL of the statement."""
@@ -196,9 +193,6 @@ class AsyncPast(AsyncQueryMethods):
     def executor(self) -> QueryExecutor:
         """Internal: the object that runs the queries."""
         return self._executor
-
-    asker = executor
-    """Internal: the former name of `executor`."""
 
     def prepare(self, sql: str) -> AsyncStatement:
         """Create a statement that reads the past state. See `Past.prepare`."""

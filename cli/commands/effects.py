@@ -43,7 +43,6 @@ _EFFECTS: Final[Mapping[str, Effect | Callable[[Mapping[str, object]], Effect]]]
             "cold rotate-key",
             "demo",
             "migrations create",
-            "simulate",
         ),
         Effect.UNRELATED,
     ),

@@ -6,7 +6,6 @@ from collections.abc import Callable, Coroutine, Iterable, Sequence
 from functools import partial
 from typing import Any, TypeVar, overload
 
-from raylite.client.deprecated import query_mode_from_deprecated_args
 from raylite.client.execution.results import Result
 from raylite.client.features.calls.request import RemoteFunctionCall
 from raylite.client.features.feed.settings import FeedInfo, read_feed_info, validate_table_names
@@ -260,20 +259,8 @@ class Session(DatabaseOrSession):
         """
         self._inner.see(bookmark)
 
-    def answer(
-        self,
-        texts: Sequence[SqlStatement],
-        *,
-        mode: Mode | None = None,
-        timeout: float | None = None,
-        together: bool | None = None,
-        after: str = "",
-    ) -> Answer:
-        """Internal: run statements in this session and return the raw response.
-
-        `together` and `after` are deprecated. Use `mode` and `see` instead.
-        """
-        mode = query_mode_from_deprecated_args(mode, together, after, self.see)
+    def answer(self, texts: Sequence[SqlStatement], *, mode: Mode, timeout: float | None = None) -> Answer:
+        """Internal: run statements in this session and return the raw response."""
         seconds = self._resolve_timeout(timeout)
         began = boottime()
         return (

@@ -6,9 +6,8 @@ import importlib
 import math
 import sqlite3
 import threading
-import warnings
 import weakref
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import contextmanager
 from itertools import dropwhile
 from types import TracebackType
@@ -610,15 +609,6 @@ class Connection:
         return [
             Cursor(self, text.sql, rows) for text, rows in zip(texts, self._run_batch(texts), strict=True)
         ]
-
-    def run_batch(self, texts: Sequence[Statement]) -> list[Rows]:
-        """Run statements atomically and return the rows of each statement. Deprecated: use `batch`.
-
-        Args:
-            texts: The SQL statements with their parameters. Each is a `raylite.policies.query.Statement`.
-        """
-        warnings.warn("Connection.run_batch() is deprecated; use batch()", DeprecationWarning, stacklevel=2)
-        return self._run_batch(list(texts))
 
     def commit(self) -> None:
         """Commit the open transaction. Do nothing if no transaction is open or `autocommit` is True.

@@ -228,7 +228,7 @@ def test_help_and_version():
 
 @pytest.mark.parametrize("url", ["", GATEWAY])
 @pytest.mark.parametrize(
-    "name", sorted({*dict(commands())} - WITH_URL - {"cold new-key", "logs", "migrations create", "simulate"})
+    "name", sorted({*dict(commands())} - WITH_URL - {"cold new-key", "logs", "migrations create"})
 )
 def test_other_commands_say_what_to_install(name, url):
     arguments = ["1" for one in dict(commands())[name].params if one.required]

@@ -23,7 +23,7 @@ from raylite.cli.main import main
 pytestmark = pytest.mark.slow
 
 LEAVE_THE_SYSTEM_ALONE = {
-    *("cold copy", "cold extract", "cold new-key", "cold rotate-key", "demo", "migrations create", "simulate"),
+    *("cold copy", "cold extract", "cold new-key", "cold rotate-key", "demo", "migrations create"),
     *("logs", "prometheus", "top"),
 }  # fmt: skip
 START = {"up", "serve", "restore", "recover"}

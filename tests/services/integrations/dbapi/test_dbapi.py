@@ -25,7 +25,7 @@ from raylite.client.sync import Database
 from raylite.integrations.dbapi.errors import to_dbapi_error
 from raylite.protocol import errors, limits
 from raylite.protocol.errors import NoReply, StorageFull
-from raylite.protocol.query import Mode, Statement
+from raylite.protocol.query import Mode
 from raylite.router.background import background
 
 
@@ -910,17 +910,3 @@ def test_failed_script_says_whether_a_part_was_committed(connection, end, kept):
     assert connection.execute("SELECT count(*) FROM t").fetchone() == (kept,)
     assert caught.value.may_have_applied == kept
     assert ("Nothing was applied" in str(caught.value)) != kept
-
-
-def test_deprecated_run_batch_commits_all_or_nothing(connection, database):
-    def run_batch(*keys):
-        with pytest.deprecated_call():
-            return connection.run_batch(
-                [Statement("INSERT INTO t (a) VALUES (?) RETURNING a", (k,)) for k in keys]
-            )
-
-    assert run_batch() == []
-    assert [one.rows for one in run_batch(1, 2)] == [[(1,)], [(2,)]]
-    with pytest.raises(dbapi.IntegrityError):
-        run_batch(3, 1)
-    assert database.prepare("SELECT a FROM t").raw() == [[1], [2]]

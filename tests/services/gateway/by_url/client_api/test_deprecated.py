@@ -1,1 +1,0 @@
-from tests.services.client.test_deprecated import *  # noqa: F403
