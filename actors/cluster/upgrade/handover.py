@@ -14,8 +14,6 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Final
 
-import msgspec
-
 from raylite.actors.cluster import (
     cold_check,
     gateways,
@@ -30,7 +28,6 @@ from raylite.actors.cluster import (
 )
 from raylite.actors.cluster.launch import RayCluster
 from raylite.actors.cluster.upgrade import environments, predecessor
-from raylite.actors.cluster.upgrade.old_actors import OLDEST_PROTOCOL
 from raylite.actors.startup import cold_location
 from raylite.actors.startup.data_directory import DataDirectory
 from raylite.policies.placement.actors import host_wish
@@ -171,8 +168,6 @@ class Handover:
         call = partial(ray_calls.call, seconds=seconds)
         if self.before.routing_policy:
             await call(ROUTING_ACTOR_NAME, "set_policy", self.before.routing_policy)
-        if predecessor.protocol_of(self.before.version) == OLDEST_PROTOCOL:
-            await self._keep_gateways_of_every_node()
         for name, node in self._actors_on_live_nodes().items():
             if name in self.before.gateways:
                 await gateways.start_gateway(node, self.before.gateways[name], settings)
@@ -183,18 +178,6 @@ class Handover:
                 *(retry(partial(call, one, "endpoint"), {Error: seconds}) for one in dedicated)
             )
         upgrade_record.delete()
-
-    async def _keep_gateways_of_every_node(self) -> None:
-        """Release 0.3.0 did not record `serve --every-node`. Infer it from equal gateways on several storage nodes."""
-        regions = {one.id: one.region for one in self.nodes if one.id in self.before.storage_nodes}
-        found = [
-            msgspec.structs.replace(options, region="") if options.region == regions[node] else options
-            for name, options in self.before.gateways.items()
-            if (node := self.before.nodes_by_actor[name]) in regions and not options.allows_unauthenticated
-        ]
-        for options in {*found}:
-            if found.count(options) == len(regions) > 1:
-                await ray_calls.call(REGISTRY_ACTOR_NAME, "keep_gateways", options.port, options)
 
 
 def _raise_for(problems: Mapping[str, str]) -> None:

@@ -1,4 +1,4 @@
-"""Inspects and drains the running system, which may be any release from 0.3.0 on."""
+"""Inspects and drains the running system, which may be any release from 0.5.0 on."""
 
 from __future__ import annotations
 
@@ -18,12 +18,7 @@ from raylite.actors.cluster import (
     ray_private,
     upgrade_record,
 )
-from raylite.actors.cluster.upgrade.old_actors import (
-    FIRST_STABLE_PROTOCOL,
-    OLDEST_PROTOCOL,
-    ActorsWithoutStableCalls,
-    OldActors,
-)
+from raylite.actors.cluster.upgrade.old_actors import OLDEST_PROTOCOL, OldActors
 from raylite.actors.cluster.upgrade_record import StartOptions, UpgradeRecord
 from raylite.protocol import limits
 from raylite.protocol.errors import NotAllowed, Unreachable, UnsupportedVersion
@@ -43,7 +38,7 @@ class _Plan(msgspec.Struct, frozen=True):
 
 
 def protocol_of(version: str) -> int:
-    """Return the protocol in a version string, or 0 for the first release."""
+    """Return the protocol in a version string, or 0 if it has none."""
     found = re.search(r"\(protocol (\d+)\)", version)
     return int(found[1]) if found else 0
 
@@ -58,7 +53,7 @@ def describe() -> UpgradeRecord:
         return earlier
     version = nodes.recorded_version()
     if not OLDEST_PROTOCOL <= protocol_of(version) <= PROTOCOL:
-        supported = f"`raylite upgrade` takes over from releases 0.3.0 to {RELEASE}"
+        supported = f"`raylite upgrade` takes over from releases 0.5.0 to {RELEASE}"
         raise UnsupportedVersion("the running cluster", version, supported, _RESTART_ADVICE)
     if fields := job_environment.describe_stored_runtime_env():
         raise NotAllowed(
@@ -85,8 +80,7 @@ def describe() -> UpgradeRecord:
 
 
 def _actors() -> OldActors:
-    protocol = protocol_of(nodes.recorded_version())
-    return (OldActors if protocol >= FIRST_STABLE_PROTOCOL else ActorsWithoutStableCalls)(protocol)
+    return OldActors(protocol_of(nodes.recorded_version()))
 
 
 def _gateway_options(names: list[str]) -> dict[str, GatewayOptions]:
