@@ -14,9 +14,7 @@ from raylite.protocol.jurisdictions import Jurisdiction, id_suffix_of, parse_jur
 from raylite.protocol.quorum import Members
 from raylite.protocol.rebuilt import RecoveryPoint
 from raylite.protocol.regions import Regions
-from raylite.protocol.versions import DATA_FORMAT_VERSION
 
-SYSTEM_JSON_FORMAT_VERSION = DATA_FORMAT_VERSION
 _DAY_SECONDS = 24 * 3600.0
 REGION_OF_UNLABELLED_NODES = "local"
 """The region of nodes without a region label."""

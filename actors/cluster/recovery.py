@@ -23,7 +23,8 @@ from raylite.actors.startup.data_directory import DataDirectory, DirectoryConten
 from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
 from raylite.protocol.config import config_with_overrides
 from raylite.protocol.errors import Corrupt, NotAllowed
-from raylite.protocol.system import SYSTEM_JSON_FORMAT_VERSION, SystemRecord
+from raylite.protocol.system import SystemRecord
+from raylite.protocol.versions import DATA_FORMAT_VERSION
 from raylite.runtime.platform.machine import token_hex, wall_us
 
 
@@ -114,7 +115,7 @@ def plan_system(
         config_with_overrides(overrides, config),
     )
     record = SystemRecord(
-        SYSTEM_JSON_FORMAT_VERSION, token_hex(16), owner.registry_id, token_hex(32), owner.system_id, rebuilt
+        DATA_FORMAT_VERSION, token_hex(16), owner.registry_id, token_hex(32), owner.system_id, rebuilt
     )
     return record, options
 

@@ -21,8 +21,8 @@ from raylite.protocol import limits
 from raylite.protocol.config import DEFAULT_CONFIG, Config, config_with_overrides, non_default_settings
 from raylite.protocol.errors import Corrupt, ForeignDirectory, ParameterError, Unreachable
 from raylite.protocol.quorum import Members
-from raylite.protocol.system import SYSTEM_JSON_FORMAT_VERSION, SystemRecord
-from raylite.protocol.versions import check_stored_format_version
+from raylite.protocol.system import SystemRecord
+from raylite.protocol.versions import DATA_FORMAT_VERSION, check_stored_format_version
 from raylite.runtime.platform import machine
 from raylite.runtime.platform.machine import token_hex
 
@@ -196,7 +196,7 @@ class DataDirectory:
             owner = f"system {found.system_id}" if found else "an unknown system"
             raise ForeignDirectory(str(self.path), owner, f"system {record.system_id}")
         # From here on, earlier releases refuse this directory.
-        if self.read_format_version() != SYSTEM_JSON_FORMAT_VERSION:
+        if self.read_format_version() != DATA_FORMAT_VERSION:
             with translate_disk_full(self.path):
                 self._replace_file_atomically("system.json", msgspec.json.encode(record))
         if members is not None:
@@ -234,9 +234,7 @@ class DataDirectory:
         found = self._read_json_file("system.json", _FormatVersion)
         if found is None:
             return None
-        check_stored_format_version(
-            f"the data directory {self.path}", found.version, SYSTEM_JSON_FORMAT_VERSION
-        )
+        check_stored_format_version(f"the data directory {self.path}", found.version, DATA_FORMAT_VERSION)
         return found.version
 
     def _read_installation_identity(self) -> SystemRecord | None:
@@ -253,7 +251,7 @@ class DataDirectory:
             stored = self._read_json_file("system.json", dict[str, Any])
             if stored and "former" not in stored["rebuilt"]:  # only a recovery of format 1 lacks this key
                 rebuilt = msgspec.structs.replace(rebuilt, piece_version=1)
-        return msgspec.structs.replace(found, version=SYSTEM_JSON_FORMAT_VERSION, rebuilt=rebuilt)
+        return msgspec.structs.replace(found, version=DATA_FORMAT_VERSION, rebuilt=rebuilt)
 
     def read_initial_registry_followers(self) -> Members | None:
         """Return the followers that initially replicated the registry's database, or None if not yet chosen."""
@@ -433,7 +431,7 @@ class DataDirectory:
 
 
 def _generate_installation_identity() -> SystemRecord:
-    return SystemRecord(SYSTEM_JSON_FORMAT_VERSION, token_hex(16), token_hex(16), token_hex(32))
+    return SystemRecord(DATA_FORMAT_VERSION, token_hex(16), token_hex(16), token_hex(32))
 
 
 def _read_journal_directory(path: Path, number: int) -> JournalDirectory | None:

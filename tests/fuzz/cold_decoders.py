@@ -31,7 +31,8 @@ from raylite.protocol.query import Answer, Query, Rows, StatementMeta, Value
 from raylite.protocol.quorum import Members
 from raylite.protocol.rebuilt import RecoveryPoint
 from raylite.protocol.replication.chunk import ChunkHeader, ChunkPages, EntryKind, encode
-from raylite.protocol.system import SYSTEM_JSON_FORMAT_VERSION, SystemRecord
+from raylite.protocol.system import SystemRecord
+from raylite.protocol.versions import DATA_FORMAT_VERSION
 
 _BODY = codec.ENVELOPE_HEADER_BYTES
 _START = empty_log_bookmark(DATABASE)
@@ -114,7 +115,7 @@ def _segment_name(data: bytes) -> bytes:
 # Files of a data directory: JSON without a checksum, each replaced whole
 
 _REBUILT = RecoveryPoint(str(empty_log_bookmark("registry")), 7, ((1, 1), (2, 5)), 65_538)
-_RECORD = SystemRecord(SYSTEM_JSON_FORMAT_VERSION, "system", "registry", "5" * 64, "before", _REBUILT)
+_RECORD = SystemRecord(DATA_FORMAT_VERSION, "system", "registry", "5" * 64, "before", _REBUILT)
 _HOME = tempfile.TemporaryDirectory(prefix="raylite-fuzz-")
 _PATH = Path(_HOME.name)
 _FILES = {

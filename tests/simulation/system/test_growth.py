@@ -15,6 +15,7 @@ from raylite.actors.cluster import admission, nodes, ray_actors, survey
 from raylite.actors.startup.data_directory import DirectoryContents
 from raylite.protocol import system as records
 from raylite.protocol.errors import Error, NotAllowed, Unreachable
+from raylite.protocol.versions import DATA_FORMAT_VERSION
 
 pytestmark = pytest.mark.slow
 FIRST, ADDED = "node-0", [f"node-{number}" for number in range(1, 5)]
@@ -28,7 +29,7 @@ def real_survey(monkeypatch):
     def start_five_followers(system, node):
         for number in range(5):
             start_follower(system, node, f"follower:{number}")
-        record = records.SystemRecord(records.SYSTEM_JSON_FORMAT_VERSION, SYSTEM, REGISTRY_ID, "")
+        record = records.SystemRecord(DATA_FORMAT_VERSION, SYSTEM, REGISTRY_ID, "")
         goal = records.FollowerNodeCountTarget(1)
         plans.append(records.RegistryStartArguments(record, system.members, (), system.settings, goal))
 

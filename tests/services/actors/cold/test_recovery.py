@@ -31,13 +31,13 @@ from raylite.protocol.replication.log_base import LogBase
 from raylite.protocol.system import (
     REGISTRY_ACTOR_NAME,
     REGISTRY_DATABASE_NAME,
-    SYSTEM_JSON_FORMAT_VERSION,
     FollowerLocation,
     Node,
     PrimaryConfig,
     SystemRecord,
     primary_actor_name,
 )
+from raylite.protocol.versions import DATA_FORMAT_VERSION
 
 NODES = [Node(str(number), "enam") for number in range(5)]
 
@@ -134,7 +134,7 @@ async def has_begun(archiving: ArchiveManager) -> bool:
 def first(tmp_path: Path) -> WholeSystem:
     """A system that is founded as they are."""
     cold = tmp_path / "cold"
-    record = SystemRecord(SYSTEM_JSON_FORMAT_VERSION, "first", "0123456789abcdef", "secret")
+    record = SystemRecord(DATA_FORMAT_VERSION, "first", "0123456789abcdef", "secret")
     marker.claim_store(open_store(str(cold)), OwnerMarker(record.system_id, record.registry_id))
     return WholeSystem(tmp_path / "first", cold, record)
 

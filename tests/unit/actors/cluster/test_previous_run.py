@@ -23,15 +23,15 @@ from raylite.protocol.errors import Unreachable, UnsupportedVersion
 from raylite.protocol.quorum import Member, Members
 from raylite.protocol.regions import Regions
 from raylite.protocol.system import (
-    SYSTEM_JSON_FORMAT_VERSION,
     FollowerLocation,
     Node,
     RegistryStartArguments,
     Settings,
     SystemRecord,
 )
+from raylite.protocol.versions import DATA_FORMAT_VERSION
 
-RECORD = SystemRecord(SYSTEM_JSON_FORMAT_VERSION, "system", "registry", "secret")
+RECORD = SystemRecord(DATA_FORMAT_VERSION, "system", "registry", "secret")
 MEMBERS = Members(tuple(Member(f"follower:{number}", "first") for number in range(5)))
 SETTINGS = Settings("system", "data", b"key", Regions())
 EARLIER_RELEASE = {

@@ -23,10 +23,11 @@ from raylite.actors.follower.ownership import JournalOwner
 from raylite.actors.startup.data_directory import DataDirectory, DirectoryContents
 from raylite.protocol.errors import Corrupt, ForeignDirectory, NotAllowed, Unreachable
 from raylite.protocol.quorum import Member, Members
-from raylite.protocol.system import SYSTEM_JSON_FORMAT_VERSION, SystemRecord
+from raylite.protocol.system import SystemRecord
+from raylite.protocol.versions import DATA_FORMAT_VERSION
 
 REGISTRY = "c01dc01d"
-OLD = SystemRecord(SYSTEM_JSON_FORMAT_VERSION, "old", REGISTRY, "secret")
+OLD = SystemRecord(DATA_FORMAT_VERSION, "old", REGISTRY, "secret")
 MEMBERS = Members(tuple(Member(f"follower:{number}", "x") for number in range(5)))
 # The catalogue of these tests has no tables, and so no retention.
 begin_recovery_from_cold_storage = partial(

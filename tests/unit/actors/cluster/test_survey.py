@@ -24,7 +24,6 @@ from raylite.protocol.limits import FOLLOWERS
 from raylite.protocol.quorum import Member, Members
 from raylite.protocol.regions import Regions
 from raylite.protocol.system import (
-    SYSTEM_JSON_FORMAT_VERSION,
     FollowerLocation,
     Node,
     RegistryStartArguments,
@@ -32,6 +31,7 @@ from raylite.protocol.system import (
     SystemRecord,
     parse_follower_number,
 )
+from raylite.protocol.versions import DATA_FORMAT_VERSION
 
 
 def _nodes(*regions: str) -> list[Node]:
@@ -129,8 +129,7 @@ def test_a_node_that_joins_with_a_copy_of_a_follower_that_runs_holds_up_nobody()
 
 def test_a_node_with_another_systems_files_is_left_out_and_named() -> None:
     ours, theirs = (
-        SystemRecord(SYSTEM_JSON_FORMAT_VERSION, system, "registry", "secret")
-        for system in ("system", "other")
+        SystemRecord(DATA_FORMAT_VERSION, system, "registry", "secret") for system in ("system", "other")
     )
     nodes = _nodes("enam", "weur", "apac", "enam")
     held = _held(nodes, [0], [], [1], [])
@@ -194,7 +193,7 @@ def test_a_new_node_is_told_of_the_first_members_though_others_have_taken_their_
     """It was told of those of now. Other disks have the first ones, and no follower was started anywhere any more."""
     first, later = (Members((Member("follower:0", one),)) for one in ("first", "later"))
     settings = Settings("system", "data", b"key", Regions({}), False, ())
-    record = SystemRecord(SYSTEM_JSON_FORMAT_VERSION, "system", "registry", "secret")
+    record = SystemRecord(DATA_FORMAT_VERSION, "system", "registry", "secret")
     there, kept = _nodes("enam", "weur"), list[object]()
     held = {
         there[0].id: DirectoryContents(record, first, 5, (_journal(0, "node-0"),)),
@@ -239,7 +238,7 @@ def test_a_registry_that_ray_starts_anew_knows_who_has_come_since_its_first_star
 ) -> None:
     """Ray gives it what the first process got. A member whose node was away could not be replaced any more."""
     settings = Settings("system", "data", b"key", Regions({}), False, ())
-    record = SystemRecord(SYSTEM_JSON_FORMAT_VERSION, "system", "registry", "secret")
+    record = SystemRecord(DATA_FORMAT_VERSION, "system", "registry", "secret")
     there = _nodes("enam")
     held = {there[0].id: DirectoryContents(record, None, 6, (_journal(0, "node-0"),))}
     first, late = (

@@ -24,16 +24,16 @@ from raylite.protocol.quorum import Member, Members
 from raylite.protocol.regions import Regions
 from raylite.protocol.system import (
     STORAGE_NODE_LABEL,
-    SYSTEM_JSON_FORMAT_VERSION,
     Node,
     RegistryStartArguments,
     Settings,
     SystemRecord,
     parse_follower_number,
 )
+from raylite.protocol.versions import DATA_FORMAT_VERSION
 
 SETTINGS = Settings("system", "data", b"key", Regions())
-RECORD = SystemRecord(SYSTEM_JSON_FORMAT_VERSION, "system", "registry", "secret")
+RECORD = SystemRecord(DATA_FORMAT_VERSION, "system", "registry", "secret")
 FIRST_MEMBERS = Members((Member("follower:0", "first"),))
 HEAD = Node("head", "enam", head=True)
 
