@@ -80,11 +80,7 @@ async def _rank(admin: Admin, listing: ops.ListSizes, limit: int) -> dict[str, U
         page = await admin.send(
             replace(listing, offset=offset, limit=min(limit - offset, limits.HTTP_PAGE_MOST))
         )
-        for one in page.databases:
-            # A gateway of an earlier release ignores `with_usage`.
-            found[one.name] = one.usage or await admin.send(
-                ops.GetUsage(listing.since, listing.until, database=one.name)
-            )
+        found |= {one.name: cast("Usage", one.usage) for one in page.databases}
         if offset + len(page.databases) >= page.total or not page.databases:
             break
     return found

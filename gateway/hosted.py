@@ -40,6 +40,7 @@ from raylite.gateway.websocket.route import WebSocketMiddleware
 from raylite.protocol import limits
 from raylite.protocol.gateways import GATEWAY_NAME_PREFIX
 from raylite.protocol.system import Settings
+from raylite.protocol.versions import PROTOCOL
 from raylite.runtime.platform.tasks import cancel_and_wait
 from raylite.runtime.platform.work_queue import WorkQueue
 from raylite.runtime.ports.rpc import make_actor_proxy
@@ -129,7 +130,7 @@ async def hosted(
             )
 
         async def system() -> Response:
-            return success_response({"id": settings.system_id})
+            return success_response({"id": settings.system_id, "protocol": PROTOCOL})
 
         app.add_api_route("/system", system, include_in_schema=False)
         app.add_api_route("/ready", ready, include_in_schema=False)

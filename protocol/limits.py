@@ -416,7 +416,7 @@ MIGRATION_STATEMENT_SECONDS = 600.0
 BOOKMARK_COOKIES = 16
 """Number of databases for which Django gives a browser a bookmark's cookie. Beyond that, the user reads the primary."""
 URL_KEEPALIVE_SECONDS = 4.0
-"""Time for which a Python client reuses an idle HTTP connection. Gateways before 0.4 close it after 5 s."""
+"""Time for which a Python client reuses an idle HTTP connection. A plain uvicorn closes it after 5 s."""
 URL_SILENCE_SECONDS = 3.0
 """Time without any data on its WebSocket after which a Python client repeats its queries on a new connection."""
 URL_DEAD_PEER_SECONDS = 9

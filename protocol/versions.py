@@ -22,7 +22,7 @@ PROTOCOL: Final = 12
 """The version of the messages and actor calls between processes.
 
 All processes of a cluster must use the same version. Raise it with each release, because actors recognize a program
-that joined before an upgrade only by this number.
+that joined before an upgrade only by this number. A client by URL refuses a gateway with a lower one.
 """
 
 

@@ -16,7 +16,6 @@ from raylite.protocol import limits
 from raylite.protocol import operations as ops
 from raylite.protocol.catalogue import DatabaseInfo, DatabasePage
 from raylite.protocol.config import DEFAULT_CONFIG, Config
-from raylite.protocol.database_limits import DatabaseLimits, first_limits
 from raylite.protocol.errors import DatabaseNotFound
 from raylite.protocol.errors.name_rules import is_database_id, violated_name_rule
 from raylite.protocol.features.usage import Usage
@@ -25,7 +24,7 @@ from raylite.protocol.patterns import checked_token_pattern, name_matches_glob
 from raylite.protocol.status import Restored
 from raylite.protocol.tokens import Grant, NewToken
 from raylite.router.remote.gateway import GatewayClient, retry_read
-from raylite.router.remote.transport import GatewayRouter, look_up
+from raylite.router.remote.transport import GatewayRouter
 
 ResultT = TypeVar("ResultT")
 
@@ -34,17 +33,9 @@ _DETAILS: Final = {"details": "true"}
 
 
 class _Summary(msgspec.Struct):
-    """A database in D1's responses. A gateway of raylite 0.3 sends no `details`."""
+    """A database in D1's responses."""
 
-    uuid: str
-    name: str
-    running_in_region: str
-    details: DatabaseInfo | None = None
-
-    def to_info(self) -> DatabaseInfo:
-        return self.details or DatabaseInfo(
-            self.name, self.uuid.replace("-", ""), self.running_in_region.lower(), (), ()
-        )
+    details: DatabaseInfo
 
 
 class _Moment(msgspec.Struct):
@@ -78,12 +69,7 @@ class GatewayAdmin:
     async def send(self, operation: ops.Operation[ResultT]) -> ResultT:
         if operation.rule.on_database or operation.database:
             check_may_name_database(operation.database)
-        # The path has the name, because a custom authorizer may know only names. The gateway compares the id in the
-        # query. A gateway of raylite 0.6 ignores it, so the client also checks.
-        if operation.database_id not in ("", operation.database):
-            found = await look_up(self._gateway, operation.database)
-            if found.database_id != operation.database_id:
-                raise DatabaseNotFound(operation.database, found.database_id)
+        await self._gateway.check_protocol()
         return cast("ResultT", await self._perform(operation))
 
     async def _perform(self, operation: ops.Operation[Any]) -> object:  # noqa: PLR0912 - one case each
@@ -93,9 +79,7 @@ class GatewayAdmin:
             case ops.CreateDatabase():
                 return await self._create(operation)
             case ops.Fork():
-                forked = await call(ops.Forked, {}, operation.arguments())
-                await self._set_ignored_limits(operation, forked.limits)
-                return forked
+                return await call(ops.Forked, {}, operation.arguments())
             case ops.ListDatabases():
                 return await self._list(operation)
             case ops.ListUsage():
@@ -104,9 +88,9 @@ class GatewayAdmin:
                 await call(object, {"force": "true"} if force else {})
                 return None
             case ops.UndeleteDatabase(new_name):
-                return (await call(_Summary, _DETAILS, {"new_name": new_name})).to_info()
+                return (await call(_Summary, _DETAILS, {"new_name": new_name})).details
             case ops.SetReadReplication(mode):
-                return (await call(_Summary, _DETAILS, {"read_replication": {"mode": mode}})).to_info()
+                return (await call(_Summary, _DETAILS, {"read_replication": {"mode": mode}})).details
             case ops.GetBookmark(time_us):
                 moment = datetime.fromtimestamp(0, UTC) + timedelta(microseconds=time_us)
                 return (await call(_Moment, {"timestamp": moment.isoformat()})).bookmark
@@ -136,7 +120,7 @@ class GatewayAdmin:
         self, operation: ops.Operation[Any], kind: type[ResultT], query: dict[str, Any], body: object = None
     ) -> ResultT:
         method, _, path = operation.route.partition(" ")
-        if operation.database_id:
+        if operation.database_id:  # the path has the name, because a custom authorizer may know only names
             query = {**query, ops.EXPECTED_ID_PARAMETER: operation.database_id}
         base = f"/database/{quote(operation.database)}" if operation.database else operation.collection
         if isinstance(operation, ops.TokenOperation) and operation.pattern:
@@ -152,18 +136,7 @@ class GatewayAdmin:
         body = {name: value for name, value in operation.arguments().items() if value}
         body["name"] = checked_database_name(operation.name)
         body["primary_location_hint"] = body.pop("location_hint", None)
-        created = (await self._call(operation, _Summary, _DETAILS, body)).to_info()
-        if created.placement != operation.placement:  # a gateway of raylite 0.3 has ignored the field
-            await self.send(ops.SetPlacement(operation.placement, database=operation.name))
-        await self._set_ignored_limits(operation, created.limits)
-        return created
-
-    async def _set_ignored_limits(
-        self, operation: ops.CreateDatabase | ops.Fork, found: DatabaseLimits
-    ) -> None:
-        """A gateway of raylite 0.3 creates the database without them."""
-        if operation.limits and found != first_limits(operation.limits).values:
-            await self.send(ops.SetLimits(operation.limits, database=operation.name))
+        return (await self._call(operation, _Summary, _DETAILS, body)).details
 
     async def _list(self, operation: ops.ListDatabases) -> DatabasePage:
         """D1's route selects only by a part of the name, so the client applies the other conditions."""
@@ -172,7 +145,7 @@ class GatewayAdmin:
         matches: dict[str, DatabaseInfo] = {}
         for page in count(1):
             found = await self._call(operation, list[_Summary], {**query, "page": page})
-            for one in map(_Summary.to_info, found):
+            for one in (summary.details for summary in found):
                 if name_matches_glob(one.name, pattern) and not (operation.awake and one.asleep):
                     matches[one.name] = one
             if len(found) < limits.HTTP_PAGE_MOST:

@@ -45,6 +45,7 @@ from raylite.protocol.query import (
 )
 from raylite.protocol.sql.validation import validate_query
 from raylite.protocol.tokens import Rule
+from raylite.protocol.versions import PROTOCOL
 
 _READ_MODES: Final = (Mode.RUN, Mode.BATCH, Mode.MANY, Mode.SCRIPT)
 _READ_TRANSACTION_MODES: Final = (Mode.RUN, Mode.BATCH, Mode.MANY, Mode.ROLLBACK)
@@ -97,7 +98,7 @@ class Forwarder(Struct, frozen=True):
         primary, actors = await self._locate() if message.locate else ("", [])
         region = await router.primary_region() if message.primary_region else ""
         return x.Opened(
-            router.name, self.target.database_id, router.region, settings, primary, actors, region
+            router.name, self.target.database_id, router.region, settings, primary, actors, region, PROTOCOL
         )
 
     async def _locate(self) -> tuple[str, list[str]]:

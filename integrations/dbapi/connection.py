@@ -866,9 +866,9 @@ class Connection:
         `since` applies only to a rollback. It is the value of `_latest_request_in_transaction` that the
         caller set. If another thread has sent a request since then, the rollback is skipped.
 
-        A commit that fails on the server ends the transaction. A gateway before 0.4.0 reports a deferred foreign
-        key only there. Statements are then rejected until the program rolls back, because in `sqlite3` the
-        transaction would still be open.
+        A commit that fails on the server ends the transaction. Only the server notices a deferred foreign key that
+        another thread's running statement violates. Statements are then rejected until the program rolls back, because
+        in `sqlite3` the transaction would still be open.
         """
         if end is not Transaction.rollback:
             with self._commit_lock:

@@ -309,10 +309,10 @@ class InvalidName(Invalid):
 
 
 class UnsupportedVersion(Invalid):
-    """Stored data, a cluster or a node has a version that this release does not support. The data is intact.
+    """Stored data, a cluster, a node or a gateway has a version that this release does not support. The data is intact.
 
     Attributes:
-        what: The file, cluster or node whose version is unsupported.
+        what: The file, cluster, node or gateway whose version is unsupported.
         found: The unsupported version, such as "format version 4".
         supported: The part of the message that names the supported versions.
     """

@@ -57,6 +57,7 @@ class Opened(msgspec.Struct, tag="raylite_open"):
     primary: str = ""
     actors: list[str] = []
     primary_region: str = ""
+    protocol: int = 0
 
 
 CLIENT_SETTINGS: Final = (

@@ -14,11 +14,19 @@ import aiohttp
 import msgspec
 
 from raylite.protocol import limits
-from raylite.protocol.errors import Error, LimitExceeded, NoReply, ParameterError, Unreachable
+from raylite.protocol.errors import (
+    Error,
+    LimitExceeded,
+    NoReply,
+    ParameterError,
+    Unreachable,
+    UnsupportedVersion,
+)
 from raylite.protocol.hrana.errors import ErrorDetails
 from raylite.protocol.hrana.extension import ExtensionRequest, ExtensionResponse
 from raylite.protocol.hrana.messages import Close
 from raylite.protocol.hrana.values import json_decoder
+from raylite.protocol.versions import PROTOCOL, RELEASE
 from raylite.router.remote.address import TOKEN_VARIABLE, is_websocket_wanted
 from raylite.router.remote.connections import GatewayConnections
 from raylite.router.remote.dialing import connect_error
@@ -32,11 +40,18 @@ _REST_PATH: Final = "/client/v4/accounts/raylite/d1"
 _PIPELINE_PATH: Final = "/db/{}/v3/pipeline"
 _MAX_RETRY_SECONDS: Final = 30.0
 _LOOPBACK_HOSTS: Final = ("localhost", "127.0.0.1", "::1")
+_accepted_urls: Final[set[str]] = set()
+"""The gateways that are new enough for this client. A system cannot be downgraded while it runs."""
 
 
 class _PipelineResult(msgspec.Struct):
     response: ExtensionResponse | Close | None = None
     error: ErrorBody | None = None
+
+
+class _System(msgspec.Struct):
+    id: str
+    protocol: int = 0
 
 
 class _SuccessBody(msgspec.Struct):
@@ -97,18 +112,37 @@ class GatewayClient:
         self, method: str, path: str, kind: type[ResultT], seconds: float, body: object = None
     ) -> ResultT:
         """Call a REST route below the account's `/d1`, and return its result."""
-        result = (await self._send(method, _REST_PATH + path, body, seconds)).result
+        return self._result(await self._send(method, _REST_PATH + path, body, seconds), kind)
+
+    def _result(self, body: _SuccessBody, kind: type[ResultT]) -> ResultT:
         try:
-            return msgspec.convert(result, kind)
+            return msgspec.convert(body.result, kind)
         except ValueError:
             raise self._malformed_response() from None
 
     async def system_id(self, seconds: float) -> str:
-        """Return the id of the system that the gateway serves. The request needs no token."""
-        result = (await self._send("GET", "/system", None, seconds)).result
-        if isinstance(result, dict) and isinstance(found := result.get("id"), str):
-            return found
-        raise self._malformed_response()
+        """Return the id of the system that a gateway of any release serves. The request needs no token."""
+        return (await self._describe_system(seconds)).id
+
+    async def _describe_system(self, seconds: float) -> _System:
+        return self._result(await self._send("GET", "/system", None, seconds), _System)
+
+    async def check_protocol(self) -> None:
+        """Ask for the gateway's protocol unless it has been accepted already. See `accept_protocol`."""
+        if self.url not in _accepted_urls:
+            system = await retry_read(lambda: self._describe_system(limits.ACTOR_START_TIMEOUT_SECONDS))
+            self.accept_protocol(system.protocol)
+
+    def accept_protocol(self, protocol: int) -> None:
+        """Raise `UnsupportedVersion` for a gateway of an earlier release, which would ignore the fields it lacks."""
+        if protocol < PROTOCOL:
+            raise UnsupportedVersion(
+                f"the gateway at {self.url}",
+                "an earlier release",
+                f"this client needs raylite {RELEASE} or later there",
+                "Nothing was changed. Upgrade the gateway's system first, or install its release here.",
+            )
+        _accepted_urls.add(self.url)
 
     async def _send(
         self, method: str, path: str, body: object, seconds: float, *, is_write: bool = False

@@ -12,6 +12,7 @@ import msgspec
 from raylite.protocol import limits
 from raylite.protocol.errors import Error, NoReply, ParameterError, Unauthorized, Unreachable
 from raylite.protocol.hrana.errors import REJECTED_CODE, ErrorDetails
+from raylite.protocol.versions import RELEASE
 from raylite.router.remote.address import TOKEN_VARIABLE
 
 PROXY_ADVICE: Final = "Check the variables HTTP_PROXY, HTTPS_PROXY and NO_PROXY."
@@ -78,7 +79,9 @@ def _error_from_status(url: str, status: int, body: ErrorBody) -> Error:
     if status in (400, 413):
         return ParameterError(f"{url}: {reason}", _BODY_LIMIT_ADVICE if status == 413 and not text else "")
     if 300 <= status < 500 and status not in (424, 499):
-        advice = "Check the URL. It must lead to a gateway of raylite 0.3 or later, without a redirect."
+        advice = (
+            f"Check the URL. It must lead to a gateway of raylite {RELEASE} or later, without a redirect."
+        )
         return ParameterError(f"{url}: {reason}", advice)
     return NoReply(url, reason)  # a proxy may have lost the gateway after it sent the request
 

@@ -55,10 +55,12 @@ ResponseT = TypeVar("ResponseT")
 
 
 async def look_up(gateway: GatewayClient, name: str, *, locate: bool = False) -> x.Opened:
-    """Return the database that has this name now."""
-    return await retry_read(
+    """Return the database that has this name now. Raise `UnsupportedVersion` if the gateway is too old."""
+    found = await retry_read(
         partial(_call, gateway, name, x.Open(locate), x.Opened, limits.ACTOR_START_TIMEOUT_SECONDS)
     )
+    gateway.accept_protocol(found.protocol)
+    return found
 
 
 async def _call(

@@ -4,7 +4,6 @@ import json
 import os
 import subprocess
 import sys
-import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -26,6 +25,39 @@ print(db.prepare("SELECT 1 AS n").first("n"), flush=True)
 input()
 db.execute("INSERT INTO t VALUES (-1)")
 """
+OLD_CLIENT = """
+import sys, threading, raylite
+from concurrent.futures import ThreadPoolExecutor
+
+shop = raylite.connect(f"{sys.argv[1]}/db/shop", create=True, placement="shared")
+stock = raylite.connect(f"{sys.argv[1]}/db/stock", create=True, placement="dedicated")
+shop.exec("CREATE TABLE t (n)")
+stock.exec("CREATE TABLE t (n)")
+stopping = threading.Event()
+
+def write():
+    count = 0
+    while not stopping.wait(0.1):
+        shop.execute("INSERT INTO t VALUES (?)", (count,))
+        with shop.transaction() as transaction:
+            transaction.execute("SELECT count(*) FROM t")
+            transaction.execute("INSERT INTO t VALUES (?)", (count + 1,))
+        count += 2
+    return count
+
+with ThreadPoolExecutor() as pool:
+    written = pool.submit(write)
+    try:
+        with stock.transaction() as transaction:
+            transaction.execute("INSERT INTO t VALUES (1)")
+            print("begun", flush=True)
+            input()
+        input()
+    finally:
+        stopping.set()
+print(written.result())
+"""
+"""Writes by URL until the second line of its input, and keeps a transaction open until the first."""
 ENDLESS = "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c) INSERT INTO t SELECT max(n) FROM c"
 
 
@@ -55,18 +87,6 @@ def run_until(step, program, *arguments):
     return process
 
 
-def write(db, stopping):
-    """Alternate between statements and transactions, and return their number."""
-    count = 0
-    while not stopping.wait(0.1):
-        db.execute("INSERT INTO t VALUES (?)", (count,))
-        with db.transaction() as transaction:
-            transaction.execute("SELECT count(*) FROM t")
-            transaction.execute("INSERT INTO t VALUES (?)", (count + 1,))
-        count += 2
-    return count
-
-
 @pytest.fixture
 def old(request, tmp_path):
     """The command that starts the system."""
@@ -80,7 +100,7 @@ def old(request, tmp_path):
 
 
 @pytest.fixture
-def connect(old, tmp_path, monkeypatch):
+def url(old, tmp_path, monkeypatch):
     monkeypatch.setenv("RAYLITE_DATA", str(tmp_path / "data"))
     monkeypatch.delenv("RAY_ADDRESS", raising=False)
     options = "--no-dashboard", "--regions", "enam", "--set", "transaction_idle_seconds=120"
@@ -89,39 +109,41 @@ def connect(old, tmp_path, monkeypatch):
             "http"
         ]
         monkeypatch.setenv("RAYLITE_TOKEN", run(old, "token", "create", "app", "--scope", "admin")["token"])
-
-        def create(name, placement):
-            db = raylite.connect(f"{url}/db/{name}", create=True, placement=placement)
-            db.exec("CREATE TABLE t (n)")
-            return db
-
-        yield create
+        yield url
     finally:
         run(CURRENT, "down")
 
 
+@pytest.fixture
+def connect(url):
+    def create(name, placement):
+        db = raylite.connect(f"{url}/db/{name}", create=True, placement=placement)
+        db.exec("CREATE TABLE t (n)")
+        return db
+
+    return create
+
+
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("old", ["this source", "last release"], indirect=True)
-def test_queries_pause_and_an_open_transaction_finishes(old, connect, tmp_path):
+def test_queries_pause_and_an_open_transaction_finishes(old, url, tmp_path):
     if old is CURRENT:
         new, release = next_release.install(tmp_path / "new"), next_release.RELEASE
     else:
         new, release = CURRENT, raylite.__version__
-    shop, stock = connect("shop", "shared"), connect("stock", "dedicated")
-    old_program = start([old[0], "-P", "-c", OLD_PROGRAM])
-    assert old_program.stdout.readline() == "1\n"
-    stopping = threading.Event()
-    with ThreadPoolExecutor() as pool:
-        written = pool.submit(write, shop, stopping)
-        try:
-            with stock.transaction() as transaction:
-                transaction.execute("INSERT INTO t VALUES (1)")
-                upgrade = run_until("open transactions", new, "--set", "query_seconds=120")
-                time.sleep(2)
-            assert release in finish(upgrade)["to"]
-        finally:
-            stopping.set()
-    assert [row[0] for row in shop.prepare("SELECT n FROM t ORDER BY n").raw()] == [*range(written.result())]
+        with pytest.raises(raylite.UnsupportedVersion, match="Upgrade the gateway's system first"):
+            raylite.create_database(f"{url}/db/shop")
+    with start([old[0], "-P", "-c", OLD_CLIENT], url) as client:
+        assert client.stdout.readline() == "begun\n", client.stderr.read()
+        old_program = start([old[0], "-P", "-c", OLD_PROGRAM])
+        assert old_program.stdout.readline() == "1\n"
+        upgrade = run_until("open transactions", new, "--set", "query_seconds=120")
+        time.sleep(2)
+        print(file=client.stdin, flush=True)
+        assert release in finish(upgrade)["to"]
+        written = finish(client)
+    shop, stock = (raylite.connect(f"{url}/db/{name}") for name in ("shop", "stock"))
+    assert [row[0] for row in shop.prepare("SELECT n FROM t ORDER BY n").raw()] == [*range(written)]
     assert stock.prepare("SELECT sum(n) AS n FROM t").first("n") == 1
     assert f"Restart the program with raylite {release}" in finish(old_program, 1)
     refusal = "takes over from releases" if old is CURRENT else f"has format version {DATA_FORMAT_VERSION}"

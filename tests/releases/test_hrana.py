@@ -1,4 +1,4 @@
-"""A client that connects by URL works with the gateways of other releases."""
+"""A client that connects by URL works with the gateways of later releases."""
 
 import json
 import typing

@@ -26,7 +26,7 @@ from raylite.files.local_files import ExportDestination, open_gzip_writer
 from raylite.files.tables.formats import choose_export_format
 from raylite.files.transfers import Exported, ProgressCallback, Step, run_on_thread
 from raylite.protocol import limits
-from raylite.protocol.errors import Error, NotAllowed, ParameterError, Unavailable, Unreachable
+from raylite.protocol.errors import Error, ParameterError, Unavailable, Unreachable
 from raylite.protocol.features.transfer import (
     ExportedFilePart,
     ReadExportPartRequest,
@@ -154,10 +154,6 @@ class Exporter:
         request = StartExportRequest(self._database_id, self._min_bookmark, self._stop.seconds_left, self._at)
         opened = await peer.send_read_only_request(request, TransferOpenedReply)
         async with close_transfer_on_exit(peer, opened.transfer_id):
-            if self._at not in ("", opened.bookmark):
-                raise NotAllowed(
-                    "exporting a past state through a gateway of an earlier release", "Upgrade raylite there."
-                )
             digest = await self._wait_for_server_snapshot_file(peer, opened)
             await self._download_snapshot_parts(peer, opened, image)
         await run_on_thread(

@@ -6,11 +6,9 @@ import pytest
 from tests.services.http_server import local_gateway
 
 import raylite
-from raylite.client.admin import by_url
 from raylite.client.catalogue import choose_admin
 from raylite.client.moments import parse_time_us
 from raylite.protocol import operations as ops
-from raylite.protocol.hrana.extension import Opened
 from raylite.router.background import background
 
 _numbers = count()
@@ -42,17 +40,11 @@ def send(gateway, monkeypatch):
         (ops.RevokeToken, ("admin",)),
     ],
 )
-def test_name_that_passes_on_after_the_clients_check_is_refused(send, monkeypatch, kind, arguments):
+def test_name_that_has_passed_on_is_refused(send, kind, arguments):
     name = f"tenant-{next(_numbers)}"
     seen = raylite.create_database(name).database_id
-    stale = Opened(name, seen, "", {})
     raylite.rename_database(name, f"former-{name}")
     before = raylite.create_database(name)
-
-    async def look_up(*_):
-        return stale
-
-    monkeypatch.setattr(by_url, "look_up", look_up)
     with pytest.raises(raylite.DatabaseNotFound):
         send(kind(*arguments, database=name, database_id=seen))
     after = raylite.connect(name).info()

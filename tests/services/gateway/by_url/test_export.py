@@ -6,13 +6,10 @@ import time
 from contextlib import closing
 
 import pytest
-from msgspec.structs import replace
 from tests.services.http_server import call
 from tests.services.local_cli import cli, refusal
 
 import raylite
-from raylite.protocol.features.transfer import StartExportRequest
-from raylite.protocol.hrana.extension import Transfer
 
 pytestmark = pytest.mark.slow
 MARKER = "zzmarkerzz"
@@ -108,16 +105,3 @@ def test_past_export_needs_the_admin_scope(gateway, direct, url, tokens, tmp_pat
     while (state := call(route, tokens["admin"], body)[1]["result"])["status"] == "active":
         body["current_bookmark"] = state["at_bookmark"]
     assert b"'then'" in call(state["result"]["signed_url"], method="GET")[1]
-
-
-def test_gateway_that_ignores_the_bookmark_is_noticed(direct, url, tokens, tmp_path, monkeypatch):
-    def decode_as_an_earlier_release(self):
-        message = decode(self)
-        return replace(message, at="") if isinstance(message, StartExportRequest) else message
-
-    decode = Transfer.to_message
-    monkeypatch.setattr(Transfer, "to_message", decode_as_an_earlier_release)
-    past = raylite.connect(url, token=tokens["admin"]).at(direct.span().newest)
-    direct.execute("INSERT INTO t VALUES (1, 'later')")
-    with pytest.raises(raylite.NotAllowed, match="earlier release"):
-        past.export(tmp_path / "a.db")

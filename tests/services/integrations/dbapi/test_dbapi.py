@@ -455,7 +455,7 @@ def test_failed_commit_keeps_the_transaction_as_in_sqlite3(database: Database, s
 def test_commit_that_only_the_server_rejects_needs_a_rollback(
     connection: dbapi.Connection, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A gateway before 0.4.0 reports no violation in advance."""
+    """Another thread's statement can violate the key after the client's check."""
     monkeypatch.setattr(TransactionExecutor, "check_deferred_constraints", lambda _: None)
     connection.execute("CREATE TABLE child (a REFERENCES t DEFERRABLE INITIALLY DEFERRED)")
     connection.execute("INSERT INTO child VALUES (7)")
