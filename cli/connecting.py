@@ -11,7 +11,7 @@ from typing import Final
 import click
 
 from raylite.cli.printing import output
-from raylite.client import api
+from raylite.client import connecting
 from raylite.client.catalogue import choose_admin
 from raylite.client.sync import Database
 from raylite.protocol import limits
@@ -32,7 +32,7 @@ def connect_to_target(target: str, *, create: bool | None, region: str | None = 
     existing one causes a question at a terminal, and a warning elsewhere.
     """
     try:
-        return api.connect(target, region=region)
+        return connecting.connect(target, region=region)
     except DatabaseNotFound:
         if create is False:
             raise
@@ -42,7 +42,7 @@ def connect_to_target(target: str, *, create: bool | None, region: str | None = 
         output.print_note(f"There is no database named {name!r}. {suggestion}")
         click.confirm(f"Create {name!r}?", abort=True, err=True)
         suggestion = ""
-    database = api.connect(target, create=True, region=region)
+    database = connecting.connect(target, create=True, region=region)
     output.print_note(f"Created the database {database.name!r}. {suggestion}".rstrip())
     return database
 

@@ -27,7 +27,7 @@ from raylite.actors.cluster import ray_calls
 from raylite.actors.primary.primary import Primary
 from raylite.cli.printing import progress
 from raylite.cli.printing.progress import show_progress_spinner
-from raylite.client import api
+from raylite.client import connecting, lifecycle
 from raylite.client.admin.by_registry import RegistryAdmin
 from raylite.client.catalogue import joined_runtime
 from raylite.client.database import AsyncDatabase
@@ -129,13 +129,13 @@ def run(
     with tempfile.TemporaryDirectory(prefix="raylite-demo-") as folder:
         with show_progress_spinner("raylite demo") as step:
             step(f"starting a cluster with the regions {', '.join(regions)}")
-            api.init(data_dir=data_dir or folder, regions=list(regions), wan=wan)
+            lifecycle.init(data_dir=data_dir or folder, regions=list(regions), wan=wan)
         try:
             return background.run(
                 _run_workload_and_report(console, file, tuple(regions), seconds, wan=wan, as_json=as_json)
             )
         finally:
-            api.shutdown()
+            lifecycle.shutdown()
 
 
 async def _run_workload_and_report(
@@ -144,7 +144,7 @@ async def _run_workload_and_report(
     with show_progress_spinner("raylite demo") as step:
         step("creating the database")
         name = await _create_demo_database()
-        databases = [await api.connect_async(name, region=region) for region in regions]
+        databases = [await connecting.connect_async(name, region=region) for region in regions]
         step("loading data")
         loaded = await _load_demo_data(databases[0], file)
         await databases[0].prepare(CREATE_DEMO_TABLE_SQL).run()

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from raylite.cli.printing.progress import reserve_stdout_for_results, show_progress_spinner
-from raylite.client import api
+from raylite.client import lifecycle
 from raylite.client.monitoring.system import (
     SystemStatus,
     fetch_status_with_busiest_databases,
@@ -31,11 +31,11 @@ class CliSession:
         """Join the running system of this data directory. Raise `Unreachable` if none is running."""
         with reserve_stdout_for_results():
             with show_progress_spinner("Connecting to raylite"):
-                api.join_running_system(data_dir)
+                lifecycle.join_running_system(data_dir)
             try:
                 yield cls()
             finally:
-                api.shutdown()
+                lifecycle.shutdown()
 
     def system_status(self) -> SystemStatus:
         return background.run(fetch_system_status())

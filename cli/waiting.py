@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 from raylite.cli.printing.progress import show_progress_spinner
-from raylite.client import api
+from raylite.client import connecting
 from raylite.client.database import AsyncDatabase
 from raylite.protocol import limits
 from raylite.router.background import background
@@ -21,7 +21,7 @@ def run_with_progress(verb: str, target: str, work: Callable[[AsyncDatabase], Aw
     """Run a long operation on a database, and show the progress that the registry and its actors report."""
 
     async def run(show: Callable[[str], None]) -> ResultT:
-        database = await api.connect_async(target)
+        database = await connecting.connect_async(target)
 
         async def poll() -> None:
             info = await database.info()

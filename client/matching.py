@@ -11,7 +11,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Gene
 from functools import partial
 from typing import Final, NamedTuple, TypeVar
 
-from raylite.client import api
+from raylite.client import connecting
 from raylite.client.catalogue import check_is_string, choose_admin, uses_gateway
 from raylite.client.database import AsyncDatabase
 from raylite.policies.backoff import Backoff
@@ -99,7 +99,7 @@ async def _list_matches(pattern: str, token: str | None) -> list[DatabaseMatch]:
 
 async def open_match(match: DatabaseMatch, token: str | None) -> AsyncDatabase:
     """Return a handle for a database. Raise `DatabaseNotFound` unless that database still has its name."""
-    database = await with_retries(partial(api.connect_async, match.target, token=token))
+    database = await with_retries(partial(connecting.connect_async, match.target, token=token))
     check_is_match(database, match)
     return database
 

@@ -11,7 +11,7 @@ import msgspec
 from raylite.actors.cluster import gateways, nodes, scheduling
 from raylite.actors.cluster.child_actor import run_in_child_actor
 from raylite.actors.cluster.head import run_head_request
-from raylite.client import api
+from raylite.client import lifecycle
 from raylite.client.process import process
 from raylite.client.regions import check_region_is_known
 from raylite.gateway.databases import REGISTRY_PATIENCE
@@ -151,7 +151,7 @@ async def ensure_gateways_running(listen: GatewayOptions, *, every_node: bool = 
         Unreachable: A gateway cannot listen.
     """
     check_options(listen)
-    settings = await asyncio.to_thread(api.settings)
+    settings = await asyncio.to_thread(lifecycle.settings)
     if listen.region:
         await check_region_is_known(settings, listen.region)
     if not every_node:

@@ -18,7 +18,7 @@ from starlette.types import ASGIApp
 
 from raylite.actors.service.metrics import MetricSample
 from raylite.actors.service.service import ActorService
-from raylite.client import api
+from raylite.client import lifecycle
 from raylite.client.process import process
 from raylite.client.regions import check_region_is_known
 from raylite.client.runtime import Runtime, client_region
@@ -91,7 +91,7 @@ async def hosted(
     runtime = Runtime(
         settings,
         peers=process.peers,
-        is_in_process_system=api.uses_in_process_system(),
+        is_in_process_system=lifecycle.uses_in_process_system(),
         transport_class=TrackingTransport,
     )
     transport = cast("TrackingTransport", runtime.transport_for_region(region))
@@ -175,7 +175,7 @@ def own_application(
 
     @asynccontextmanager
     async def start() -> AsyncGenerator[ASGIApp]:
-        settings = await asyncio.to_thread(api.settings)
+        settings = await asyncio.to_thread(lifecycle.settings)
         if region:
             await check_region_is_known(settings, region)
         where = region or client_region(settings)

@@ -12,7 +12,7 @@ import uvloop
 from msgspec.structs import replace
 
 from raylite.actors.cluster.gateways import GatewayOptions
-from raylite.client import api
+from raylite.client import connecting, in_process, lifecycle
 from raylite.client.regions import check_region_is_known
 from raylite.client.runtime import client_region
 from raylite.gateway.server import LISTEN_FAILURE_ADVICE, HttpServer, check_options, open_listening_socket
@@ -30,7 +30,7 @@ def serve_locally(
     """Create the missing `databases`, and serve until SIGINT or SIGTERM."""
 
     async def serve(bound: socket.socket) -> None:
-        settings = api.settings()
+        settings = lifecycle.settings()
         region = options.region or client_region(settings)
         await check_region_is_known(settings, region)
         server = HttpServer(replace(options, region=region), settings, token)
@@ -43,10 +43,10 @@ def serve_locally(
         with (
             suppress(KeyboardInterrupt),
             open_listening_socket(options) as bound,
-            api.local(data_dir, settings=overrides),
+            in_process.local(data_dir, settings=overrides),
         ):
             for name in databases:
-                api.connect(name, create=True)
+                connecting.connect(name, create=True)
             uvloop.run(serve(bound))
     except OSError as error:
         raise Unreachable(f"cannot serve at {options.url}", str(error), LISTEN_FAILURE_ADVICE) from error

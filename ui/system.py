@@ -9,7 +9,7 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from raylite.client import api
+from raylite.client import connecting, lifecycle
 from raylite.client.admin.port import Admin
 from raylite.client.catalogue import choose_admin
 from raylite.client.sync import Database
@@ -71,14 +71,14 @@ class System:
     @property
     def regions(self) -> Regions:
         """The coordinates of the regions. A gateway does not tell those of custom regions."""
-        return Regions() if self.url else api.settings().regions
+        return Regions() if self.url else lifecycle.settings().regions
 
     def region_names(self) -> list[str]:
         """Return the regions that are known to have a node."""
         if self.monitor is None or self.monitor.status is None:
             return []
         running = {one.region for one in self.monitor.status.actors if one.region}
-        return sorted(api.settings().simulated_region_names or running)
+        return sorted(lifecycle.settings().simulated_region_names or running)
 
     def has_scope(self, scope: Scope) -> bool:
         """Return whether the user has a scope for every database that the user can open."""
@@ -100,7 +100,7 @@ class System:
     def connect(self, name: str, database_id: str = "") -> Database:
         """Open a database. With `database_id`, raise `DatabaseNotFound` if the name belongs to another one."""
         # A name from the browser must not pass as a URL, which would be sent the token.
-        database = api.connect(beside(self.url, checked_database_name(name)))
+        database = connecting.connect(beside(self.url, checked_database_name(name)))
         if database_id not in ("", id_of(database)):
             raise DatabaseNotFound(name, id_of(database))
         return database

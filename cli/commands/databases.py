@@ -102,10 +102,10 @@ def create(
 ) -> None:
     """Create an empty database."""
     from raylite.cli.status import reports
-    from raylite.client import api
+    from raylite.client import catalogue, connecting
 
     with open_target(name, data_dir):
-        created = api.create_database(
+        created = catalogue.create_database(
             name,
             location_hint=location,
             replication=replication,
@@ -116,7 +116,7 @@ def create(
             limits=DatabaseLimits(max_bytes, read_only, protected),
         )
         reports.print_databases([created], as_json=as_json)
-        if warning := api.connect(name).info().warning:
+        if warning := connecting.connect(name).info().warning:
             output.print_note(f"Warning: {warning}")
     for region in ReplicationSetting.parse(replication).regions_without_nodes(created.replicas):
         output.print_note(
@@ -249,10 +249,10 @@ def placement(name: str, mode: str | None, data_dir: Path | None, as_json: bool)
     An awake database moves in the background, so the output can still show its previous location. Queries wait briefly
     during the move. The command does not wake a hibernating database.
     """
-    from raylite.client import api
+    from raylite.client import connecting
 
     with open_target(name, data_dir):
-        database = api.connect(name)
+        database = connecting.connect(name)
         if mode is not None:
             database.set_placement(mode)
         found = database.info()
@@ -276,10 +276,10 @@ def rename(name: str, new_name: str, data_dir: Path | None, as_json: bool) -> No
     the new name, and the old one is free for another database.
     """
     from raylite.cli.status import reports
-    from raylite.client import api
+    from raylite.client import catalogue
 
     with open_target(name, data_dir):
-        reports.print_databases([api.rename_database(name, new_name)], as_json=as_json)
+        reports.print_databases([catalogue.rename_database(name, new_name)], as_json=as_json)
 
 
 @click.command(
@@ -309,14 +309,14 @@ def delete(name: str, erase: bool, force: bool, yes: bool, data_dir: Path | None
     command exits with status 1, and the erasure continues in the background.
     """
     from raylite.cli.status import deleted
-    from raylite.client import api
+    from raylite.client import catalogue
 
     if not yes:
         question = "Erase the database {!r}? This cannot be undone." if erase else "Delete the database {!r}?"
         click.confirm(question.format(name), abort=True, err=True)
     with open_target(name, data_dir):
         try:
-            erasure = api.delete_database(name, erase=erase, force=force)
+            erasure = catalogue.delete_database(name, erase=erase, force=force)
         except DatabaseNotFound as error:
             error.advice = (
                 f"See `raylite list` for existing databases{', and `raylite list --deleted`' if erase else ''}. "
@@ -349,7 +349,7 @@ def undelete(name: str, new_name: str, data_dir: Path | None, as_json: bool) -> 
     deleted database for the retention period, which is 30 days unless you set `raylite up --retention`.
     """
     from raylite.cli.status import reports
-    from raylite.client import api
+    from raylite.client import catalogue
 
     with open_target(name, data_dir):
-        reports.print_databases([api.undelete_database(name, new_name)], as_json=as_json)
+        reports.print_databases([catalogue.undelete_database(name, new_name)], as_json=as_json)

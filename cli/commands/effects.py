@@ -142,10 +142,10 @@ def _stored_system_id() -> str | None:
 def _local_system_id() -> str | None:
     """Return the id of the system that a command would join, else that of the data directory, else None."""
     from raylite.cli.session import CliSession
-    from raylite.client import api
+    from raylite.client import lifecycle
 
     try:
         with CliSession.connect_to_running_system(None):
-            return api.settings().system_id
+            return lifecycle.settings().system_id
     except (Unreachable, UnsupportedVersion):
         return _stored_system_id()

@@ -83,11 +83,11 @@ def limits(
 
     The limits apply to every client. A limit that you omit keeps its value.
     """
-    from raylite.client import api
+    from raylite.client import connecting
 
     target = resolve_target(name, url, data_dir)
     with open_target(target, data_dir):
-        database = api.connect(target)
+        database = connecting.connect(target)
         if max_bytes is ... and read_only is None and protected is None:
             found = database.info().limits
         else:

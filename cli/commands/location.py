@@ -69,9 +69,9 @@ def durability(name: str, choice: str | None, data_dir: Path | None, as_json: bo
 
 
 def _print_location(target: str, *, as_json: bool) -> None:
-    from raylite.client import api
+    from raylite.client import connecting
 
-    info = api.connect(target).info()
+    info = connecting.connect(target).info()
     survives = msgspec.structs.asdict(info.survives) if as_json else info.survives.summary
     facts: dict[str, object] = {
         "database": info.name,

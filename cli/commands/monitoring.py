@@ -350,7 +350,7 @@ def insights(
     """
     from raylite.cli.printing.output import print_note
     from raylite.cli.status import reports
-    from raylite.client import api
+    from raylite.client import connecting
     from raylite.client.monitoring.insights import fetch_insights_across_databases, fetch_query_insights
     from raylite.protocol.wording import count_with_noun
 
@@ -361,5 +361,5 @@ def insights(
             found, databases = fetch_insights_across_databases(name, sort_by, count)
             print_note(f"The figures cover the top {count_with_noun(databases, 'database')} with queries.")
         else:
-            found = fetch_query_insights(api.connect(name), sort_by, count)
+            found = fetch_query_insights(connecting.connect(name), sort_by, count)
         reports.print_query_insights(found, as_json=as_json)

@@ -93,11 +93,11 @@ def time_travel_info(name: str, timestamp: str | None, data_dir: Path | None, as
     state at --timestamp. It also shows the oldest state that can still be restored.
     """
     from raylite.cli.printing.progress import show_progress_spinner
-    from raylite.client import api
+    from raylite.client import connecting
 
     output.print_time_argument_as_utc(timestamp)
     with open_target(name, data_dir):
-        database = api.connect(name)
+        database = connecting.connect(name)
         with show_progress_spinner(f"Looking up restore points of {database.name}"):
             span = database.span()
             bookmark = span.newest if timestamp is None else database.at(timestamp).bookmark
@@ -185,14 +185,14 @@ def fork(
     """
     from raylite.cli.status import reports
     from raylite.cli.waiting import run_with_progress
-    from raylite.client import api
+    from raylite.client import connecting
     from raylite.protocol.catalogue import expected_running_actor_names
 
     moment = timestamp_or_bookmark(timestamp, bookmark)
     with open_target(name, data_dir):
         wanted = DatabaseLimits(max_bytes, read_only, protected)
         run_with_progress("Forking", name, lambda database: database.fork(new, moment, limits=wanted))
-        made = api.connect(beside(name, new))
+        made = connecting.connect(beside(name, new))
         made.prepare("SELECT 1").all()  # fail if the new database serves no queries
         found = made.info()
         # The primary has answered a query, but the replicas of a new database may still be starting.
@@ -271,18 +271,18 @@ def backup(
     --exclude-jurisdiction names each jurisdiction. It backs up the other databases all the same.
     """
     from raylite.cli.lifecycle.backup import back_up
-    from raylite.client import api
+    from raylite.client import catalogue, lifecycle
     from raylite.protocol.jurisdictions import find_jurisdiction
 
     if jurisdiction and excluded:
         raise click.UsageError("--jurisdiction and --exclude-jurisdiction cannot be used together.")
     with open_cli_session(data_dir):
-        if not violated_name_rule(place) and not Path(place).exists() and api.list_databases(place):
+        if not violated_name_rule(place) and not Path(place).exists() and catalogue.list_databases(place):
             raise click.UsageError(
                 f"{place!r} is a database, but LOCATION is where to store the backup of all databases. "
                 f"Use `raylite export {place}` for one database, or ./{place} for a folder of that name."
             )
-        settings = api.settings()
+        settings = lifecycle.settings()
         accepted = [find_jurisdiction(settings.config.jurisdictions, name) for name in excluded]
         omitted = (
             [] if jurisdiction else [one.name for one in settings.cold_stores[1:] if one not in accepted]

@@ -75,7 +75,7 @@ def usage(
     """
     from raylite.cli.printing.progress import show_progress_spinner
     from raylite.cli.status.usage import print_usage
-    from raylite.client import api
+    from raylite.client import connecting
     from raylite.client.matching import is_glob_pattern
     from raylite.client.usage import usage as usage_by_database
 
@@ -87,5 +87,5 @@ def usage(
             if is_glob_pattern(database_name(target)):
                 found = list(usage_by_database(target, since, until, sort_by=sort_by, limit=limit).values())
             else:  # a misspelled name is an error, and a token for this database is enough
-                found = [api.connect(target).usage(since, until)]
+                found = [connecting.connect(target).usage(since, until)]
         print_usage(found, as_json=as_json, is_complete=len(found) != limit)

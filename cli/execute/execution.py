@@ -15,7 +15,7 @@ from raylite.cli.connecting import connect_to_target
 from raylite.cli.execute.result_printer import ResultPrinter
 from raylite.cli.printing import output
 from raylite.cli.printing.progress import show_progress_spinner, transfer_progress_bar
-from raylite.client import api
+from raylite.client import connecting
 from raylite.client.database import run_sql_file
 from raylite.client.execution.results import results_from_response
 from raylite.client.sync import Database, Statement
@@ -96,7 +96,7 @@ class ExecuteCommand(msgspec.Struct, frozen=True):
     def run_time_travel_query(self, sql: str, moment: str) -> None:
         """Run one statement on the database as it was at `moment`, which is a timestamp or bookmark."""
         with show_progress_spinner(f"Finding an earlier state of {self.target}"):
-            past = api.connect(self.target, region=self.region).at(moment)
+            past = connecting.connect(self.target, region=self.region).at(moment)
         self._run_statement(past.prepare(sql))
         self.printer.finish(past.bookmark)
 

@@ -24,7 +24,7 @@ from raylite.actors.storage.files import translate_disk_full
 from raylite.cli.lifecycle import cluster
 from raylite.cli.printing import output
 from raylite.cli.printing.progress import database_progress_bar
-from raylite.client import api
+from raylite.client import lifecycle
 from raylite.client.moments import format_restore_time, format_time_us
 from raylite.client.regions import node_region
 from raylite.protocol.errors import NotAllowed, ParameterError
@@ -75,7 +75,7 @@ def back_up(
     """
     began = boottime()
     kept_seconds = retention_days_to_seconds(retention)
-    settings = api.settings()
+    settings = lifecycle.settings()
     if not settings.cold:
         raise NotAllowed(
             "making a backup while cold storage is disabled",

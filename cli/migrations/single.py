@@ -7,7 +7,7 @@ from pathlib import Path
 
 from raylite.cli.printing import output
 from raylite.cli.printing.progress import transfer_progress_bar
-from raylite.client import api
+from raylite.client import connecting
 from raylite.integrations.migrations.migrations import apply_migration, find_pending_migrations
 from raylite.protocol.errors import Error
 from raylite.router.background import background
@@ -15,7 +15,7 @@ from raylite.router.background import background
 
 def migrate_and_report(target: str, folder: Path, *, apply: bool, as_json: bool) -> None:
     """Print the pending migrations, or apply them in order and print those that this call applied."""
-    database = api.connect(target).inner
+    database = connecting.connect(target).inner
     applied = list[str]()
     pending = background.run(find_pending_migrations(database, folder))
     if not apply:

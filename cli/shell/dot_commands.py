@@ -26,7 +26,7 @@ from raylite.cli.shell import printer
 from raylite.cli.shell.connection import InterruptOutcome, ShellConnection, TransactionState
 from raylite.cli.shell.pager import default_pager_command
 from raylite.cli.shell.script import read_lines
-from raylite.client import api
+from raylite.client import catalogue, connecting
 from raylite.client.sync import Database
 from raylite.files.dumps.input_files import read_sql_as_utf8
 from raylite.protocol import limits
@@ -245,7 +245,7 @@ def _list_indexes(shell: ShellState, pattern: str = "%") -> None:
 @_register_command(".databases")
 def _list_databases(shell: ShellState) -> None:
     """List the databases."""
-    _print_names_in_columns(shell, api.list_databases(beside(shell.connection.database.url, "*")))
+    _print_names_in_columns(shell, catalogue.list_databases(beside(shell.connection.database.url, "*")))
 
 
 @_register_command(".open NAME")
@@ -254,7 +254,7 @@ def _open_database(shell: ShellState, name: str) -> None:
     _database_or_raise_if_in_transaction(shell, ".open")
     previous = shell.connection
     shell.connection = ShellConnection(
-        api.connect(name if is_url(name) else beside(previous.database.url, name))
+        connecting.connect(name if is_url(name) else beside(previous.database.url, name))
     )
     shell.connection.statement_timeout_seconds = previous.statement_timeout_seconds
 

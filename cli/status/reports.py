@@ -18,7 +18,7 @@ from raylite.cli.printing.escaping import escape_control_characters
 from raylite.cli.printing.output import format_value_for_display, label_for_json_key, print_json, print_table
 from raylite.cli.printing.progress import console
 from raylite.cli.status.node_lines import format_node_report
-from raylite.client import api
+from raylite.client import connecting, lifecycle
 from raylite.client.monitoring.insights import QueryInsight
 from raylite.client.monitoring.wording import (
     ACTOR_TABLE_COLUMN_HELP,
@@ -123,10 +123,10 @@ def print_database_info(found: DatabaseInfo, starting: Collection[str], *, as_js
 
 def print_database_status(target: str, *, as_json: bool) -> DatabaseInfo:
     """Print and return the details of the database with this name or URL."""
-    found = api.connect(target).info()
+    found = connecting.connect(target).info()
     missing = set(expected_running_actor_names(found)) - {one.actor for one in found.actors}
     # Only Ray knows whether a dedicated replica has a process yet.
-    can_ask_ray = not (is_url(target) or found.host or api.uses_in_process_system())
+    can_ask_ray = not (is_url(target) or found.host or lifecycle.uses_in_process_system())
     starting: Collection[str] = ()
     if missing and can_ask_ray:
         from raylite.actors.cluster.nodes import actor_locations  # noqa: PLC0415 - a client by URL has no Ray

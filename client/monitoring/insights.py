@@ -10,7 +10,7 @@ from typing import Final
 
 import msgspec
 
-from raylite.client import api
+from raylite.client import connecting
 from raylite.client.catalogue import choose_admin
 from raylite.client.monitoring.indexes import suggest_indexes
 from raylite.client.monitoring.wording import QUERY_RANKING_MEASURES
@@ -88,7 +88,9 @@ def fetch_insights_across_databases(pattern: str, by: str, count: int) -> tuple[
         target = str(DatabaseUrl(DatabaseUrl.parse(pattern).gateway, name)) if is_url(pattern) else name
         with suppress(DatabaseNotFound):
             own = [one for one in found if one.database == name]
-            planned = {one.text: one for one in add_scans_and_index_suggestions(own, api.connect(target))}
+            planned = {
+                one.text: one for one in add_scans_and_index_suggestions(own, connecting.connect(target))
+            }
             found = [planned.get(one.text, one) for one in found]
     return found, len(names)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from raylite.client import api, known_databases
+from raylite.client import connecting, known_databases
 from raylite.client.sync import Database
 from raylite.integrations.dbapi import errors
 from raylite.integrations.dbapi.connection import (
@@ -75,7 +75,7 @@ def connect(
     def look_up() -> Database:
         if not (name is None or isinstance(name, str)):
             return name
-        database = api.connect(name, create=create, region=region, placement=placement, token=token)
+        database = connecting.connect(name, create=create, region=region, placement=placement, token=token)
         known_databases.add(name, region, token, database)
         return database
 

@@ -24,7 +24,7 @@ from django.db.backends.sqlite3.operations import DatabaseOperations
 from django.db.backends.sqlite3.schema import DatabaseSchemaEditor
 
 from raylite import dbapi
-from raylite.client import api
+from raylite.client import catalogue, connecting
 from raylite.integrations.dbapi.django_cookies import request_cookies
 from raylite.integrations.dbapi.errors import needs_new_connection
 from raylite.integrations.dbapi.user import User
@@ -184,11 +184,11 @@ class TestDatabaseCreation(BaseDatabaseCreation):
 
     def _create_database(self, name: str) -> None:
         placement = self.connection.settings_dict["OPTIONS"].get("placement", "auto")
-        api.connect(name, create=True, token=self._token, placement=placement)
+        connecting.connect(name, create=True, token=self._token, placement=placement)
 
     def _exists(self, name: str) -> bool:
         try:
-            api.connect(name, token=self._token)
+            connecting.connect(name, token=self._token)
         except DatabaseNotFound:
             return False
         return True
@@ -196,11 +196,13 @@ class TestDatabaseCreation(BaseDatabaseCreation):
     def _clone_test_db(self, suffix: str, verbosity: int, keepdb: bool = False) -> None:
         clone = self.get_test_db_clone_settings(suffix)["NAME"]
         self._destroy_test_db(clone, verbosity)
-        api.connect(self.connection.settings_dict["NAME"], token=self._token).fork(database_name(clone))
+        connecting.connect(self.connection.settings_dict["NAME"], token=self._token).fork(
+            database_name(clone)
+        )
 
     def _destroy_test_db(self, test_database_name: str, verbosity: int) -> None:
         try:
-            api.delete_database(test_database_name, token=self._token)
+            catalogue.delete_database(test_database_name, token=self._token)
         except DatabaseNotFound:
             return
 

@@ -12,7 +12,7 @@ from typing import Any, Final
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connections
 
-from raylite.client import api, known_databases
+from raylite.client import catalogue, connecting, known_databases
 from raylite.client.sync import Database
 from raylite.integrations.dbapi.django_backend import token_of
 from raylite.integrations.dbapi.errors import translate_to_dbapi_errors
@@ -57,7 +57,7 @@ class TenantDatabases:
 
     def names(self, tenants: str = "*") -> list[str]:
         """Return the names of the tenants that match a GLOB pattern."""
-        return sorted(map(self.tenant_of, api.list_databases(self.pattern(tenants), token=self.token)))
+        return sorted(map(self.tenant_of, catalogue.list_databases(self.pattern(tenants), token=self.token)))
 
     def overlaps(self, other: TenantDatabases) -> bool:
         """Return whether a database could belong to both patterns."""
@@ -75,7 +75,7 @@ class TenantDatabases:
         """Return a new handle, which later connections then use."""
         target = self.target(name)
         region = self._options.get("region")
-        database = api.connect(
+        database = connecting.connect(
             target, create=create, region=region, placement=self._placement, token=self.token
         )
         known_databases.add(target, region, self.token, database)
@@ -95,7 +95,7 @@ class TenantDatabases:
     def fork_template(self, target: str, limits: DatabaseLimits | None = None) -> Database:
         """Copy the template to a new database."""
         try:
-            source = api.connect(self.target(TEMPLATE), token=self.token)
+            source = connecting.connect(self.target(TEMPLATE), token=self.token)
         except DatabaseNotFound as error:
             error.advice = "Run `manage.py migrate`, which creates this template."
             raise
@@ -190,7 +190,7 @@ def delete_tenant(name: str) -> None:
         name: The tenant's name.
     """
     databases = configured_databases()
-    api.delete_database(databases.target(checked_tenant_name(name)), token=databases.token)
+    catalogue.delete_database(databases.target(checked_tenant_name(name)), token=databases.token)
     for visit in enclosing_visits():
         if visit.name == name:
             visit.forget_database()

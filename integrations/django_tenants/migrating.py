@@ -23,7 +23,7 @@ from django.db.migrations.recorder import MigrationRecorder
 from django.db.models import signals
 from django.dispatch import Signal
 
-from raylite.client import api
+from raylite.client import catalogue
 from raylite.client.matching import (
     DatabaseMatch,
     check_is_match,
@@ -178,7 +178,7 @@ def count_tenants(tenants: str | None) -> int:
     """Return the number of tenants that match. Raise `ParameterError` if the pattern or the NAME selects nothing."""
     databases = configured_databases()
     pattern = databases.pattern("*" if tenants is None else tenants)
-    total = len(api.list_databases(pattern, token=databases.token))
+    total = len(catalogue.list_databases(pattern, token=databases.token))
     if not (total or (tenants is None and _has_template())):
         raise no_match_error(pattern)
     return total
@@ -186,7 +186,7 @@ def count_tenants(tenants: str | None) -> int:
 
 def _has_template() -> bool:
     databases = configured_databases()
-    return bool(api.list_databases(databases.target(TEMPLATE), token=databases.token))
+    return bool(catalogue.list_databases(databases.target(TEMPLATE), token=databases.token))
 
 
 def roll_out(

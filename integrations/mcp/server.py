@@ -11,7 +11,7 @@ from mcp.server.mcpserver import MCPServer
 from mcp.server.mcpserver.exceptions import ToolError
 from mcp.types import ToolAnnotations
 
-from raylite.client import api
+from raylite.client import catalogue, connecting
 from raylite.client.execution.results import Result
 from raylite.client.execution.session_order import SessionExecutor
 from raylite.client.sessions import AsyncSession
@@ -52,7 +52,9 @@ class Tools:
     def list_databases(self, pattern: str = "*") -> dict[str, Any]:
         """List the names of the SQLite databases that match a GLOB pattern."""
         # A token for one database may not list.
-        found = api.list_databases(self._selection) if is_glob_pattern(self._pattern) else [self._pattern]
+        found = (
+            catalogue.list_databases(self._selection) if is_glob_pattern(self._pattern) else [self._pattern]
+        )
         names = sorted(one for one in {*found, *self._own_forks} if name_matches_glob(one, pattern))
         return {"databases": names[:MAX_ROWS], "total": len(names)}
 
@@ -96,7 +98,7 @@ class Tools:
             return self._own_forks[name]
         # The check also keeps an agent from sending the token to a URL of its choice.
         if name_matches_glob(checked_database_name(name), self._pattern):
-            return api.connect(beside(self._selection, name))
+            return connecting.connect(beside(self._selection, name))
         raise DatabaseNotFound(name)
 
 

@@ -20,7 +20,7 @@ from alembic.runtime.migration import MigrationContext, RevisionStep
 from alembic.script import ScriptDirectory
 from alembic.util import CommandError
 
-from raylite.client import api
+from raylite.client import connecting
 from raylite.client.matching import DatabaseMatch, check_is_match
 from raylite.client.sync import Database
 from raylite.integrations.migrations.frameworks import Attempt, raylite_cause
@@ -98,7 +98,7 @@ class AlembicRunner:
         self._first_listeners = {os.getpid(): run.listeners}
 
     def __call__(self, match: DatabaseMatch, attempt: Attempt) -> None:
-        target = api.connect(match.target, token=self.token)
+        target = connecting.connect(match.target, token=self.token)
         check_is_match(target.inner, match)
         while True:  # each round has at least one revision less to run
             if has_leftover_listeners():

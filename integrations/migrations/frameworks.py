@@ -20,7 +20,7 @@ from typing import IO, Any, Final
 
 import cloudpickle
 
-from raylite.client import api
+from raylite.client import lifecycle
 from raylite.client.lifecycle import join_system_of_unpickled_handle
 from raylite.client.matching import (
     DatabaseMatch,
@@ -70,8 +70,8 @@ async def roll_out_with_framework(
 ) -> AsyncGenerator[MigrationOutcome]:
     """Migrate each matching database, and yield its outcome."""
     refuse_greenlets("migrating many databases", "Run this command without gevent's monkey patching.")
-    data_dir = "" if is_url(pattern) else (await run_in_daemon_thread(api.settings)).data_dir
-    is_reachable = not (data_dir and api.uses_in_process_system())  # from other processes
+    data_dir = "" if is_url(pattern) else (await run_in_daemon_thread(lifecycle.settings)).data_dir
+    is_reachable = not (data_dir and lifecycle.uses_in_process_system())  # from other processes
     workers = [_Worker(migrate, data_dir, starts_here=parallel == 1) for _ in range(parallel * is_reachable)]
     idle: list[Callable[[DatabaseMatch], Attempt]] = [one.run for one in workers] or [partial(_run, migrate)]
 

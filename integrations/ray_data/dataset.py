@@ -14,7 +14,7 @@ import ray.data
 from ray.data.block import BlockMetadata
 from ray.data.datasource import Datasource, ReadTask
 
-from raylite.client import api
+from raylite.client import connecting
 from raylite.integrations.ray_data.partitions import (
     ColumnKind,
     PartitionedReadPlan,
@@ -84,5 +84,7 @@ def rows_to_arrow_table(
 
 
 def _read_partition_as_arrow_tables(plan: PartitionedReadPlan, part: PartitionQuery) -> Iterable[pa.Table]:
-    names, *rows = read_partition(plan, part, api.connect(plan.database_name, region=part.region or None))
+    names, *rows = read_partition(
+        plan, part, connecting.connect(plan.database_name, region=part.region or None)
+    )
     return [rows_to_arrow_table(plan.columns, names, rows)]

@@ -10,7 +10,7 @@ import pandas as pd
 from ray.data.block import Block, BlockAccessor
 from ray.data.datasource import Datasink, WriteResult
 
-from raylite.client import api
+from raylite.client import connecting
 from raylite.files.tables.arrow_batches import ArrowToSqliteConverter
 from raylite.files.tables.batches import ColumnBatch
 from raylite.integrations.ray_data.staging import StagedRowsReceipt, StagingTable
@@ -38,7 +38,7 @@ class StagingTableDatasink(Datasink[str]):
         """
         source = ArrowToSqliteConverter(self._table.target_table, self._table.load_options)
         batches = (batch for block in blocks for batch in _ray_block_to_column_batches(source, block))
-        receipt = self._table.stage_batches(api.connect(self._database_name), batches)
+        receipt = self._table.stage_batches(connecting.connect(self._database_name), batches)
         receipt.user_notes.update(source.user_notes)
         return msgspec.json.encode(receipt).decode()
 

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from itertools import islice
 from typing import Any, Final
 
-from raylite.client import api
+from raylite.client import lifecycle
 from raylite.client.catalogue import uses_gateway
 from raylite.client.execution.conversion import Bindable
 from raylite.client.execution.parameters import (
@@ -114,11 +114,11 @@ def query_all(
         _raise_or_warn_about_failures(errors, skip=skip_failed and bool(found))
         return fan_out_result.merge(found, database_column, 1000 * (boottime() - began))
     require_extra("`raylite.query_all`", "data", "pyarrow", "pandas")
-    config = api.settings().config
+    config = lifecycle.settings().config
     fan_out = FanOutQuery(
         pattern, statement, resolve_timeout_seconds(timeout, config.query_seconds, config), skip_failed
     )
-    if api.uses_in_process_system():
+    if lifecycle.uses_in_process_system():
         raise NotAllowed(
             "calling `raylite.query_all` with `raylite.local()`",
             "Ray tasks cannot reach a local system. Use `raylite.init()` instead.",

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
-from raylite.client import api
+from raylite.client import lifecycle
 from raylite.client.connecting import connect_in_cluster
 from raylite.client.execution.parameters import resolve_timeout_seconds
 from raylite.client.sync import Database
@@ -61,7 +61,9 @@ def write_dataset(
         ```
     """
     require_extra("`raylite.write_dataset`", "data", "pyarrow", "pandas")
-    if api.uses_in_process_system():  # a task would find no system in its Ray cluster, and would start one
+    if (
+        lifecycle.uses_in_process_system()
+    ):  # a task would find no system in its Ray cluster, and would start one
         raise NotAllowed(
             "`write_dataset` with `raylite.local()`",
             "Ray tasks cannot reach a local system. Omit `raylite.local()`, or use `Database.load`.",

@@ -20,7 +20,7 @@ from typing import Any, Final
 
 from ray.serve.schema import TaskProcessorAdapter, TaskProcessorConfig, TaskResult
 
-from raylite.client import api
+from raylite.client import connecting
 from raylite.client.sync import Database
 from raylite.protocol.errors import Error, Invalid, OutcomeNotKept, OutcomeUnknown, Unavailable
 from raylite.protocol.query import RayliteGeneratedSql
@@ -95,7 +95,7 @@ class TaskQueue(TaskProcessorAdapter):
             consumer_concurrency: The number of tasks that this consumer runs at the same time.
         """
         self._concurrency = consumer_concurrency
-        self._database: Database = api.connect(self._config.adapter_config["database"], create=True)
+        self._database: Database = connecting.connect(self._config.adapter_config["database"], create=True)
         self._database.exec(_SCHEMA_SQL)
 
     def register_task_handle(self, func: Callable[..., Any], name: str | None = None) -> None:

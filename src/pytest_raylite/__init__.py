@@ -20,7 +20,7 @@ import pytest
 
 if TYPE_CHECKING:
     import raylite
-    from raylite.client.api import Running
+    from raylite.client.in_process import Running
 
 _numbers = count(1)
 _START_SECONDS = 120
@@ -51,7 +51,7 @@ def raylite_db(raylite_systems: list[Running]) -> Iterator[raylite.Database]:
         ```
     """
     import raylite  # noqa: PLC0415 - see above
-    from raylite.client.api import delete_database  # noqa: PLC0415 - see above
+    from raylite.client.catalogue import delete_database  # noqa: PLC0415 - see above
 
     # A test may have ended the last one by `raylite.shutdown()`.
     if not (raylite_systems and raylite_systems[-1].lives):

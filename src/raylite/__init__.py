@@ -49,19 +49,15 @@ from raylite.protocol.versions import RELEASE
 from raylite.router import exit_order as _exit_order  # noqa: F401 - it takes its place in `atexit` now
 
 if TYPE_CHECKING:
-    from raylite.client.api import (
-        connect,
-        connect_async,
+    from raylite.client.catalogue import (
         create_database,
         delete_database,
-        init,
         list_databases,
         list_deleted_databases,
-        local,
         rename_database,
-        shutdown,
         undelete_database,
     )
+    from raylite.client.connecting import connect, connect_async
     from raylite.client.database import AsyncDatabase
     from raylite.client.execution.cursors import AsyncRowStream, RowStream
     from raylite.client.execution.records import Record
@@ -71,6 +67,8 @@ if TYPE_CHECKING:
     from raylite.client.features.feed.snapshot import AsyncSnapshot, Snapshot
     from raylite.client.features.feed.streams import AsyncChanges, Changes
     from raylite.client.features.live.queries import AsyncLiveQuery, LiveQuery, LiveResult
+    from raylite.client.in_process import local
+    from raylite.client.lifecycle import init, shutdown
     from raylite.client.sessions import AsyncSession, AsyncTransaction
     from raylite.client.statements import AsyncPast, AsyncStatement
     from raylite.client.sync import Database, Past, Session, Statement, Transaction
@@ -118,19 +116,17 @@ _LAZY: Final = {
         "Undone",
     ),
     "protocol.features.vectors": ("VectorIndex",),
-    "client.api": (
-        "connect",
-        "connect_async",
+    "client.catalogue": (
         "create_database",
         "delete_database",
-        "init",
         "list_databases",
         "list_deleted_databases",
-        "local",
         "rename_database",
-        "shutdown",
         "undelete_database",
     ),
+    "client.connecting": ("connect", "connect_async"),
+    "client.in_process": ("local",),
+    "client.lifecycle": ("init", "shutdown"),
     "client.execution.cursors": ("AsyncRowStream", "RowStream"),
     "client.database": ("AsyncDatabase",),
     "protocol.catalogue": ("DatabaseInfo",),

@@ -18,7 +18,7 @@ import raylite
 from raylite.actors.cluster import gateways, nodes, ray_actors, ray_calls, ray_node
 from raylite.actors.cluster.gateways import GatewayOptions
 from raylite.actors.registry.repair.audit import member_follower_names
-from raylite.client import api
+from raylite.client import lifecycle
 from raylite.client.admin.by_registry import RegistryAdmin
 from raylite.client.catalogue import joined_runtime
 from raylite.protocol.operations import CreateDatabase
@@ -129,7 +129,7 @@ def test_nodes_are_drained_under_load_and_the_system_restarts_without_them(tmp_p
         listen = GatewayOptions(
             "0.0.0.0", free_port(), NODES[name]
         )  # a gateway on loopback would only be stopped
-        background.run(gateways.start_gateway(node, listen, api.settings()))
+        background.run(gateways.start_gateway(node, listen, lifecycle.settings()))
         followers, began = {one for one in actors_on(node) if one.startswith("follower:")}, time.monotonic()
         assert cluster.command("drain", node[:8], "--timeout", "0")["state"] == "draining"
         assert raylite.drain_node(node, timeout=120).done

@@ -8,7 +8,7 @@ import pytest
 
 import raylite
 from raylite.actors.cluster import ray_actors, ray_calls
-from raylite.client.api import delete_database
+from raylite.client.catalogue import delete_database
 from raylite.router.background import background
 
 pytestmark = pytest.mark.ci

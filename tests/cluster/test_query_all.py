@@ -3,7 +3,7 @@
 import pytest
 
 import raylite
-from raylite.client.api import delete_database
+from raylite.client.catalogue import delete_database
 from raylite.integrations.ray_data import fan_out
 
 

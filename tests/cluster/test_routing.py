@@ -15,7 +15,7 @@ from tests.cluster.reading import reads_its_own_writes
 
 import raylite
 from raylite.actors.cluster import ray_calls
-from raylite.client import api
+from raylite.client import catalogue, lifecycle
 from raylite.client.handles import open_database_handle
 from raylite.client.runtime import Runtime
 from raylite.policies.routing import Candidate
@@ -37,7 +37,7 @@ pytestmark = pytest.mark.ci
 def test_names_are_checked_and_taken_once(system: Path) -> None:
     raylite.connect("taken", create=True)
     with pytest.raises(DatabaseExists):
-        api.create_database("taken")
+        catalogue.create_database("taken")
     with pytest.raises(DatabaseNotFound):
         raylite.connect("nobody-made-this")
     for wrong in ("", "a b", "_registry", "x" * 65, "../x"):
@@ -47,7 +47,7 @@ def test_names_are_checked_and_taken_once(system: Path) -> None:
 
 def test_without_connections_queries_travel_as_calls_of_ray(database: raylite.Database) -> None:
     async def runtime() -> Runtime:
-        return Runtime(await asyncio.to_thread(api.settings), streams=False)
+        return Runtime(await asyncio.to_thread(lifecycle.settings), streams=False)
 
     calls = background.run(runtime())
 

@@ -60,11 +60,11 @@ if __name__ == "__main__":
 
     import raylite
     from raylite.cli.main import main
-    from raylite.client import api
+    from raylite.client import lifecycle
     from raylite.protocol import limits
 
     signal.signal(signal.SIGINT, signal.default_int_handler)  # a test run in the background ignores SIGINT
     limits.LONG_QUERY_SECONDS = 0.0  # a cancelled query stops at once
-    api.join_running_system = lambda data_dir: None
+    lifecycle.join_running_system = lambda data_dir: None
     with raylite.local(settings=json.loads(sys.argv[1])):
         main(["shell", "shop", "--create"])

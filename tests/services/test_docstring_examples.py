@@ -94,7 +94,7 @@ def compiled_examples() -> dict[str, CodeType]:
 
 def run_examples() -> None:
     import raylite
-    from raylite.client.api import delete_database
+    from raylite.client.catalogue import delete_database
 
     examples = compiled_examples()
     for name in NEED_RAY:

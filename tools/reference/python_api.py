@@ -12,7 +12,7 @@ import griffe
 
 import raylite
 from raylite import errors
-from raylite.client.api import Running
+from raylite.client.in_process import Running
 from raylite.protocol.status import ActorStatus, Work
 from tools.reference.docstrings import Docstring, Undocumented, bullets
 from tools.reference.markdown import code, one_line, page, table

@@ -24,7 +24,7 @@ from tests.source import ROOT
 
 import raylite
 from raylite.actors.cluster import ray_calls
-from raylite.client import api
+from raylite.client import lifecycle
 from raylite.router.background import background
 
 NAMES = [f"t{number:02}" for number in range(20)]
@@ -210,7 +210,7 @@ def test_django_migrates_tenants_by_name(variables, tmp_path):
 
     project = Django(tmp_path / "project", "", "")
     project.env |= {
-        "RAYLITE_DATA": api.settings().data_dir,
+        "RAYLITE_DATA": lifecycle.settings().data_dir,
         "RAY_ADDRESS": ray.get_runtime_context().gcs_address,
     }
     project.configure('DATABASES["default"]["NAME"] = "named-*"')

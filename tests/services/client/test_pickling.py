@@ -10,7 +10,7 @@ import pytest
 
 import raylite
 from raylite.actors.cluster import nodes
-from raylite.client import api, handle_router
+from raylite.client import handle_router, lifecycle
 from raylite.client.handle_router import HandleRouter
 from raylite.client.process import process
 from raylite.protocol.query import Mode, Query, Statement
@@ -153,7 +153,7 @@ def test_pickle_holds_no_secret(shop):
     data = cloudpickle.dumps((shop, session, session.prepare("SELECT 1"), shop.at(session.bookmark)))
     record = process.in_process_backend.local_system._data_directory.ensure_installation_identity()
     assert record.system_id.encode() in data
-    assert api.settings().connection_auth_key not in data
+    assert lifecycle.settings().connection_auth_key not in data
     assert record.secret.encode() not in data
     assert Settings.__name__.encode() not in data
 

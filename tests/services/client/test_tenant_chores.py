@@ -10,7 +10,7 @@ from tests.services.local_cli import cli, refusal
 
 import raylite
 from raylite.actors.cluster import ray_calls
-from raylite.client import api
+from raylite.client import catalogue
 from raylite.client.process import process
 
 _numbers = count()
@@ -176,7 +176,7 @@ def test_commands(at, name):
 
 def test_incomplete_erasure_exits_with_1(name, monkeypatch):
     report = raylite.Erasure(name, "0" * 32, is_complete=False, absent_nodes=("node-7",))
-    monkeypatch.setattr(api, "delete_database", lambda *_, **__: report)
+    monkeypatch.setattr(catalogue, "delete_database", lambda *_, **__: report)
     assert "node-7" in cli("delete", name, "--erase", "--yes", status=1).stdout
 
 

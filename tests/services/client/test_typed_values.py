@@ -15,7 +15,7 @@ from tests.services.local_cli import cli, refusal
 import raylite
 from raylite import http
 from raylite.actors.cluster.backend import RayConnection
-from raylite.client import api, moments, regions
+from raylite.client import catalogue, lifecycle, moments, regions
 from raylite.client.process import process
 from raylite.gateway import gateway
 from raylite.protocol.errors import DatabaseNotFound, InvalidName, ParameterError
@@ -112,8 +112,8 @@ def test_replica_region_without_nodes_gives_a_warning(shop):
 def test_database_stored_with_a_mistyped_region_still_works(shop):
     background.run(process.peers.call("registry", "create", "earlier", "", "", "wuer"))
     raylite.connect("earlier").exec("CREATE TABLE t(a); INSERT INTO t VALUES (1)")
-    api.delete_database("earlier")
-    api.undelete_database("earlier")
+    catalogue.delete_database("earlier")
+    catalogue.undelete_database("earlier")
     assert raylite.connect("earlier").prepare("SELECT a FROM t").raw() == [[1]]
 
 
@@ -126,7 +126,7 @@ def test_http_servers_refuse_a_mistyped_region(shop, monkeypatch):
 
 
 def test_unknown_region_of_a_real_cluster_gives_a_warning(shop, monkeypatch):
-    settings = msgspec.structs.replace(api.settings(), simulated_region_names=())
+    settings = msgspec.structs.replace(lifecycle.settings(), simulated_region_names=())
     monkeypatch.setattr(RayConnection, "node_regions", AsyncMock(return_value=["rack-1"]))
     asyncio.run(regions.check_region_is_known(settings, "rack-1"))
     with pytest.warns(RuntimeWarning, match="'rakc-1'.*rack-1"):
@@ -136,7 +136,7 @@ def test_unknown_region_of_a_real_cluster_gives_a_warning(shop, monkeypatch):
 def test_connect_reports_a_mistyped_region(shop, monkeypatch):
     with pytest.raises(InvalidName, match="wuer"):
         raylite.connect("shop", region="wuer")
-    settings = msgspec.structs.replace(api.settings(), simulated_region_names=())
+    settings = msgspec.structs.replace(lifecycle.settings(), simulated_region_names=())
     monkeypatch.setattr(process, "settings", settings)
     monkeypatch.setattr(RayConnection, "node_regions", AsyncMock(return_value=["weur"]))
     with pytest.warns(RuntimeWarning, match="wuer"):

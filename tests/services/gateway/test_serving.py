@@ -13,7 +13,7 @@ from tests.unit.catalogue_database import CatalogueDatabase
 import raylite
 from raylite.actors.cluster import gateways, nodes, scheduling
 from raylite.actors.registry.catalogue.gateways import GatewayStore
-from raylite.client import api
+from raylite.client import lifecycle
 from raylite.client.process import process
 from raylite.gateway import gateway
 from raylite.gateway.http.tokens import TokenAuthorizer
@@ -127,7 +127,7 @@ def test_gateway_on_a_draining_node_sends_clients_away_while_it_still_serves(run
     monkeypatch.setattr(gateway.log, "start_logging", lambda *_: None)
     monkeypatch.setattr(gateway, "STOP_NOTICE_SECONDS", 60)
     region = raylite.connect("shop", create=True).info().region
-    options, settings = replace(INSECURE, port=unassigned_port(), region=region), api.settings()
+    options, settings = replace(INSECURE, port=unassigned_port(), region=region), lifecycle.settings()
 
     async def case():
         actor = gateway.Gateway("gateway", options, settings)
@@ -159,7 +159,7 @@ def leaving(running, monkeypatch):
     monkeypatch.setattr(gateway, "STOP_NOTICE_SECONDS", 0.5)
     monkeypatch.setattr(gateway, "is_loopback", lambda _: False)  # the tests listen on loopback only
     region = raylite.connect("shop", create=True).info().region
-    return replace(INSECURE, port=unassigned_port(), region=region), api.settings()
+    return replace(INSECURE, port=unassigned_port(), region=region), lifecycle.settings()
 
 
 def test_successor_takes_the_port_while_a_request_is_still_in_flight(leaving, monkeypatch):

@@ -16,7 +16,7 @@ import pytest
 from tests.services.http_server import call, new_token, send
 
 import raylite
-from raylite.client import api
+from raylite.client import lifecycle
 from raylite.client.runtime import client_region
 from raylite.gateway.server import HttpServer
 from raylite.gateway.workers import supervisor as supervision
@@ -54,7 +54,7 @@ def token():
 def two_workers(**options):
     first, second = (socket.create_server(("127.0.0.1", 0)) for _ in range(2))
     ports = [one.getsockname()[1] for one in (first, second)]
-    settings = api.settings()
+    settings = lifecycle.settings()
     options = GatewayOptions("127.0.0.1", ports[0], client_region(settings), worker_count=2, **options)
 
     async def run(worker):

@@ -11,7 +11,7 @@ import pytest
 
 import raylite
 from raylite.actors.cluster import local_clusters, nodes, system
-from raylite.client import api, handle_router
+from raylite.client import handle_router, lifecycle
 from raylite.client.handle_router import SystemReference
 from raylite.client.process import process
 from raylite.protocol.config import DEFAULT_CONFIG
@@ -112,7 +112,7 @@ def test_printed_addresses_join_with_the_recorded_token(ray, tmp_path, monkeypat
         tmp_path, system.ClusterFile(HEAD, "secret", (), dashboard="http://127.0.0.1:8265")
     )
     monkeypatch.setenv("RAY_ADDRESS", address)
-    api.join_running_system(tmp_path)
+    lifecycle.join_running_system(tmp_path)
     assert (ray.addresses, ray.token) == ([HEAD], "secret")
 
 
@@ -127,7 +127,7 @@ def test_ray_client_is_refused_by_name(ray, tmp_path, monkeypatch):
         raylite.init("ray://head:10001")
     client = SimpleNamespace(ray=SimpleNamespace(is_connected=lambda: True))
     monkeypatch.setitem(sys.modules, "ray.util.client", client)
-    for call in (raylite.connect, api.join_running_system):
+    for call in (raylite.connect, lifecycle.join_running_system):
         with pytest.raises(raylite.NotAllowed, match="Ray Client"):
             call("shop")
     assert (ray.addresses, os.listdir(tmp_path)) == ([], [])

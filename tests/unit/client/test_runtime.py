@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from raylite.actors.cluster import ray_calls
-from raylite.client import api, connecting, lifecycle
+from raylite.client import connecting, lifecycle
 from raylite.protocol.errors import InvalidName, Unreachable
 from raylite.protocol.regions import Regions
 from raylite.protocol.system import Settings
@@ -25,7 +25,7 @@ def test_a_system_that_cannot_be_joined_leaves_nothing_behind(monkeypatch: pytes
 
     monkeypatch.setattr(connecting, "init", refuse)
     with pytest.raises(Unreachable):  # and no warning of a coroutine that nobody awaited
-        api.connect("shop")
+        connecting.connect("shop")
 
 
 def test_a_region_that_there_is_not_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -35,4 +35,4 @@ def test_a_region_that_there_is_not_is_refused(monkeypatch: pytest.MonkeyPatch) 
         lambda: Settings("system", "", b"", Regions(), simulated_region_names=("enam", "weur")),
     )
     with pytest.raises(InvalidName, match="the available regions are: enam, weur"):
-        asyncio.run(api.connect_async("shop", region="mars"))
+        asyncio.run(connecting.connect_async("shop", region="mars"))

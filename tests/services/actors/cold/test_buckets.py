@@ -10,7 +10,7 @@ from raylite.actors.cluster import ray_calls
 from raylite.actors.cluster.cold_check import probe_cold_storage
 from raylite.actors.cluster.recovery import begin_recovery_from_cold_storage
 from raylite.actors.startup.data_directory import DataDirectory
-from raylite.client import api
+from raylite.client import lifecycle
 from raylite.client.process import process
 from raylite.protocol.errors import NotAllowed
 
@@ -45,7 +45,7 @@ def test_start_refuses_a_store_that_ignores_conditional_writes(server, tmp_path,
     assert server.objects(bucket) == before
     server.ignores_conditional_writes = False
     with raylite.local(tmp_path, settings=settings):
-        running = api.settings()
+        running = lifecycle.settings()
         assert probe_cold_storage(running)
     server.ignores_conditional_writes = True
     for attempt in (lambda: probe_cold_storage(running), lambda: raylite.local(tmp_path)):

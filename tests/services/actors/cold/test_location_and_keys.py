@@ -20,7 +20,7 @@ from raylite.actors.cold import connections
 from raylite.actors.startup.cold_location import claim_cold_storage
 from raylite.actors.startup.data_directory import DataDirectory
 from raylite.cli.lifecycle import cluster
-from raylite.client import api
+from raylite.client import lifecycle
 from raylite.client.process import process
 from raylite.protocol.errors import ForeignDirectory, NotAllowed, ParameterError
 from raylite.protocol.features.usage import statement_label
@@ -96,7 +96,7 @@ def test_a_key_is_never_used_with_an_unencrypted_store(tmp_path, monkeypatch):
     data, eu = tmp_path / "data", f"eu=local@{tmp_path}/eu"
     with raylite.local(data, settings={"jurisdictions": eu}):
         filled("shop")
-        settings = api.settings()
+        settings = lifecycle.settings()
         monkeypatch.setattr(ray_calls, "call", process.peers.call)
         monkeypatch.setenv("RAYLITE_COLD_KEY", "0a" * 32)
         assert "unencrypted" in refusal("backup", tmp_path / "backup", "--data", data)
@@ -132,10 +132,10 @@ def test_stores_and_backups_of_jurisdictions_are_kept_apart(tmp_path, monkeypatc
             assert [row["name"] for row in rows] == [name]
         assert "jurisdiction 'eu'" in refusal("backup", everywhere, "--jurisdiction", "eu", "--data", data)
         with pytest.raises(ForeignDirectory):
-            connections.connect(f"{tmp_path}/us", api.settings().system_id, 0.0, "eu")
-        real_nodes = msgspec.structs.replace(api.settings(), simulated_region_names=())
+            connections.connect(f"{tmp_path}/us", lifecycle.settings().system_id, 0.0, "eu")
+        real_nodes = msgspec.structs.replace(lifecycle.settings(), simulated_region_names=())
         with monkeypatch.context() as patch:
-            patch.setattr(api, "settings", lambda: real_nodes)
+            patch.setattr(lifecycle, "settings", lambda: real_nodes)
             assert "from a node outside" in refusal(
                 "backup", tmp_path / "x", "--jurisdiction", "us", "--data", data
             )

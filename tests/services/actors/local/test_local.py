@@ -20,7 +20,7 @@ import raylite
 from raylite.actors.local.system import LOCAL_NODE_ID, LocalSystem
 from raylite.actors.registry.catalogue.catalogue import Catalogue
 from raylite.actors.storage.generation import DatabaseFileGeneration
-from raylite.client import api
+from raylite.client import lifecycle
 from raylite.client.handles import open_database_handle
 from raylite.client.runtime import Runtime
 from raylite.protocol import limits
@@ -418,7 +418,7 @@ def test_settings_apply_and_are_stored(tmp_path: Path) -> None:
         with pytest.raises(NotAllowed, match="query_seconds from 7 to 8"):
             raylite.init(settings={"query_seconds": 8})
     with raylite.local(tmp_path, settings={"result_rows": 5}):
-        assert api.settings().config == raylite.Config(query_seconds=7, result_rows=5)
+        assert lifecycle.settings().config == raylite.Config(query_seconds=7, result_rows=5)
 
 
 @pytest.mark.parametrize("start", [raylite.init, raylite.local])

@@ -5,7 +5,7 @@ import pytest
 import raylite
 from raylite import dbapi
 from raylite.actors.registry.registry import Registry
-from raylite.client import api
+from raylite.client import catalogue, lifecycle
 
 
 @pytest.mark.slow
@@ -19,7 +19,7 @@ def test_placement_reaches_the_registry(monkeypatch):
 
     monkeypatch.setattr(Registry, "create", record)
     with raylite.local(settings=raylite.Config(), placement="dedicated"):
-        assert api.settings().config.placement == "dedicated"
+        assert lifecycle.settings().config.placement == "dedicated"
         raylite.init(placement="dedicated")
         with pytest.raises(raylite.NotAllowed, match="placement"):
             raylite.init(placement="shared")
@@ -27,7 +27,7 @@ def test_placement_reaches_the_registry(monkeypatch):
         raylite.connect("a", create=True, placement="shared")
         raylite.connect("b", create=True, placement="shared")
         dbapi.connect("c", create=True, placement="dedicated").close()
-        api.create_database("d", placement="shared")
+        catalogue.create_database("d", placement="shared")
         with pytest.raises(raylite.ParameterError, match="not a placement"):
             raylite.connect("e", create=True, placement="hosted")
     assert created == {"a": "auto", "b": "shared", "c": "dedicated", "d": "shared"}
@@ -36,4 +36,4 @@ def test_placement_reaches_the_registry(monkeypatch):
 def test_invalid_placement_starts_nothing():
     with pytest.raises(raylite.ParameterError, match="not a placement"):
         raylite.local(placement="hosted")
-    assert not api.uses_in_process_system()
+    assert not lifecycle.uses_in_process_system()

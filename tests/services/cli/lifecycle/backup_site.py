@@ -18,7 +18,7 @@ from raylite.actors.cold.restore import restore
 from raylite.actors.startup.data_directory import DataDirectory
 from raylite.actors.storage.files import RealFileSystem
 from raylite.cli.lifecycle import cluster
-from raylite.client import api
+from raylite.client import lifecycle
 from raylite.client.process import process
 from raylite.protocol.errors import StorageFull
 from raylite.router.background import background
@@ -69,7 +69,7 @@ class Site:
         return archive
 
     def back_up(self, status=0):
-        excluded = [f"--exclude-jurisdiction={one.name}" for one in api.settings().cold_stores[1:]]
+        excluded = [f"--exclude-jurisdiction={one.name}" for one in lifecycle.settings().cold_stores[1:]]
         return cli("backup", self.backup, "--data", self.data, "--json", *excluded, status=status)
 
     def forget(self, name):
@@ -102,7 +102,7 @@ class Site:
             )
             recovery.take_over_cold_storage(record, str(data / "cold"))
             with raylite.local(data, placement="shared", settings=overrides):
-                self.settings = api.settings()
+                self.settings = lifecycle.settings()
                 registry("read_recovery_points", "")
                 found = registry("recovered").databases
                 self.rows = {one.name: read(one.name) for one in found[1:]}

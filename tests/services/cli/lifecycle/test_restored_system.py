@@ -21,7 +21,7 @@ from raylite.actors.cold.retention import delete_archive
 from raylite.actors.registry import registry as registry_module
 from raylite.actors.registry.erasure.eraser import Eraser
 from raylite.actors.startup.data_directory import DataDirectory, DirectoryContents, StoredOptions
-from raylite.client import api
+from raylite.client import lifecycle
 from raylite.client.moments import format_time_us
 from raylite.protocol import limits
 from raylite.protocol.config import Config
@@ -426,7 +426,7 @@ def test_restore_with_an_earlier_backup_s_catalogue_fails_and_names_the_omitted_
         raylite.delete_database("erased", erase=True)
         site.forget("erased")
         site.back_up()
-        record = backup_records.read_last_record(open_store(str(site.backup)), api.settings().system_id)
+        record = backup_records.read_last_record(open_store(str(site.backup)), lifecycle.settings().system_id)
         site.write("old", 2)
         site.write("new", 3)
         back_up_without_the_catalogue(site)

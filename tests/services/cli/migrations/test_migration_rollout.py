@@ -9,7 +9,7 @@ from tests.services.local_cli import cli, refusal
 
 import raylite
 from raylite.cli.migrations import report
-from raylite.client import api, matching
+from raylite.client import catalogue, matching
 from raylite.client.database import AsyncDatabase
 from raylite.integrations.migrations import migrations
 from raylite.integrations.migrations.rollout import roll_out_migrations
@@ -214,7 +214,7 @@ def test_deleted_database_is_not_a_failure(monkeypatch):
 
     async def delete(database, run):
         if database.name == "tenant-gone":
-            await asyncio.to_thread(api.delete_database, database.name)
+            await asyncio.to_thread(catalogue.delete_database, database.name)
         return await run()
 
     before_import(monkeypatch, delete)

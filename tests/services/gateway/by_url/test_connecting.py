@@ -20,7 +20,7 @@ from tests.services.http_server import new_token, serving
 import raylite
 from raylite import http
 from raylite.actors.core.idempotency import IdempotencyKeys
-from raylite.client import api
+from raylite.client import catalogue, lifecycle
 from raylite.protocol import limits
 from raylite.router.background import background
 from raylite.router.remote.gateway import GatewayClient
@@ -154,7 +154,7 @@ def test_time_travel_fork_export_import_and_deletion(db, gateway, tokens, tmp_pa
     raylite.delete_database(copy.url, token=admin)
     with pytest.raises(raylite.DatabaseNotFound):
         copy.execute(INSERT)
-    api.undelete_database("branch-2")
+    catalogue.undelete_database("branch-2")
     assert count(raylite.connect(copy.url, token=admin)) == 1
     with pytest.raises(raylite.DatabaseNotFound, match="a new database"):
         copy.set_placement("shared")
@@ -381,7 +381,7 @@ def test_wrong_server_is_a_clear_error(monkeypatch):
 
 @pytest.mark.slow
 def test_gateway_names_its_system_without_a_token(gateway):
-    assert asyncio.run(GatewayClient(gateway[0], "").system_id(30)) == api.settings().system_id
+    assert asyncio.run(GatewayClient(gateway[0], "").system_id(30)) == lifecycle.settings().system_id
 
 
 @pytest.mark.parametrize("proxy", ["ada:secret@127.0.0.1:{}", "http://ada:secret@127.0.0.1:x{}"])

@@ -12,7 +12,7 @@ from starlette.responses import PlainTextResponse
 from tests.services.gateway.by_url.test_hrana import execute
 from uvicorn.server import ServerState
 
-from raylite.client import api
+from raylite.client import lifecycle
 from raylite.gateway.connection import HttpConnection, _JoiningTransport
 from raylite.gateway.hosted import hosted
 from raylite.gateway.hrana import routes
@@ -51,7 +51,7 @@ def test_small_request_needs_no_task_and_no_stream(direct, tokens, tmp_path, mon
         assert b"error" not in outgoing.get_nowait()["body"]
 
     async def case():
-        async with hosted(api.settings(), "local", tmp_path) as application:
+        async with hosted(lifecycle.settings(), "local", tmp_path) as application:
             await request(application)
             for name in ("create_task", "call_at"):
                 count(asyncio.get_running_loop(), name, asyncio.current_task())

@@ -87,7 +87,7 @@ def test_true_grants_the_requested_scope_only(tmp_path):
 
 @pytest.fixture
 def no_cluster(monkeypatch):
-    monkeypatch.setattr(hosted.api, "settings", lambda: Mock(simulated_region_names=("weur",)))
+    monkeypatch.setattr(hosted.lifecycle, "settings", lambda: Mock(simulated_region_names=("weur",)))
     monkeypatch.setattr(hosted, "Runtime", lambda settings, **_: AsyncMock(transport_for_region=Mock()))
     monkeypatch.setattr(
         hosted, "_collect_metrics", AsyncMock(return_value=[("queries", 1, {"database": "shop"})])

@@ -102,7 +102,7 @@ connection.creation._create_test_db(0, autoclobber=True)
 assert not raylite.connect("test_shop").prepare("SELECT name FROM sqlite_schema").all().results
 
 assert connection.is_usable()
-raylite.client.api.delete_database("shop")
+raylite.delete_database("shop")
 raylite.connect("shop", create=True)
 assert not connection.is_usable(), "it is of a database that is not there any more"
 

@@ -6,7 +6,7 @@ import pytest
 import ray.data
 
 import raylite
-from raylite.client import api
+from raylite.client import lifecycle
 from raylite.client.process import process
 from raylite.integrations.ray_data import fan_out
 from raylite.protocol import limits
@@ -61,7 +61,7 @@ def system():
 def without_ray(system, monkeypatch):
     monkeypatch.setattr(ray.data, "read_datasource", read_datasource)
     monkeypatch.setattr(ray.data, "from_arrow", lambda table: FakeDataset([table]))
-    monkeypatch.setattr(api, "uses_in_process_system", lambda: False)
+    monkeypatch.setattr(lifecycle, "uses_in_process_system", lambda: False)
     monkeypatch.setattr(fan_out, "MIN_DATABASES_PER_TASK", 1)
 
 

@@ -20,7 +20,7 @@ from raylite.actors.follower.journal import Journal
 from raylite.actors.follower.ownership import JournalOwner
 from raylite.actors.startup.data_directory import DataDirectory, DirectoryContents
 from raylite.cli.lifecycle import cluster
-from raylite.client import api
+from raylite.client import lifecycle
 from raylite.protocol import limits
 from raylite.protocol.errors import NotAllowed, Unreachable
 from raylite.protocol.quorum import Member, Members
@@ -206,7 +206,7 @@ def unreachable_head(tmp_path, monkeypatch):
         lambda path: raylite.init(data_dir=path),
         lambda path: cluster.start_raylite_system(path, "", "", 0.0, 0.0, wan=False),
         lambda path: cluster.start_system_from_cold_storage(path, "", "", "", wan=False),
-        api.join_running_system,
+        lifecycle.join_running_system,
     ],
 )
 def test_record_of_live_processes_is_kept(tmp_path, unreachable_head, start):

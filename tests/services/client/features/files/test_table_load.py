@@ -13,7 +13,7 @@ import pytest
 
 import raylite
 from raylite.actors.sqlite.deadline import QueryDeadline
-from raylite.client import api
+from raylite.client import connecting, lifecycle
 from raylite.client.features.files import loading
 from raylite.files.tables.arrow_batches import batches_from_arrow
 from raylite.files.tables.options import TableLoadOptions
@@ -212,7 +212,7 @@ def test_commit_that_exceeds_its_timeout_is_not_repeated(database, monkeypatch):
 
 
 def test_write_dataset_refuses_a_local_system(monkeypatch):
-    monkeypatch.setattr(api, "uses_in_process_system", lambda: True)
+    monkeypatch.setattr(lifecycle, "uses_in_process_system", lambda: True)
     with pytest.raises(raylite.NotAllowed, match="local"):
         raylite.write_dataset(None, "shop", "t")
 
@@ -240,7 +240,7 @@ def test_failed_load_closes_its_file(database, tmp_path, name, text):
 def test_dataset_with_float64_embeddings_gets_one_note(database, monkeypatch):
     from raylite.integrations.ray_data.datasink import StagingTableDatasink
 
-    monkeypatch.setattr(api, "connect", lambda name: database)
+    monkeypatch.setattr(connecting, "connect", lambda name: database)
     staging = StagingTable(database, "t")
     sink, block = StagingTableDatasink("shop", staging), pa.table({"e": [[0.5, 1.0]]})
     returned = [sink.write([one], None) for one in (block, block.to_pandas())]

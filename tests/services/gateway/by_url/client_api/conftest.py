@@ -9,7 +9,7 @@ from tests.services.http_server import serving, serving_gateway
 from tests.services.python_system import python_system
 
 import raylite
-from raylite.client import api, known_databases
+from raylite.client import connecting, known_databases
 from raylite.client.process import process
 from raylite.gateway.attempts.open_work import OpenWork
 from raylite.gateway.hrana.routes import HranaRoutes
@@ -80,9 +80,9 @@ def names_become_urls():
 
     with (
         ExitStack() as gateway,
-        patch.object(raylite, "connect", through_gateway(api.connect)),
-        patch.object(raylite, "connect_async", through_gateway(api.connect_async)),
-        patch.object(api, "connect", raylite.connect),
+        patch.object(raylite, "connect", through_gateway(connecting.connect)),
+        patch.object(raylite, "connect_async", through_gateway(connecting.connect_async)),
+        patch.object(connecting, "connect", raylite.connect),
         patch.object(known_databases, "add"),  # a name stands for another URL in each system
     ):
         yield

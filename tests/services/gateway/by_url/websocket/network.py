@@ -9,7 +9,7 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 
 import uvloop
 
-from raylite.client import api
+from raylite.client import lifecycle
 from raylite.gateway.server import HttpServer
 from raylite.protocol.gateways import GatewayOptions
 
@@ -22,7 +22,7 @@ def real_gateway(**options):
         cleanup.callback(gc.set_threshold, *gc.get_threshold())
         cleanup.callback(gc.unfreeze)
         port, ready = bound.getsockname()[1], threading.Event()
-        server = HttpServer(GatewayOptions("127.0.0.1", port, "local", **options), api.settings())
+        server = HttpServer(GatewayOptions("127.0.0.1", port, "local", **options), lifecycle.settings())
         server.port, server.url = port, f"http://127.0.0.1:{port}"
         server.thread = threading.Thread(
             target=uvloop.run, args=(server.serve(bound, ready.set),), daemon=True
