@@ -66,7 +66,7 @@ async def raylite_ways() -> list[Way]:
 
     async def follow() -> Listener:
         feed = recorded.with_session("first-primary").changes(after=(await recorded.change_feed()).cursor)
-        await feed.start()
+        await feed._start()
         return (change.new and change.new["id"] async for change in feed)
 
     return [

@@ -108,11 +108,6 @@ class AsyncDatabase(AsyncDatabaseOrSession):
         """The client's region, which determines the nearest replica."""
         return self._router.region
 
-    @property
-    def executor(self) -> PrimaryExecutor:
-        """Internal: the object that runs the queries."""
-        return self._executor
-
     def prepare(self, sql: str) -> AsyncStatement:
         """Create a statement that runs on the primary. See `Database.prepare`."""
         return AsyncStatement(self._executor, build_validated_statement(Mode.RUN, sql))

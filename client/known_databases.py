@@ -20,7 +20,7 @@ def find(target: str | None, region: str | None, token: str | None) -> Database 
     """Return the handle that was opened with these arguments. Another process may have deleted its database since."""
     database = _handles.get(_key(target, region, token))
     if database is not None and (database.url or process.is_connected):
-        executor = database.inner.executor
+        executor = database._inner._executor
         with suppress(NotAllowed):  # the process has disconnected or forked
             route = executor.router.transport_and_route_directory()[1].cached_route(database.name)
             if route is not None and route.database_id == executor.database_id:

@@ -106,8 +106,8 @@ async def open_match(match: DatabaseMatch, token: str | None) -> AsyncDatabase:
 
 def check_is_match(database: AsyncDatabase, match: DatabaseMatch) -> None:
     """Raise `DatabaseNotFound` if a handle that was opened by name has reached a namesake."""
-    if database.executor.database_id != match.database_id:
-        raise DatabaseNotFound(match.name, database.executor.database_id)
+    if database._executor.database_id != match.database_id:
+        raise DatabaseNotFound(match.name, database._executor.database_id)
 
 
 async def following_renames(

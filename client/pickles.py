@@ -135,7 +135,7 @@ def _load_session(
 
 def _dump_statement(statement: AsyncStatement) -> tuple[object, ...]:
     text = statement._text
-    return statement.executor, str(text.sql), text.params, text.is_own, text.batch_bytes
+    return statement._executor, str(text.sql), text.params, text.is_own, text.batch_bytes
 
 
 def _load_statement(
@@ -155,12 +155,12 @@ _register("session", SessionExecutor, _dump_session, _load_session)
 _register(
     "AsyncDatabase",
     AsyncDatabase,
-    lambda one: (one.executor.router, one.executor.database_id, one.seconds),
+    lambda one: (one._executor.router, one._executor.database_id, one.seconds),
     database_on,
 )
-_register("AsyncSession", AsyncSession, lambda one: (one.executor,), AsyncSession)
+_register("AsyncSession", AsyncSession, lambda one: (one._executor,), AsyncSession)
 _register("AsyncStatement", AsyncStatement, _dump_statement, _load_statement)
-_register("AsyncPast", AsyncPast, lambda one: (one.executor, one.bookmark), AsyncPast)
+_register("AsyncPast", AsyncPast, lambda one: (one._executor, one.bookmark), AsyncPast)
 _register("Database", Database, lambda one: (one._inner,), Database)
 _register("Session", Session, lambda one: (one._inner, one._seconds), Session)
 _register("Statement", Statement, lambda one: (one._inner, one._seconds), Statement)

@@ -9,8 +9,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from types import TracebackType
 from typing import Any, Self, TypeVar, overload
 
-from raylite.client.execution.executors import QueryExecutor
-from raylite.client.execution.parameters import build_validated_statement, validate_batch_size
+from raylite.client.execution.parameters import build_validated_statement
 from raylite.client.execution.read_transactions import ReadTransactionExecutor
 from raylite.client.execution.results import Result
 from raylite.client.execution.session_order import SessionExecutor
@@ -92,11 +91,6 @@ class AsyncSession(AsyncDatabaseOrSession):
         return f"<session on {router.name} from {router.region}{f' at {seen}' if seen else ''}>"
 
     @property
-    def executor(self) -> QueryExecutor:
-        """Internal: the object that runs the queries."""
-        return self._executor
-
-    @property
     def bookmark(self) -> str:
         """The bookmark of the newest state that the session has seen, or `""` if the session has seen no state yet."""
         return self._executor.bookmark
@@ -122,16 +116,12 @@ class AsyncSession(AsyncDatabaseOrSession):
         """
         self._executor.require_bookmark(bookmark)
 
-    def read(self, texts: Sequence[Statement], seconds: float, *, mode: Mode) -> Answer | None:
-        """Internal: try to run a read within `seconds` on the calling thread. Return None if `answer` is needed."""
+    def _read(self, texts: Sequence[Statement], seconds: float, *, mode: Mode) -> Answer | None:
+        """Try to run a read on the calling thread within `seconds`. Return None if it needs an event loop."""
         if len(texts) > limits.BATCH_STATEMENTS:
             return None
         asked = self._executor.try_read_on_calling_thread(mode, tuple(texts), seconds)
         return asked.answer if asked else None
-
-    async def answer(self, texts: Sequence[Statement], *, mode: Mode, timeout: float | None = None) -> Answer:
-        """Internal: run statements in this session and return the raw response."""
-        return (await self._executor.run_query(mode, validate_batch_size(texts), timeout)).answer
 
     def transaction(
         self, *, speculative: bool = False, read_only: bool = False, anywhere: bool = False
@@ -160,11 +150,6 @@ class AsyncTransaction(AsyncQueryMethods):
         return f"<{'finished ' if self.is_over else ''}transaction on {self._executor.database_name}>"
 
     @property
-    def executor(self) -> TransactionExecutor:
-        """Internal: the object that runs the queries."""
-        return self._executor
-
-    @property
     def is_over(self) -> bool:
         """Whether the transaction has been finished by `commit`, by `rollback` or by the end of its block."""
         return self._executor.has_ended
@@ -182,7 +167,7 @@ class AsyncTransaction(AsyncQueryMethods):
         elif issubclass(kind, Exception):
             await self.rollback()
         else:
-            self.leave()
+            self._leave()
 
     def prepare(self, sql: str) -> AsyncStatement:
         """Create a statement that runs in this transaction. See `Transaction.prepare`."""
@@ -194,10 +179,6 @@ class AsyncTransaction(AsyncQueryMethods):
         """Run several statements atomically in this transaction. See `Transaction.batch`."""
         return await run_batch(self._executor, statements, timeout)
 
-    async def answer(self, texts: Sequence[Statement], *, mode: Mode, timeout: float | None = None) -> Answer:
-        """Internal: run statements in this transaction and return the raw response."""
-        return (await self._executor.run_query(mode, validate_batch_size(texts), timeout)).answer
-
     async def commit(self, *, timeout: float | None = None) -> None:
         """Commit the transaction. See `Transaction.commit`."""
         await self._executor.commit(timeout)
@@ -206,8 +187,8 @@ class AsyncTransaction(AsyncQueryMethods):
         """Roll back the transaction. See `Transaction.rollback`."""
         await self._executor.roll_back_and_confirm()
 
-    def leave(self) -> None:
-        """Internal: roll back from a callback on the event loop, where `rollback` cannot be awaited."""
+    def _leave(self) -> None:
+        """Roll back from a callback on the event loop, where `rollback` cannot be awaited."""
         self._executor.roll_back()
 
 

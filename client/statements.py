@@ -51,11 +51,6 @@ class AsyncStatement:
         return f"<statement {self.sql[:60]!r} with {len(self.params)} parameters>"
 
     @property
-    def executor(self) -> QueryExecutor:
-        """Internal: the object that runs the queries."""
-        return self._executor
-
-    @property
     def sql(self) -> str:
         """The SQL of the statement."""
         return self._text.sql
@@ -77,7 +72,7 @@ class AsyncStatement:
 
         `run` is another name for `all`.
         """
-        asked = await self.ask(timeout)
+        asked = await self._ask(timeout)
         return results_from_response(asked.answer, asked.round_trip_ms, asked.attempts)[0]
 
     run = all
@@ -97,11 +92,11 @@ class AsyncStatement:
     async def first(self, column: str, *, timeout: float | None = None) -> Value: ...
     async def first(self, column: str | None = None, *, timeout: float | None = None) -> Row | Value:
         """Run the statement and return its first row, or one value from that row. See `Statement.first`."""
-        return first_row_or_value((await self.ask(timeout)).answer.results[0], column)
+        return first_row_or_value((await self._ask(timeout)).answer.results[0], column)
 
     async def raw(self, *, column_names: bool = False, timeout: float | None = None) -> list[list[Value]]:
         """Run the statement and return each row as a list. See `Statement.raw`."""
-        return rows_as_lists((await self.ask(timeout)).answer.results[0], column_names=column_names)
+        return rows_as_lists((await self._ask(timeout)).answer.results[0], column_names=column_names)
 
     async def stream(self, *, timeout: float | None = None) -> AsyncRowStream:
         """Run the statement and return its rows in batches. See `Statement.stream`."""
@@ -111,12 +106,12 @@ class AsyncStatement:
         """Return an iterator over the statement's changing results, for `async for`. See `Statement.watch`."""
         return AsyncLiveQuery(self._executor, self._text, timeout, idle_timeout)
 
-    def batched(self) -> AsyncStatement:
-        """Internal: return a copy of the statement whose response holds only the first batch of rows."""
+    def _batched(self) -> AsyncStatement:
+        """Return a copy of the statement whose response holds only the first batch of rows."""
         return AsyncStatement(self._executor, with_server_cursor_enabled(self._text))
 
-    def text_for(self, database_id: str) -> SqlStatement:
-        """Internal: return the SQL and values to send. Raise `ParameterError` if `database_id` is another database."""
+    def _text_for(self, database_id: str) -> SqlStatement:
+        """Return the SQL and values to send. Raise `ParameterError` if `database_id` is another database."""
         if database_id != self._executor.database_id:
             raise ParameterError(
                 f"the statement {self.sql[:60]!r} was prepared for another database",
@@ -124,14 +119,14 @@ class AsyncStatement:
             )
         return self._text
 
-    def read(self, seconds: float) -> TimedQueryResponse | None:
-        """Internal: try to run a read on the calling thread within `seconds`. Return None if it needs an event loop."""
+    def _read(self, seconds: float) -> TimedQueryResponse | None:
+        """Try to run a read on the calling thread within `seconds`. Return None if it needs an event loop."""
         return self._executor.try_read_on_calling_thread(Mode.RUN, (self._text,), seconds)
 
-    async def ask(
+    async def _ask(
         self, seconds: float | None, permit: RevocableWritePermit | None = None
     ) -> TimedQueryResponse:
-        """Internal: run the statement and return the raw response."""
+        """Run the statement and return the raw response."""
         return await self._executor.run_query(Mode.RUN, (self._text,), seconds, permit)
 
 
@@ -189,11 +184,6 @@ class AsyncPast(AsyncQueryMethods):
     def __repr__(self) -> str:
         return f"<past state of {self._executor.router.name} at {self.bookmark}>"
 
-    @property
-    def executor(self) -> QueryExecutor:
-        """Internal: the object that runs the queries."""
-        return self._executor
-
     def prepare(self, sql: str) -> AsyncStatement:
         """Create a statement that reads the past state. See `Past.prepare`."""
         return AsyncStatement(self._executor, build_validated_statement(Mode.RUN, sql))
@@ -238,7 +228,7 @@ async def run_batch(
 
 def _to_wire_statement(statement: object, executor: QueryExecutor) -> SqlStatement:
     if isinstance(statement, AsyncStatement):
-        return statement.text_for(executor.database_id)
+        return statement._text_for(executor.database_id)
     if isinstance(statement, str):
         return build_validated_statement(Mode.RUN, statement)
     raise ParameterError(

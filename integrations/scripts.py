@@ -108,7 +108,7 @@ def _run_block(session: Session, block: _Block, timeout: float | None) -> list[R
             return [session.execute(texts[0], timeout=timeout)]
         began = boottime()
         script = build_validated_statement(Mode.SCRIPT, "".join(texts))
-        answer = session.answer([script], mode=Mode.SCRIPT, timeout=timeout)
+        answer = session._answer([script], mode=Mode.SCRIPT, timeout=timeout)
         return results_from_response(answer, (boottime() - began) * 1000, 1)
     if block.end == COMMIT and not (block.has_savepoints or block.settings or block.begin.is_read_only):
         return session.batch(texts, timeout=timeout)  # one request, which a read token may send too

@@ -122,4 +122,4 @@ class System:
 
 def id_of(database: Database) -> str:
     """Return the id to which a handle is bound."""
-    return database.inner.executor.database_id
+    return database._inner._executor.database_id

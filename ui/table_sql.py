@@ -311,9 +311,9 @@ def fetch_stored_rows(source: DatabaseOrPastState, sql: BoundSql) -> list[list[V
 
 def prepare_for_stored_text(source: DatabaseOrPastState, sql: BoundSql) -> Statement:
     """Return a SELECT that gives each text with one character for each of its bytes."""
-    inner = prepare(source, sql).inner
-    text = replace(inner.text_for(inner.executor.database_id), raw_text=True)
-    return Statement(AsyncStatement(inner.executor, text), inner.executor.config.query_seconds)
+    inner = prepare(source, sql)._inner
+    text = replace(inner._text_for(inner._executor.database_id), raw_text=True)
+    return Statement(AsyncStatement(inner._executor, text), inner._executor.config.query_seconds)
 
 
 def prepare(source: DatabaseOrPastState | Transaction, sql: BoundSql) -> Statement:

@@ -73,8 +73,8 @@ class ExecuteCommand(msgspec.Struct, frozen=True):
         if _are_all_reads(statements):
             self.run_sql(sql)
             return
-        database = self._connect(statements).inner
-        seconds = database.executor.config.max_query_seconds + limits.SYNC_CALL_WAIT_PAST_TIMEOUT_SECONDS
+        database = self._connect(statements)._inner
+        seconds = database._executor.config.max_query_seconds + limits.SYNC_CALL_WAIT_PAST_TIMEOUT_SECONDS
         with transfer_progress_bar(f"Running SQL on {self.target}") as progress:
             work = run_sql_file(database, path, progress=progress, timeout=self.timeout)
             asked, imported = background.run(work, seconds)

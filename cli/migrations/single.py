@@ -15,7 +15,7 @@ from raylite.router.background import background
 
 def migrate_and_report(target: str, folder: Path, *, apply: bool, as_json: bool) -> None:
     """Print the pending migrations, or apply them in order and print those that this call applied."""
-    database = connecting.connect(target).inner
+    database = connecting.connect(target)._inner
     applied = list[str]()
     pending = background.run(find_pending_migrations(database, folder))
     if not apply:

@@ -152,11 +152,11 @@ class _RowStreamBase:
 
     def _iterate_rows_with_keepalive(self, batch: RowBatch) -> Iterator[tuple[Value, ...]]:
         for row in batch:
-            self.note_use()
+            self._note_use()
             yield row
 
-    def note_use(self) -> None:
-        """Internal: keep the cursor open, because the program is still reading a batch."""
+    def _note_use(self) -> None:
+        """Keep the cursor open, because the program is still reading a batch."""
         if self._cursor_reader is not None:
             self._cursor_reader.keep_cursor_alive()
 

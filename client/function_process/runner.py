@@ -61,7 +61,7 @@ class FunctionTransaction(Transaction):
 
     def rollback(self) -> None:
         """Mark the transaction to roll back when the function ends, even if the function returns normally."""
-        self._inner.leave()
+        self._inner._leave()
 
 
 class _UnpickledFunction(NamedTuple):

@@ -67,7 +67,7 @@ class Database(DatabaseOrSession):
     """
 
     def __init__(self, inner: AsyncDatabase) -> None:
-        super().__init__(inner.executor, inner.seconds)
+        super().__init__(inner._executor, inner.seconds)
         self._inner = inner
         self.name = inner.name
 
@@ -94,11 +94,6 @@ class Database(DatabaseOrSession):
     def region(self) -> str:
         """The client's region, which determines the nearest replica."""
         return self._inner.region
-
-    @property
-    def inner(self) -> AsyncDatabase:
-        """Internal: the `AsyncDatabase` that this handle wraps."""
-        return self._inner
 
     @property
     def _admin_operation_timeout_seconds(self) -> float:

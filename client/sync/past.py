@@ -23,7 +23,7 @@ class Past(BlockingQueryMethods):
     """
 
     def __init__(self, inner: AsyncPast, seconds: float) -> None:
-        super().__init__(inner.executor, seconds)
+        super().__init__(inner._executor, seconds)
         self._inner = inner
         self.bookmark = inner.bookmark
 

@@ -126,7 +126,7 @@ class BlockingQueryMethods(BlockingHandle):
         self, statements: Iterable[Statement | str], timeout: float | None
     ) -> list[Result]:
         inner = [
-            one.inner if isinstance(one, Statement) else one
+            one._inner if isinstance(one, Statement) else one
             for one in validate_statement_iterable(statements)
         ]
         return self._run_blocking(partial(run_batch, self._executor, inner), timeout)

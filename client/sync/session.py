@@ -182,7 +182,7 @@ class Session(DatabaseOrSession):
     """
 
     def __init__(self, inner: AsyncSession, seconds: float) -> None:
-        super().__init__(inner.executor, seconds)
+        super().__init__(inner._executor, seconds)
         self._inner = inner
 
     def __repr__(self) -> str:
@@ -259,12 +259,12 @@ class Session(DatabaseOrSession):
         """
         self._inner.see(bookmark)
 
-    def answer(self, texts: Sequence[SqlStatement], *, mode: Mode, timeout: float | None = None) -> Answer:
-        """Internal: run statements in this session and return the raw response."""
+    def _answer(self, texts: Sequence[SqlStatement], *, mode: Mode, timeout: float | None = None) -> Answer:
+        """Run statements in this session and return the raw response."""
         seconds = self._resolve_timeout(timeout)
         began = boottime()
         return (
-            self._inner.read(texts, seconds, mode=mode)
+            self._inner._read(texts, seconds, mode=mode)
             or self._run_blocking(
                 partial(self._run_query_async, mode, texts),
                 max(MIN_TIMEOUT_SECONDS, seconds - (boottime() - began)),

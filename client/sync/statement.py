@@ -35,16 +35,11 @@ class Statement(BlockingHandle):
     """
 
     def __init__(self, inner: AsyncStatement, seconds: float) -> None:
-        super().__init__(inner.executor, seconds)
+        super().__init__(inner._executor, seconds)
         self._inner = inner
 
     def __repr__(self) -> str:
         return repr(self._inner)
-
-    @property
-    def inner(self) -> AsyncStatement:
-        """Internal: the `AsyncStatement` that this statement wraps."""
-        return self._inner
 
     @property
     def sql(self) -> str:
@@ -230,7 +225,7 @@ class Statement(BlockingHandle):
             ```
         """
         seconds = self._resolve_timeout(timeout)
-        asked = Statement(self._inner.batched(), seconds)._execute(None)
+        asked = Statement(self._inner._batched(), seconds)._execute(None)
         return RowStream(self._executor.router, asked, seconds, background.loop)
 
     def watch(self, *, timeout: float | None = None, idle_timeout: float | None = None) -> LiveQuery:
@@ -264,7 +259,7 @@ class Statement(BlockingHandle):
                 db.execute("INSERT INTO orders (customer, qty) VALUES ('linus', 1)")
             ```
         """
-        text = self._inner.text_for(self._executor.database_id)
+        text = self._inner._text_for(self._executor.database_id)
         return LiveQuery(self._executor, text, self._resolve_timeout(timeout), idle_timeout)
 
     def _execute(self, timeout: float | None) -> TimedQueryResponse:
@@ -272,6 +267,6 @@ class Statement(BlockingHandle):
         # Saves two calls per read.
         seconds = self._seconds if timeout is None else self._resolve_timeout(timeout)
         began = boottime()
-        return self._inner.read(seconds) or self._run_blocking(
-            self._inner.ask, max(MIN_TIMEOUT_SECONDS, seconds - (boottime() - began))
+        return self._inner._read(seconds) or self._run_blocking(
+            self._inner._ask, max(MIN_TIMEOUT_SECONDS, seconds - (boottime() - began))
         )

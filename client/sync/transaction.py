@@ -37,7 +37,7 @@ class Transaction(BlockingQueryMethods):
     """
 
     def __init__(self, inner: AsyncTransaction, seconds: float) -> None:
-        super().__init__(inner.executor, seconds)
+        super().__init__(inner._executor, seconds)
         self._inner = inner
 
     def __repr__(self) -> str:
@@ -47,7 +47,7 @@ class Transaction(BlockingQueryMethods):
         """Roll back an abandoned transaction at once, because other writes wait for it."""
         # An interrupt can leave the object half constructed.
         if hasattr(self, "_inner") and not self._inner.is_over:
-            call_soon_in_background(self._inner.leave)
+            call_soon_in_background(self._inner._leave)
 
     def __enter__(self) -> Self:
         return self
@@ -56,13 +56,13 @@ class Transaction(BlockingQueryMethods):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         if self._inner.is_over:
-            self._inner.executor.raise_if_failed_after_commit(error)
+            self._inner._executor.raise_if_failed_after_commit(error)
         elif kind is None:
             self.commit()
-        elif issubclass(kind, Exception) or not self._inner.executor.rollback_seconds:
+        elif issubclass(kind, Exception) or not self._inner._executor.rollback_seconds:
             self.rollback()
         else:  # Ctrl-C must neither wait for the quorum nor become a retryable error
-            call_soon_in_background(self._inner.leave)
+            call_soon_in_background(self._inner._leave)
 
     def prepare(self, sql: str) -> Statement:
         """Create a statement that runs in this transaction. `SAVEPOINT`, `RELEASE` and `ROLLBACK TO` are allowed.
@@ -79,8 +79,8 @@ class Transaction(BlockingQueryMethods):
         """
         return self._run_statement_batch(statements, timeout)
 
-    def answer(self, texts: Sequence[SqlStatement], *, mode: Mode, timeout: float | None = None) -> Answer:
-        """Internal: run statements in this transaction and return the raw response."""
+    def _answer(self, texts: Sequence[SqlStatement], *, mode: Mode, timeout: float | None = None) -> Answer:
+        """Run statements in this transaction and return the raw response."""
         return self._run_blocking(partial(self._run_query_async, mode, texts), timeout).answer
 
     def commit(self, *, timeout: float | None = None) -> None:
@@ -110,15 +110,15 @@ class Transaction(BlockingQueryMethods):
         """
         if background.is_caller_on_loop_thread:
             # Called by a finalizer, which can interrupt any code on the loop.
-            background.loop.call_soon(self._inner.leave)
+            background.loop.call_soon(self._inner._leave)
             return
-        executor = self._inner.executor
+        executor = self._inner._executor
         seconds = executor.rollback_seconds
         try:
             background.run(self._inner.rollback(), seconds + limits.SYNC_CALL_WAIT_PAST_TIMEOUT_SECONDS)
         except OutcomeUnknown as error:
             # The loop is blocked or has ended; without COMMIT, nothing is applied.
-            call_soon_in_background(self._inner.leave)
+            call_soon_in_background(self._inner._leave)
             reraise_if_from_signal_handler(error)
             if seconds:
                 raise TransactionLost(executor.database_name, error.reason) from None

@@ -223,10 +223,10 @@ async def _stream_change_feed(
     if after == END_OF_FEED_KEYWORD:
         after = (await read_feed_info(executor)).cursor or ""
     async with AsyncChanges(executor, after or None, timeout=executor.seconds) as feed:
-        await feed.start()
+        await feed._start()
         yield position(after) if after else b""
         while True:
-            changes = tables.filter_changes(await feed.read(limits.HTTP_HEARTBEAT_SECONDS))
+            changes = tables.filter_changes(await feed._read(limits.HTTP_HEARTBEAT_SECONDS))
             size = _estimate_change_bytes(changes)
             ticket.memory.grow(_JSON_BYTES_PER_BYTE * size)
             encoded = await ticket.client.run(partial(_encode_change_feed_events, changes), size)

@@ -138,7 +138,7 @@ class Cursor(NotJsonEncodable):
             and not (self.row_factory or self._has_raw_text)
             and connection.text_factory is str
         ):
-            connection.check_open()  # the usual case needs no list and no conversion
+            connection._check_open()  # the usual case needs no list and no conversion
             if self._reader is not None:
                 self._reader.keep_cursor_alive()
             self._next_row_index = index + 1
@@ -175,7 +175,7 @@ class Cursor(NotJsonEncodable):
             ```
         """
         self._prepare_for_execute()
-        rows, wrote, self._reader = self.connection.run_one(sql, parameters)
+        rows, wrote, self._reader = self.connection._run_one(sql, parameters)
         self._set_result(sql, rows, wrote=wrote)
         return self
 
@@ -199,7 +199,7 @@ class Cursor(NotJsonEncodable):
             DatabaseError: The statement failed. See `Cursor.execute`.
         """
         self._prepare_for_execute()
-        self.rowcount = self.connection.run_many(sql, parameters)
+        self.rowcount = self.connection._run_many(sql, parameters)
         return self
 
     def executescript(self, sql: str) -> Self:
@@ -217,7 +217,7 @@ class Cursor(NotJsonEncodable):
                 already committed writes.
         """
         self._prepare_for_execute()
-        self.connection.run_script(sql)
+        self.connection._run_script(sql)
         return self
 
     def fetchone(self) -> Any:
@@ -238,7 +238,7 @@ class Cursor(NotJsonEncodable):
         return self._fetch_rows(None)
 
     def _fetch_rows(self, count: int | None) -> list[Any]:
-        self.connection.check_open()
+        self.connection._check_open()
         if self._closed:
             raise errors.ProgrammingError("cannot fetch rows, because the cursor is closed")
         if self._reader is not None:
@@ -261,7 +261,7 @@ class Cursor(NotJsonEncodable):
             del self._buffered_rows[: self._next_row_index]
             self._next_row_index = 0
             try:
-                self._buffered_rows += self.connection.next_batch(self._reader)
+                self._buffered_rows += self.connection._next_batch(self._reader)
             except BaseException:  # after an interrupt, the batch may be lost, so later fetches must fail
                 self._reader.close()
                 raise
@@ -443,14 +443,14 @@ class Connection:
     @property
     def _is_in_snapshot(self) -> bool:
         transaction = self._transaction
-        return transaction is not None and isinstance(transaction._inner.executor, ReadTransactionExecutor)
+        return transaction is not None and isinstance(transaction._inner._executor, ReadTransactionExecutor)
 
     @property
     def _router(self) -> Router:
         return self._session._executor.router  # pyright: ignore[reportPrivateUsage]
 
     def __enter__(self) -> Self:
-        self.check_open()
+        self._check_open()
         return self
 
     def __exit__(
@@ -515,8 +515,8 @@ class Connection:
         self._transaction_seconds = wanted
 
     @property
-    def has_confirmed_database(self) -> bool:
-        """Internal: whether this connection's own lookup or statement has shown that the database exists."""
+    def _has_confirmed_database(self) -> bool:
+        """Whether this connection's own lookup or statement has shown that the database exists."""
         return self._reconnect is None
 
     @property
@@ -558,7 +558,7 @@ class Connection:
         Raises:
             ProgrammingError: The connection is closed.
         """
-        self.check_open()
+        self._check_open()
         return factory(self)
 
     def execute(self, sql: str, parameters: Parameters = ()) -> Cursor:
@@ -622,13 +622,13 @@ class Connection:
             OutcomeUnknown: The transaction may or may not have been committed.
             OperationalError: raylite has already rolled back the transaction, or the previous commit failed.
         """
-        self.check_open()
+        self._check_open()
         if self._autocommit is not True:
             self._commit_or_raise_earlier_failure()
 
     def rollback(self) -> None:
         """Roll back the open transaction. Do nothing if no transaction is open or `autocommit` is True."""
-        self.check_open()
+        self._check_open()
         if self._autocommit is not True or self._last_commit_error is not None:
             self._end_transaction(Transaction.rollback)
 
@@ -664,7 +664,7 @@ class Connection:
             assert "CREATE TABLE orders" in script
             ```
         """
-        self.check_open()
+        self._check_open()
         # The standard library's method calls this function, which needs only a DB-API connection.
         lines: Iterator[str] = importlib.import_module("sqlite3.dump")._iterdump(self, **options)
         return lines
@@ -700,12 +700,12 @@ class Connection:
 
     # For cursors
 
-    def run_one(self, sql: str, parameters: Parameters) -> tuple[Rows, bool, ServerCursorReader | None]:
-        """Internal: run one statement.
+    def _run_one(self, sql: str, parameters: Parameters) -> tuple[Rows, bool, ServerCursorReader | None]:
+        """Run one statement.
 
         Return its first batch of rows, whether it wrote, and a reader for any further batches.
         """
-        self.check_open()
+        self._check_open()
         with errors.translate_to_dbapi_errors():
             text = build_validated_statement(Mode.RUN, sql, to_positional_values(sql, parameters))
             control = _parse_control(sql)
@@ -726,17 +726,17 @@ class Connection:
                 self._server_cursors.add(later)
         return answer.results[0], answer.wrote, later
 
-    def next_batch(self, later: ServerCursorReader) -> RowBatch:
-        """Internal: wait for the next rows of a large result."""
+    def _next_batch(self, later: ServerCursorReader) -> RowBatch:
+        """Wait for the next rows of a large result."""
         with errors.translate_to_dbapi_errors():
             return later.next_batch_blocking()
 
-    def run_many(self, sql: str, rows: Iterable[Parameters]) -> int:
-        """Internal: run a statement once for each row of values, and return the number of changed rows.
+    def _run_many(self, sql: str, rows: Iterable[Parameters]) -> int:
+        """Run a statement once for each row of values, and return the number of changed rows.
 
         See `Cursor.executemany` for what remains after an error.
         """
-        self.check_open()
+        self._check_open()
         word = first_word(sql)
         if word == "SELECT":
             raise errors.ProgrammingError("executemany() can only execute DML statements")
@@ -763,7 +763,7 @@ class Connection:
         private._user = self._user
         private._reconnect = self._reconnect
         with private:
-            private.run_one("BEGIN", ())
+            private._run_one("BEGIN", ())
             changes = private._run_executemany_chunks(texts, word, keeps_earlier=False)
         self.total_changes += private.total_changes
         return changes
@@ -774,7 +774,7 @@ class Connection:
         done = changes = 0
         try:
             for text in texts:
-                self.check_open()
+                self._check_open()
                 with offset_row_numbers_in_errors(done):
                     changes += self._run_statements([text], Mode.MANY, word).results[0].meta.own_changes
                 done += len(text.rows)
@@ -784,9 +784,9 @@ class Connection:
             raise
         return changes
 
-    def run_script(self, sql: object) -> None:
-        """Internal: run a script as `Cursor.executescript` describes. Leading PRAGMAs run before the transaction."""
-        self.check_open()
+    def _run_script(self, sql: object) -> None:
+        """Run a script as `Cursor.executescript` describes. Leading PRAGMAs run before the transaction."""
+        self._check_open()
         if not isinstance(sql, str):
             raise errors.ProgrammingError(
                 f"the script must be a str, not {type(sql).__name__}. Nothing was run"
@@ -808,9 +808,9 @@ class Connection:
                 if is_batch and not parse_if_pragma(one.sql):
                     self._run_batch(texts[index:])
                     break
-                rows, _, later = self.run_one(one.sql, ())
+                rows, _, later = self._run_one(one.sql, ())
                 while later is not None and not later.is_complete:  # a later row can fail the script
-                    self.next_batch(later)
+                    self._next_batch(later)
                 uncommitted |= rows.meta.changed_db
                 if self._transaction is None:
                     committed |= uncommitted and first_word(one.sql) != "ROLLBACK"
@@ -822,16 +822,16 @@ class Connection:
         finally:
             self._isolation_level = level
 
-    def check_open(self) -> None:
-        """Internal: raise `ProgrammingError` if the connection is closed."""
+    def _check_open(self) -> None:
+        """Raise `ProgrammingError` if the connection is closed."""
         if self._closed:
             raise errors.ProgrammingError("the connection is closed. Nothing was run. Open a new connection")
 
     # Transactions
 
     @contextmanager
-    def migrating(self) -> Generator[None]:
-        """Internal: lengthen the time limits of transactions and statements for the block."""
+    def _migrating(self) -> Generator[None]:
+        """Lengthen the time limits of transactions and statements for the block."""
         before = self._transaction_seconds, self.timeout
         self._transaction_seconds = math.inf
         longest = min(limits.MIGRATION_STATEMENT_SECONDS, self._router.config.max_query_seconds)
@@ -899,7 +899,7 @@ class Connection:
     def _check_deferred_constraints(self) -> None:
         if (transaction := self._transaction) is not None:
             with errors.translate_to_dbapi_errors():
-                transaction._inner.executor.check_deferred_constraints()  # pyright: ignore[reportPrivateUsage]
+                transaction._inner._executor.check_deferred_constraints()  # pyright: ignore[reportPrivateUsage]
 
     def _take_and_clear_transaction(self) -> Transaction | None:
         transaction = self._transaction
@@ -909,8 +909,8 @@ class Connection:
         self._pragma_settings.on_transaction_end()
         return transaction
 
-    def serve(self, user: User | None) -> None:
-        """Internal: run later queries for this user, or for the program as a whole.
+    def _serve(self, user: User | None) -> None:
+        """Run later queries for this user, or for the program as a whole.
 
         The program's queries go to the primary after any write in doubt. A user's do so only after that user's own.
         """
@@ -924,8 +924,8 @@ class Connection:
         if not (self.is_current or executor.state.always_primary):
             executor.state = msgspec.structs.replace(executor.state, needs_primary=False)
 
-    def see_untrusted(self, bookmark: str) -> None:
-        """Internal: make later queries see a bookmark that may be forged or foreign, such as one from a cookie.
+    def _see_untrusted(self, bookmark: str) -> None:
+        """Make later queries see a bookmark that may be forged or foreign, such as one from a cookie.
 
         A separate session tries it first, because a bad bookmark would break every connection that shares this one's.
         If it is bad, the next query goes to the primary, which is never too old.
@@ -985,7 +985,7 @@ class Connection:
             raise
         finally:
             if not is_gone:  # a database that has taken the name would reject this bookmark
-                self._shared_bookmark.note(self.bookmark)
+                self._shared_bookmark._note(self.bookmark)
 
     def _run_control(self, text: Statement, control: Control) -> None:
         action = control.action
@@ -1037,7 +1037,7 @@ class Connection:
 
     def _run_batch(self, texts: list[Statement]) -> list[Rows]:
         """Run statements in one transaction, and return their results. An empty batch sends no request."""
-        self.check_open()
+        self._check_open()
         return self._run_statements(texts, Mode.BATCH, "").results if texts else []
 
     def _run_statements(self, texts: list[Statement], mode: Mode, word: str) -> Answer:
@@ -1096,7 +1096,7 @@ class Connection:
             if unsure != self._handled_in_doubt or self._scope is None:
                 self._session.see(FIRST_PRIMARY)
             if alone and not self._needs_own_transaction(word):
-                answer = self._session.answer(texts, mode=mode, timeout=self.timeout)
+                answer = self._session._answer(texts, mode=mode, timeout=self.timeout)
             else:
                 answer = self._run_in_transaction(texts, mode, word)
         self._handled_in_doubt = unsure
@@ -1125,12 +1125,12 @@ class Connection:
             if not is_own:
                 self._transaction = transaction
             self._latest_request_in_transaction = mine = object()
-            has_begun = transaction._inner.executor.has_begun
+            has_begun = transaction._inner._executor.has_begun
             settings = [] if has_begun else [*self._pragma_settings.changed_pragma_sql_by_name.values()]
         try:
             for text in settings:
-                transaction.answer([Statement(text)], mode=Mode.RUN, timeout=self.timeout)
-            answer = transaction.answer(texts, mode=mode, timeout=self.timeout)
+                transaction._answer([Statement(text)], mode=Mode.RUN, timeout=self.timeout)
+            answer = transaction._answer(texts, mode=mode, timeout=self.timeout)
             if is_own:
                 transaction.commit(timeout=self.timeout)
             elif any(one.meta.changed_db for one in answer.results):

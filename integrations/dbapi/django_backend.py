@@ -227,7 +227,7 @@ def changing_schema(wrapper: Any) -> Generator[None]:
     """Switch foreign keys off and lengthen the time limits, for transactions that begin in the block."""
     wrapper.ensure_connection()
     connection: dbapi.Connection = wrapper.connection
-    with connection.migrating():
+    with connection._migrating():
         with wrapper.wrap_database_errors:
             connection.execute("PRAGMA foreign_keys = OFF")
         try:
@@ -324,9 +324,9 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
         connection: dbapi.Connection = self.connection
         connection.read_only = is_request_read_only.get()
         connection._enter_scope(_current_request.identity)
-        connection.serve(user := self.user)
+        connection._serve(user := self.user)
         if user and not connection.is_current:
-            connection.see_untrusted(user.start)
+            connection._see_untrusted(user.start)
         if user and self.in_atomic_block and (cookies := request_cookies.get()) and cookies.is_submission:
             user.record(
                 "", may_have_written=True
@@ -347,7 +347,7 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
     def is_usable(self) -> bool:
         """Return whether the connection is open, its database still exists, and no data already read was lost."""
         try:
-            self.connection.check_open()
+            self.connection._check_open()
             self.connection._enter_scope(_current_request.identity)
             self.connection.execute("SELECT 1")
         except dbapi.ProgrammingError:

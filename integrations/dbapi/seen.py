@@ -34,7 +34,7 @@ class Seen:
         self.bookmark = ""
         self.unsure = 0
 
-    def note(self, bookmark: str) -> None:
-        """Internal: record that a connection has seen this bookmark."""
+    def _note(self, bookmark: str) -> None:
+        """Record that a connection has seen this bookmark."""
         with self._lock:
             self.bookmark = max(self.bookmark, bookmark)

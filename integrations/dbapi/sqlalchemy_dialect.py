@@ -73,9 +73,9 @@ def get_bookmark(source: Any) -> str:
 
 
 def _apply_options(connection: dbapi.Connection, options: Mapping[str, Any], sql: str = "") -> None:
-    connection.serve(options.get(_USER_OPTION))
+    connection._serve(options.get(_USER_OPTION))
     if bookmark := options.get("bookmark"):
-        connection.see_untrusted(str(bookmark))
+        connection._see_untrusted(str(bookmark))
     connection.read_only = bool(options.get("raylite_read_only"))
     may_begin = not (connection.in_transaction or connection.isolation_level is None)
     if connection.read_only and may_begin and first_word(sql) != "BEGIN":
@@ -158,13 +158,13 @@ class RayliteDialect(SQLiteDialect):
     def do_ping(self, dbapi_connection: DBAPIConnection) -> bool:
         """Test a pooled connection. Its next user is not known yet, so nobody's write in doubt may fail the test."""
         mine = cast("dbapi.Connection", dbapi_connection)
-        mine.serve(User())
+        mine._serve(User())
         scope, mine._scope = mine._scope, object()  # a replica may answer the test
         try:
             return super().do_ping(dbapi_connection)
         finally:
             mine._scope = scope
-            mine.serve(None)
+            mine._serve(None)
 
     def is_disconnect(self, e: Exception, connection: Any, cursor: Any) -> bool:
         """Return whether an error means that the database was recreated or has lost data that was already read.
@@ -318,13 +318,13 @@ class _AsyncConnection(dbapi.Connection):
     def _executemany_in_own_transaction(self, texts: Iterator[Statement], word: str) -> int:
         return _run_on_thread(self._thread, super()._executemany_in_own_transaction, texts, word)
 
-    def see_untrusted(self, bookmark: str) -> None:
+    def _see_untrusted(self, bookmark: str) -> None:
         """Check a bookmark on the connection's thread."""
-        _run_on_thread(self._thread, super().see_untrusted, bookmark)
+        _run_on_thread(self._thread, super()._see_untrusted, bookmark)
 
-    def next_batch(self, later: ServerCursorReader) -> RowBatch:
+    def _next_batch(self, later: ServerCursorReader) -> RowBatch:
         """Fetch the next rows of a large result on the connection's thread."""
-        return _run_on_thread(self._thread, super().next_batch, later)
+        return _run_on_thread(self._thread, super()._next_batch, later)
 
     def _end_transaction(self, end: Callable[[Transaction], object], since: object = None) -> None:
         # A rollback does not block, and must not queue behind the statement that it interrupts.

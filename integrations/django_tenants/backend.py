@@ -137,7 +137,7 @@ class DatabaseWrapper(django_backend.DatabaseWrapper):
         databases = reachable_databases(self.settings_dict)
         with translate_to_dbapi_errors():
             database = databases.known(visit.name) or databases.look_up(visit.name)
-            if database.inner.executor.database_id != database_id:
+            if database._inner._executor.database_id != database_id:
                 raise DatabaseNotFound(database.name)
         return database
 

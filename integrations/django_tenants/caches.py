@@ -59,7 +59,7 @@ class _TenantDict(UserDict[Any, Any]):
     def data(self) -> dict[Any, Any]:  # type: ignore[override] # it is never assigned
         visit = current_visit()
         # Until a query has returned, the handle that this process knows may belong to a deleted database.
-        is_confirmed = any(one.has_confirmed_database for one in [*visit.connections.values()])
+        is_confirmed = any(one._has_confirmed_database for one in [*visit.connections.values()])
         database = configured_databases().known(visit.name) if visit.name and is_confirmed else None
         return (
             self._by_visit.setdefault(visit, {})

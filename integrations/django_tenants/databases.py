@@ -89,8 +89,8 @@ class TenantDatabases:
         if (database := self.known(name)) is not None:
             with suppress(DatabaseNotFound):
                 database.with_session().execute("SELECT 1", timeout=self._options.get("timeout"))
-                return database.inner.executor.database_id
-        return self.look_up(name).inner.executor.database_id
+                return database._inner._executor.database_id
+        return self.look_up(name)._inner._executor.database_id
 
     def fork_template(self, target: str, limits: DatabaseLimits | None = None) -> Database:
         """Copy the template to a new database."""

@@ -56,7 +56,7 @@ class TenantMiddleware(BookmarkMiddleware):
             return await self.get_response(request)
 
     def process_exception(self, request: HttpRequest, error: Exception) -> HttpResponse | None:
-        """Internal: respond with 404 if the view's query has found that another process deleted the tenant."""
+        """Respond with 404 if the view's query has found that another process deleted the tenant."""
         cause = getattr(error.__cause__, "__cause__", None)
         if (
             isinstance(cause, DatabaseNotFound)

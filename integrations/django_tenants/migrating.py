@@ -117,7 +117,7 @@ def migrate_tenant(
             f"the database was renamed to {match.name!r}, which is not the name of a tenant",
             "It was not migrated. If it is still a tenant, rename it to match the NAME in DATABASES.",
         )
-    check_is_match(databases.look_up(name).inner, match)
+    check_is_match(databases.look_up(name)._inner, match)
     _unload_migrations()
     command = MigrateCommand()
     command.attempt = attempt

@@ -19,13 +19,13 @@ class TenantSessionMiddleware(SessionMiddleware):
     """
 
     def process_request(self, request: HttpRequest) -> None:
-        """Internal: load the session that the tenant's cookie names."""
+        """Load the session that the tenant's cookie names."""
         if (name := _cookie_name()) in request.COOKIES:
             request.COOKIES[settings.SESSION_COOKIE_NAME] = request.COOKIES[name]
         super().process_request(request)
 
     def process_response(self, request: HttpRequest, response: Any) -> Any:
-        """Internal: set or delete the tenant's cookie in the place of the plain one."""
+        """Set or delete the tenant's cookie in the place of the plain one."""
         response = super().process_response(request, response)
         if (cookie := response.cookies.pop(settings.SESSION_COOKIE_NAME, None)) is not None:
             cookie.set(name := _cookie_name(), cookie.value, cookie.coded_value)

@@ -39,7 +39,7 @@ class Visit:
     def database_id(self) -> str | None:
         """The first database that the visit has reached, or None before that. It never moves on to a namesake."""
         if self._database_id is None:
-            confirmed = (one for one in [*self.connections.values()] if one.has_confirmed_database)
+            confirmed = (one for one in [*self.connections.values()] if one._has_confirmed_database)
             self._database_id = next((one._database_id for one in confirmed), None)
         return self._database_id
 

@@ -64,7 +64,7 @@ class Tools:
 
     def query(self, database: str, sql: str, params: Parameters = None) -> dict[str, Any]:
         """Run one read-only SQLite statement. `params` are bound to `?`. Long results are cut off, so use LIMIT."""
-        executor = self._connect(database).inner.executor
+        executor = self._connect(database)._inner._executor
         reader = SessionExecutor(
             executor.router,
             executor.database_id,

@@ -99,7 +99,7 @@ class AlembicRunner:
 
     def __call__(self, match: DatabaseMatch, attempt: Attempt) -> None:
         target = connecting.connect(match.target, token=self.token)
-        check_is_match(target.inner, match)
+        check_is_match(target._inner, match)
         while True:  # each round has at least one revision less to run
             if has_leftover_listeners():
                 attempt.needs_new_process = True

@@ -65,12 +65,12 @@ def apply(database: Database, folder: str | PathLike[str] = "migrations") -> lis
         assert migrations.pending(db) == []
         ```
     """
-    return background.run(apply_async(database.inner, folder))
+    return background.run(apply_async(database._inner, folder))
 
 
 def pending(database: Database, folder: str | PathLike[str] = "migrations") -> list[str]:
     """Return the names of the migrations that the database has not applied, in order. See `apply`."""
-    return run_read_only_coroutine(pending_async(database.inner, folder))
+    return run_read_only_coroutine(pending_async(database._inner, folder))
 
 
 async def apply_async(database: AsyncDatabase, folder: str | PathLike[str] = "migrations") -> list[str]:

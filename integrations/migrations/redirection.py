@@ -121,7 +121,7 @@ class Redirection:
             real_options = {**real_options, "consistency": ALWAYS_PRIMARY, "seen": None}
             real = dbapi.connect(**real_options)
             self._cleanup.enter_context(closing(real))
-            self._cleanup.enter_context(real.migrating())
+            self._cleanup.enter_context(real._migrating())
             self.transactions[source] = SharedTransaction(real, is_dry_run=self._is_dry_run)
         modes = {name: options[name] for name in ("isolation_level", "autocommit") if name in options}
         return self.transactions[source].connect(**modes)

@@ -138,7 +138,7 @@ async def query_database(
         return rows
 
     async def run(current: DatabaseMatch) -> Rows:
-        return await with_retries(partial(attempt, (await open_match(current, token)).executor))
+        return await with_retries(partial(attempt, (await open_match(current, token))._executor))
 
     try:
         return match.name, await following_renames(run, match, token)

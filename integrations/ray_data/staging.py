@@ -110,7 +110,7 @@ class StagingTable:
         load = BulkLoadTarget(self.target_table.table_name, columns, staged)
         imported = _call_with_retries(
             lambda: background.run(
-                loading.load_from_staging_table(database.inner.executor, load, seconds),
+                loading.load_from_staging_table(database._inner._executor, load, seconds),
                 seconds + limits.SYNC_CALL_WAIT_PAST_TIMEOUT_SECONDS,
             ),
             seconds,
@@ -137,7 +137,7 @@ def _drop_abandoned_staging_tables(database: Database) -> None:
 
 def _drop_table(database: Database, name: str) -> None:
     database.prepare(f"DROP TABLE IF EXISTS {name}").run(
-        timeout=database.inner.executor.config.max_query_seconds
+        timeout=database._inner._executor.config.max_query_seconds
     )
 
 

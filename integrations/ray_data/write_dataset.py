@@ -84,7 +84,7 @@ def write_dataset(
         )
     reading = TableLoadOptions(types=dict(types or {}))
     handle = connect_in_cluster(database, "`write_dataset`")
-    config = handle.inner.executor.config
+    config = handle._inner._executor.config
     seconds = resolve_timeout_seconds(timeout, config.max_query_seconds, config)
     staging = StagingTable(handle, table, reading)
     try:

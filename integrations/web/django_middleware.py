@@ -127,7 +127,7 @@ class ReadOnlyMiddleware(MiddlewareMixin):
             return await self.get_response(request)
 
     def process_exception(self, request: HttpRequest, error: Exception) -> None:
-        """Internal: say how to permit a refused write."""
+        """Say how to permit a refused write."""
         code = getattr(error.__cause__, "sqlite_errorcode", None)
         if code == sqlite3.SQLITE_READONLY and not _may_write(request):
             error.add_note(
@@ -144,7 +144,7 @@ class ReplayMiddleware(MiddlewareMixin):
     """
 
     def process_request(self, request: HttpRequest) -> HttpResponse | None:
-        """Internal: respond in place of the view if the proxy has offered the primary's region."""
+        """Respond in place of the view if the proxy has offered the primary's region."""
         offered = request.headers.get(replay.REGIONS_HEADER)
         if not (offered and _may_write(request) and (headers := _replay_headers(offered))):
             return None

@@ -63,5 +63,5 @@ class ReplayMiddleware:
             offered = dict(scope["headers"]).get(REGIONS_HEADER.encode())
             with suppress(Error):  # the application has its own response for a missing database
                 if offered and (database := await self._database_of(scope)) is not None:
-                    return await replay_headers(database.executor.router, offered.decode("latin-1"))
+                    return await replay_headers(database._executor.router, offered.decode("latin-1"))
         return {}

@@ -27,8 +27,8 @@ _START_SECONDS = 120
 
 
 @pytest.fixture(scope="session")
-def raylite_systems() -> Iterator[list[Running]]:
-    """Internal: track the systems that `raylite_db` starts, and stop them at the end of the test session."""
+def _raylite_systems() -> Iterator[list[Running]]:
+    """Track the systems that `raylite_db` starts, and stop them at the end of the test session."""
     systems: list[Running] = []
     yield systems
     for one in systems:
@@ -36,7 +36,7 @@ def raylite_systems() -> Iterator[list[Running]]:
 
 
 @pytest.fixture
-def raylite_db(raylite_systems: list[Running]) -> Iterator[raylite.Database]:
+def raylite_db(_raylite_systems: list[Running]) -> Iterator[raylite.Database]:
     """Provide a new, empty `Database` for one test, and delete the database afterwards.
 
     The fixture starts `raylite.local()` on first use, so tests do not need Ray. Code under test can open the same
@@ -54,11 +54,11 @@ def raylite_db(raylite_systems: list[Running]) -> Iterator[raylite.Database]:
     from raylite.client.catalogue import delete_database  # noqa: PLC0415 - see above
 
     # A test may have ended the last one by `raylite.shutdown()`.
-    if not (raylite_systems and raylite_systems[-1].lives):
-        raylite_systems.append(raylite.local())
+    if not (_raylite_systems and _raylite_systems[-1].lives):
+        _raylite_systems.append(raylite.local())
     database = raylite.connect(f"test-{next(_numbers)}", create=True)
     yield database
-    if raylite_systems[-1].lives:  # else that name is another system's
+    if _raylite_systems[-1].lives:  # else that name is another system's
         delete_database(database.name)
 
 

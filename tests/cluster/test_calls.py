@@ -64,7 +64,7 @@ def test_harmful_functions_leave_the_same_primary(placed):
 def test_calls_travel_as_ray_calls_too(placed, monkeypatch):
     async def main():
         database = await raylite.connect_async(placed.name)
-        assert not (await database.executor.router.get_or_attach_runtime()).uses_direct_connections
+        assert not (await database._executor.router.get_or_attach_runtime()).uses_direct_connections
         assert sorted(await asyncio.gather(*(database.call(increment) for _ in range(20)))) == [*range(1, 21)]
         with pytest.raises(ZeroDivisionError):
             await database.with_session().call(lambda tx: increment(tx) / 0)

@@ -24,7 +24,7 @@ REGION = sys.argv[1]
 async def database(scope):
     async def primary_region():  # enam has heard of a later move than apac
         return scope["path"].split("/")[1] if REGION == "apac" else "apac"
-    return SimpleNamespace(executor=SimpleNamespace(router=SimpleNamespace(primary_region=primary_region)))
+    return SimpleNamespace(_executor=SimpleNamespace(router=SimpleNamespace(primary_region=primary_region)))
 
 async def app(scope, receive, send):
     request = Request(scope, receive)

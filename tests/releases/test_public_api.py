@@ -1,4 +1,4 @@
-"""The manual names the public modules, and its reference has every public method except those marked "Internal"."""
+"""The manual names the public modules, and its reference has every public method."""
 
 import inspect
 import re
@@ -14,7 +14,7 @@ DOCS = Path(__file__).parents[2] / "docs"
 
 
 def members():
-    """Yield the heading and docstring of each method and property that has no leading underscore."""
+    """Yield the heading of each method and property that has no leading underscore."""
     for module in (raylite, dbapi):
         for name in module.__all__:
             kind = getattr(module, name)
@@ -25,19 +25,15 @@ def members():
                 function = value.fget if isinstance(value, property) else value
                 is_ours = inspect.isfunction(function) and function.__module__.startswith("raylite")
                 if is_ours and key[0] != "_" and key == function.__name__:  # an alias has no entry of its own
-                    yield f"{name}.{key}", function.__doc__
+                    yield f"{name}.{key}"
 
 
-def test_reference_omits_exactly_the_internal_members():
+def test_reference_has_every_public_member():
     """CI checks that the pages are what `just reference` generates."""
     text = "".join(page.read_text() for page in DOCS.glob("reference/python-*.md"))
     documented = set(re.findall(r"^### (\S+)$", text, re.MULTILINE))
-    docstrings = dict(members())
-    internal = {name for name, docstring in docstrings.items() if docstring.startswith("Internal")}
-    assert {"AsyncStatement.ask", "Session.answer", "Statement.inner"} <= internal
-    assert not internal & documented
     documented |= {f"Async{name}" for name in documented}  # an async class shares its blocking twin's entries
-    assert docstrings.keys() - documented <= internal
+    assert not {*members()} - documented
 
 
 @pytest.mark.parametrize("module", PUBLIC_MODULES)

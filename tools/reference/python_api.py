@@ -43,7 +43,6 @@ PAGES = {
 }
 """Each page's title, and the names in `raylite` with which it begins. `_page_of` places all other names."""
 FIRST = {name: path for path, (_, names) in PAGES.items() for name in names.split()}
-INTERNAL = "Internal:"
 """The prefix of a docstring whose method keeps working, but is left out of the reference."""
 LINE_LENGTH = 100
 RETURNED = (Running, ActorStatus, Work)
@@ -201,7 +200,7 @@ def _members(kind: type) -> dict[Any, list[str]]:
     names: dict[Any, list[str]] = {}
     for key, member in members.items():
         value = getattr(member, "__func__", member)
-        is_public = not key.startswith("_") and not (value.__doc__ or "").startswith(INTERNAL)
+        is_public = not key.startswith("_")
         if is_public and (isinstance(value, property) or (inspect.isfunction(value) and _is_ours(value))):
             names.setdefault(value, []).append(key)
     return names

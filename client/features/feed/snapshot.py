@@ -89,21 +89,21 @@ class AsyncSnapshot(AsyncioIterator):
         return f"<snapshot of {', '.join(self.tables) or 'no tables'} at {self.cursor}>"
 
     async def __anext__(self) -> tuple[str, Row]:
-        await self.fill()
-        if (row := self.take()) is None:
+        await self._fill()
+        if (row := self._take()) is None:
             raise StopAsyncIteration
         return row
 
-    async def fill(self) -> None:
-        """Internal: fetch batches until a row is ready or the snapshot has ended."""
+    async def _fill(self) -> None:
+        """Fetch batches until a row is ready or the snapshot has ended."""
         while not self._has_buffered_row() and (batch := await anext(self._row_stream, None)):
             self._buffered_rows += batch
 
-    def take(self) -> tuple[str, Row] | None:
-        """Internal: return the next row that was fetched, or None."""
+    def _take(self) -> tuple[str, Row] | None:
+        """Return the next row that was fetched, or None."""
         if not self._has_buffered_row():
             return None
-        self._row_stream.note_use()
+        self._row_stream._note_use()
         table = self._table_definitions[self._table_index]
         return table.name, dict(zip(table.columns, self._buffered_rows.popleft(), strict=True))
 
@@ -142,9 +142,9 @@ class Snapshot(BlockingIterator):
         return repr(self._inner)
 
     def __next__(self) -> tuple[str, Row]:
-        if (row := self._inner.take()) is None:
-            run_read_only_coroutine(self._inner.fill(), self._timeout_seconds)
-            if (row := self._inner.take()) is None:
+        if (row := self._inner._take()) is None:
+            run_read_only_coroutine(self._inner._fill(), self._timeout_seconds)
+            if (row := self._inner._take()) is None:
                 raise StopIteration
         return row
 

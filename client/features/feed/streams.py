@@ -105,12 +105,12 @@ class AsyncChanges(_ChangeIteratorBase, AsyncioIterator):
             raise StopAsyncIteration
         return change
 
-    async def start(self) -> None:
-        """Internal: read the first page without waiting for a change, so that a bad cursor raises now."""
+    async def _start(self) -> None:
+        """Read the first page without waiting for a change, so that a bad cursor raises now."""
         self._buffer += await self._feed_reader.read_page()
 
-    async def read(self, seconds: float) -> list[Change]:
-        """Internal: return the next changes. The list is empty at the end, or if there is none within `seconds`."""
+    async def _read(self, seconds: float) -> list[Change]:
+        """Return the next changes. The list is empty at the end, or if there is none within `seconds`."""
         await self._fill_buffer_if_empty(seconds)
         return [*iter(self._take_buffered_change, None)]
 

@@ -112,7 +112,7 @@ def test_stream_reads_one_snapshot_in_batches(database: Database, source: str) -
 
 def test_async_stream(served: PythonSystem, database: Database) -> None:
     async def read() -> list[object]:
-        statement = database.prepare(ALL).inner
+        statement = database.prepare(ALL)._inner
         await (await statement.stream()).close()
         async with await statement.stream() as stream:
             return [row async for row in stream.rows()]
@@ -234,8 +234,8 @@ def test_cursor_of_a_dead_client_expires(
     served: PythonSystem, database: Database, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "CURSOR_LEASE_SECONDS", 0.01)
-    statement = database.prepare(STALLING).inner.batched()
-    cursor = served.run(partial(statement.ask, None)).answer.cursor
+    statement = database.prepare(STALLING)._inner._batched()
+    cursor = served.run(partial(statement._ask, None)).answer.cursor
     eventually(partial(is_released, served))
 
     async def fetch() -> object:

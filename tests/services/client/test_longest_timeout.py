@@ -33,5 +33,5 @@ def test_statement_accepts_the_longest_timeout(database):
 
 def test_session_accepts_the_longest_timeout(database):
     with patch("raylite.client.sync.session.boottime", lambda: NOW):
-        database.with_session().answer([Statement("CREATE TABLE b (n)")], mode=Mode.RUN, timeout=LONGEST)
+        database.with_session()._answer([Statement("CREATE TABLE b (n)")], mode=Mode.RUN, timeout=LONGEST)
     assert database.execute("SELECT count(*) FROM b").rows == [(0,)]

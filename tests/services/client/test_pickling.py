@@ -74,7 +74,7 @@ def test_copy_resolves_an_in_doubt_write_before_it_reads(shop, sent):
     session = shop.with_session()
     session.execute("SELECT 1")
     lost = Query("", Mode.RUN, (Statement("INSERT INTO t VALUES ('private')"),), "", 1.0)
-    session._inner.executor.record_in_doubt_write(
+    session._inner._executor.record_in_doubt_write(
         msgspec.structs.replace(lost, key=b"k" * 16, since=session.bookmark)
     )
     sent.clear()
@@ -121,13 +121,13 @@ def test_copy_uses_the_region_of_the_receiver(shop, monkeypatch):
     copy = pickle.loads(data)
     assert copy.execute("SELECT 1").rows == [(1,)]
     assert (shop.region, copy.region) == ("local", "apac")
-    assert copy._inner.executor.router._transport.region == "apac"
+    assert copy._inner._executor.router._transport.region == "apac"
 
 
 def test_pickle_names_only_the_stable_function(shop):
     session = shop.with_session()
     session.execute("SELECT 1")
-    session._inner.executor.record_in_doubt_write(Query("", Mode.RUN, (), "", 1.0, key=b"k" * 16))
+    session._inner._executor.record_in_doubt_write(Query("", Mode.RUN, (), "", 1.0, key=b"k" * 16))
     handles = [
         shop,
         session,
@@ -182,10 +182,10 @@ def test_copy_does_not_reach_a_new_database_with_the_same_name(shop, monkeypatch
 
 
 def test_handle_of_another_system_is_refused(shop, monkeypatch):
-    system = shop._inner.executor.router.system
+    system = shop._inner._executor.router.system
     for data_dir, message in (("", r"raylite\.local\(\)"), ("/data", "uses another system")):
         other = msgspec.structs.replace(system, system_id="other", data_dir=data_dir)
-        monkeypatch.setattr(shop._inner.executor.router, "system", other)
+        monkeypatch.setattr(shop._inner._executor.router, "system", other)
         with pytest.raises(raylite.NotAllowed, match=message):
             copied(shop).execute("SELECT 1")
 
@@ -210,7 +210,7 @@ def test_asyncio_run_closes_its_connections_after_the_cleanup_of_tasks(shop):
     async def main():
         database, started = await raylite.connect_async("shop"), asyncio.Event()
         await database.execute("SELECT 1")
-        connections.append(await database.executor.router._transport.connection("primary:shop"))
+        connections.append(await database._executor.router._transport.connection("primary:shop"))
         task = asyncio.create_task(worker(database, started))
         await started.wait()
         return task

@@ -82,7 +82,7 @@ def test_concurrent_queries_of_one_session_run_in_order(weur: Database, served: 
     insert = session.prepare("INSERT INTO t VALUES (?)")
 
     async def all_at_once() -> None:
-        await asyncio.gather(*(insert.bind(n).inner.run() for n in range(20)))
+        await asyncio.gather(*(insert.bind(n)._inner.run() for n in range(20)))
 
     served.run(all_at_once)
     assert session.prepare("SELECT n FROM t ORDER BY rowid").raw() == [[n] for n in range(20)]

@@ -104,7 +104,7 @@ def test_erasure_removes_every_incarnation_and_spares_the_forks(at, name, data):
     assert files_with(marker, data)
     report = raylite.delete_database(at(f"{name}-back"), erase=True)
     assert report.is_complete
-    assert {*report.forks} == {child.inner.executor.database_id, f"{name}-grandchild"}
+    assert {*report.forks} == {child._inner._executor.database_id, f"{name}-grandchild"}
     assert files_with(marker, data) == []
     assert name not in [one.name for one in raylite.list_tokens()]
     for key in (name, f"{name}-back", report.database_id):

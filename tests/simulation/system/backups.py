@@ -78,7 +78,7 @@ class Campaign:
         self.past = {}
 
     def id_of(self, name):
-        return self.databases[name].executor.database_id
+        return self.databases[name]._executor.database_id
 
     def archive(self, store, name):
         return Archive(store, self.id_of(name))

@@ -112,7 +112,7 @@ async def replace_primary(system, driver, database, event):
         case "recovery":
             await database.span()
             for one in core_of(system).members.current[:3]:
-                give_up(system, one.follower, database.executor.database_id)
+                give_up(system, one.follower, database._executor.database_id)
             await call("recover", "shop", ())
         case _:
             assert event == "hibernation"

@@ -116,7 +116,7 @@ class History:
                 if self.chance.random() < 0.02:
                     bookmark = self.chance.choice([*self.states][-20:])
                     fork = await database.fork(f"fork-{number}", bookmark)
-                    self.forks[fork.executor.database_id] = bookmark
+                    self.forks[fork._executor.database_id] = bookmark
             await asyncio.sleep(self.chance.uniform(0, 0.5))
 
     async def back_up(self):
@@ -139,7 +139,7 @@ class History:
                 await asyncio.sleep(1)
         await self._copy()
         self.system.bucket.seconds = self.backup.seconds = 0.0
-        await asyncio.to_thread(self._restore_all, database.executor.database_id, kept_seconds)
+        await asyncio.to_thread(self._restore_all, database._executor.database_id, kept_seconds)
 
     def _restore_all(self, database_id, kept_seconds):
         memory = "/dev/shm" if Path("/dev/shm").is_dir() else None

@@ -264,7 +264,7 @@ class Campaign:
 
         async def quiesce():
             if not await self.client.peers.call(
-                primary, "quiesce", database.executor.database_id, 0.5, False
+                primary, "quiesce", database._executor.database_id, 0.5, False
             ):
                 raise Unreachable(primary, "it stays awake")
 

@@ -34,7 +34,7 @@ def test_primary_without_a_lease_gives_no_commit_position():
     async def use(system, driver):
         await insert(database := await prepared(driver, "shop"), 1)
         ask = partial(
-            driver.peers.call, "primary:shop", "upload_commit_position", database.executor.database_id
+            driver.peers.call, "primary:shop", "upload_commit_position", database._executor.database_id
         )
         assert str(await ask()) == (await database.span()).newest
         for site in system.sites:

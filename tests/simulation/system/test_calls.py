@@ -60,7 +60,7 @@ async def counter(database):
 def raw_call(database, function, *arguments, **fields):
     code = pickle_function_or_arguments(function, with_own_code=True)
     call = Call(
-        database.executor.database_id, Mode.RUN, (Statement(placeholder_sql_for_function_call("f")),), "", 5.0, True,
+        database._executor.database_id, Mode.RUN, (Statement(placeholder_sql_for_function_call("f")),), "", 5.0, True,
         pickled_function=code, function_digest=code,
         pickled_arguments=pickle.dumps(arguments), python_version=PYTHON_VERSION,
     )  # fmt: skip

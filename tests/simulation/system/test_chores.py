@@ -150,7 +150,7 @@ def test_crossing_renames_do_not_wait_for_each_other():
 def test_backup_finds_a_database_that_is_renamed_meanwhile():
     async def use(system, driver):
         await prepared(driver, "other")
-        database_id = (await shop_with(driver, 1)).executor.database_id
+        database_id = (await shop_with(driver, 1))._executor.database_id
         listing.DATABASES_PER_LISTING_PAGE = 1
         renames = [rename(driver, "shop", "a-shop")]
 
@@ -268,7 +268,7 @@ def test_erasure_continues_after_an_outage_of_cold_storage():
 @pytest.mark.slow
 def test_late_upload_is_erased_too():
     async def use(system, driver):
-        folder = f"databases/{(await marked_shop(system, driver)).executor.database_id}/"
+        folder = f"databases/{(await marked_shop(system, driver))._executor.database_id}/"
         objects = {name: one for name, one in system.bucket.objects.items() if name.startswith(folder)}
         assert (await erase(driver)).is_complete
         system.bucket.objects.update(objects)
@@ -290,7 +290,7 @@ def test_id_that_only_cold_storage_has_is_erased_and_its_fork_is_spared(ending):
         await database.fork("branch")
         await database.exec(f"CREATE TABLE notes (body); INSERT INTO notes VALUES ('{MARKER}')")
         await send(ops.DeleteDatabase(database="shop"))
-        old_id, objects = database.executor.database_id, dict(system.bucket.objects)
+        old_id, objects = database._executor.database_id, dict(system.bucket.objects)
         if ending != "erased":
             await send(ops.UndeleteDatabase(database="shop"))
             await send(ops.DeleteDatabase(database="shop"))
@@ -318,7 +318,7 @@ def test_id_that_only_cold_storage_has_is_erased_and_its_fork_is_spared(ending):
 def test_erasure_by_id_spares_the_catalogue_and_a_fork_that_is_being_created():
     async def use(system, driver):
         database, registry = await shop_with(driver, 1), system.service("registry")
-        parent_id = database.executor.database_id
+        parent_id = database._executor.database_id
         with pytest.raises(NotAllowed, match="catalogue"):
             await erase(driver, registry._catalogue_id)
         fork_id, origin = await PrimaryCaller(driver._runtime, "shop", parent_id).fork("")
@@ -350,10 +350,10 @@ def test_erasure_by_id_spares_the_catalogue_and_a_fork_that_is_being_created():
 @pytest.mark.slow
 def test_erasure_follows_a_database_that_is_renamed_meanwhile_and_spares_its_namesake():
     async def use(system, driver):
-        earlier = (await shop_with(driver, 1)).executor.database_id
+        earlier = (await shop_with(driver, 1))._executor.database_id
         send, registry = admin_of(driver).send, system.service("registry")
         await send(ops.DeleteDatabase(database="shop"))
-        current, discard = (await shop_with(driver, 2)).executor.database_id, registry._deleter.discard
+        current, discard = (await shop_with(driver, 2))._executor.database_id, registry._deleter.discard
 
         async def rename_first(*arguments):
             registry._deleter.discard = discard

@@ -100,7 +100,7 @@ def test_closed_database_survives(event):
 def test_closed_database_repairs_a_follower():
     async def use(system, driver, database):
         lost = core_of(system).members.current[0]
-        give_up(system, lost.follower, database.executor.database_id)
+        give_up(system, lost.follower, database._executor.database_id)
         await until(lambda: lost not in core_of(system).members.all_members, 100.0)
         await closed(system)
 

@@ -160,7 +160,7 @@ def test_segment_that_the_store_has_damaged_is_found_by_the_merge_and_repaired()
         limits.DRILL_SECONDS, limits.COLD_SNAPSHOT_CHECK_SECONDS = 1e9, 1.0
         database = await prepared(driver, "shop")
         await uploaded(database, range(2))
-        name = max(one for one in system.bucket.objects if f"{database.executor.database_id}/log/" in one)
+        name = max(one for one in system.bucket.objects if f"{database._executor.database_id}/log/" in one)
         data, written_at = system.bucket.objects[name]
         system.bucket.objects[name] = data[:-40] + bytes(40), written_at
         await uploaded(database, range(2, 7))

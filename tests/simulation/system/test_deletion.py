@@ -44,7 +44,7 @@ async def hibernate_without_cold_storage(system, driver):
     await prepared(driver, "shop")
     database, _ = await hibernate_shop(system, driver, 1)
     await switch_cold_storage(system, driver, ADDRESS)
-    assert not system.bucket.objects.names(names.archive_folder(database.executor.database_id), "")
+    assert not system.bucket.objects.names(names.archive_folder(database._executor.database_id), "")
     return database
 
 
@@ -158,7 +158,7 @@ def test_deletion_publishes_the_writes_that_an_unfinished_recovery_has_rescued()
         followers = [one.follower for one in core_of(system).members.current]
         system.bucket.error = Unreachable("the bucket", "it is away")
         for one in followers[:3]:
-            give_up(system, one, database.executor.database_id)
+            give_up(system, one, database._executor.database_id)
         publish, DatabaseRebuilder.upload_recovery_epoch_start = (
             DatabaseRebuilder.upload_recovery_epoch_start,
             fail,

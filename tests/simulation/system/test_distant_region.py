@@ -129,7 +129,7 @@ def test_replicas_of_a_cut_off_region_resume_after_the_repair(region):
 def test_region_for_a_replay_follows_a_move_and_a_failover(placement):
     async def case(one):
         program, database = one.programs["apac"], one.tenants[0].handles["apac"]
-        region = database.executor.router.primary_region
+        region = database._executor.router.primary_region
         assert await program.start(region()) == "enam"
         assert await program.start(took(region())) < 0.01
         await program.start(database.move("weur"))

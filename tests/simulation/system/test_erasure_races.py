@@ -37,7 +37,7 @@ async def family(driver, name):
         await insert(session, number)
         bookmarks.append(session.bookmark)
     forks = [await parent.fork(f"{name}-{number}", one) for number, one in enumerate(bookmarks)]
-    return [one.executor.database_id for one in (parent, *forks)]
+    return [one._executor.database_id for one in (parent, *forks)]
 
 
 async def name_of(driver, database_id):

@@ -129,7 +129,7 @@ def record_requests(system):
 
 def epoch_of(system, database):
     """Return the newest epoch in cold storage. Each wake adds one."""
-    objects = system.bucket.objects.names(names.archive_folder(database.executor.database_id), "")
+    objects = system.bucket.objects.names(names.archive_folder(database._executor.database_id), "")
     return max(
         int(name.split("/")[3][:8], 16) for name in objects if name.split("/")[2] in ("log", "snapshots")
     )
@@ -198,7 +198,7 @@ def test_parents_release_what_their_forks_no_longer_need():
         await driver.peers.call("registry", "delete", "deleted")
         await pass_days(system, BOUND_DAYS + 1)
         check_gone(system.bucket)
-        assert not system.bucket.objects.names(names.archive_folder(parent.executor.database_id), "")
+        assert not system.bucket.objects.names(names.archive_folder(parent._executor.database_id), "")
         for fork in forks:
             assert await values(fork) == ["kept"]
             assert not (await fork.verify()).problems
@@ -245,7 +245,7 @@ def test_hibernating_tenants_wake_twice_and_then_cost_nothing():
         requests, awake, most_awake = record_requests(system), system.service("registry")._awake, 0
 
         def count():
-            return max(sum(one.executor.database_id in name for name in requests) for one in tenants)
+            return max(sum(one._executor.database_id in name for name in requests) for one in tenants)
 
         days = driver.start(pass_days(system, BOUND_DAYS, 5.0))
         while not days.done():
@@ -302,7 +302,7 @@ def test_schedule_follows_wakes_the_retention_and_a_corrected_clock():
         allow_hibernation(system)
         database = await create(driver, "shop")
         await hibernate(driver, "shop")
-        run, shop = system.service("registry")._catalogue.run_statement, database.executor.database_id
+        run, shop = system.service("registry")._catalogue.run_statement, database._executor.database_id
         schedule, now = ExpirySchedule(run, RETENTION_DAYS * DAY), machine.wall_seconds()
 
         async def is_due(days, schedule=schedule):
@@ -335,7 +335,7 @@ def test_write_behind_a_running_scrub_is_kept_and_scrubbed_later():
         await database.span()
 
         def record(step, file, *rest):
-            if database.executor.database_id in str(file.database_path):
+            if database._executor.database_id in str(file.database_path):
                 steps.append(step)
             return run(step, file, *rest)
 
@@ -363,7 +363,7 @@ def test_snapshot_keeps_the_results_that_a_retry_can_need():
         await database.execute("INSERT INTO t VALUES (1)")  # tells the primary the followers' new time
         await asyncio.sleep(15)
         await database.execute("INSERT INTO t VALUES ('recent') RETURNING v")
-        archive = Archive(system.bucket, database.executor.database_id)
+        archive = Archive(system.bucket, database._executor.database_id)
         await until(
             lambda: len(system.bucket.objects.names(names.snapshot_folder(archive.database_id), "")) > 1
         )

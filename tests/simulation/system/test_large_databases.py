@@ -96,7 +96,7 @@ def test_unused_file_of_a_fork_is_removed_although_its_parent_stops(event):
     async def use(system, driver):
         database = await prepared(driver, "shop")
         await database.fork("used")
-        unused, _ = await driver.peers.call("primary:shop", "fork", database.executor.database_id, "")
+        unused, _ = await driver.peers.call("primary:shop", "fork", database._executor.database_id, "")
         [folder] = system.directory.glob(f"*/databases/{unused}")
         await replace_primary(system, driver, database, event)
         assert folder.exists()

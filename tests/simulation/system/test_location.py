@@ -156,7 +156,7 @@ def test_the_destination_has_the_file_before_the_switch_and_an_open_transaction_
             for _ in range(int(limits.DRAIN_TRANSACTION_SECONDS) - 2):
                 await rows(tx)
                 await asyncio.sleep(1)
-            files = system.directory.glob(f"*/databases/{database.executor.database_id}/primary/*/database")
+            files = system.directory.glob(f"*/databases/{database._executor.database_id}/primary/*/database")
             assert {system.nodes[one.parts[-6]].region for one in files} == {"enam", "weur"}
         await moving
         assert (await rows(database), primary_node(system).region) == ([1], "weur")
@@ -330,7 +330,7 @@ def test_a_replacement_follower_comes_from_the_allowed_regions_or_not_at_all():
     async def use(system, driver):
         database, registry = await created(driver, "shop", IN_EU), driver.peers.registry_proxy()
         inside = [site.follower for site in system.sites if site.region == "weur"]
-        choose = partial(registry.choose_replacement_follower, database.executor.database_id)
+        choose = partial(registry.choose_replacement_follower, database._executor.database_id)
         assert await choose(inside[:4], inside[4:]) == ""
         await registry.delete("shop")
         assert await choose(inside[:4], inside[4:]) == ""
@@ -355,7 +355,7 @@ def test_a_starting_registry_erases_the_sql_that_an_earlier_release_stored():
         await database.usage()
         await system.service("registry")._catalogue.run_statements(
             Statement("UPDATE usage_statements SET sql = 'SELECT secret'", ()),
-            Statement("INSERT INTO usage_to_erase VALUES (?)", (database.executor.database_id,)),
+            Statement("INSERT INTO usage_to_erase VALUES (?)", (database._executor.database_id,)),
         )
         system.kill("registry")
         await asyncio.sleep(20)

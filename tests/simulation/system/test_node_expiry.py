@@ -119,7 +119,7 @@ def test_earlier_deletion_is_erased_through_power_losses_while_another_tenant_wr
         other = await prepared(driver, "other")
         await insert(other, 0)
         shop = await with_overwritten_marker(system, driver)
-        request = m.DeleteDatabaseLogRequest(shop.executor.database_id, erase=True)
+        request = m.DeleteDatabaseLogRequest(shop._executor.database_id, erase=True)
         await driver.peers.call(REGISTRY_ACTOR_NAME, "delete", "shop")
         system.bucket.seconds = 1e6
         await asyncio.sleep(3)

@@ -70,7 +70,7 @@ def test_idle_database_has_no_periodic_work():
         for name in ("primary:a", "replica:a:weur"):
             ids |= parts_of(system.service(name)) - parts_of(host_of(system, name))
         for member in core_of(system, "a").members.current:
-            log = system.service(member.follower)._log_store._logs[database.executor.database_id]
+            log = system.service(member.follower)._log_store._logs[database._executor.database_id]
             ids |= parts_of(log) - {id(log.epoch_promise_and_lease.host_lease)}
         ids -= {id(peer.host_lease) for peer in core_of(system, "a").leader.peers.values()}
         calls = await calls_with(ids, followers.FOLLOWER_LIST_REFRESH_SECONDS)

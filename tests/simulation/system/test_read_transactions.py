@@ -124,9 +124,9 @@ def test_late_first_query_does_not_give_the_transaction_a_second_snapshot():
         tx = await begun(database)
         await insert(await replace_primary(system, driver, database, "crash"), 1)
         late = Query(
-            tx.executor.database_id, Mode.RUN, (Statement(ALL),), "", 5, primary=True, expect_read=True
+            tx._executor.database_id, Mode.RUN, (Statement(ALL),), "", 5, primary=True, expect_read=True
         )
-        await tx.executor.router.run_query(replace(late, transaction=tx.executor._id))
+        await tx._executor.router.run_query(replace(late, transaction=tx._executor._id))
         assert has_snapshots(system)
         with pytest.raises(TransactionLost):
             await rows(tx)

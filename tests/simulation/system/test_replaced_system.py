@@ -77,7 +77,7 @@ def test_replaced_system_uploads_nothing_to_an_archive_that_its_successor_has_co
         database = await created(driver, "shop")
         await database.span()
         await insert(database, 1)
-        archive = Archive(system.bucket, database.executor.database_id)
+        archive = Archive(system.bucket, database._executor.database_id)
         marker.take_over_store(system.bucket, SUCCESSOR, SYSTEM)
         upload_epoch_start_entry(archive, await asyncio.to_thread(plan_recovery, archive))
         before = archive.list_segments()

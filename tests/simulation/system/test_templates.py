@@ -63,7 +63,7 @@ async def fork_twice(driver, parent, name):
 
 def own_bytes(system, database):
     objects = system.bucket.objects
-    folder = names.archive_folder(database.executor.database_id)
+    folder = names.archive_folder(database._executor.database_id)
     return sum(len(objects[one][0]) for one in objects.names(folder, ""))
 
 
@@ -144,8 +144,8 @@ def test_shared_fork_has_no_deleted_row_on_its_node():
         first, second = await template.fork("first"), await template.fork("second")
         await check_intact(first, second)
         found = " ".join(map(str, marker_search.files_with(SECRET, system.directory)))
-        assert first.executor.database_id in found
-        assert second.executor.database_id not in found
+        assert first._executor.database_id in found
+        assert second._executor.database_id not in found
 
     aged(use)
 
@@ -174,7 +174,9 @@ def test_database_that_is_written_between_its_forks_is_not_scrubbed():
         for number in range(3):
             await database.execute("INSERT INTO t VALUES (?)", [number])
             await database.fork(f"branch{number}")
-        assert len(system.bucket.objects.names(names.snapshot_folder(database.executor.database_id), "")) == 1
+        assert (
+            len(system.bucket.objects.names(names.snapshot_folder(database._executor.database_id), "")) == 1
+        )
 
     aged(use)
 
@@ -302,8 +304,8 @@ def test_encrypted_fork_and_its_backup_outlive_the_template():
         unlocked = encryption.EncryptedStore(backup)
         template, _ = await create_template(driver)
         fork = await fork_twice(driver, template, "tenant")
-        fork_id = fork.executor.database_id
-        await asyncio.to_thread(back_up, [REGISTRY_ID, fork_id, template.executor.database_id])
+        fork_id = fork._executor.database_id
+        await asyncio.to_thread(back_up, [REGISTRY_ID, fork_id, template._executor.database_id])
         assert await asyncio.to_thread(find_secret) == [True, True]
         await driver.peers.call("registry", "erase", "template", seconds=60)
         for _ in range(BOUND_DAYS):

@@ -72,7 +72,7 @@ def test_delayed_limits_are_ignored():
         earlier = await database.set_limits(protected=True)
         await database.set_limits(read_only=True)
         await driver.peers.call(
-            PRIMARY, "set_limits", database.executor.database_id, VersionedLimits(1, earlier)
+            PRIMARY, "set_limits", database._executor.database_id, VersionedLimits(1, earlier)
         )
         await check_read_only(database)
 
@@ -117,7 +117,7 @@ def test_restarted_primary_waits_for_its_current_limits(monkeypatch):
         await replace_primary(system, driver, database, "crash")
         await until(lambda: core_of(system))
         with pytest.raises(NotAllowed, match="protected"):
-            await driver.peers.call(PRIMARY, "restore", database.executor.database_id, bookmark)
+            await driver.peers.call(PRIMARY, "restore", database._executor.database_id, bookmark)
 
     monkeypatch.setattr(Registry, "current_limits", slowly)
     used(use, config=Config(placement="dedicated"))

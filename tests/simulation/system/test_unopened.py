@@ -102,7 +102,7 @@ class Fleet:
                 await asyncio.sleep(0.25)
 
     def archived_sequence(self, name):
-        folder = names.log_folder(self.handles[name].executor.database_id)
+        folder = names.log_folder(self.handles[name]._executor.database_id)
         return names.SegmentName.parse(
             self.system.bucket.objects.names(folder, "")[-1]
         ).last_position.sequence
@@ -210,7 +210,7 @@ def test_restarted_host_gets_its_list_in_pages_and_opens_nothing(opens, monkeypa
         report = await final_upload(fleet, closing=False)
         assert (report.outcome, opens) == (UploadOutcome.COMPLETE, {})
         for name, handle in fleet.handles.items():
-            assert positions[handle.executor.database_id].bookmark.sequence == fleet.archived_sequence(name)
+            assert positions[handle._executor.database_id].bookmark.sequence == fleet.archived_sequence(name)
         for name in "fleet-1", "fleet-2":
             with pytest.raises(Error, match="read-only"):
                 await fleet.insert(name, 1)
@@ -268,7 +268,7 @@ async def upload_at_the_stop(fleet):
 async def upload_for_a_backup(fleet):
     written = await lose_host_before_the_upload(fleet)
     positions = await fleet.program.start(read_positions(fleet.program.peers.call, REGISTRY_ID, ""))
-    position = positions[fleet.handles["fleet-0"].executor.database_id].bookmark
+    position = positions[fleet.handles["fleet-0"]._executor.database_id].bookmark
     with checker("uploaded"):
         assert fleet.archived_sequence("fleet-0") >= position.sequence >= written
 
@@ -494,7 +494,7 @@ async def back_up(tenant):
     await tenant.app.start(insert(tenant.handle, 2))
     await asyncio.sleep(1)
     positions = await tenant.admin.start(read_positions(tenant.admin.peers.call, REGISTRY_ID, ""))
-    database_id = tenant.handle.executor.database_id
+    database_id = tenant.handle._executor.database_id
     segment = tenant.system.bucket.objects.names(names.log_folder(database_id), "")[-1]
     assert positions[database_id].bookmark == names.SegmentName.parse(segment).last_position
 

@@ -63,7 +63,7 @@ async def ask(driver, method, *arguments):
 def test_wait_ends_at_the_next_commit_or_at_its_deadline():
     async def use(system, driver):
         db = await prepared(driver, "shop")
-        executor = (await near_session(driver)).executor
+        executor = (await near_session(driver))._executor
         for primary, actor in ((True, PRIMARY), (False, REPLICA)):
 
             def wait(after, seconds, primary=primary):
@@ -268,7 +268,7 @@ def test_idle_timeout_does_not_drop_a_committed_change():
 def test_wait_for_an_earlier_commit_ends_at_once_and_needs_no_room():
     async def use(system, driver):
         limits.WATCHERS = 0
-        executor = (await prepared(driver, "shop")).with_session().executor
+        executor = (await prepared(driver, "shop")).with_session()._executor
         assert await wait_for_commit(executor.router, executor.database_id, "", 0, primary=True)
 
     used(use)
@@ -340,7 +340,7 @@ def test_copy_is_never_idle_while_a_client_waits(actor, waits_for):
         if waits_for == "result":
             waiting = Consumer((session if actor == REPLICA else db).prepare(ALL)).task
         else:
-            router, database_id = session.executor.router, session.executor.database_id
+            router, database_id = session._executor.router, session._executor.database_id
             after = await wait_for_commit(router, database_id, "", 1, primary=True)
             waiting = asyncio.create_task(
                 wait_for_commit(router, database_id, after, 60, primary=actor == PRIMARY)

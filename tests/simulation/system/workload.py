@@ -193,7 +193,7 @@ async def _read_snapshot(
         ledger.snapshots[type(error).__name__] += 1
         raise
     ledger.snapshots["kept"] += 1
-    ledger.snapshots["at a replica"] += bool(tx.executor._replica)
+    ledger.snapshots["at a replica"] += bool(tx._executor._replica)
 
 
 class Traveller:
@@ -269,8 +269,8 @@ class Traveller:
             if has_begun:
                 await expect(before, now)
         finally:
-            before.leave()
-            after.leave()
+            before._leave()
+            after._leave()
 
     async def _fork(self, database: AsyncDatabase, name: str, bookmark: str, then: list[int]) -> None:
         fork = await database.fork(name, bookmark)

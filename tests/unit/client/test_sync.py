@@ -183,7 +183,7 @@ class _InterruptsTheCaller:
 
 
 def _two_wait() -> bool:
-    return sum("AsyncStatement.ask" in one for one in sync.background.run(_others(), SOON)) == 2
+    return sum("AsyncStatement._ask" in one for one in sync.background.run(_others(), SOON)) == 2
 
 
 def _interrupt_when(condition: Callable[[], object]) -> None:

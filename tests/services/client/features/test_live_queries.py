@@ -179,7 +179,7 @@ def test_shutdown_ends_a_waiting_loop(db):
 def test_endless_runs_block_no_other_live_query_and_end_with_their_clients(db, only_reads):
     db.exec("INSERT INTO t VALUES (1)")
     session = db.with_session("first-primary")
-    session._inner.executor.only_reads = only_reads
+    session._inner._executor.only_reads = only_reads
     counting = (
         "WITH RECURSIVE c(x) AS (SELECT ? UNION ALL SELECT x + 1 FROM c, t WHERE x < n) SELECT max(x) FROM c"
     )

@@ -96,7 +96,7 @@ def test_replicas_transactions_and_subprocess_readers_search(indexed):
         tx.rollback()
     search = build_search_statement("docs", "e", STORED[9], 1, None, (), ["id"], None, 1.0, False)
     used = Statement("SELECT raylite_vector_candidates('docs', 'e', ?, 10) NOT NULL", (QUERY.tobytes(),))
-    executor = indexed.inner.executor
+    executor = indexed._inner._executor
     query = Query(executor.database_id, Mode.BATCH, (search, used), "", 60.0, primary=True, only_reads=True)
     answer = background.run(executor.router.run_query(query), 90).answer
     assert [one.rows[0][0] for one in answer.results] == [9, 1]

@@ -89,7 +89,7 @@ class Token(NamedTuple):
 
 def create(name):
     """Create a database, and return its id."""
-    return raylite.connect(name, create=True).inner.executor.database_id
+    return raylite.connect(name, create=True)._inner._executor.database_id
 
 
 def revoke(name):
@@ -170,7 +170,7 @@ def test_a_new_name_needs_access_to_all_databases(gateway):
 
 
 def test_every_forwarded_request_with_every_scope(url, direct):
-    database_id = direct.inner.executor.database_id
+    database_id = direct._inner._executor.database_id
     fields = {
         "database_id": database_id, "min_bookmark": "", "seconds": 1, "cursor_id": "x", "batch_number": 0,
         "transfer_id": "x", "offset": 0, "file_format": "rows", "file_bytes": 1, "data": "", "file_digest": "",

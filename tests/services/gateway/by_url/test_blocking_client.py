@@ -253,7 +253,7 @@ VERIFY_THE_CERTIFICATE = """
 import raylite
 db = raylite.connect()
 print([db.execute("SELECT 1").meta.total_attempts for _ in range(3)], db.transport)
-gateway = db.inner.executor.router.gateway
+gateway = db._inner._executor.router.gateway
 gateway.url = gateway.url.replace("localhost", "127.0.0.1")
 gateway.websocket_destination = gateway.websocket_destination._replace(url=gateway.url)
 try:

@@ -338,7 +338,7 @@ def test_odd_forwarded_queries_harm_no_actor_and_respect_the_scope(writer, reade
             request = {name: rng.choice(options[name]) for name in rng.sample([*options], rng.randrange(4))}
             request |= {
                 "type": "raylite_query",
-                "database_id": direct.inner.executor.database_id,
+                "database_id": direct._inner._executor.database_id,
                 "seconds": 0.5,
             }
             if number % 4 == 0:
@@ -353,7 +353,7 @@ def test_odd_forwarded_queries_harm_no_actor_and_respect_the_scope(writer, reade
 def test_forwarded_requests_reach_no_other_database(url, tokens):
     other, admin = raylite.connect("other", create=True), Connection(url, tokens["admin"])
     other.execute("SELECT 1")
-    foreign = {"database_id": other.inner.executor.database_id, "seconds": 5}
+    foreign = {"database_id": other._inner._executor.database_id, "seconds": 5}
     transfer = {"type": "raylite_transfer", "actor": "primary:other", "seconds": 5}
     query = {"type": "raylite_query", "mode": "script", "stmts": [{"sql": "SELECT 1"}], "query_id": ""}
     for request, code in (

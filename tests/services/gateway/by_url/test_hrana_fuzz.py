@@ -57,7 +57,7 @@ def slots(value):
 
 @pytest.mark.parametrize("seeds", [range(200), pytest.param(range(200, 6000), marks=pytest.mark.release)])
 def test_damaged_request_causes_no_internal_error(url, tokens, direct, seeds):
-    valid = valid_requests(direct.inner.executor.database_id)
+    valid = valid_requests(direct._inner._executor.database_id)
     statuses = set()
     for seed in seeds:
         rng = random.Random(seed)

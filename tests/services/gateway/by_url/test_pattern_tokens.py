@@ -48,7 +48,7 @@ class Tenants:
     def create(self, name):
         database = raylite.connect(name, create=True)
         database.exec(f"CREATE TABLE t (v); INSERT INTO t VALUES ('{name}')")
-        return database.inner.executor.database_id
+        return database._inner._executor.database_id
 
     def url(self, name):
         return f"{self.base}/db/{name}"
@@ -283,7 +283,7 @@ def test_fork_is_covered_by_its_own_name(tenants):
     forks = [
         raylite.connect(tenants.inside).fork(name) for name in (tenants.outside, f"{tenants.prefix}copy")
     ]
-    ids = [one.inner.executor.database_id for one in forks]
+    ids = [one._inner._executor.database_id for one in forks]
     assert [tenants.opens(one) for one in ids] == [False, True]
     assert not any(tenants.opens(one, derived) for one in ids)
 

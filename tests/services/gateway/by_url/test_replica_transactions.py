@@ -35,7 +35,7 @@ def at_primary(direct, url, tokens, monkeypatch):
     dispatch = QueryDispatcher.submit
 
     def submit(self, query, *given, **named):
-        if query.database == direct.inner.executor.database_id:
+        if query.database == direct._inner._executor.database_id:
             seen.append(query.statements[0].sql)
             if "cut" in seen:
                 raise NoReply("the primary", "the test has cut it off")
@@ -223,7 +223,9 @@ def test_connection_notices_at_once_that_a_hibernating_database_was_deleted(dire
     deadline = time.monotonic() + 30
     while not direct.info().asleep:
         assert time.monotonic() < deadline
-        background.run(process.peers.call("registry", "hibernate_if_idle", direct.inner.executor.database_id))
+        background.run(
+            process.peers.call("registry", "hibernate_if_idle", direct._inner._executor.database_id)
+        )
     raylite.connect(url, token=tokens["admin"])
     raylite.delete_database(direct.name)
     created = raylite.connect(url, token=tokens["admin"], create=True)

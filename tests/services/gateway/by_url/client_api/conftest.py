@@ -35,7 +35,7 @@ def served():
 
         class Finder:
             def __init__(self, region):
-                self.executor = open_directly(region).inner.executor
+                self.executor = open_directly(region)._inner._executor
 
             async def find_query_target(self, name, max_age_seconds=0):
                 return TargetDatabase(self.executor.router, self.executor.database_id)

@@ -39,7 +39,7 @@ def dial(server, token, **options):
 
 def request(number, db, sql="SELECT 1", args=(), **changes):
     query = {
-        "database_id": db.inner.executor.database_id,
+        "database_id": db._inner._executor.database_id,
         "mode": "run",
         "seconds": 30,
         "query_id": str(number),
