@@ -27,15 +27,6 @@ _RELATIVE_TIME_PATTERN: Final = re.compile(
     rf"(\d+(?:\.\d+)?) ?({'|'.join(_SECONDS_PER_UNIT)})s? ago", re.IGNORECASE
 )
 _UTC_SUFFIX_PATTERN: Final = re.compile(r" ?(UTC|GMT|Z)$", re.IGNORECASE)
-_DATE_FORMATS: Final = (
-    "%a %b %d %H:%M:%S %z %Y",
-    "%a %b %d %I:%M:%S %p %z %Y",
-    "%a %d %b %Y %H:%M:%S %z",
-    "%a %d %b %Y %I:%M:%S %p %z",
-    "%a %d %b %H:%M:%S %z %Y",
-    "%a, %d %b %Y %H:%M:%S %z",
-)
-"""The formats that `date` prints in English locales, and the format of `date -R` and HTTP."""
 
 
 def parse_bookmark_or_none(moment: Moment) -> str | None:
@@ -99,17 +90,7 @@ def _parse_time_text(text: str) -> float | datetime:
         return float(text)
     if ago := _RELATIVE_TIME_PATTERN.fullmatch(text):
         return wall_us() / 1_000_000 - float(ago[1]) * _SECONDS_PER_UNIT[ago[2].lower()]
-    try:
-        return datetime.fromisoformat(_UTC_SUFFIX_PATTERN.sub("", text))
-    except ValueError as error:
-        reraise_if_from_signal_handler(error)
-    with_offset = re.sub(r"\b(UTC|GMT)\b(?![+-])", "+0000", text)
-    for layout in _DATE_FORMATS:
-        try:
-            return datetime.strptime(with_offset, layout)
-        except ValueError as error:
-            reraise_if_from_signal_handler(error)
-    raise ValueError(text)
+    return datetime.fromisoformat(_UTC_SUFFIX_PATTERN.sub("", text))
 
 
 def parse_past_time_us(moment: Moment) -> int:
