@@ -42,8 +42,6 @@ class Signature(NamedTuple):
         return f"{'is' if self.is_certain else 'looks like'} {self.description}"
 
 
-_UNPACK_ADVICE: Final = "Unpack it first. raylite reads plain and gzip files."
-_CONVERT_ADVICE: Final = "Convert it to CSV, JSON or Parquet."
 _DOWNLOAD_ADVICE: Final = "Check the download, or convert the file."
 _BINARY_SIGNATURES: Final = {
     rb"SQLite format 3\0": Signature("a SQLite database", content=Content.SQLITE),
@@ -52,28 +50,6 @@ _BINARY_SIGNATURES: Final = {
     rb"\xd0\xcf\x11\xe0": Signature(
         "an .xls file or an encrypted Excel workbook", "Save it as .xlsx without a password, or as CSV."
     ),
-    rb".{257}ustar(?:\x0000|  \0)": Signature("a tar archive", _UNPACK_ADVICE),
-    rb"7z\xbc\xaf": Signature("a 7-Zip archive", _UNPACK_ADVICE),
-    rb"Rar!\x1a\x07": Signature("a RAR archive", _UNPACK_ADVICE),
-    rb"BZh[1-9](?:1AY|\x17rE)": Signature("compressed with bzip2", _UNPACK_ADVICE),
-    rb"\xfd7zXZ\0": Signature("compressed with xz", _UNPACK_ADVICE),
-    rb"\x28\xb5\x2f\xfd": Signature("compressed with Zstandard", _UNPACK_ADVICE),
-    rb"\x04\x22\x4d\x18": Signature("compressed with LZ4", _UNPACK_ADVICE),
-    rb"\x1f\x8b\x08": Signature("compressed twice", _UNPACK_ADVICE),  # the caller has removed one gzip layer
-    rb"ARROW1\0|FEA1\0": Signature("an Arrow file", "Pass `pyarrow.feather.read_table(path)` to `load`."),
-    rb"\xff{4}..\0\0": Signature("an Arrow stream", "Pass `pyarrow.ipc.open_stream(path)` to `load`."),
-    rb"ORC[\0-\x08\n\x0e-\x1f].{0,64}\0": Signature(
-        "an ORC file", "Pass `pyarrow.orc.read_table(path)` to `load`."
-    ),
-    rb"Obj\x01": Signature("an Avro file", _CONVERT_ADVICE),
-    rb"\x89HDF\r\n": Signature("an HDF5 file", _CONVERT_ADVICE),
-    rb"\x93NUMPY": Signature("a NumPy array", _CONVERT_ADVICE),
-    rb"\x80[\x04\x05]\x95": Signature("a Python pickle", _CONVERT_ADVICE),
-    rb".{8}DUCK.\0": Signature("a DuckDB database", _CONVERT_ADVICE),
-    rb"\0\x01\0\0Standard (?:Jet|ACE) DB": Signature("an Access database", _CONVERT_ADVICE),
-    rb"PGDMP\x01": Signature("an archive of pg_dump", _CONVERT_ADVICE),
-    rb"%PDF-\d": Signature("a PDF document", _DOWNLOAD_ADVICE),
-    rb"\x89PNG|\xff\xd8\xff|GIF8[79]a.{0,9}\0": Signature("an image", _DOWNLOAD_ADVICE),
 }
 _SQL_COMMENTS: Final = r"(?>(?:\s|--[^\n]*\n|/\*.*?\*/)*)"
 _TEXT_SIGNATURES: Final = {
@@ -93,6 +69,13 @@ _TEXT_SIGNATURES: Final = {
     r"```": Signature("a Markdown code block", "Remove the lines with backticks."),
     r"\{\\rtf1": Signature("a rich text document", "Save it as plain text."),
     r"version https://git-lfs\.": Signature("a Git LFS pointer", "Fetch the file with `git lfs pull`."),
+    r"%PDF-\d": Signature("a PDF document", _DOWNLOAD_ADVICE),
+    # A text value can hold a NUL, so a NUL counts only in the first line or beside undecodable bytes.
+    r"[^\r\n]*\0|(?=.*\0).*\ufffd": Signature(
+        "a binary file of a format that raylite does not read",
+        "Unpack it, or convert it to CSV, JSON or Parquet.",
+        is_certain=False,
+    ),
 }
 _JSON_ROWS_START_PATTERN: Final = re.compile(r'\{\s*["}]|\[\s*["{\]]|\[\s*\[\s*["\d]')
 _JSON_SIGNATURE: Final = Signature("JSON", content=Content.JSON, is_certain=False)
