@@ -20,7 +20,7 @@ from raylite.actors.cold.segment import encode_segment, open_segment
 from raylite.actors.cold.segment_reader import check_index_matches_name
 from raylite.actors.cold.store import PAGE_OBJECTS
 from raylite.protocol import limits
-from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
+from raylite.protocol.bookmark import Bookmark
 from raylite.protocol.errors import Corrupt
 
 _LEVEL_FACTOR: Final = 4
@@ -97,26 +97,6 @@ def merge_segments(
                     _delete(archive, parts)
     _delete(archive, (name for name, _ in listed if name in duplicates))
     return problems
-
-
-def merge_history_page(archive: Archive, since: Bookmark | None) -> tuple[Bookmark | None, list[str]]:
-    """Merge a page of the segments between `since` and the newest snapshot, as earlier releases left them.
-
-    Return where to continue, or None if nothing follows `since`, and the descriptions of corrupt segments.
-    """
-    snapshots = [name for name, _ in archive.list_snapshots()]
-    since = since or empty_log_bookmark(archive.database_id)
-    if not snapshots or snapshots[-1].end_position_sort_key[:2] <= (since.epoch, since.sequence):
-        return None, []
-    end = snapshots[-1]
-    page = [
-        one
-        for one in archive.list_segments(since, since)
-        if one[0].ends_with_complete_entry and one[0].end_position_sort_key <= end.end_position_sort_key
-    ][:PAGE_OBJECTS]
-    if not page or (last := page[-1][0].last_position) <= since:
-        return end.bookmark, []
-    return last, merge_segments(archive, page, {last, *(one.bookmark for one in snapshots)})
 
 
 def _find_duplicates(

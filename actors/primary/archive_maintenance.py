@@ -26,7 +26,7 @@ from raylite.actors.cold.schedule import start_delay_for_overdue_work
 from raylite.actors.cold.snapshot import FilePageSource, ScrubResult
 from raylite.actors.cold.uploader import Uploader
 from raylite.actors.core.idempotency import IdempotencyKeys
-from raylite.actors.primary.history_merge import HistoryMerge
+from raylite.actors.migrations.history_merge import HistoryMerge
 from raylite.actors.primary.scrubbing import Scrub
 from raylite.actors.storage.directory import new_scratch_folder_path
 from raylite.actors.storage.files import RealFileSystem, translate_disk_full

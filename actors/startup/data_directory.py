@@ -16,6 +16,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from raylite.actors.follower.ownership import LOCK_FILE, OWNER_FILE, JournalOwner
+from raylite.actors.migrations.data_directory import is_copy_in_format_1, upgrade_system_record
 from raylite.actors.storage.files import RealFileSystem, translate_disk_full
 from raylite.protocol import limits
 from raylite.protocol.config import DEFAULT_CONFIG, Config, config_with_overrides, non_default_settings
@@ -246,12 +247,7 @@ class DataDirectory:
         found = self._read_json_file("system.json", SystemRecord)
         if found is None:
             return None
-        rebuilt = found.rebuilt
-        if rebuilt is not None:
-            stored = self._read_json_file("system.json", dict[str, Any])
-            if stored and "former" not in stored["rebuilt"]:  # only a recovery of format 1 lacks this key
-                rebuilt = msgspec.structs.replace(rebuilt, piece_version=1)
-        return msgspec.structs.replace(found, version=DATA_FORMAT_VERSION, rebuilt=rebuilt)
+        return upgrade_system_record(found, self._read_json_file("system.json", dict[str, Any]) or {})
 
     def read_initial_registry_followers(self) -> Members | None:
         """Return the followers that initially replicated the registry's database, or None if not yet chosen."""
@@ -356,9 +352,7 @@ class DataDirectory:
         home = self._read_json_file("home.json", int)
         if home is not None:
             return home != self.path.stat().st_ino
-        # Format 1 records no inode, and names its own cold folder by an absolute path that a copy inherits.
-        original = Path(self.read_cold_storage_address()).parent
-        return original.is_absolute() and original != self.path and (original / "system.json").exists()
+        return is_copy_in_format_1(self.path, self.read_cold_storage_address())
 
     def move_discarded_system_files_aside(self, system_id: str) -> None:
         """Move the files of the raylite installation `system_id`, if it has any here, into a new subdirectory.

@@ -11,7 +11,7 @@ from tests.releases.stored import run, unpack
 from raylite.actors.cold import codec, connections, copying, marker
 from raylite.actors.cold.folder_store import open_store
 from raylite.actors.follower import records
-from raylite.actors.registry.catalogue import schema
+from raylite.actors.migrations import catalogue as schema
 from raylite.cli.main import main
 from raylite.protocol import limits
 from raylite.protocol.errors import UnsupportedVersion

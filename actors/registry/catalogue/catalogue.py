@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Collection, Sequence
 
 import msgspec
 
-from raylite.actors.registry.catalogue import schema
+from raylite.actors.migrations.catalogue import migrate
 from raylite.policies.placement.location import only_allowed
 from raylite.policies.placement.replication import ReplicationSetting
 from raylite.protocol import limits
@@ -88,7 +88,7 @@ class Catalogue:
         self._run_query = run_query
 
     async def migrate(self) -> None:
-        await schema.migrate(self.run_statements)
+        await migrate(self.run_statements)
 
     async def check_lease(self) -> None:
         """Raise an `Error` unless this registry holds the lease on the catalogue's database.

@@ -9,6 +9,7 @@ from functools import partial
 from itertools import compress
 from typing import Final, TypeVar
 
+from raylite.actors.migrations import restricted_sql
 from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
 from raylite.actors.registry.usage import store
 from raylite.actors.registry.usage.queries import build_statement
@@ -54,7 +55,9 @@ class UsageCollector:
         """Collect from all actors periodically, and prune once an hour."""
         seconds = limits.USAGE_COLLECTION_SECONDS
         queue.every(seconds, self._collect_and_prune, "could not store usage", delay_seconds=seconds)
-        erase = partial(store.erase_restricted_sql, self._catalogue)
+        erase = partial(
+            restricted_sql.erase_restricted_sql, self._catalogue.run_statements, store.MERGE_STATEMENT
+        )
         queue.every(HOUR_SECONDS, erase, "could not erase the SQL of databases in jurisdictions from usage")
 
     async def _collect_and_prune(self) -> None:

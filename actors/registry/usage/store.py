@@ -16,8 +16,6 @@ from raylite.protocol.features.usage import (
     UsageReport,
     UsageRows,
     UsageSample,
-    is_statement_label,
-    statement_label,
 )
 from raylite.protocol.query import Statement
 
@@ -56,18 +54,14 @@ _MERGE_INTO_DAY: Final = (
 _CLAIM_REPORT: Final = """INSERT INTO usage_sources VALUES (?1, ?2, ?3)
   ON CONFLICT DO UPDATE SET number = iif(?2 > number, ?2, NULL), hour = ?3"""
 """Violates NOT NULL, and so rolls back the transaction, if the report has been stored before."""
-_MERGE_STATEMENT: Final = f"""ON CONFLICT DO UPDATE SET runs = runs + excluded.runs, ms = ms + excluded.ms,
+MERGE_STATEMENT: Final = f"""ON CONFLICT DO UPDATE SET runs = runs + excluded.runs, ms = ms + excluded.ms,
   slowest_ms = max(slowest_ms, excluded.slowest_ms), rows_read = rows_read + excluded.rows_read,
   rows_written = rows_written + excluded.rows_written, returned = returned + excluded.returned,
   {_MERGE_HISTOGRAM.format("ms_histogram")}"""
 _ADD_STATEMENTS: Final = f"""INSERT INTO usage_statements
   SELECT ?, ?, ?, ?, key, value ->> 'runs', value ->> 'ms', value ->> 'slowest_ms', value ->> 'rows_read',
     value ->> 'rows_written', value ->> 'returned', value -> 'ms_histogram'
-  FROM json_each(?) WHERE ?2 {_NOT_ERASED} {_MERGE_STATEMENT}"""
-_COPY_UNDER_LABELS: Final = f"""WITH texts AS MATERIALIZED (SELECT key, value FROM json_each(?2))
-  INSERT INTO usage_statements
-  SELECT hour, id, region, role, key, runs, ms, slowest_ms, rows_read, rows_written, returned, ms_histogram
-  FROM usage_statements JOIN texts ON value = sql WHERE hour = ?1 AND id IN usage_to_erase {_MERGE_STATEMENT}"""
+  FROM json_each(?) WHERE ?2 {_NOT_ERASED} {MERGE_STATEMENT}"""
 _OF_SAMPLE: Final = "FROM usage_statements WHERE hour = ?1 AND id = ?2 AND region = ?3 AND role = ?4"
 _TRIM_STATEMENTS: Final = (
     f"DELETE {_OF_SAMPLE} AND sql IN (SELECT sql {_OF_SAMPLE} ORDER BY ms DESC LIMIT -1 OFFSET ?5)"
@@ -166,22 +160,3 @@ async def erase_usage(catalogue: Catalogue, database_id: str, current_hour: int)
         # `prune` can move a row to another hour meanwhile.
         while hours := await run(f"{_HOURS_OF_IDS.format(table)} LIMIT {_ERASED_HOURS_PER_TRANSACTION}", ids):
             await run(delete, ids, to_json([hour for (hour,) in hours]))
-
-
-async def erase_restricted_sql(catalogue: Catalogue) -> None:
-    """Replace the SQL that an earlier release stored for databases in jurisdictions with labels. Safe to repeat."""
-    run = catalogue.run_statement
-    if not await run("SELECT 1 FROM usage_to_erase LIMIT 1"):
-        return
-    restricted = "FROM usage_statements WHERE hour = ?1 AND id IN usage_to_erase"
-    for (hour,) in await run("SELECT DISTINCT hour FROM usage_statements"):
-        rows: UsageRows = await run(f"SELECT DISTINCT sql {restricted}", hour)
-        texts = {statement_label(sql): sql for (sql,) in rows if not is_statement_label(sql)}
-        if texts:
-            params = (hour, to_json(texts))
-            await catalogue.run_statements(
-                Statement(_COPY_UNDER_LABELS, params),
-                Statement(f"DELETE {restricted} AND sql IN (SELECT value FROM json_each(?2))", params),
-            )
-    await run("VACUUM")  # the file's free space still holds the text, and would enter every snapshot
-    await run("DELETE FROM usage_to_erase")

@@ -9,6 +9,7 @@ from tests.simulation.system.workload import prepared
 
 from raylite.actors.follower import follower
 from raylite.actors.follower.log_store import LogStore
+from raylite.actors.migrations import restricted_sql
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.catalogue.catalogue import Catalogue
 from raylite.actors.registry.catalogue.gateways import GatewayStore
@@ -32,7 +33,7 @@ STEPS = {
     "remove deleted databases from the followers": (Catalogue, "tombstones_awaiting_follower_drop"),
     "remove deleted databases from cold storage": (removal.ColdStorageRemover, "remove_expired_data"),
     "spread or replace followers": (FollowerNodeMonitor, "find_empty_nodes"),
-    "erase the SQL": (store, "erase_restricted_sql"),
+    "erase the SQL": (restricted_sql, "erase_restricted_sql"),
     "store usage": (store, "store_report"),
 }
 

@@ -6,8 +6,8 @@ import msgspec
 import pytest
 from tests.unit.catalogue_database import CatalogueDatabase
 
+from raylite.actors.migrations.catalogue import MIGRATIONS, migrate
 from raylite.actors.registry.catalogue.catalogue import DeletedDatabase, Tombstone
-from raylite.actors.registry.catalogue.schema import MIGRATIONS, migrate
 from raylite.protocol.database_limits import NO_LIMITS
 from raylite.protocol.errors import ConstraintError, OutcomeUnknown, UnsupportedVersion
 from raylite.protocol.quorum import Members

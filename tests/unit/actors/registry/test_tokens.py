@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import pytest
 from tests.unit.catalogue_database import CatalogueDatabase
 
-from raylite.actors.registry.catalogue import schema
+from raylite.actors.migrations import catalogue as schema
 from raylite.actors.registry.catalogue.tokens import TokenStore
 from raylite.gateway.http.ports import Leave
 from raylite.gateway.http.tokens import TokenAuthorizer

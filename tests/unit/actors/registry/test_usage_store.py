@@ -10,10 +10,11 @@ from tests.unit.catalogue_database import CatalogueDatabase
 
 from raylite.actors.features.usage import meter
 from raylite.actors.features.usage.outbox import UsageOutbox
-from raylite.actors.registry.catalogue.schema import MIGRATIONS, migrate
+from raylite.actors.migrations.catalogue import MIGRATIONS, migrate
+from raylite.actors.migrations.restricted_sql import erase_restricted_sql
 from raylite.actors.registry.usage import sizes
 from raylite.actors.registry.usage.queries import build_statement
-from raylite.actors.registry.usage.store import erase_restricted_sql, erase_usage, prune, store_report
+from raylite.actors.registry.usage.store import MERGE_STATEMENT, erase_usage, prune, store_report
 from raylite.protocol import limits
 from raylite.protocol.errors import NotAllowed
 from raylite.protocol.features.usage import (
@@ -214,10 +215,10 @@ def test_upgrade_erases_the_stored_text_of_a_jurisdiction_and_keeps_its_figures(
     asyncio.run(prune(catalogue, NOW))
     asyncio.run(catalogue.migrate())
     store(catalogue, NOW, database=IN_EU, **{statement_label(kept): 4})
-    asyncio.run(erase_restricted_sql(catalogue))
+    asyncio.run(erase_restricted_sql(catalogue.run_statements, MERGE_STATEMENT))
     assert read(catalogue, "statements", "sql", "ms") == [(statement_label(kept), 6), ("SELECT free", 1)]
     database.refusal = NotAllowed("a second VACUUM", "")
-    asyncio.run(erase_restricted_sql(catalogue))
+    asyncio.run(erase_restricted_sql(catalogue.run_statements, MERGE_STATEMENT))
     database.engine.close()
     with closing(apsw.Connection(str(tmp_path / "old"))) as connection:
         pages = connection.serialize("main")

@@ -1,4 +1,4 @@
-"""Gradually merges the log segments before a database's newest snapshot, which earlier releases never merged."""
+"""Gradually merges the log segments before a database's newest snapshot, which formats before 6 left unmerged."""
 
 from __future__ import annotations
 
@@ -9,8 +9,10 @@ from typing import Final
 
 from raylite.actors.cold import pools
 from raylite.actors.cold.access import ArchiveJobRunner, RevocableArchiveAccess
-from raylite.actors.cold.merge import merge_history_page
-from raylite.protocol.bookmark import Bookmark
+from raylite.actors.cold.archive import Archive
+from raylite.actors.cold.merge import merge_segments
+from raylite.actors.cold.store import PAGE_OBJECTS
+from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
 from raylite.protocol.errors import Error
 from raylite.runtime.platform import log, machine, threads
 
@@ -56,3 +58,23 @@ class HistoryMerge:
             f"Old log segments of the database with id {self._access.database_id} were not merged: {problem}"
         )
         log.write_log_event(log.LogEvent("problem", text))
+
+
+def merge_history_page(archive: Archive, since: Bookmark | None) -> tuple[Bookmark | None, list[str]]:
+    """Merge a page of the segments between `since` and the newest snapshot.
+
+    Return where to continue, or None if nothing follows `since`, and the descriptions of corrupt segments.
+    """
+    snapshots = [name for name, _ in archive.list_snapshots()]
+    since = since or empty_log_bookmark(archive.database_id)
+    if not snapshots or snapshots[-1].end_position_sort_key[:2] <= (since.epoch, since.sequence):
+        return None, []
+    end = snapshots[-1]
+    page = [
+        one
+        for one in archive.list_segments(since, since)
+        if one[0].ends_with_complete_entry and one[0].end_position_sort_key <= end.end_position_sort_key
+    ][:PAGE_OBJECTS]
+    if not page or (last := page[-1][0].last_position) <= since:
+        return end.bookmark, []
+    return last, merge_segments(archive, page, {last, *(one.bookmark for one in snapshots)})
