@@ -42,7 +42,7 @@ _LABELS_BY_JSON_KEY: Final = {
 def is_at_terminal() -> bool:
     """Return whether a person typed the command at a terminal, and redirected nothing.
 
-    Only then may a command ask a question that earlier releases did not, or shorten output that scripts parse.
+    Only then may a command ask an optional question, or shorten output that scripts parse.
     An interactive shell gives each command its own process group, whereas a script's commands share the script's.
     """
     return (sys.platform == "win32" or os.getpgrp() == os.getpid()) and all(

@@ -1,7 +1,7 @@
 """Add the fixtures of a release: `python tests/releases/add.py COMMIT`.
 
-Installs that commit with its locked dependencies, records its public surface, and has it write data on a local Ray
-cluster. Needs git, uv and GNU tar, and takes about five minutes.
+Installs that commit with its locked dependencies, records its public surface in place of the previous one, and has it
+write data on a local Ray cluster. Needs git, uv and GNU tar, and takes about five minutes.
 """
 
 import os
@@ -60,7 +60,7 @@ def add(revision):
             "RAY_USAGE_STATS_REPORT_URL": "disabled",
         }
         scripts = {
-            "surface.py": output / "surface.json",
+            "surface.py": HERE / "surface.json",
             "write_features.py": output,
             "write_data.py": output,
         }

@@ -1,7 +1,7 @@
 """Write a snapshot of the public surface of the installed raylite: `RELEASE_PYTHON surface.py OUTPUT`.
 
 The snapshot is a JSON object with one item a line. It covers Python names and signatures, commands, HTTP routes, entry
-points and extras. This script runs under every release, so it imports nothing from the tests. It starts no cluster.
+points and extras. A release runs this script, so it imports nothing from the tests. It starts no cluster.
 """
 
 import ast

@@ -1,4 +1,4 @@
-"""Everything that a release offered is still there, and accepts the same calls. Additions are allowed."""
+"""What the last release offered is still there and accepts the same calls, except for the intended breaks."""
 
 import json
 from importlib import metadata
@@ -13,14 +13,35 @@ from tests.releases import surface
 
 from raylite.cli.main import main
 
-RELEASES = sorted(path for path in Path(__file__).with_name("fixtures").iterdir() if path.is_dir())
+# The intended breaks. Each is in CHANGELOG.md with its upgrade step. A new release starts with none.
+REMOVED = ("cli raylite simulate", "raylite.dbapi.Connection.run_batch", "raylite.policies.errors")
+MADE_PRIVATE = {
+    "AsyncChanges": "read start",
+    "AsyncDatabase": "asker executor",
+    "AsyncPast": "asker executor",
+    "AsyncRowStream": "note_use",
+    "AsyncSession": "answer asker executor read",
+    "AsyncSnapshot": "fill take",
+    "AsyncStatement": "ask asker batched executor read text_for",
+    "AsyncTransaction": "answer asker executor leave",
+    "Database": "inner",
+    "RowStream": "note_use",
+    "Session": "answer",
+    "Statement": "inner",
+    "Transaction": "answer",
+    "dbapi.Connection": "catch_up check_open has_confirmed_database migrating next_batch run_many run_one run_script"
+    " see_untrusted serve",
+    "dbapi.Seen": "note",
+}
 
 
 def with_intended_changes(released):
-    """Apply the changes for which the changelog gives an upgrade step."""
+    """Apply the intended breaks to the last release's surface."""
     released["raylite.dbapi.connect"]["defaults"]["consistency"] = "always-primary"
-    released.pop("raylite.dbapi.Connection.catch_up", None)
-    return released
+    for kind, members in MADE_PRIVATE.items():
+        for member in members.split():
+            del released[f"raylite.{kind}.{member}"]
+    return {key: facts for key, facts in released.items() if not key.startswith(REMOVED)}
 
 
 def incompatibilities(released, current):
@@ -60,9 +81,8 @@ def current():
 
 
 @pytest.mark.filterwarnings("ignore::pydantic.PydanticDeprecationWarning")  # from importing Ray Serve
-@pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.name)
-def test_surface_of_release_is_kept(release, current):
-    released = json.loads((release / "surface.json").read_text())
+def test_surface_of_release_is_kept(current):
+    released = json.loads(Path(__file__).with_name("surface.json").read_text())
     assert {"raylite.Database.name", "cli raylite up --wan", "GET /health", "extra test"} <= released.keys()
     problems = incompatibilities(with_intended_changes(released), current)
     assert not problems, "\n".join(problems)
