@@ -200,7 +200,7 @@ def _members(kind: type) -> dict[Any, list[str]]:
     names: dict[Any, list[str]] = {}
     for key, member in members.items():
         value = getattr(member, "__func__", member)
-        is_public = not key.startswith("_")
+        is_public = not key.startswith(("_", "process_"))  # only Django calls a middleware's hooks
         if is_public and (isinstance(value, property) or (inspect.isfunction(value) and _is_ours(value))):
             names.setdefault(value, []).append(key)
     return names
