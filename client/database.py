@@ -17,7 +17,7 @@ import msgspec
 from raylite.client.admin.port import Admin
 from raylite.client.execution.executors import PrimaryExecutor
 from raylite.client.execution.parameters import build_validated_statement, resolve_timeout_seconds
-from raylite.client.execution.results import Result, TimedQueryResponse, results_from_response
+from raylite.client.execution.results import Result, TimedQueryResponse
 from raylite.client.execution.session_order import SessionExecutor
 from raylite.client.features.feed.settings import (
     alter_change_feed_settings,
@@ -121,7 +121,7 @@ class AsyncDatabase(AsyncDatabaseOrSession):
     async def exec(self, sql: str, *, timeout: float | None = None) -> list[Result]:
         """Run an SQL script on the primary, committing each statement separately. See `Database.exec`."""
         asked = await run_script(self, sql, timeout)
-        return results_from_response(asked.answer, asked.round_trip_ms, asked.attempts)
+        return asked.results()
 
     def with_session(self, constraint: str = FIRST_UNCONSTRAINED) -> AsyncSession:
         """Create a session that reads from the nearest replica and sees its own writes.

@@ -26,7 +26,6 @@ from raylite.client.execution.results import (
     TimedQueryResponse,
     empty_result,
     first_row_or_value,
-    results_from_response,
     rows_as_lists,
 )
 from raylite.client.features.files.exporting import export
@@ -73,7 +72,7 @@ class AsyncStatement:
         `run` is another name for `all`.
         """
         asked = await self._ask(timeout)
-        return results_from_response(asked.answer, asked.round_trip_ms, asked.attempts)[0]
+        return asked.results()[0]
 
     run = all
     """Run the statement and return its result. This is another name for `all`, usual for writes."""
@@ -84,7 +83,7 @@ class AsyncStatement:
         if not text.rows:
             return empty_result()
         asked = await self._executor.run_query(Mode.MANY, (text,), timeout)
-        return results_from_response(asked.answer, asked.round_trip_ms, asked.attempts)[0]
+        return asked.results()[0]
 
     @overload
     async def first(self, column: None = None, *, timeout: float | None = None) -> Row | None: ...
@@ -223,7 +222,7 @@ async def run_batch(
         [_to_wire_statement(one, executor) for one in validate_statement_iterable(statements)]
     )
     asked = await executor.run_query(Mode.BATCH, texts, seconds, permit)
-    return results_from_response(asked.answer, asked.round_trip_ms, asked.attempts)
+    return asked.results()
 
 
 def _to_wire_statement(statement: object, executor: QueryExecutor) -> SqlStatement:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import msgspec
 
 from raylite.protocol.bookmark import Bookmark
-from raylite.protocol.errors import BookmarkError
+from raylite.protocol.errors import BookmarkError, ParameterError
 
 FIRST_UNCONSTRAINED = "first-unconstrained"
 FIRST_PRIMARY = "first-primary"
@@ -60,6 +60,7 @@ class SessionState(msgspec.Struct, frozen=True):
 
         Raises `BookmarkError` if the bookmark is malformed or belongs to another database.
         """
+        _check_is_text(text)
         if text == FIRST_PRIMARY:
             return msgspec.structs.replace(self, needs_primary=True)
         return msgspec.structs.replace(self.advance_bookmark(text), needs_primary=self.needs_primary)
@@ -75,6 +76,7 @@ def initial_session_state(constraint: str = FIRST_UNCONSTRAINED) -> SessionState
     `constraint` is "first-unconstrained", "first-primary", "always-primary", or a bookmark that the first query must
     see. Anything else raises `BookmarkError`.
     """
+    _check_is_text(constraint)
     if constraint == FIRST_UNCONSTRAINED:
         return SessionState()
     if constraint == FIRST_PRIMARY:
@@ -86,3 +88,11 @@ def initial_session_state(constraint: str = FIRST_UNCONSTRAINED) -> SessionState
     except BookmarkError as error:
         advice = f"Start the session with a bookmark, {FIRST_UNCONSTRAINED!r}, {FIRST_PRIMARY!r} or {ALWAYS_PRIMARY!r}."
         raise BookmarkError(error.bookmark, error.reason, advice) from None
+
+
+def _check_is_text(bookmark: object) -> None:
+    if not isinstance(bookmark, str | None):  # `get_bookmark` returns None for a new session
+        raise ParameterError(
+            f"a bookmark must be a string, not {type(bookmark).__name__}",
+            "Pass the `bookmark` attribute of a session or a result.",
+        )

@@ -17,7 +17,6 @@ from raylite.cli.printing import output
 from raylite.cli.printing.progress import show_progress_spinner, transfer_progress_bar
 from raylite.client import connecting
 from raylite.client.database import run_sql_file
-from raylite.client.execution.results import results_from_response
 from raylite.client.sync import Database, Statement
 from raylite.files.dumps.input_files import read_sql
 from raylite.files.pipes import is_pipe_socket_or_device
@@ -78,7 +77,7 @@ class ExecuteCommand(msgspec.Struct, frozen=True):
         with transfer_progress_bar(f"Running SQL on {self.target}") as progress:
             work = run_sql_file(database, path, progress=progress, timeout=self.timeout)
             asked, imported = background.run(work, seconds)
-        for result in results_from_response(asked.answer, asked.round_trip_ms, asked.attempts):
+        for result in asked.results():
             self.printer.add_result(result)
         self.printer.statement_count = imported.statement_count
         self.printer.changed_row_count = imported.changed_row_count

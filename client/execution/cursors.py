@@ -11,7 +11,7 @@ import msgspec
 from raylite.client.execution.executors import QueryExecutor
 from raylite.client.execution.iterators import AsyncioIterator, BlockingIterator
 from raylite.client.execution.parameters import resolve_timeout_seconds
-from raylite.client.execution.results import Meta, TimedQueryResponse, results_from_response
+from raylite.client.execution.results import Meta, TimedQueryResponse
 from raylite.protocol import limits
 from raylite.protocol.cursor import CursorBatch
 from raylite.protocol.errors import CursorLost, Error, NotAllowed, OutcomeUnknown, ParameterError
@@ -133,7 +133,7 @@ class _RowStreamBase:
         self._is_closed = False
         empty = msgspec.structs.replace(answer, results=[Rows(first.columns, [], first.meta)])
         self.columns: tuple[str, ...] = first.columns
-        self.meta: Meta = results_from_response(empty, asked.round_trip_ms, asked.attempts)[0].meta
+        self.meta: Meta = msgspec.structs.replace(asked, answer=empty).results()[0].meta
 
     def __repr__(self) -> str:
         return f"<{'closed ' if self._is_closed else ''}row stream with columns {self.columns!r}>"

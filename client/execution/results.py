@@ -10,6 +10,7 @@ import msgspec
 
 from raylite.client.execution import frames, previews
 from raylite.client.execution.records import Record, record_class_for_columns
+from raylite.policies.session import FIRST_PRIMARY
 from raylite.protocol.errors import PartlyApplied, StatementError
 from raylite.protocol.errors.base import omit_write_outcome
 from raylite.protocol.json_encoding import make_json_encodable
@@ -57,6 +58,7 @@ class Meta(msgspec.Struct, frozen=True):
         rows_written: An estimate of the number of rows written, or None if raylite has no estimate.
         total_attempts: The number of times that the client sent the query. The value is 0 if the client read a local
             replica's file directly.
+        bookmark: See `Result.bookmark`.
     """
 
     served_by: str
@@ -71,6 +73,7 @@ class Meta(msgspec.Struct, frozen=True):
     rows_read: int | None
     rows_written: int | None
     total_attempts: int
+    bookmark: str = ""
 
 
 @make_json_encodable
@@ -111,6 +114,21 @@ class Result(msgspec.Struct, frozen=True, dict=True):
     def rows(self) -> list[tuple[Value, ...]]:
         """The rows, each as a tuple with one value for each name in `columns`."""
         return self._columns_and_rows[1]
+
+    @property
+    def bookmark(self) -> str:
+        """A bookmark that covers the statement. A session that starts from it sees what the statement wrote and read.
+
+        In a transaction that may write, the commit's position is not known yet. The value is then `"first-primary"`,
+        which starts a session at the primary. It is `""` if no statement ran, and for `query_all`.
+
+        Example:
+            ```python
+            written = db.execute("DELETE FROM orders")
+            assert db.with_session(written.bookmark).execute("SELECT * FROM orders").rows == []
+            ```
+        """
+        return self.meta.bookmark
 
     def fetchone(self) -> Record | None:
         """Return the next row that has not been fetched, or None after the last row, as a DB-API cursor does.
@@ -225,15 +243,18 @@ def empty_result() -> Result:
     return Result([], Meta("", "", False, Timings(0.0, 0.0), 0.0, 0, 0, False, 0, 0, 0, 0))
 
 
-def results_from_response(answer: Answer, round_trip_ms: float, attempts: int) -> list[Result]:
-    """Return one `Result` for each statement of a response."""
+def results_from_response(
+    answer: Answer, round_trip_ms: float, attempts: int, *, is_uncommitted: bool = False
+) -> list[Result]:
+    """Return one `Result` for each statement of a response. See `TimedQueryResponse` for the arguments."""
     found: list[Result] = []
+    bookmark = FIRST_PRIMARY if is_uncommitted else answer.bookmark
     for rows in answer.results:
         stats = rows.meta
         meta = Meta(
             answer.served_by, answer.region, answer.primary, Timings(stats.duration_ms, round_trip_ms),
             stats.duration_ms, stats.changes, stats.last_row_id, stats.changed_db, stats.size_after, stats.rows_read,
-            stats.rows_written, attempts,
+            stats.rows_written, attempts, bookmark,
         )  # fmt: skip
         result = Result([dict(zip(rows.columns, row, strict=True)) for row in rows.rows], meta)
         result.__dict__["_columns_and_rows"] = rows.columns, rows.rows
@@ -274,12 +295,20 @@ def first_row_or_value(rows: Rows, column: str | None) -> Row | Value:
 class TimedQueryResponse(msgspec.Struct, frozen=True):
     """A successful query response, with its number of attempts and its round-trip time.
 
-    `attempts` is 0 for an in-process read.
+    `attempts` is 0 for an in-process read. `is_uncommitted` is true in an open transaction that may write. The
+    response's bookmark then precedes the transaction's writes.
     """
 
     answer: Answer
     attempts: int
     round_trip_ms: float
+    is_uncommitted: bool = False
+
+    def results(self) -> list[Result]:
+        """Return one `Result` for each statement."""
+        return results_from_response(
+            self.answer, self.round_trip_ms, self.attempts, is_uncommitted=self.is_uncommitted
+        )
 
 
 def response_or_raise(

@@ -288,7 +288,9 @@ class TransactionExecutor:
                 await request.cancel_and_stop_retries()
             raise
         self._abort_error = None
-        return asked
+        return TimedQueryResponse(
+            asked.answer, asked.attempts, asked.round_trip_ms, is_uncommitted=mode is not Mode.COMMIT
+        )
 
 
 def find_error_claiming_no_writes(raised: BaseException | None) -> Error | None:

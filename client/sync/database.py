@@ -10,7 +10,7 @@ from typing import Self, TypeVar
 
 from raylite.client.database import AsyncDatabase
 from raylite.client.execution.parameters import build_validated_statement, resolve_timeout_seconds
-from raylite.client.execution.results import Result, results_from_response
+from raylite.client.execution.results import Result
 from raylite.client.features.feed.settings import (
     alter_change_feed_settings,
     build_retention_change,
@@ -173,7 +173,7 @@ class Database(DatabaseOrSession):
             partial(self._run_query_async, Mode.SCRIPT, (build_validated_statement(Mode.SCRIPT, sql),)),
             timeout,
         )
-        return results_from_response(asked.answer, asked.round_trip_ms, asked.attempts)
+        return asked.results()
 
     def with_session(self, constraint: str = FIRST_UNCONSTRAINED) -> Session:
         """Create a session, which reads from the nearest replica and always sees its own writes.

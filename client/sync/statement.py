@@ -15,7 +15,6 @@ from raylite.client.execution.results import (
     TimedQueryResponse,
     empty_result,
     first_row_or_value,
-    results_from_response,
     rows_as_lists,
 )
 from raylite.client.features.live.queries import LiveQuery
@@ -103,7 +102,7 @@ class Statement(BlockingHandle):
             ```
         """
         asked = self._execute(timeout)
-        return results_from_response(asked.answer, asked.round_trip_ms, asked.attempts)[0]
+        return asked.results()[0]
 
     def run(self, *, timeout: float | None = None) -> Result:
         """Run the statement and return its result. `run` is identical to `all`, and is conventionally used for writes.
@@ -148,7 +147,7 @@ class Statement(BlockingHandle):
         if not text.rows:
             return empty_result()
         asked = self._run_blocking(partial(self._run_query_async, Mode.MANY, (text,)), timeout)
-        return results_from_response(asked.answer, asked.round_trip_ms, asked.attempts)[0]
+        return asked.results()[0]
 
     @overload
     def first(self, column: None = None, *, timeout: float | None = None) -> Row | None: ...

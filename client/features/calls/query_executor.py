@@ -64,7 +64,7 @@ class FunctionQueryExecutor(TransactionExecutor):
             self.last_rowid_and_changes = last_rowid_and_changes_after_query(
                 Query("", mode, statements, "", 0.0), answer, self.last_rowid_and_changes
             )
-        return TimedQueryResponse(answer, 1, 0.0)
+        return TimedQueryResponse(answer, 1, 0.0, is_uncommitted=True)
 
     async def run_query(
         self,

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from raylite.client.execution.executors import PrimaryExecutor, QueryExecutor
 from raylite.client.execution.iterators import AsyncioIterator, BlockingIterator, NextItemWaiter
 from raylite.client.execution.parameters import resolve_timeout_seconds
-from raylite.client.execution.results import Result, TimedQueryResponse, results_from_response
+from raylite.client.execution.results import Result, TimedQueryResponse
 from raylite.client.execution.session_order import SessionExecutor, new_session_on_same_database
 from raylite.policies.session import ALWAYS_PRIMARY_SESSION_STATE
 from raylite.protocol import limits
@@ -161,7 +161,7 @@ class _LiveQueryBase:
     def _build_result_and_mark_consumed(self, asked: TimedQueryResponse | None) -> LiveResult | None:
         if asked is None:
             return None
-        result = results_from_response(asked.answer, asked.round_trip_ms, asked.attempts)[0]
+        result = asked.results()[0]
         return _live_result(result, self._poller.mark_result_consumed(asked))
 
 
