@@ -35,7 +35,7 @@ from raylite.client.execution.results import Meta
 from raylite.client.sessions import AsyncSession
 from raylite.files import dataset
 from raylite.protocol import limits
-from raylite.protocol.errors import DatabaseExists, Error
+from raylite.protocol.errors import DatabaseExists, Error, Unreachable
 from raylite.protocol.operations import CreateDatabase
 from raylite.protocol.status import ActorStatus, DatabaseFileCheck
 from raylite.protocol.wording import count_with_noun
@@ -149,7 +149,8 @@ async def _run_workload_and_report(
         loaded = await _load_demo_data(databases[0], file)
         await databases[0].prepare(CREATE_DEMO_TABLE_SQL).run()
         step("waiting for a replica in each region")
-        await _await_replicas(databases[0], set(regions))
+        with contextlib.suppress(Unreachable):  # the final checks report a missing replica
+            await databases[0].wait_for_replicas(timeout=REPLICA_START_TIMEOUT_SECONDS)
     console.print(
         f"Loaded {count_with_noun(loaded, 'row')}. Running {CLIENTS_PER_REGION} "
         f"clients in each region: {', '.join(regions)}."
@@ -188,20 +189,6 @@ async def _load_demo_data(database: AsyncDatabase, file: Path | None) -> int:
     await database.batch([database.prepare(dataset.INSERT_COUNTRY_SQL).bind(*row) for row in countries])
     await database.batch([database.prepare(dataset.INSERT_CITY_SQL).bind(*row) for row in cities])
     return len(countries) + len(cities)
-
-
-async def _await_replicas(database: AsyncDatabase, regions: set[str]) -> None:
-    """Wait until each region has a running replica, which takes long on a busy machine.
-
-    A timeout raises no error, because the demo's final checks report missing replicas.
-    """
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(REPLICA_START_TIMEOUT_SECONDS):
-            while True:
-                info = await database.info()
-                if regions <= {one.region for one in info.actors if one.confirm_lag_ms is not None}:
-                    return
-                await asyncio.sleep(limits.RETRY_DELAY_SECONDS)
 
 
 async def _run_clients(

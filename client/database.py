@@ -7,6 +7,7 @@ from __future__ import annotations
 import asyncio
 import warnings
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from os import PathLike, fspath
 from pathlib import Path
 from types import EllipsisType
@@ -40,7 +41,7 @@ from raylite.protocol import operations as ops
 from raylite.protocol.catalogue import DatabaseInfo
 from raylite.protocol.config import check_setting
 from raylite.protocol.database_limits import DatabaseLimits, limits_of_new_database
-from raylite.protocol.errors import OutcomeUnknown, ParameterError, Unavailable
+from raylite.protocol.errors import OutcomeUnknown, ParameterError, Unavailable, Unreachable
 from raylite.protocol.features.feed import FeedSettingsChange
 from raylite.protocol.features.transfer import ImportCommittedReply
 from raylite.protocol.features.undo import (
@@ -392,6 +393,26 @@ class AsyncDatabase(AsyncDatabaseOrSession):
         if not isinstance(enabled, bool):
             raise ParameterError(f"enabled must be True or False, not {enabled!r}")
         await self._send(ops.SetReadReplication("auto" if enabled else "disabled"))
+
+    async def wait_for_replicas(self, *, timeout: float | None = None) -> None:
+        """Wait until every replica serves sessions, and has all earlier writes. See `Database.wait_for_replicas`."""
+        seconds = resolve_timeout_seconds(timeout, limits.ACTOR_START_TIMEOUT_SECONDS, self._router.config)
+        goal = ""
+        problem = "raylite has not responded"
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                while True:
+                    try:
+                        goal = goal or (await self.execute("SELECT 1")).bookmark
+                        positions = (await self._send(ops.StartReplicas())).bookmarks
+                    except (Unavailable, OutcomeUnknown) as error:
+                        problem = error.summary
+                    else:
+                        if not (behind := [region for region, one in positions.items() if one < goal]):
+                            return
+                        problem = f"no replica is ready in {', '.join(behind)}"
+                    await asyncio.sleep(limits.RETRY_DELAY_SECONDS)
+        raise Unreachable(f"the replicas of {self.name!r}", f"timed out after {seconds:g} s ({problem})")
 
     async def set_limits(
         self,

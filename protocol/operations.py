@@ -244,6 +244,23 @@ class SetReadReplication(Operation[DatabaseInfo], frozen=True):
     is_d1 = True
 
 
+class ReplicaPositions(msgspec.Struct, frozen=True):
+    """The bookmark of each of a database's replicas, by region. It is "" until the replica serves sessions."""
+
+    bookmarks: dict[str, str]
+
+
+class StartReplicas(Operation[ReplicaPositions], frozen=True):
+    """Start the replicas that would otherwise wait for their first read, and get the position of each replica.
+
+    The result's field `bookmarks` has a bookmark for each region, or "" until that replica serves sessions.
+    """
+
+    route = "POST /replicas"
+    rule = Rule("starting a database's replicas", _READ)  # a session's read starts a replica too
+    effect = Effect.SETS
+
+
 class GetBookmark(Operation[str], frozen=True):
     """Get the bookmark of the last write at or before a Unix time in microseconds."""
 

@@ -352,11 +352,9 @@ SETUPS = {
         )
     },
     "docs/tutorial.md": {
-        r"qty \+ 2": Setup(until_served("db", "enam")),
         "export": Setup(then="head -c 15 shop.db | grep -q 'SQLite format 3'"),
     },
     "docs/guides/read-replication.md": {
-        r"\('first'\)": Setup(until_served("away", "apac")),
         "ATOMIC_REQUESTS": Setup('DATABASES = {"default": {}}'),
         "add_middleware": Setup(
             "import fastapi; app = fastapi.FastAPI()", then="\napp.build_middleware_stack()"

@@ -10,6 +10,7 @@ from typing import Any, Final, Self, TypeVar, cast
 from msgspec.structs import asdict, replace
 
 from raylite.client.admin.primaries import PrimaryCaller, fetch_actor_statuses, wait_while_downloading
+from raylite.client.admin.replicas import start_replicas
 from raylite.client.admin.running_queries import cancel_query, fetch_running_queries
 from raylite.client.features.usage.report import fetch_usage
 from raylite.client.handle_router import HandleRouter, attached_router
@@ -88,6 +89,8 @@ class RegistryAdmin:
         match operation:
             case ops.GetStatus():
                 return await _get_status(runtime, operation)
+            case ops.StartReplicas():
+                return await start_replicas(runtime, await _look_up(runtime, operation))
             case ops.ListDatabases():
                 return await _list_databases(runtime, operation)
             case ops.GetUsage(since, until):

@@ -854,6 +854,28 @@ class Database(DatabaseOrSession):
         """
         background.run(self._inner.set_read_replication(enabled), 2 * limits.ACTOR_START_TIMEOUT_SECONDS)
 
+    def wait_for_replicas(self, *, timeout: float | None = None) -> None:
+        """Wait until every replica serves sessions, and has all writes that were acknowledged before this call.
+
+        Queries never need this, because a more distant copy answers until a replica is ready. Use it before a test or
+        a measurement that depends on who answers. It wakes a hibernating database, and starts the replicas that would
+        otherwise wait for their first read. Those stop again if no session reads them.
+
+        Args:
+            timeout: The time limit, in seconds. The default is 60.
+
+        Raises:
+            Unreachable: A replica was not ready in time. The message names its region.
+            DatabaseNotFound: The database was deleted.
+
+        Example:
+            ```python
+            db.wait_for_replicas()
+            assert not db.with_session().execute("SELECT * FROM orders").meta.served_by_primary
+            ```
+        """
+        run_read_only_coroutine(self._inner.wait_for_replicas(timeout=timeout))
+
     def set_limits(
         self,
         *,

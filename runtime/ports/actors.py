@@ -222,6 +222,9 @@ class RegistryMethods(Protocol):
     ) -> DatabaseEntry:
         """Record a fork that its parent's primary has written to cold storage."""
 
+    async def start_replica_in_region(self, name: str, region: str, /) -> None:
+        """Start a database's replica in a region, if it is one that starts on demand."""
+
     async def location_status(self, name: str, /) -> tuple[DatabaseEntry, LocationStatus]:
         """Return a database's entry, what its followers survive, and the progress of its move."""
 

@@ -29,6 +29,7 @@ _CALLS = {
     "create_token list_tokens revoke_token": "`admin`, wherever the tokens concerned are valid",
     "apply_all apply_all_async": f"{_scope(Rules.IMPORT)} for a pattern or all databases",
     "info span Database.usage": _scope(operations.DESCRIBE),
+    "wait_for_replicas": _scope(operations.StartReplicas.rule),
     "commits": _scope(operations.ListCommits.rule),
     "raylite.usage": _scope(operations.ListUsage.rule),
     "move set_durability": _scope(operations.SetLocation.rule),

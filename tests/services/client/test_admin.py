@@ -234,6 +234,12 @@ def undo(send, db):
     assert rows(db.name) == [(1,)]
 
 
+@checks(ops.StartReplicas)
+def start_replicas(send, db):
+    assert [*send(ops.StartReplicas(database=db.name)).bookmarks] == ["local"]
+    assert db.info().on_demand == ()
+
+
 @checks(ops.GetSpan)
 def get_span(send, db):
     span = send(ops.GetSpan(database=db.name))
@@ -334,6 +340,7 @@ def operations_on(db):
     found = [
         *(kind() for kind in (ops.DeleteDatabase, ops.GetStatus, ops.GetSpan, ops.GetUsage, ops.Verify)),
         ops.EraseDatabase(),
+        ops.StartReplicas(),
         ops.RenameDatabase(f"{db.name}-new"),
         ops.SetReadReplication("disabled"),
         ops.GetBookmark(time.time_ns() // 1000),

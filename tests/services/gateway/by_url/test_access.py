@@ -45,7 +45,7 @@ ROUTES_BY_RULE = {
     "read": [
         *(f"POST {prefix}{path}" for path in HRANA for prefix in PREFIXES),
         *(f"POST {path}" for path in ("/d1/*/*", "/d1/*", "/query", "/execute", "/dump")),
-        *(f"POST {REST}/*/{path}" for path in ("query", "raw", "watch", "export")),
+        *(f"POST {REST}/*/{path}" for path in ("query", "raw", "watch", "export", "replicas")),
         *(f"GET {REST}/*/{path}" for path in ("watch", "changes", "status", "usage")),
         *(f"GET {REST}/*{path}" for path in ("", "/time_travel/bookmark", "/time_travel/span")),
     ],

@@ -32,6 +32,7 @@ READS = {
     ("POST", "/query"), ("POST", "/execute"), ("POST", "/dump"),
     ("GET", f"{SHOP}/watch"), ("POST", f"{SHOP}/watch"), ("GET", f"{SHOP}/changes"),
     ("GET", f"{SHOP}/status"), ("GET", f"{SHOP}/time_travel/span"), ("GET", f"{SHOP}/usage"),
+    ("POST", f"{SHOP}/replicas"),
 }  # fmt: skip
 HOURS = {"datetimeHour_geq": "2026-01-01T00:00:00Z", "datetimeHour_leq": "2026-01-02T00:00:00Z"}
 BODY = {
