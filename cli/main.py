@@ -27,7 +27,14 @@ from raylite.cli.commands.location import durability, move
 from raylite.cli.commands.mcp import mcp
 from raylite.cli.commands.migrations import migrations
 from raylite.cli.commands.monitoring import cancel, insights, logs, prometheus, queries, status, top, ui
-from raylite.cli.commands.repair import drain, rebalance, recover, replace_follower, resolve
+from raylite.cli.commands.repair import (
+    drain,
+    rebalance,
+    recover,
+    replace_follower,
+    reset_routing,
+    resolve,
+)
 from raylite.cli.commands.shell import shell
 from raylite.cli.commands.tail import tail
 from raylite.cli.commands.time_travel import backup, fork, restore, time_travel, verify
@@ -62,7 +69,7 @@ COMMANDS_BY_HELP_HEADING: Final = {
     "Import and export": (import_file_command, export),
     "Time travel and backups": (time_travel, fork, backup, restore, verify, cold),
     "Monitoring": (status, top, ui, logs, queries, cancel, insights, usage, prometheus),
-    "Repair": (recover, resolve, replace_follower, rebalance, drain),
+    "Repair": (recover, resolve, replace_follower, rebalance, drain, reset_routing),
     "HTTP API and agents": (serve, token, mcp),
 }
 EXIT_STATUS_HELP: Final = {

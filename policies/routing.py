@@ -17,10 +17,12 @@ class Candidate(msgspec.Struct, frozen=True):
     Attributes:
         actor: The actor's name.
         region: The region in which the actor runs.
-        round_trip_ms: The shortest round trip that the client has measured recently, or None before the first.
+        round_trip_ms: The shortest round trip that the client has measured recently. A custom policy never gets None.
+            Before the first measurement, it gets an estimate from the regions' coordinates, or else infinity.
         lag_ms: The age of the actor's data, or None if it is unknown.
         alive: Whether the actor is believed to respond.
         primary: Whether the actor is the primary.
+        estimated: Whether `round_trip_ms` is an estimate.
     """
 
     actor: str
@@ -29,6 +31,7 @@ class Candidate(msgspec.Struct, frozen=True):
     lag_ms: float | None = None
     alive: bool = True
     primary: bool = False
+    estimated: bool = False
 
 
 class RoutingPolicy(Protocol):
@@ -40,7 +43,8 @@ class RoutingPolicy(Protocol):
     def rank(self, caller_region: str, candidates: Sequence[Candidate]) -> list[Candidate]:
         """Return the replicas and primary to try for a read, best first. Candidates may be left out.
 
-        If a candidate does not respond, the client tries the next.
+        `candidates` has the default order, followed by the replicas that the default leaves out. If a candidate does
+        not respond, the client tries the next, and finally the primary. The client keeps the result for many reads.
         """
 
 
@@ -84,7 +88,7 @@ class Nearest:
 
     def time_ms(self, caller_region: str, candidate: Candidate) -> float:
         """Return the measured round-trip time, or else an estimate from the regions' coordinates, or else infinity."""
-        if candidate.round_trip_ms is not None:
+        if candidate.round_trip_ms is not None and not candidate.estimated:
             return candidate.round_trip_ms
         guess = self.regions.round_trip_ms(caller_region, candidate.region)
         return float("inf") if guess is None else guess

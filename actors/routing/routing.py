@@ -28,6 +28,7 @@ class Routing:
         self._routes: dict[str, RouteEntry] = {}
         self._table_version = 0
         self._pickled_policy = b""
+        self._policy_failure = ""
         self._avoided_replicas: frozenset[str] = frozenset()
         self._subscriptions = ClientRouteSubscriptions()
         self._health_monitor = HealthMonitor(
@@ -88,7 +89,17 @@ class Routing:
         await asyncio.shield(self._policy_load_task)
         await self._actor_environment.store_routing_policy(policy)
         self._pickled_policy = policy
+        self._policy_failure = ""
         self._subscriptions.notify_all_subscribers(policy=True)
+
+    async def report_policy_failure(self, policy: bytes, problem: str) -> None:
+        """Record that a pickled routing policy has failed in a client, unless the policy has been replaced."""
+        if policy == await self.pickled_policy():
+            self._policy_failure = problem
+
+    async def policy_and_failure(self) -> tuple[bytes, str]:
+        """Return the pickled routing policy, or b"" for the default, and its latest failure or ""."""
+        return await self.pickled_policy(), self._policy_failure
 
     async def pid(self) -> int:
         """Return the id of the actor's process."""

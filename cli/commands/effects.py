@@ -52,6 +52,7 @@ _EFFECTS: Final[Mapping[str, Effect | Callable[[Mapping[str, object]], Effect]]]
     **dict.fromkeys(("prometheus", "time-travel info", "token list", "top", "usage", "verify"), Effect.READS),
     **dict.fromkeys(("time-travel diff", "time-travel log"), Effect.READS),
     **dict.fromkeys(("backup", "down", "drain", "rebalance", "replace-follower", "upgrade"), Effect.CHANGES),
+    "reset-routing": Effect.CHANGES,
     **dict.fromkeys(("restore", "up"), Effect.STARTS),
     "durability": lambda given: Effect.CHANGES if given["choice"] else Effect.READS,
     "placement": lambda given: Effect.CHANGES if given["mode"] else Effect.READS,

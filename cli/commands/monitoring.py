@@ -41,8 +41,9 @@ def status(name: str, data_dir: Path | None, as_json: bool) -> None:
     """Show raylite's problems, actors and fault tolerance.
 
     The fault tolerance is the number of nodes that can be lost without losing committed data. The output also
-    says what the loss of Ray's head node would do, and lists the last day's restarts of actors with their causes. In a
-    wide terminal, the table of actors has extra columns for node, uptime and database size.
+    says what the loss of Ray's head node would do, and lists the last day's restarts of actors with their causes. It
+    names a custom routing policy, and that policy's latest failure. In a wide terminal, the table of actors has extra
+    columns for node, uptime and database size.
 
     A host has one row for all its guests, which are the primaries and replicas that it runs. The row shows their
     number, their total sizes, and their worst lag and quorum.

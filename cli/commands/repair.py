@@ -1,4 +1,4 @@
-"""The commands that repair databases and their followers, and that drain a node."""
+"""The commands that repair databases and their followers, drain a node, and reset the routing policy."""
 
 from __future__ import annotations
 
@@ -272,3 +272,21 @@ def drain(node: str, timeout: float, undo: bool, data_dir: Path | None, as_json:
         if as_json or not status.done:
             facts |= {"actors": status.actors, "databases": status.databases, "problem": status.problem}
         output.print_key_value_pairs(facts, as_json=as_json)
+
+
+@click.command(cls=Command, name="reset-routing", examples=["raylite reset-routing"])
+@data_dir_option
+@json_option
+def reset_routing(data_dir: Path | None, as_json: bool) -> None:
+    """Remove a custom routing policy.
+
+    Sessions then read from the nearest replica again, in every client and gateway. A program sets a policy with
+    `raylite.set_routing_policy`, and `raylite status` shows it.
+    """
+    from raylite.client.system.routing_policy import set_routing_policy
+
+    with open_cli_session(data_dir):
+        set_routing_policy(None)
+    output.print_summary(
+        "The default routing policy applies.", {"routing_policy": "default"}, as_json=as_json
+    )

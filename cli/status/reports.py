@@ -225,6 +225,7 @@ def print_system_status(found: SystemStatus, *, as_json: bool) -> None:
     if found.settings:
         changed = ", ".join(f"{name}={format_setting(value)}" for name, value in found.settings.items())
         console.print(f"Changed settings: {changed}")
+    _print_routing_policy(found)
     console.print(describe_last_backup(found.actors))
     for restart in describe_restarts(found.restarts, time.time()):
         console.print(Text(to_printable_single_line(restart), style="yellow"))
@@ -239,6 +240,17 @@ def print_system_status(found: SystemStatus, *, as_json: bool) -> None:
             "Some databases have several followers on one node, although other nodes are available. "
             "raylite spreads them by itself, and `raylite rebalance` hurries that."
         )
+
+
+def _print_routing_policy(found: SystemStatus) -> None:
+    if found.routing_policy:
+        console.print(Text(f"Routing policy: {to_printable_single_line(found.routing_policy)}"))
+    if found.routing_policy_failure:
+        failure = (
+            f"The routing policy failed: {to_printable_single_line(found.routing_policy_failure)}. "
+            "Reads use the default order where it fails. `raylite reset-routing` removes it."
+        )
+        console.print(Text(failure, style="yellow"))
 
 
 def print_replaced_followers(found: Mapping[str, str], *, as_json: bool) -> None:

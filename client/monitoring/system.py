@@ -14,14 +14,18 @@ from raylite.actors.host.host import Host
 from raylite.actors.registry.registry import Registry
 from raylite.client.admin.primaries import fetch_actor_statuses
 from raylite.policies.placement.node_report import NodeReport
+from raylite.policies.routing import Nearest
 from raylite.protocol import limits
 from raylite.protocol.config import non_default_settings
+from raylite.protocol.errors import Error
 from raylite.protocol.gateways import GatewayOptions, gateway_name
 from raylite.protocol.head import HeadStatus
 from raylite.protocol.restarts import Restart
 from raylite.protocol.status import ActorStatus, DrainStatus, Survival
-from raylite.protocol.system import REGISTRY_ACTOR_NAME
-from raylite.runtime.ports.rpc import make_actor_proxy
+from raylite.protocol.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME
+from raylite.router.transport.custom_policy import CustomPolicy
+from raylite.runtime.ports.actors import RoutingActorMethods
+from raylite.runtime.ports.rpc import ActorMethodCaller, make_actor_proxy
 
 
 class SystemStatus(msgspec.Struct, frozen=True):
@@ -42,6 +46,8 @@ class SystemStatus(msgspec.Struct, frozen=True):
         head: The status of Ray's head node, or None without Ray. It does not affect `is_healthy`.
         restarts: The recent restarts of actors, newest first. They do not affect `is_healthy`.
         durability: What a new database would survive with each choice of durability.
+        routing_policy: The class name of the custom routing policy, "unknown", or "" for the default policy.
+        routing_policy_failure: Where and how that policy last failed, or "". It does not affect `is_healthy`.
     """
 
     actors: tuple[ActorStatus, ...]
@@ -59,6 +65,8 @@ class SystemStatus(msgspec.Struct, frozen=True):
     head: HeadStatus | None = None
     restarts: tuple[Restart, ...] = ()
     durability: dict[str, Survival] = {}
+    routing_policy: str = ""
+    routing_policy_failure: str = ""
 
     @property
     def databases(self) -> int:
@@ -77,13 +85,31 @@ def unstarted_replicas(missing: Iterable[str], homes: Collection[str]) -> tuple[
     return tuple(actor for actor in missing if actor.startswith("replica:") and actor not in homes)
 
 
+async def fetch_routing_policy(call: ActorMethodCaller) -> tuple[str, str]:
+    """Return the values of `SystemStatus.routing_policy` and `SystemStatus.routing_policy_failure`."""
+    routing = make_actor_proxy(
+        RoutingActorMethods, call, ROUTING_ACTOR_NAME, limits.ACTOR_STATUS_TIMEOUT_SECONDS
+    )
+    try:
+        pickled, failure = await routing.policy_and_failure()
+    except Error:
+        return "unknown", ""
+    if not pickled:
+        return "", ""
+    own_failures: list[str] = []
+    name = CustomPolicy(pickled, Nearest(), own_failures.append).name
+    return name or "unknown", failure or "".join(f"in this command, {one}" for one in own_failures)
+
+
 async def fetch_system_status() -> SystemStatus:
     """Return the status of the system and of all its actors."""
     overview = await make_actor_proxy(
         Registry, ray_calls.call, REGISTRY_ACTOR_NAME, limits.ACTOR_START_TIMEOUT_SECONDS
     ).overview()
     actors = tuple(dict.fromkeys((*overview.actors, *await gateways.list_gateway_names())))
-    statuses = await fetch_actor_statuses(actors, ray_calls.call)
+    statuses, (policy, policy_failure) = await asyncio.gather(
+        fetch_actor_statuses(actors, ray_calls.call), fetch_routing_policy(ray_calls.call)
+    )
     answered = {one.actor for one in statuses}
     missing = tuple(one for one in actors if one not in answered)
     homes = await run_head_request(nodes.actor_locations)
@@ -107,6 +133,8 @@ async def fetch_system_status() -> SystemStatus:
         durability=overview.survival_by_durability,
         head=await run_head_request(head_status.read_head_status) if on_ray else None,
         restarts=tuple(msgspec.structs.replace(one, running=one.actor in alive) for one in restarts),
+        routing_policy=policy,
+        routing_policy_failure=policy_failure,
     )
 
 

@@ -10,12 +10,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
+import os
+import socket
 import warnings
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, Final, cast
-
-import cloudpickle
+from functools import partial
+from typing import Any, Final
 
 from raylite.policies.routing import Nearest, RoutingPolicy
 from raylite.protocol import limits
@@ -24,11 +25,15 @@ from raylite.protocol.errors import DatabaseNotFound, Error, Unavailable, Unreac
 from raylite.protocol.lru import BoundedStringKeyCache
 from raylite.protocol.routes import MAX_CACHED_ROUTES_PER_CLIENT, RouteChanges, replicas_and_primary
 from raylite.protocol.status import ActorHealth
-from raylite.protocol.system import Settings, primary_actor_name
+from raylite.protocol.system import ROUTING_ACTOR_NAME, Settings, primary_actor_name
 from raylite.router import backends
+from raylite.router.query.calling_thread import call_soon_unless_closed
+from raylite.router.transport.custom_policy import CustomPolicy
 from raylite.router.transport.lookup_budget import RegistryLookupBudget
 from raylite.router.transport.route_feed import RouteSubscription
+from raylite.runtime.ports.actors import RoutingActorMethods
 from raylite.runtime.ports.peers import PeerActorClient
+from raylite.runtime.ports.rpc import make_actor_proxy
 
 PREFER_REGISTRY_ROUTE_SECONDS: Final = 2.0
 """How long after a registry response a different route from the routing actor is suspected of being stale.
@@ -398,15 +403,10 @@ class RoutingTableWatcher:
     # The routing actor
 
     def _apply_route_changes(self, changes: RouteChanges) -> None:
-        if (
-            changes.pickled_routing_policy is not None
-            and changes.pickled_routing_policy != self._pickled_policy
-        ):
-            self._pickled_policy = changes.pickled_routing_policy
-            self.routing_policy = _load_routing_policy(changes.pickled_routing_policy) or Nearest(
-                self._settings.regions
-            )
-            self._notify_route_change_listeners(None)
+        # An unchanged policy is loaded again too, because the routing actor has forgotten its failures.
+        pickled = changes.pickled_routing_policy
+        if pickled is not None and (pickled or self._pickled_policy):
+            self._use_policy(pickled)
         if changes.unresponsive_hosts != self.unresponsive_hosts:
             self._notify_departures(sorted(changes.unresponsive_hosts - self.unresponsive_hosts))
             self.unresponsive_hosts = changes.unresponsive_hosts
@@ -432,6 +432,33 @@ class RoutingTableWatcher:
         if now - self._files_closed_at >= limits.IN_PROCESS_READ_HEARTBEAT_TIMEOUT_SECONDS:
             self._files_closed_at = now
             backends.close_files_of_stopped_replicas()
+
+    def _use_policy(self, pickled: bytes) -> None:
+        def on_failure(problem: str) -> None:
+            call_soon_unless_closed(self._loop, partial(self._on_policy_failure, pickled, problem))
+
+        default = Nearest(self._settings.regions)
+        self._pickled_policy = pickled
+        self.routing_policy = CustomPolicy(pickled, default, on_failure) if pickled else default
+        self._notify_route_change_listeners(None)
+
+    def _on_policy_failure(self, pickled: bytes, problem: str) -> None:
+        """Runs as a callback of its own, so that a filter which turns the warning into an error stops no query."""
+        task = self._loop.create_task(self._report_policy_failure(pickled, problem))
+        self._background_tasks[task] = None
+        task.add_done_callback(self._background_tasks.pop)
+        warnings.warn(
+            f"The routing policy failed in this process: {problem}. Queries use the nearest replica instead. "
+            "Set a corrected policy, or run `raylite reset-routing` on a cluster node.",
+            RuntimeWarning,
+            stacklevel=1,
+        )
+
+    async def _report_policy_failure(self, pickled: bytes, problem: str) -> None:
+        routing = make_actor_proxy(RoutingActorMethods, self._actor_client.call, ROUTING_ACTOR_NAME)
+        failure = f"in process {os.getpid()} on {socket.gethostname()}, {problem}"
+        with contextlib.suppress(Error):  # a restarted actor sends the policy again
+            await routing.report_policy_failure(pickled, failure)
 
     def _schedule_route_conflict_check(self, name: str) -> None:
         self._conflict_checks.setdefault(name, self._loop.time() + ROUTE_CONFLICT_CHECK_DELAY_SECONDS)
@@ -492,21 +519,3 @@ def _wake_route_change_waiters(record: CachedRouteState) -> None:
     if record.route_change_future is not None:
         record.route_change_future.set_result(None)
         record.route_change_future = None
-
-
-def _load_routing_policy(policy: bytes) -> RoutingPolicy | None:
-    """Unpickle a custom routing policy. Return None if there is none. On failure, warn and return None.
-
-    Unpickling is safe: the policy comes from a driver of this cluster, which can already run any Ray task.
-    """
-    if not policy:
-        return None
-    try:
-        return cast(RoutingPolicy, cloudpickle.loads(policy))
-    except Exception as error:  # noqa: BLE001 - whatever its own code raises
-        reason = (
-            f"The custom routing policy cannot be loaded in this process: {error!r}. Queries use the nearest replica "
-            "instead. Install the modules that the policy needs on this machine."
-        )
-        warnings.warn(reason, RuntimeWarning, stacklevel=2)
-        return None

@@ -165,6 +165,12 @@ class RoutingActorMethods(Protocol):
     async def set_policy(self, policy: bytes, /) -> None:
         """Store a pickled routing policy, and send it to every client."""
 
+    async def report_policy_failure(self, policy: bytes, problem: str, /) -> None:
+        """Record that a pickled routing policy has failed in a client."""
+
+    async def policy_and_failure(self) -> tuple[bytes, str]:
+        """Return the pickled routing policy, or b"" for the default, and its latest failure or ""."""
+
     async def look_up_actor_endpoint(self, actor: str, /) -> Endpoint:
         """Return the network endpoint at which the named actor listens."""
 

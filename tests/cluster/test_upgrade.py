@@ -20,6 +20,10 @@ from raylite.protocol.versions import DATA_FORMAT_VERSION
 CURRENT = [sys.executable, "-P", "-m", "raylite.cli.main"]
 OLD_PROGRAM = """
 import raylite
+class OnlyPrimary:
+    def rank(self, caller_region, candidates):
+        return [one for one in candidates if one.primary]
+raylite.set_routing_policy(OnlyPrimary())
 db = raylite.connect("shop")
 print(db.prepare("SELECT 1 AS n").first("n"), flush=True)
 input()
@@ -150,6 +154,9 @@ def test_queries_pause_and_an_open_transaction_finishes(old, url, tmp_path):
     assert refusal in run(old, "upgrade", status=3)
     status = json.loads(start(new, "status", "--json").communicate(timeout=60)[0])
     assert (status["settings"]["query_seconds"], status["settings"]["transaction_seconds"]) == (120, 120)
+    assert (status["routing_policy"], status["routing_policy_failure"]) == ("OnlyPrimary", "")
+    stock.wait_for_replicas()
+    assert stock.with_session().execute("SELECT 1").meta.served_by_primary
 
 
 @pytest.mark.timeout(600)

@@ -77,6 +77,9 @@ class Cluster:
         self.fetched += entries
         return PageOfDatabaseEntries(tuple(entries), len(found))
 
+    def policy_and_failure(self, _):
+        return b"", ""
+
     def overview(self, _):
         return SystemOverview(HOSTS, 1, TOTAL - AWAKE, hosted_database_count=AWAKE)
 
@@ -162,7 +165,11 @@ def test_search_text_has_no_wildcards(text, expected):
 
 def test_status_calls_hosts_and_no_guest(cluster):
     text = cli("status", status=1).stdout
-    assert cluster.calls == [("registry", "overview"), *((host, "status") for host in HOSTS)]
+    assert cluster.calls == [
+        ("registry", "overview"),
+        ("routing", "policy_and_failure"),
+        *((host, "status") for host in HOSTS),
+    ]
     assert "host:enam:1: primary:t-0001: [red]no quorum" in text
     assert "500 guests" in text
     assert "Databases in hosts (not listed above): 1,000" in text

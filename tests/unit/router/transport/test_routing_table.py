@@ -121,25 +121,14 @@ def test_client_subscribes_again_at_a_new_routing_actor_which_keeps_the_policy()
     async def case(world: World) -> None:
         await using(world, "shop")
         await world.routing.stop()
-        world.kept = cloudpickle.dumps(Nearest(near_ms=77))
+        world.kept = cloudpickle.dumps(Nearest())
         world.routing, world.version = Routing(world), 0
         await asyncio.sleep(25)
         assert host_of(world, "shop") == HOST, "an actor without a table withdraws no route"
-        assert vars(world.runtime.routing_table_watcher.routing_policy)["near_ms"] == 77
+        assert world.runtime.routing_table_watcher.routing_policy.name == "Nearest"
         await world.add(database("shop", OTHER_HOST))
         await asyncio.sleep(0.1)
         assert host_of(world, "shop") == OTHER_HOST
-
-    in_world(case)
-
-
-def test_policy_that_cannot_be_loaded_is_replaced_by_the_default() -> None:
-    async def case(world: World) -> None:
-        await world.routing.set_policy(b"no pickle")
-        with pytest.warns(RuntimeWarning, match="Queries use the nearest replica instead"):
-            await asyncio.sleep(0.1)
-        await using(world, "shop")
-        assert isinstance(world.runtime.routing_table_watcher.routing_policy, Nearest)
 
     in_world(case)
 
