@@ -32,6 +32,10 @@ def connect(
     factory: Callable[..., Connection] = Connection,
     token: str | None = None,
     transaction_seconds: float | None = None,
+    check_same_thread: bool = True,
+    cached_statements: int = 128,
+    uri: bool = False,
+    detect_types: int = 0,
 ) -> Connection:
     """Open a DB-API connection to a database.
 
@@ -55,8 +59,13 @@ def connect(
         factory: A subclass of `Connection` to instantiate.
         token: The API token for a URL. The default is the environment variable `RAYLITE_TOKEN`.
         transaction_seconds: The initial value of `Connection.transaction_seconds`.
+        check_same_thread: Ignored. Any thread may use a connection.
+        cached_statements: Ignored.
+        uri: Ignored. `name` is never a `file:` URI.
+        detect_types: Only 0 is supported.
 
     Raises:
+        NotSupportedError: `detect_types` is not 0.
         OperationalError: The database does not exist, or raylite did not respond.
         ProgrammingError: `name`, `region`, `placement` or `consistency` is invalid.
 
@@ -71,6 +80,10 @@ def connect(
         connection.close()
         ```
     """
+    if detect_types:
+        raise errors.NotSupportedError(
+            "raylite has no converters, so `detect_types` must be 0. Convert the values after you fetch them."
+        )
 
     def look_up() -> Database:
         if not (name is None or isinstance(name, str)):

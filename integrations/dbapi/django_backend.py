@@ -287,8 +287,8 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
         """Return the arguments for `raylite.dbapi.connect`."""
         given = super().get_connection_params()
         name = given.pop("database")
-        for needless in ("detect_types", "check_same_thread", "uri"):
-            del given[needless]
+        for needless in ("detect_types", "check_same_thread", "cached_statements", "uri"):
+            given.pop(needless, None)
         unknown = sorted(set(given) - _SUPPORTED_OPTIONS)
         if unknown:
             raise ImproperlyConfigured(

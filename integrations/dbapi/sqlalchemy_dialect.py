@@ -41,6 +41,10 @@ _URL_OPTION_PARSERS: Final[dict[str, Callable[[Any], object]]] = {
     "consistency": str,
     "timeout": float,
     "transaction_seconds": float,
+    "check_same_thread": util.asbool,
+    "cached_statements": int,
+    "uri": util.asbool,
+    "detect_types": int,
 }
 """The options in the URL's query string, which are arguments of `raylite.dbapi.connect`."""
 _USER_OPTION: Final = "_raylite_user"

@@ -402,3 +402,20 @@ def test_an_engine_goes_on_though_its_database_was_made_anew(engine: sa.Engine) 
     assert refused.value.connection_invalidated
     with engine.connect() as connection:
         assert connection.scalar(sa.text("SELECT 1")) == 1
+
+
+def test_harmless_arguments_of_sqlite3_are_accepted(engine, database):
+    harmless = {
+        "name": database,
+        "check_same_thread": False,
+        "cached_statements": 0,
+        "uri": True,
+        "detect_types": 0,
+    }
+    for url, arguments in ("", harmless), ("?check_same_thread=false", {"name": database}):
+        other = sa.create_engine(f"raylite:///shop{url}", connect_args=arguments)
+        with other.connect() as connection:
+            assert connection.scalar(sa.text("SELECT 1")) == 1
+        other.dispose()
+    with pytest.raises(dbapi.NotSupportedError, match="`detect_types` must be 0"):
+        dbapi.connect(database, detect_types=1)
