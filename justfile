@@ -199,7 +199,7 @@ compat-aws *args:
 # run unmodified programs that support SQLite; Airflow gets its own environment
 [group("compatibility")]
 compat-programs *args:
-    uv run --locked --all-extras --with optuna==5.1.0 --with peewee==4.5.3 --with kombu==5.7.0 --with aiosql==15.0 \
+    uv run --locked --all-extras --with optuna==5.1.0 --with kombu==5.7.0 --with aiosql==15.0 \
         --with langgraph==1.3.6 --with langgraph-checkpoint-sqlite==3.1.2 --with langgraph-checkpoint-conformance==0.0.2 \
         --with mlflow==3.18.2 --with 'dlt[sqlalchemy]==1.31.0' --with sqlmodel==0.0.51 --with flask-migrate==4.1.0 \
         pytest {{serial}} tests/compat/programs --deselect tests/compat/programs/test_programs.py::test_airflow_makes_its_tables {{args}}

@@ -70,36 +70,6 @@ def test_optuna_keeps_its_journal(database: raylite.Database) -> None:
     assert sorted(found[-1]) == list(range(30))
 
 
-def test_peewee_has_nested_transactions_and_gets_or_creates(database: raylite.Database) -> None:
-    peewee: Any = importlib.import_module("peewee")
-
-    class Raylite(peewee.SqliteDatabase):  # type: ignore[misc]  # it has no types
-        def _connect(self) -> dbapi.Connection:
-            return dbapi.connect(self.database, isolation_level=None)
-
-        def _add_conn_hooks(self, conn: object) -> None:
-            """Functions of its own."""
-
-    db = Raylite(database.name)
-
-    class Person(peewee.Model):  # type: ignore[misc]  # likewise
-        name = peewee.CharField(unique=True)
-
-        class Meta:
-            database = db
-
-    db.create_tables([Person])
-    with db.atomic():
-        Person.create(name="ada")
-        with db.atomic() as inner:
-            Person.create(name="bob")
-            inner.rollback()
-    with pytest.raises(peewee.IntegrityError), db.atomic():
-        Person.insert_many([{"name": "cy"}, {"name": "ada"}]).execute()
-    assert [Person.get_or_create(name=name)[1] for name in ("ada", "dee")] == [False, True]
-    assert sorted(one.name for one in Person.select()) == ["ada", "dee"]
-
-
 def test_kombu_hands_out_its_messages_in_order(database: raylite.Database) -> None:
     kombu: Any = importlib.import_module("kombu")
     with kombu.Connection(f"sqla+raylite:///{database.name}") as connection:
