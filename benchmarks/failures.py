@@ -16,7 +16,6 @@ from random import Random
 from statistics import median
 
 from rich.console import Console
-from tests.cluster.ray_processes import until
 from tests.operations import history, test_fleet
 from tests.operations.conftest import new_machines
 from tests.operations.deployment import Deployment, say
@@ -24,6 +23,7 @@ from tests.operations.programs import DATABASES, DEDICATED
 from tests.operations.regions import LANS, NODES
 from tests.operations.test_partial_failures import partition
 from tests.operations.test_regions import AWAY, HOME, wait_until_normal
+from tests.support.waiting import wait_until
 
 from benchmarks.machines import add_logs_option, logs_folder
 from benchmarks.record import Recorder, positive
@@ -184,7 +184,7 @@ def lose_region_with_sleepers(pauses: Pauses, logs: Path, tenants: int) -> None:
             raise RuntimeError(f"some tenants are not awake in {HOME}, or take no writes")
 
         lost_at = cut_power_at_home(cluster)
-        until(partial(is_writing, time.monotonic()), "the failover", test_fleet.RETURN_SECONDS)
+        wait_until(partial(is_writing, time.monotonic()), test_fleet.RETURN_SECONDS, what="the failover")
         sleeper = cluster.run_in_region(
             away, "write_once", next(one for one in reversed(names) if one not in used)
         )
@@ -196,9 +196,9 @@ def lose_region_with_sleepers(pauses: Pauses, logs: Path, tenants: int) -> None:
         cluster.boot(*NODES[HOME])
         cluster.wait_for_services()
         started_at = time.monotonic()
-        until(lambda: count_guests_at_home() == tenants, "the return", test_fleet.RETURN_SECONDS)
+        wait_until(lambda: count_guests_at_home() == tenants, test_fleet.RETURN_SECONDS, what="the return")
         pauses.add(f"{event}_back", "url", time.monotonic() - started_at)
-        until(partial(is_writing, time.monotonic()), "the writes", test_fleet.RETURN_SECONDS)
+        wait_until(partial(is_writing, time.monotonic()), test_fleet.RETURN_SECONDS, what="the writes")
 
         events = history.read_events([output])
         if stale := [one for one in events if one.is_stale]:

@@ -14,12 +14,12 @@ from typing import Any
 
 from rich.console import Console
 from rich.table import Table
-from tests.cluster.ray_processes import until
 from tests.compat.frameworks import wagtail_site as wagtail
 from tests.operations import proxy
 from tests.operations.machines import ADDRESS
 from tests.operations.regions import LANS, NODES, Regions
 from tests.source import ROOT
+from tests.support.waiting import wait_until
 
 from benchmarks.regions.clients import DISTANT, HOME, emit
 from raylite.protocol.bookmark import Bookmark
@@ -85,7 +85,7 @@ def measure(machines: Regions, token: str, rounds: int) -> list[dict[str, Any]]:
             site.folder,
         ]
         machine.spawn("gunicorn", command, variables(machine.region) | {"VARIANT": variant})
-        until(lambda: proxy.curl(machine, f"http://{address}/page"), "the site")  # noqa: B023
+        wait_until(lambda: proxy.curl(machine, f"http://{address}/page"), what="the site")  # noqa: B023
     for machine in home, distant:
         proxy.start_application_proxy(machine, {region: ADDRESS[name] for region, name in LANS.items()})
     _, output = distant.run(

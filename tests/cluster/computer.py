@@ -7,7 +7,7 @@ import tempfile
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from tests.cluster.ray_processes import until
+from tests.support.waiting import wait_until
 
 from raylite.actors.cluster import ray_node
 from raylite.actors.cluster.system import ClusterFile
@@ -62,7 +62,7 @@ class Computer:
         self._cleanup.callback(
             stop_ray_head_node, ClusterFile("none", "", (process.pid,), f"{self.home}/ray")
         )
-        until(self.default_cluster_file.exists, "Ray")
+        wait_until(self.default_cluster_file.exists, what="Ray")
 
 
 @contextmanager

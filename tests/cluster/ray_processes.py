@@ -10,11 +10,11 @@ import shutil
 import subprocess
 import sys
 import tempfile
-import time
 from pathlib import Path
 
 import psutil
 from ray.util import get_node_ip_address
+from tests.support.waiting import wait_until
 
 from raylite.actors.cluster import ray_node
 from raylite.actors.cluster.local_clusters import is_listening
@@ -23,15 +23,6 @@ from raylite.protocol.limits import MIN_OBJECT_STORE_BYTES
 
 ROOT = Path(__file__).parents[2]
 START_SECONDS = 120
-
-
-def until(condition, what, seconds=START_SECONDS):
-    """Return the first true result of `condition`."""
-    deadline = time.monotonic() + seconds
-    while not (result := condition()):
-        assert time.monotonic() < deadline, f"timed out waiting for {what}"
-        time.sleep(0.2)
-    return result
 
 
 def printed_lines(output):
@@ -107,7 +98,7 @@ class RayProcesses:
             str(self.folder),
         ]
         self.spawn("redis", ["redis-server", *options])
-        until(lambda: is_listening(f"{ray_node.LOOPBACK_IP}:{port}"), "Redis")
+        wait_until(lambda: is_listening(f"{ray_node.LOOPBACK_IP}:{port}"), what="Redis")
         return f"{ray_node.LOOPBACK_IP}:{port}"
 
     def start_head(self, **variables):
@@ -137,7 +128,7 @@ class RayProcesses:
             assert self._started[name].poll() is None, self.output(name).read_text()
             return "Ray runtime started" in self.output(name).read_text()
 
-        until(has_started, f"node {name}")
+        wait_until(has_started, what=f"node {name}")
 
     def processes(self, name):
         """Return the live processes of a node or program. Those seen by an earlier call count even as orphans."""
@@ -165,7 +156,7 @@ class RayProcesses:
                 one.kill()
         for name in names:
             self._started.pop(name).wait()
-        until(lambda: not any(map(is_alive, doomed)), "killed processes to exit")
+        wait_until(lambda: not any(map(is_alive, doomed)), what="killed processes to exit")
 
     def python(self, *arguments, check=True):
         done = subprocess.run(
@@ -184,7 +175,9 @@ class RayProcesses:
         return json.loads(done.stdout) | {"exit": done.returncode} if done.stdout else {}
 
     def healthy_status(self):
-        return until(lambda: (found := self.status()).get("exit") == 0 and found, "a healthy status")
+        return wait_until(
+            lambda: (found := self.status()).get("exit") == 0 and found, what="a healthy status"
+        )
 
     def events(self, kind):
         """Return the lines of all nodes' logs that have this `event`."""

@@ -15,6 +15,7 @@ import psutil
 import pytest
 import ray
 from ray.autoscaler._private.fake_multi_node.node_provider import FAKE_HEAD_NODE_ID as HEAD
+from tests.support.waiting import wait_until
 
 import raylite
 from raylite.actors.cluster import nodes, ray_actors, ray_node, ray_private, system
@@ -68,14 +69,6 @@ def configuration(address):
     }
 
 
-def until(condition, seconds=90):
-    deadline = time.monotonic() + seconds
-    while not (found := condition()):
-        assert time.monotonic() < deadline, "timed out"
-        time.sleep(0.2)
-    return found
-
-
 @pytest.fixture
 def address(tmp_path):
     """The address of a head with an autoscaler."""
@@ -107,7 +100,7 @@ def address(tmp_path):
         }
         head = subprocess.Popen(command, stdout=output, stderr=subprocess.STDOUT, env=environment)
         try:
-            until(lambda: "Ray runtime started" in log.read_text() or head.poll() is not None)
+            wait_until(lambda: "Ray runtime started" in log.read_text() or head.poll() is not None, 90)
             assert head.poll() is None, log.read_text()
             yield address
         finally:
@@ -140,9 +133,9 @@ def restart(name):
         records = ray_private.actor_records()
         return next((one["Pid"] for one in records if (one["Name"], one["State"]) == (name, "ALIVE")), None)
 
-    before = until(pid)
+    before = wait_until(pid, 90)
     psutil.Process(before).kill()
-    until(lambda: pid() not in (None, before))
+    wait_until(lambda: pid() not in (None, before), 90)
 
 
 @pytest.mark.timeout(400)
@@ -182,11 +175,11 @@ def test_worker_that_came_for_a_task_is_removed_while_a_database_is_in_use(addre
 
     ray.kill(client)
     idle_since = time.monotonic()
-    until(lambda: write() and not is_alive(worker), 60)
+    wait_until(lambda: write() and not is_alive(worker), 60)
     print(f"the worker was removed {time.monotonic() - idle_since:.0f} s after its task")
 
     storage = ray.get(on_storage_node.remote(), timeout=90)
-    until(lambda: storage in nodes.actors_by_node())
+    wait_until(lambda: storage in nodes.actors_by_node(), 90)
     time.sleep(2 * IDLE_SECONDS)  # the autoscaler would remove an idle node meanwhile
     held = json.loads(status(address, data, "--json"))["nodes"]["held"]
     assert {one["id"]: one["reason"] for one in held} == {HEAD: "journal", storage: "label"}

@@ -2,7 +2,8 @@
 
 import psutil
 import pytest
-from tests.cluster.ray_processes import RayProcesses, printed_object, until
+from tests.cluster.ray_processes import RayProcesses, printed_object
+from tests.support.waiting import wait_until
 
 from raylite.protocol.head import HEALTH_CHECK_ADVICE
 
@@ -32,7 +33,7 @@ def test_only_dead_raylets_are_removed_and_down_warns(tmp_path):
             cluster.start_workers(name)
         (raylet,) = (one for one in cluster.processes("frozen") if one.name() == "raylet")
         raylet.suspend()
-        until(lambda: raylet.status() == psutil.STATUS_STOPPED, "the raylet to stop")
+        wait_until(lambda: raylet.status() == psutil.STATUS_STOPPED, what="the raylet to stop")
         cluster.kill("killed")
         assert printed_object(cluster.python("-c", CHECK_NODES).stdout) == {
             "seen": {"frozen": "silent", "killed": "refuses", "predecessor": "refuses"},

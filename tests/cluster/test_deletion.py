@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import signal
-from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 import pytest
 from tests.cluster.writers import pid_of, send
+from tests.support.waiting import until
 
 import raylite
 from raylite.actors.cluster import ray_calls
@@ -17,12 +16,6 @@ from raylite.protocol.catalogue import DatabaseEntry
 from raylite.protocol.errors import DatabaseNotFound
 from raylite.protocol.status import ActorStatus
 from raylite.router.background import background
-
-
-async def until(condition: Callable[[], Awaitable[bool]], seconds: float = 40) -> None:
-    async with asyncio.timeout(seconds):
-        while not await condition():
-            await asyncio.sleep(0.1)
 
 
 async def databases_of(follower: str) -> int:
@@ -50,7 +43,7 @@ def test_a_deleted_database_leaves_nothing_and_its_name_is_free(system: Path) ->
         await ray_calls.call("registry", "delete", "shop", seconds=30)
         again = await made("shop", "new")
         assert again.database_id != entry.database_id
-        await until(lambda: is_gone(folder, *(Path(f"/proc/{pid}") for pid in pids)))
+        await until(lambda: is_gone(folder, *(Path(f"/proc/{pid}") for pid in pids)), 40)
         there = await raylite.connect_async("shop")
         assert await there.prepare("SELECT a FROM t").first("a") == "new"
         await all_hold_what_there_is()
@@ -66,7 +59,7 @@ async def holds(follower: str, count: int) -> None:
     async def so_many() -> bool:
         return await databases_of(follower) == count
 
-    await until(so_many)
+    await until(so_many, 40)
 
 
 async def all_hold_what_there_is() -> int:
@@ -89,7 +82,7 @@ def test_a_follower_that_was_away_is_told_when_it_is_back_also_by_another_regist
         finally:
             os.kill(stopped, signal.SIGCONT)
         await holds("follower:4", count - 1)
-        await until(lambda: is_gone(system / "databases" / entry.database_id))
+        await until(lambda: is_gone(system / "databases" / entry.database_id), 40)
         with pytest.raises(DatabaseNotFound):
             await raylite.connect_async("away")
 

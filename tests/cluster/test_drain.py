@@ -7,12 +7,12 @@ import shutil
 import socket
 import subprocess
 import time
-from collections.abc import Callable
 from itertools import count
 from pathlib import Path
 
 import pytest
 from tests.cluster.several_nodes import NODES, SeveralNodes
+from tests.support.waiting import wait_until
 
 import raylite
 from raylite.actors.cluster import gateways, nodes, ray_actors, ray_calls, ray_node
@@ -69,13 +69,6 @@ class Load:
             await asyncio.sleep(0.05)
 
 
-def until(condition: Callable[[], object], seconds: float = 90.0) -> None:
-    deadline = time.monotonic() + seconds
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.5)
-
-
 def registry(method: str, *arguments: object):
     return background.run(ray_calls.call("registry", method, *arguments, seconds=30))
 
@@ -96,8 +89,8 @@ def fill_the_node_of_the_registry(cluster: SeveralNodes, load: Load) -> tuple[st
     background.run(load.add(f"idle-{name}", NODES[name], "shared", is_busy=False))
     background.run(load.add(f"guest-{name}", NODES[name], "shared"))
     background.run(load.add(f"own-{name}", NODES[name], "dedicated"))
-    until(lambda: registry("lookup", f"idle-{name}").is_hibernating)
-    until(lambda: f"replica:own-{name}:{NODES[name]}" in actors_on(node))
+    wait_until(lambda: registry("lookup", f"idle-{name}").is_hibernating, 90)
+    wait_until(lambda: f"replica:own-{name}:{NODES[name]}" in actors_on(node), 90)
     there = actors_on(node)
     assert {"registry", f"primary:own-{name}", registry("lookup", f"guest-{name}").primary_host_actor} <= {
         *there
@@ -112,7 +105,9 @@ def kill_and_check(cluster: SeveralNodes, load: Load, name: str, followers: set[
     assert not followers & {*member_follower_names(nodes.load_registry_start_args().members)}
     cluster.lose(name)
     before = dict(load.written)
-    until(lambda: all(load.written[one] > rows + 20 for one, rows in before.items() if "idle" not in one))
+    wait_until(
+        lambda: all(load.written[one] > rows + 20 for one, rows in before.items() if "idle" not in one), 90
+    )
     assert not load.failures
 
 
@@ -141,7 +136,7 @@ def test_nodes_are_drained_under_load_and_the_system_restarts_without_them(tmp_p
         status = cluster.command("status")
         assert (status["missing"], [one["node"] for one in status["drains"]]) == ([], [node])
         raylite.undrain_node(node)
-        until(lambda: followers <= {*actors_on(node)})  # the actors of its region return too
+        wait_until(lambda: followers <= {*actors_on(node)}, 90)  # the actors of its region return too
         assert cluster.command("drain", node)["state"] == "drained"
         kill_and_check(cluster, load, name, followers)
 
@@ -151,7 +146,7 @@ def test_nodes_are_drained_under_load_and_the_system_restarts_without_them(tmp_p
         reason = ["--reason", "DRAIN_NODE_REASON_PREEMPTION", "--reason-message", "spot"]
         subprocess.run([*ray_node.RAY_COMMAND, "drain-node", *notice, *reason], check=True, timeout=60)
         assert raylite.drain_node(node, timeout=120).done  # the notice alone may keep the followers
-        until(lambda: not actors_on(node), 120)
+        wait_until(lambda: not actors_on(node), 120)
         print(f"drained by Ray's notice in {time.monotonic() - began:.1f} s")
         kill_and_check(cluster, load, name, followers)
         with pytest.raises(raylite.NotAllowed, match="no other node"):
@@ -182,25 +177,25 @@ def test_follower_survives_a_restart_and_an_empty_disk_is_refilled(tmp_path: Pat
     try:
         background.run(load.add("idle", "enam", "shared", is_busy=False))
         background.run(load.add("busy", "enam", "shared"))
-        until(lambda: registry("lookup", "idle").is_hibernating)
+        wait_until(lambda: registry("lookup", "idle").is_hibernating, 90)
         before, name = registry("lookup", "idle").members, cluster.where("registry")
         node = nodes.node_id_of_actor(ray_actors.find_actor_handle("registry"))
         followers = {one for one in actors_on(node) if one.startswith("follower:")}
         notice = ["--address", nodes.address(), "--node-id", node, "--deadline-remaining-seconds", "120"]
         reason = ["--reason", "DRAIN_NODE_REASON_PREEMPTION", "--reason-message", "restart"]
         subprocess.run([*ray_node.RAY_COMMAND, "drain-node", *notice, *reason], check=True, timeout=60)
-        until(lambda: {*actors_on(node)} == followers)
-        until(is_healthy)
+        wait_until(lambda: {*actors_on(node)} == followers, 90)
+        wait_until(is_healthy, 90)
         cluster.lose(name)
         cluster.add(name)
-        until(lambda: {cluster.where(one) for one in followers} == {name})
-        until(is_healthy)
+        wait_until(lambda: {cluster.where(one) for one in followers} == {name}, 90)
+        wait_until(is_healthy, 90)
         assert registry("lookup", "idle").members == before
 
         cluster.lose(name)
         shutil.rmtree(cluster.disk(name))
         cluster.add(name)
-        until(is_healthy)
+        wait_until(is_healthy, 90)
         assert followers.isdisjoint(member_follower_names(registry("lookup", "idle").members))
         assert cluster.command("rebalance") == cluster.command("replace-follower", min(followers)) == []
         background.run(load.stop())

@@ -1,12 +1,12 @@
 """An erasure on several real Ray nodes, one of which is down at first."""
 
 import secrets
-import time
 
 import pytest
 from tests.cluster.several_nodes import NODES, SeveralNodes
-from tests.cluster.test_nodes import sessions_read_near, tolerates, until
+from tests.cluster.test_nodes import sessions_read_near, tolerates
 from tests.marker_search import files_with
+from tests.support.waiting import until, wait_until
 
 import raylite
 from raylite.router.background import background
@@ -19,14 +19,6 @@ def cluster(tmp_path):
     made = SeveralNodes(tmp_path)
     yield made
     made.stop()
-
-
-def wait_for(condition, seconds):
-    deadline = time.monotonic() + seconds
-    while not (found := condition()):
-        assert time.monotonic() < deadline, f"the condition did not hold within {seconds} s"
-        time.sleep(1)
-    return found
 
 
 def notes_of(name):
@@ -55,7 +47,7 @@ def test_erased_text_is_on_no_node_and_in_no_object_once_the_absent_node_has_ret
     background.run(sessions_read_near())  # each region's replica then has it
     assert (marker,) in map(tuple, shop.at(past).execute("SELECT body FROM notes").rows)
     absent = cluster.where("replica:shop:apac")
-    wait_for(lambda: all(files_with(marker, disk / "followers") for disk in disks), 30)
+    wait_until(lambda: all(files_with(marker, disk / "followers") for disk in disks), 30)
     assert files_with(marker, cold)
     assert files_with(marker, cluster.disk(absent) / "databases")
     assert files_with(marker, *(disk / "past" for disk in disks))
@@ -68,7 +60,7 @@ def test_erased_text_is_on_no_node_and_in_no_object_once_the_absent_node_has_ret
         found = raylite.delete_database(database_id, erase=True)
         return None if found.problems else found
 
-    report = wait_for(report_without_problems, 120)
+    report = wait_until(report_without_problems, 120)
     assert (report.is_complete, len(report.absent_nodes), report.forks) == (False, 1, ("branch",))
     assert files_with(marker, *(disk for disk in disks if disk != cluster.disk(absent))) == []
     assert files_with(marker, cluster.disk(absent))
@@ -76,7 +68,7 @@ def test_erased_text_is_on_no_node_and_in_no_object_once_the_absent_node_has_ret
         add_note(name, "meanwhile")
 
     cluster.add(absent)  # the erasure must continue without another request
-    wait_for(lambda: not any(one.is_erasing for one in raylite.list_deleted_databases()), 180)
+    wait_until(lambda: not any(one.is_erasing for one in raylite.list_deleted_databases()), 180)
     assert files_with(marker, *disks) == []
     assert raylite.delete_database(database_id, erase=True).is_complete
 

@@ -6,23 +6,16 @@ import shutil
 import signal
 import subprocess
 import sys
-import time
 
 import pytest
 from tests.cluster.several_nodes import SeveralNodes
 from tests.services.http_server import call, unassigned_port
+from tests.support.waiting import wait_until
 
 from raylite.actors.cluster import local_clusters, nodes, processes, ray_actors, system
 from raylite.client.process import process
 from raylite.protocol.gateways import GatewayOptions, gateway_name
 from raylite.router.background import background
-
-
-def until(condition):
-    deadline = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.3)
 
 
 @pytest.mark.timeout(300)
@@ -45,7 +38,7 @@ def test_gateways_return_after_down_and_up(tmp_path):
         token = run("token", "create", "app", "--scope", "read")["token"]
         run("down")
         run("up", "--no-dashboard")
-        until(lambda: local_clusters.is_listening(f"127.0.0.1:{port}"))
+        wait_until(lambda: local_clusters.is_listening(f"127.0.0.1:{port}"), 60)
         assert [call(f"{url}/metrics", one, method="GET")[0] for one in ("", token)] == [401, 200]
         assert gateways() == [port]
         assert run("serve", "--every-node", "--port", port, "--rate", "100")["serving"] == [url]
@@ -77,11 +70,11 @@ def test_gateway_returns_with_a_node_whose_disk_is_empty(tmp_path):
     cluster = SeveralNodes(tmp_path, "ace")
     try:
         background.run(process.peers.registry_proxy().keep_gateways(options.port, options))
-        until(has_one_gateway_on_each_node)
+        wait_until(has_one_gateway_on_each_node, 60)
         cluster.lose("e")
-        until(lambda: len(nodes.live_nodes()) == 2)
+        wait_until(lambda: len(nodes.live_nodes()) == 2, 60)
         shutil.rmtree(cluster.disk("e"))
         cluster.add("e")
-        until(has_one_gateway_on_each_node)
+        wait_until(has_one_gateway_on_each_node, 60)
     finally:
         cluster.stop()

@@ -12,8 +12,8 @@ import psutil
 import pytest
 from tests import next_release
 from tests.cluster import test_upgrade
-from tests.cluster.test_gateway_return import until
 from tests.services.http_server import call, unassigned_port
+from tests.support.waiting import wait_until
 
 import raylite
 from raylite.gateway.workers.ownership import owner_of
@@ -38,8 +38,8 @@ def test_workers_share_a_port_and_return_after_a_crash_or_an_upgrade(connect, tm
         return found
 
     def wait_for_replacement(processes):
-        until(lambda: not any(one.is_running() for one in processes))
-        until(lambda: len(listening()) == 3 and call(f"{url}/ready", method="GET")[0] == 200)
+        wait_until(lambda: not any(one.is_running() for one in processes), 60)
+        wait_until(lambda: len(listening()) == 3 and call(f"{url}/ready", method="GET")[0] == 200, 60)
 
     def write_everywhere():
         for database in databases * 5:
@@ -55,7 +55,7 @@ def test_workers_share_a_port_and_return_after_a_crash_or_an_upgrade(connect, tm
                     transaction.execute("DELETE FROM t WHERE (SELECT max(rowid) FROM t) = rowid").meta.changes
                     == 1
                 )
-        until(lambda: handles[0].execute("SELECT 1").rows and handles[0].transport == "websocket")
+        wait_until(lambda: handles[0].execute("SELECT 1").rows and handles[0].transport == "websocket", 60)
 
     def count_by_https():
         context = ssl.create_default_context(cafile=certificate)
@@ -102,9 +102,9 @@ def test_workers_share_a_port_and_return_after_a_crash_or_an_upgrade(connect, tm
 
     program = next_release.install(tmp_path / "new")
     run("upgrade")
-    until(lambda: not any(one.is_running() for one in before))
+    wait_until(lambda: not any(one.is_running() for one in before), 60)
     count_by_https()
     upgraded = listening()
     assert len(upgraded) == 2
     run(*serve, "--stop")
-    until(lambda: not any(one.is_running() for one in upgraded))
+    wait_until(lambda: not any(one.is_running() for one in upgraded), 60)

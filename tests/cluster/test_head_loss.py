@@ -14,7 +14,8 @@ import time
 from collections import Counter
 
 import pytest
-from tests.cluster.ray_processes import RayProcesses, printed_object, until
+from tests.cluster.ray_processes import RayProcesses, printed_object
+from tests.support.waiting import wait_until
 
 from raylite.cli.lifecycle.cluster import find_free_ports
 from raylite.protocol import limits
@@ -81,7 +82,7 @@ class Scenario:
             assert self.program.poll() is None, self.cluster.output("callers").read_text()
             return {one["caller"] for one in self.outcomes(start) if one["outcome"] == "ok"} >= set(callers)
 
-        until(have_succeeded, "a success of each caller")
+        wait_until(have_succeeded, what="a success of each caller")
 
     def lose_head(self):
         """Keep the head down for the outage, check what the callers saw meanwhile, and start the head again."""
@@ -151,7 +152,7 @@ def test_cluster_continues_with_gcs_fault_tolerance(cluster):
     lost = [one for one in check_status(cluster, "redis")["head"]["actors"] if one.startswith("follower:")]
     scenario.lose_head()
 
-    until(lambda: cluster.status().get("tolerated_nodes") == 1, "the head's follower to return")
+    wait_until(lambda: cluster.status().get("tolerated_nodes") == 1, what="the head's follower to return")
     restarts = cluster.healthy_status()["restarts"]
     scenario.wait_for_success(CALLERS)
     scenario.report("From the head's start until status is healthy", scenario.returned_at, time.time())
@@ -166,7 +167,7 @@ def test_up_restores_everything_without_gcs_fault_tolerance(cluster):
     scenario.lose_head()
 
     # The new head is another cluster. It rejects the workers, whose actors exit and so unlock their journals.
-    until(lambda: not any(map(cluster.workers, WORKERS)), "the old cluster's actors to exit")
+    wait_until(lambda: not any(map(cluster.workers, WORKERS)), what="the old cluster's actors to exit")
     print(f"\nThe old actors exited {time.time() - scenario.returned_at:.0f} s after the head's start")
     cluster.kill(*WORKERS)
     cluster.start_workers(*WORKERS)

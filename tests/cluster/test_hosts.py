@@ -2,9 +2,9 @@
 
 import os
 import signal
-import time
 
 import pytest
+from tests.support.waiting import wait_until
 
 import raylite
 from raylite.actors.cluster import ray_actors, ray_calls
@@ -12,13 +12,6 @@ from raylite.client.catalogue import delete_database
 from raylite.router.background import background
 
 pytestmark = pytest.mark.ci
-
-
-def until(condition):
-    deadline = time.monotonic() + 90
-    while not condition():
-        assert time.monotonic() < deadline, "timed out"
-        time.sleep(0.1)
 
 
 @pytest.mark.timeout(300)
@@ -30,14 +23,16 @@ def test_hosted_databases_survive_their_host_and_move_to_dedicated_actors(system
         first = databases[0]
         assert ray_actors.find_actor_handle("primary:hosted-0") is None
         session = first.with_session()
-        until(lambda: session.prepare("SELECT n FROM t").all().meta.served_by == "replica:hosted-0:enam")
+        wait_until(
+            lambda: session.prepare("SELECT n FROM t").all().meta.served_by == "replica:hosted-0:enam", 90
+        )
 
         os.kill(background.run(ray_calls.call(first.info().host, "status")).pid, signal.SIGKILL)
         for number, database in enumerate(databases):
             assert database.prepare("UPDATE t SET n = n + 1 RETURNING n").raw(timeout=90) == [[number + 1]]
 
         first.set_placement("dedicated")
-        until(lambda: not first.info().host)
+        wait_until(lambda: not first.info().host, 90)
         assert first.prepare("SELECT n FROM t").raw(timeout=90) == [[1]]
         assert ray_actors.find_actor_handle("primary:hosted-0") is not None
     finally:

@@ -9,7 +9,8 @@ import psutil
 import pytest
 from ray._common.utils import get_system_memory
 from ray._private.utils import get_used_memory
-from tests.cluster.ray_processes import RayProcesses, is_alive, printed_object, until
+from tests.cluster.ray_processes import RayProcesses, is_alive, printed_object
+from tests.support.waiting import wait_until
 
 HEADROOM_BYTES = 5_000_000_000
 """Room for Ray, raylite and the user's actor. Ray frees up to 3 GB at a time, and the actor must exceed that."""
@@ -78,7 +79,7 @@ def wait_for_restart(cluster, actor, cause):
             (one["actor"], one["cause"]) for one in cluster.status().get("restarts", ())
         }
 
-    until(is_shown, f"status to show the restart of {actor}")
+    wait_until(is_shown, what=f"status to show the restart of {actor}")
     assert any(one["text"].startswith(f"{actor}: {cause}") for one in cluster.events("restart"))
 
 
@@ -111,12 +112,12 @@ def test_actors_return_after_all_crash_at_once(cluster):
     for one in (*routing, *before.values()):
         one.kill()
     # No client helps: the log is read from the disk.
-    until(
+    wait_until(
         lambda: (
             {f"{name}: crash" for name in before}
             <= {": ".join(one["text"].split(": ")[:2]) for one in cluster.events("restart")}
         ),
-        "all restarts",
+        what="all restarts",
     )
     assert processes(cluster).keys() == before.keys()
     cluster.raylite("execute", "shop", "INSERT INTO t VALUES (2)")

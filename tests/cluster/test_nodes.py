@@ -6,13 +6,14 @@ import asyncio
 import secrets
 import shutil
 import time
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 
 import pytest
 from tests.cluster.several_nodes import NODES, SeveralNodes
 from tests.cluster.writers import Writers
+from tests.support.waiting import until
 
 import raylite
 from raylite.actors.cluster import ray_calls
@@ -22,12 +23,6 @@ from raylite.router.background import background
 REGIONS = ("enam", "weur", "apac")
 FOLLOWERS = [f"follower:{number}" for number in range(5)]
 COPIES = ["primary:shop", *(f"replica:shop:{region}" for region in REGIONS)]
-
-
-async def until(condition: Callable[[], Awaitable[bool]], seconds: float) -> None:
-    async with asyncio.timeout(seconds):
-        while not await condition():
-            await asyncio.sleep(0.2)
 
 
 async def tolerates(losses: int) -> bool:

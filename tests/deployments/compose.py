@@ -7,13 +7,13 @@ import signal
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from tests.cluster.ray_processes import until
 from tests.deployments.containers_page import command
 from tests.deployments.podman import MAX_OPEN_FILES, MAX_PROCESSES, Podman
 from tests.operations import programs, proxy
 from tests.operations.deployment import DEADLINE_SECONDS, Deployment, say
 from tests.operations.machines import STORAGE
 from tests.operations.units import PRODUCTION
+from tests.support.waiting import wait_until
 
 IMAGE = "registry.example/raylite:TAG"
 ROLES = dict.fromkeys(STORAGE, "worker") | {"head": "head", "lan": "proxy"}
@@ -58,7 +58,9 @@ class ComposeDeployment(Deployment):
         self.lan.spawn("bucket", ["moto_server", "-H", self.lan.address, "-p", "9000"])
         proxy.create_certificate(self.lan)
         self.lan.run("sysctl", "-w", *re.findall(r"net\.ipv4\.\S+", (PRODUCTION / "nginx.conf").read_text()))
-        until(lambda: proxy.curl(self.lan, f"{bucket}/bucket", "-X", "PUT") is not None, "the bucket")
+        wait_until(
+            lambda: proxy.curl(self.lan, f"{bucket}/bucket", "-X", "PUT") is not None, what="the bucket"
+        )
         proxy.curl(self.lan, f"{bucket}/other-bucket", "-X", "PUT")
         self.create_volumes()
         self.up(*ROLES)
@@ -136,7 +138,7 @@ class ComposeDeployment(Deployment):
         return engine.run_with_status(script, check=check)
 
     def wait_for_services(self):
-        until(lambda: self.is_ready("head"), "the head's gateway", DEADLINE_SECONDS)
+        wait_until(lambda: self.is_ready("head"), DEADLINE_SECONDS, what="the head's gateway")
 
     def stop_url_client(self):
         self.lan.run("sh", "-c", f"kill $(pgrep -f '{programs.__file__} writ[e]')")

@@ -11,8 +11,8 @@ from contextlib import suppress
 from pathlib import Path
 
 import psutil
-from tests.cluster.ray_processes import until
 from tests.operations.machines import Process, system
+from tests.support.waiting import wait_until
 
 _ROOT_SHELL = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "HOME": "/root", "LANG": "C.UTF-8"}
 _REBOOT_STATUS = 133
@@ -83,12 +83,12 @@ class Container:
         self._nspawn = Process(
             ["sh", "-c", f'{enter}exec "$@"', "sh", *command], environment, self._log("console")
         )
-        self._init = until(self._find_init, f"systemd on {self.name}", 60)
+        self._init = wait_until(self._find_init, 60, what=f"systemd on {self.name}")
         threading.Thread(target=self._nspawn.prioritize_ray_agent, daemon=True).start()
-        until(
+        wait_until(
             lambda: self.run("systemctl is-system-running", check=False).strip() in ("running", "degraded"),
-            f"the boot of {self.name}",
             180,
+            what=f"the boot of {self.name}",
         )
 
     def _find_init(self):

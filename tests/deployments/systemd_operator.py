@@ -11,7 +11,6 @@ import signal
 import sys
 from concurrent.futures import ThreadPoolExecutor
 
-from tests.cluster.ray_processes import until
 from tests.deployments import debian
 from tests.deployments import production_page as page
 from tests.deployments.nspawn import Container
@@ -26,6 +25,7 @@ from tests.operations.deployment import (
     say,
 )
 from tests.operations.machines import ADDRESS, STORAGE, WORKERS, system
+from tests.support.waiting import wait_until
 
 ENVIRONMENT_FILE = "/etc/raylite/raylite.env"
 BACKUP = "s3://other-bucket/raylite?profile=backup"
@@ -151,7 +151,7 @@ class Operator(Deployment):
             listed, _, _ = self.in_shell(head, list_nodes, check=False).partition("Pending:")
             return sum(map(int, re.findall(r"(?m)^ (\d+) \S+$", listed)))
 
-        until(lambda: active_nodes() == len(STORAGE), "five nodes", DEADLINE_SECONDS)
+        wait_until(lambda: active_nodes() == len(STORAGE), DEADLINE_SECONDS, what="five nodes")
         for command in restore:
             say(self.in_shell(head, command.replace("OLD_BACKUP", BACKUP).replace("NEW_COLD", cold)))
         for node in self.nodes.values():
@@ -191,7 +191,7 @@ class Operator(Deployment):
         self.lan.boot()
         self.lan.spawn("bucket", ["moto_server", "-H", self.lan.address, "-p", "9000"])
         for name in "bucket", "other-bucket":
-            until(lambda name=name: self.ask_bucket("PUT", name) is not None, "the bucket")
+            wait_until(lambda name=name: self.ask_bucket("PUT", name) is not None, what="the bucket")
 
     def ask_bucket(self, method, path):
         return proxy.curl(self.lan, f"{_BUCKET_SERVER}/{path}", "-X", method)
@@ -218,10 +218,10 @@ class Operator(Deployment):
         is_active, _ = (
             one for one in page.commands(page.section("With systemd")) if one.endswith(" raylite-up")
         )
-        until(
+        wait_until(
             lambda: self.nodes["head"].run(is_active, check=False) == "active\n",
-            "raylite-up",
             DEADLINE_SECONDS,
+            what="raylite-up",
         )
         say("raylite-up.service has succeeded")
 

@@ -10,7 +10,6 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-from tests.cluster.ray_processes import until
 from tests.deployments import containers_page, debian
 from tests.deployments.compose import IMAGE, ROLES, ComposeDeployment
 from tests.deployments.containers_page import command
@@ -20,6 +19,7 @@ from tests.operations.conftest import new_machines
 from tests.operations.deployment import DEADLINE_SECONDS, say
 from tests.operations.machines import STORAGE, Machine
 from tests.operations.units import PRODUCTION, read_environment
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.timeout(1800)
 PROGRAMS = "podman", "buildah", "crun", "catatonit", "debootstrap", "micromamba", "iptables"
@@ -71,7 +71,7 @@ def wait_until_serving(podman):
         assert podman.inspect("raylite")["State"]["Running"], podman.logs("raylite")
         return podman.run_with_status(f"curl -sfm 10 {URL}/ready", check=False)[0] == 0
 
-    until(is_ready, "the container", DEADLINE_SECONDS)
+    wait_until(is_ready, DEADLINE_SECONDS, what="the container")
     return podman.run(f"{command('podman logs')} 2>&1")
 
 
@@ -208,7 +208,7 @@ def test_backup_restores_into_new_volumes(cluster):
         status = cluster.engines["head"].run(command("ray status"), check=False)
         return sum(map(int, re.findall(r"(?m)^ (\d+) node_", status.partition("Pending:")[0])))
 
-    until(lambda: active_nodes() == len(STORAGE), "five nodes", DEADLINE_SECONDS)
+    wait_until(lambda: active_nodes() == len(STORAGE), DEADLINE_SECONDS, what="five nodes")
     for part in "raylite restore", "raylite down", "rm hold":
         cluster.on_head(part)
     cluster.wait_until_healed()

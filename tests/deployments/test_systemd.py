@@ -13,10 +13,10 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-from tests.cluster.ray_processes import until
 from tests.deployments.systemd_operator import Operator
 from tests.operations.deployment import DEADLINE_SECONDS, say
 from tests.operations.machines import STORAGE, Machine
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.timeout(1800)
 PROGRAMS = (
@@ -81,7 +81,7 @@ def wait_for_backup(node, due):
         log = node.journal("--unit=raylite-backup", f"--since=@{due}")
         return re.search("Finished raylite-backup|Failed to start raylite-backup", log)
 
-    found = until(outcome, "the timer's backup", DEADLINE_SECONDS)
+    found = wait_until(outcome, DEADLINE_SECONDS, what="the timer's backup")
     say(found.string)
     return found[0].startswith("Finished")
 
@@ -101,7 +101,7 @@ def test_worker_reboots_and_makes_up_for_its_backup(cluster):
     with cluster.step("a worker shuts down"):
         due = move_timer(worker, 10)
         has_stopped_cleanly = shut_down(worker, "raylite-worker")
-        until(lambda: time.time() > due, "the backup's time")
+        wait_until(lambda: time.time() > due, what="the backup's time")
     assert "Starting" not in worker.journal("--unit=raylite-backup", f"--since=@{due}")
     with cluster.step("the worker boots"):
         cluster.boot(worker.name)
@@ -143,7 +143,7 @@ def test_backup_of_the_timer_restores_after_the_loss_of_all_data(cluster):
     cluster.empty_bucket()
     cluster.boot(*STORAGE)
     cluster.wait_for_services()
-    empty_system = until(cluster.system_id, "the empty system")
+    empty_system = wait_until(cluster.system_id, what="the empty system")
     assert empty_system != lost_system
     # The empty system must not replace the backup.
     cluster.add_profile(node)
@@ -167,10 +167,10 @@ def test_units_refuse_a_used_bucket_until_the_system_is_recovered(cluster):
     lose_all_disks(cluster)
     since = f"--since=@{int(time.time())}"
     cluster.boot(*STORAGE)
-    until(
+    wait_until(
         lambda: "`raylite recover`" in cluster.nodes["head"].journal("--unit=raylite-up", since),
-        "the refusal",
         DEADLINE_SECONDS,
+        what="the refusal",
     )
     with cluster.step("the system is recovered from cold storage"):
         cluster.recover()

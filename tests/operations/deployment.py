@@ -9,12 +9,12 @@ import time
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.cluster.ray_processes import until
 from tests.operations import history, programs, proxy
 from tests.operations.machines import ADDRESS, STORAGE, WORKERS
 from tests.operations.programs import DATABASES
 from tests.operations.regions import LANS, NODES
 from tests.operations.units import PRODUCTION, read_environment
+from tests.support.waiting import wait_until
 
 DEADLINE_SECONDS = 240
 _BUCKET_SERVER = f"http://{ADDRESS['lan']}:9000"
@@ -67,7 +67,9 @@ class Deployment:
         self.bucket = self.lan.spawn("bucket", command, _SETTINGS)
         proxy.start_nginx(self.lan)
         put = "-X", "PUT", "--aws-sigv4", "aws:amz:us-east-1:s3", "--user", "dummy:dummy"
-        until(lambda: proxy.curl(self.lan, f"{_BUCKET_SERVER}/bucket", *put) is not None, "the bucket")
+        wait_until(
+            lambda: proxy.curl(self.lan, f"{_BUCKET_SERVER}/bucket", *put) is not None, what="the bucket"
+        )
         proxy.curl(self.lan, f"{_BUCKET_SERVER}/other-bucket", *put)
 
     def start_nodes(self):
@@ -219,7 +221,11 @@ class Deployment:
         return history.read_events(path for kind in kinds or self._outputs for path in self._outputs[kind])
 
     def wait_for_services(self):
-        until(lambda: self.head.services["raylite-up.service"].has_succeeded, "raylite-up", DEADLINE_SECONDS)
+        wait_until(
+            lambda: self.head.services["raylite-up.service"].has_succeeded,
+            DEADLINE_SECONDS,
+            what="raylite-up",
+        )
         say("raylite-up.service has succeeded")
 
     def wait_for_writes(self, count=1):

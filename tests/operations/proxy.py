@@ -2,8 +2,8 @@
 
 import re
 
-from tests.cluster.ray_processes import until
 from tests.operations.units import PRODUCTION
+from tests.support.waiting import wait_until
 
 URL = "https://lan"
 
@@ -60,5 +60,5 @@ def run_nginx(lan, folder, site):
         f"http {{\naccess_log off;\n{paths}{site}}}\n"
     )
     nginx = lan.spawn("nginx", ["nginx", "-e", "stderr", "-c", folder / "nginx.conf"])
-    until(lambda: (folder / "nginx.pid").exists() or nginx.poll() is not None, "nginx")
+    wait_until(lambda: (folder / "nginx.pid").exists() or nginx.poll() is not None, what="nginx")
     assert nginx.poll() is None, nginx.error_output.read_text()

@@ -3,10 +3,10 @@
 import json
 
 import pytest
-from tests.cluster.ray_processes import until
 from tests.operations import proxy
 from tests.operations.deployment import Deployment
 from tests.operations.units import PRODUCTION
+from tests.support.waiting import wait_until
 
 TOKEN = "secret"
 AUTHORIZATION = "-H", f"Authorization: Bearer {TOKEN}"
@@ -30,7 +30,7 @@ def one_gateway(machines):
         machines[name].boot()
     command = ["raylite", "serve", "--local", "--host", machines["w1"].address, "--data", machines["w1"].data]
     machines["w1"].spawn("gateway", command, {"RAYLITE_TOKEN": TOKEN})
-    until(lambda: proxy.curl(deployment.lan, "http://w1:8787/health") is not None, "the gateway")
+    wait_until(lambda: proxy.curl(deployment.lan, "http://w1:8787/health") is not None, what="the gateway")
     return deployment
 
 
@@ -50,9 +50,9 @@ def test_proxy_carries_writes_large_bodies_and_exports(one_gateway):
 
     export = post("export", {"output_format": "polling"})
     poll = {"output_format": "polling", "current_bookmark": export["at_bookmark"]}
-    link = (export.get("result") or until(lambda: post("export", poll).get("result"), "the export"))[
-        "signed_url"
-    ]
+    link = (
+        export.get("result") or wait_until(lambda: post("export", poll).get("result"), what="the export")
+    )["signed_url"]
     assert link.startswith(f"{proxy.URL}/")
     assert "CREATE TABLE marks" in proxy.curl(lan, link)
 
@@ -62,6 +62,6 @@ def test_proxy_streams_events_until_the_gateway_loses_power(one_gateway):
     one_gateway.start_url_client(TOKEN)
     url = f"{proxy.URL}/client/v4/accounts/a/d1/database/tenant-0/watch?sql=SELECT+42+AS+answer"
     watch = lan.spawn("watch", ["curl", "-sfN", "--cacert", proxy.certificate(lan), *AUTHORIZATION, url])
-    until(lambda: "answer" in watch.output.read_text(), "the first event", 30)
+    wait_until(lambda: "answer" in watch.output.read_text(), 30, what="the first event")
     one_gateway.machines["w1"].cut_power()
     assert watch.wait(60) != 0

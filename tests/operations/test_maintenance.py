@@ -6,10 +6,10 @@ import time
 import psutil
 import pytest
 from tests import next_release
-from tests.cluster.ray_processes import until
 from tests.operations.deployment import DEADLINE_SECONDS, say
 from tests.operations.machines import WORKERS
 from tests.operations.units import Service
+from tests.support.waiting import wait_until
 
 SECONDS_INTO_STEP = {
     "waiting for open transactions": 0.03,
@@ -20,7 +20,7 @@ SECONDS_INTO_STEP = {
 
 def kill_upgrade_at(cluster, step):
     upgrade = cluster.head.spawn("upgrade", [*cluster.command, "upgrade"], cluster.environment("head"))
-    (command,) = until(psutil.Process(upgrade.pid).children, "the command")
+    (command,) = wait_until(psutil.Process(upgrade.pid).children, what="the command")
     deadline = time.monotonic() + DEADLINE_SECONDS
     while step not in upgrade.error_output.read_text():
         assert upgrade.poll() is None, upgrade.error_output.read_text()
@@ -35,7 +35,7 @@ def kill_upgrade_at(cluster, step):
 def test_backup_unit(cluster):
     with cluster.step("a backup runs"):
         backup = cluster.head.services["backup"] = Service(cluster.head, "raylite-backup.service")
-        until(lambda: backup.has_succeeded, "the backup", 120)
+        wait_until(lambda: backup.has_succeeded, 120, what="the backup")
     assert "Last verified backup" in cluster.raylite("status", check=False)[1]
 
 
@@ -63,8 +63,10 @@ def test_interrupted_upgrade_with_a_node_down(cluster, tmp_path):
     absent.kill()
     cluster.stop_direct_client()
     command = next_release.install(tmp_path / "new")
-    until(
-        lambda: len(cluster.status().get("nodes", {}).get("held", ())) == 4, "Ray's verdict", DEADLINE_SECONDS
+    wait_until(
+        lambda: len(cluster.status().get("nodes", {}).get("held", ())) == 4,
+        DEADLINE_SECONDS,
+        what="Ray's verdict",
     )
     cluster.command = command
     with cluster.step("an upgrade is killed before the switch"):

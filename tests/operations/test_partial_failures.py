@@ -4,8 +4,8 @@ import time
 from contextlib import ExitStack, contextmanager
 
 import pytest
-from tests.cluster.ray_processes import until
 from tests.operations.machines import ADDRESS, STORAGE, WORKERS
+from tests.support.waiting import wait_until
 
 FILE_SYSTEM = "ext4"
 LONGER_THAN_RAY_WAITS = 80
@@ -52,7 +52,9 @@ def enduring(cluster, name, fault, seconds):
 
 
 def assert_clients_leave(cluster, *names):
-    until(lambda: [one for one in STORAGE if not cluster.is_ready(one)] == [*names], "the probes", 30)
+    wait_until(
+        lambda: [one for one in STORAGE if not cluster.is_ready(one)] == [*names], 30, what="the probes"
+    )
     rows = cluster.write_with_curl()
     assert {*rows.values()} == {1}, rows
 
@@ -92,9 +94,9 @@ def test_read_only_disk(cluster):
     worker = cluster.busiest_worker()
     with enduring(cluster, "a worker's disk is read-only", worker.read_only_disk(), 20):
         cluster.sign_up()
-        until(
+        wait_until(
             lambda: str(worker.data) in str([one["problems"] for one in cluster.status()["actors"]]),
-            "a problem that names the disk",
+            what="a problem that names the disk",
         )
 
 

@@ -6,13 +6,14 @@ import sys
 import time
 
 import pytest
-from tests.cluster.ray_processes import printed_lines, until
+from tests.cluster.ray_processes import printed_lines
 from tests.doc_examples import ROOT
 from tests.operations import proxy
 from tests.operations.conftest import new_machines
 from tests.operations.deployment import DEADLINE_SECONDS, Deployment, say
 from tests.operations.programs import DEDICATED
 from tests.operations.regions import LANS, NODES
+from tests.support.waiting import wait_until
 
 READ = "SELECT count(*) AS n FROM t"
 HOME, AWAY, SLEEPER = "enam", ("weur", "apac"), "sleeper"
@@ -59,7 +60,9 @@ def test_a_region_reads_its_own_replica_also_while_it_is_cut_off(tmp_path):
             return query("enam", "INSERT INTO t VALUES (1)", "first-primary")[2]
 
         query("enam", "CREATE TABLE t (n)")
-        until(lambda: query("apac", "SELECT 1", "first-unconstrained")[1] == "apac", "a replica in apac")
+        wait_until(
+            lambda: query("apac", "SELECT 1", "first-unconstrained")[1] == "apac", what="a replica in apac"
+        )
         environment = cluster.environment("head")
         _, printed = cluster.head.run(sys.executable, "-P", "-c", TASK, environment=environment)
         counts, regions = zip(*json.loads(printed_lines(printed)[-1]), strict=True)
@@ -75,7 +78,9 @@ def test_a_region_reads_its_own_replica_also_while_it_is_cut_off(tmp_path):
             assert query("apac", READ, second) is None, "a replica must not answer with older rows"
             assert query("apac", READ, first) == ([{"n": 2}], "apac", first)
 
-        until(lambda: query("apac", READ, second) == ([{"n": 3}], "apac", second), "the replica", 180)
+        wait_until(
+            lambda: query("apac", READ, second) == ([{"n": 3}], "apac", second), 180, what="the replica"
+        )
 
 
 def regions_of_nodes(status):
@@ -142,7 +147,7 @@ def wait_until_hibernating(cluster):
         time.sleep(3)
         return json.loads(cluster.raylite("status", SLEEPER, "--json", check=False)[1])["asleep"]
 
-    until(is_asleep, "hibernation", DEADLINE_SECONDS)
+    wait_until(is_asleep, DEADLINE_SECONDS, what="hibernation")
 
 
 @pytest.mark.timeout(1200)

@@ -4,11 +4,11 @@ import json
 import sys
 
 import pytest
-from tests.cluster.ray_processes import until
 from tests.operations import proxy
 from tests.operations.conftest import new_machines
 from tests.operations.machines import ADDRESS
 from tests.operations.regions import LANS
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.ci
 
@@ -50,7 +50,7 @@ def test_request_runs_once_in_the_region_that_the_application_names(tmp_path):
                 "app", [sys.executable, "-c", APPLICATION, region, one.folder / "application/nginx.pid"]
             )
             proxy.start_application_proxy(one, {region: ADDRESS[name] for region, name in LANS.items()})
-            until(lambda one=one: proxy.curl(one, URL, "-k"), "the application")
+            wait_until(lambda one=one: proxy.curl(one, URL, "-k"), what="the application")
 
         def ask(path, *options):
             return json.loads(proxy.curl(one, URL + path, "-k", *options) or "null")

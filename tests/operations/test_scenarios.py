@@ -7,9 +7,9 @@ writes. Unless the step says `may_fail`, no query may fail either.
 import signal
 import time
 
-from tests.cluster.ray_processes import until
 from tests.operations.deployment import DEADLINE_SECONDS
 from tests.operations.machines import STORAGE, WORKERS
+from tests.support.waiting import wait_until
 
 
 def bring_back(cluster, step, *machines):
@@ -20,7 +20,7 @@ def bring_back(cluster, step, *machines):
 
 def test_registry_and_standby_are_lost_together(cluster):
     cluster.wait_until_healed()
-    until(lambda: cluster.machines_running("standby"), "the standby", DEADLINE_SECONDS)
+    wait_until(lambda: cluster.machines_running("standby"), DEADLINE_SECONDS, what="the standby")
     workers = cluster.machines_running("registry", "standby")
     assert len({*workers} - {cluster.head}) == 2
     with cluster.step("the workers of the registry and the standby are killed", may_fail=True):
@@ -76,7 +76,7 @@ def test_silent_worker_is_removed(cluster):
     with cluster.step("a worker loses power and stays off"):
         worker.cut_power()
         cluster.sign_up()
-        until(lambda: not is_listed(), "Ray's verdict", DEADLINE_SECONDS)
+        wait_until(lambda: not is_listed(), DEADLINE_SECONDS, what="Ray's verdict")
     bring_back(cluster, "the removed worker returns", worker)
 
 

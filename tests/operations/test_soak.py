@@ -14,7 +14,6 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
 import pytest
-from tests.cluster.ray_processes import until
 from tests.marker_search import files_with
 from tests.operations import history, proxy
 from tests.operations.conftest import new_machines
@@ -22,6 +21,7 @@ from tests.operations.deployment import DEADLINE_SECONDS, Deployment, say
 from tests.operations.machines import ADDRESS, STORAGE
 from tests.operations.regions import LANS, NODES
 from tests.operations.soak import resources, tenants
+from tests.support.waiting import wait_until
 
 MINUTE = 60 * float(os.environ.get("RAYLITE_SOAK_MINUTES", "45")) / 45
 """A minute of the schedule, in seconds."""
@@ -143,10 +143,10 @@ class Soak:
         self.cluster.boot(*STORAGE[1:])
         count = "import ray; ray.init('auto'); print(sum(one['Alive'] for one in ray.nodes()), 'nodes')"
         command, environment = (sys.executable, "-P", "-c", count), self.cluster.environment("head")
-        until(
+        wait_until(
             lambda: "5 nodes" in self.cluster.head.run(*command, environment=environment, check=False)[1],
-            "five nodes",
             DEADLINE_SECONDS,
+            what="five nodes",
         )
         say("restoring the backup")
         self.raylite("head", "restore", BACKUP, "--cold", "s3://bucket/restored")
@@ -200,10 +200,10 @@ def test_soak(tmp_path_factory):
         assert not history.violations(events, stored)[:10]
         kept = stored.keys() - {one.database for one in events if one.step == "erase"}
         assert soak.stored() == {one: stored[one] for one in kept}
-        until(
+        wait_until(
             lambda: json.loads(cluster.raylite("list", "--deleted", "--json")[1]) == [],
-            "the erasures",
             DEADLINE_SECONDS,
+            what="the erasures",
         )
         assert not soak.files_with(tenants.DOOMED)
         cluster.wait_until_healed()

@@ -6,10 +6,10 @@ import threading
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 
-from tests.cluster.ray_processes import until
 from tests.operations import proxy
 from tests.operations.deployment import DEADLINE_SECONDS, say
 from tests.operations.machines import WORKERS
+from tests.support.waiting import wait_until
 
 PORTS = {"sync": 8001, "gevent": 8002}
 
@@ -26,10 +26,10 @@ def test_no_query_fails_in_a_reload_of_nginx_or_the_loss_of_a_gateway(cluster):
 
     def wait_for_visits():
         before = {kind: len(found) for kind, found in responses.items()}
-        until(
+        wait_until(
             lambda: all(responses[kind][at:].count("1 websocket") > 30 for kind, at in before.items()),
-            "queries on WebSockets",
             DEADLINE_SECONDS,
+            what="queries on WebSockets",
         )
 
     def worker_with_most_connections():
@@ -39,7 +39,7 @@ def test_no_query_fails_in_a_reload_of_nginx_or_the_loss_of_a_gateway(cluster):
 
     for kind, port in PORTS.items():
         cluster.start_gunicorn(kind, port)
-    until(lambda: all(map(visit, PORTS)), "gunicorn", DEADLINE_SECONDS)
+    wait_until(lambda: all(map(visit, PORTS)), DEADLINE_SECONDS, what="gunicorn")
     cluster.wait_until_healed()
     alive = {*WORKERS}
     with ThreadPoolExecutor(6) as pool:

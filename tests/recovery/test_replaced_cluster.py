@@ -1,8 +1,8 @@
 """Two systems and one cold store: the old one runs in this process, and `raylite recover` starts the new one."""
 
 import pytest
-from tests.cluster.ray_processes import until
 from tests.recovery.test_bucket_backup import raylite as command
+from tests.support.waiting import wait_until
 
 import raylite
 from raylite.actors.cluster.final_upload import upload_awake_databases
@@ -31,7 +31,7 @@ def test_old_system_refuses_writes_after_the_takeover(tmp_path):
                 command("recover", "--cold", str(tmp_path / "old/cold"), "--no-report", *new)["databases"]
                 == []
             )
-            until(is_refused, "the refusal", 15)
+            wait_until(is_refused, 15, what="the refusal")
             with pytest.raises(raylite.NotAllowed, match="has been replaced"):
                 shop.execute("INSERT INTO t VALUES (2)")
             shop.export(tmp_path / "salvage.sqlite")

@@ -43,12 +43,6 @@ def run_on(loop: str, body: Body) -> None:
     assert reports == []
 
 
-async def until(condition: Callable[[], bool]) -> None:
-    """Looks once a millisecond; the time limit of `run_on` ends it."""
-    while not condition():
-        await after(0.001)
-
-
 async def after(seconds: float) -> None:
     passed = asyncio.Event()
     asyncio.get_running_loop().call_later(seconds, passed.set)

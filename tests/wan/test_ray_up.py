@@ -6,14 +6,14 @@ import os
 import shutil
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
 
 import pytest
 import yaml
+from tests.support.waiting import wait_until
 from tests.wan.network import Network
 
 ROOT: Final = Path(__file__).parents[2]
@@ -129,13 +129,6 @@ def machines() -> Iterator[Machines]:
         shutil.rmtree(folder)
 
 
-def until(condition: Callable[[], bool], seconds: float) -> None:
-    began = time.monotonic()
-    while not condition():
-        assert time.monotonic() - began < seconds
-        time.sleep(2)
-
-
 PROGRAM = """
 import raylite
 raylite.init()
@@ -148,7 +141,7 @@ print("replicas in", *sorted(shop.info().replicas), "answer", shop.with_session(
 @pytest.mark.timeout(1200)  # both machines install Ray
 def test_ray_up_a_program_and_ray_down(machines: Machines) -> None:
     machines.ray("up", "--yes", "--no-config-cache")
-    until(lambda: machines.ray("exec", "ray list nodes").count("ALIVE") == 2, 300)
+    wait_until(lambda: machines.ray("exec", "ray list nodes").count("ALIVE") == 2, 300)
     machines.ray("exec", f"RAY_ADDRESS=127.0.0.1:6379 raylite up --cold {machines.shared_folder}")
     said = machines.ray("exec", f"RAY_ADDRESS=127.0.0.1:6379 python -c '{PROGRAM}'")
     assert "replicas in apac weur answer 7" in said

@@ -5,9 +5,9 @@ from itertools import count
 import libsql
 import pytest
 import turso_serverless
-from tests.cluster.ray_processes import until
 from tests.compat.clients.conftest import HERE, MODULES, node
 from tests.doc_examples import examples
+from tests.support.waiting import wait_until
 
 import raylite
 
@@ -32,7 +32,7 @@ def test_the_guides_session_reads_its_writes_from_a_replica(gateways, database, 
     database.exec("CREATE TABLE t (n)")
     away = raylite.connect(f"{gateways.url('apac')}/db/{database.name}", token=gateways.token)
     query = away.with_session().prepare("SELECT 1")
-    until(lambda: query.all().meta.served_by_region == "apac", "a replica in apac")
+    wait_until(lambda: query.all().meta.served_by_region == "apac", what="a replica in apac")
 
     def queries_in_apac():
         actors = raylite.connect(database.name).info().actors
@@ -41,7 +41,7 @@ def test_the_guides_session_reads_its_writes_from_a_replica(gateways, database, 
     before = queries_in_apac()
     urls = {"HOME_URL": f"{database.url}/", "AWAY_URL": f"{away.url}/"}
     bookmark = node("session.mjs", RECIPE=f"{tmp_path}/recipe.mjs", TOKEN=gateways.token, READS="50", **urls)
-    until(lambda: queries_in_apac() >= before + 50, "the replica's count of queries", 20)
+    wait_until(lambda: queries_in_apac() >= before + 50, 20, what="the replica's count of queries")
     newest = database.with_session("first-primary")
     newest.execute("SELECT 1")
     assert bookmark.strip() == newest.bookmark

@@ -9,10 +9,9 @@ import shutil
 import signal
 import subprocess
 import sys
-import time
 import urllib.parse
 import urllib.request
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
@@ -22,6 +21,7 @@ import yaml
 from tests.cluster.computer import new_computer
 from tests.cluster.writers import send
 from tests.small_mount import SmallMount, small_mount
+from tests.support.waiting import wait_until
 
 import raylite
 from raylite.cli.lifecycle.backup import back_up
@@ -82,25 +82,16 @@ def watched(tmp_path: Path) -> Iterator[tuple[Prometheus, SmallMount]]:
         prometheus = Prometheus(command("prometheus", data), tmp_path / "prometheus")
         stack.callback(prometheus.process.wait, 30)
         stack.callback(prometheus.process.terminate)
-        until(lambda: prometheus.get("query", query="ray_raylite_problems")["result"], 90)
+        wait_until(
+            lambda: prometheus.get("query", query="ray_raylite_problems")["result"], 90, ignoring=[OSError]
+        )
         command("down", data)
-        until(lambda: ("RayliteSilent", "") in prometheus.firing(), 60)
-        until(lambda: prometheus.get("targets")["activeTargets"] == [], 60)
+        wait_until(lambda: ("RayliteSilent", "") in prometheus.firing(), 60, ignoring=[OSError])
+        wait_until(lambda: prometheus.get("targets")["activeTargets"] == [], 60, ignoring=[OSError])
         command("up", data, "--no-dashboard", RAY_AUTH_TOKEN=b"another token".hex())
         raylite.init(data_dir=data)
         stack.callback(raylite.shutdown)
         yield prometheus, disk
-
-
-def until(condition: Callable[[], object], seconds: float) -> None:
-    """Waits for what an answer may show soon."""
-    began = time.monotonic()
-    while True:
-        with suppress(OSError):
-            if condition():
-                return
-        assert time.monotonic() - began < seconds
-        time.sleep(0.5)  # Prometheus looks once a second
 
 
 @pytest.mark.timeout(400)  # its own waits may add up to more than the default
@@ -127,14 +118,14 @@ def test_the_dashboard_has_answers_and_a_full_disk_an_alert(
         return [one for one in asked if not prometheus.get("query", query=one)["result"]]
 
     quiet = {one for one in asked if one.endswith("> 0")}
-    until(lambda: set(unanswered()) <= quiet, 90)
+    wait_until(lambda: set(unanswered()) <= quiet, 90, ignoring=[OSError])
     assert ("RayliteProblem", "follower:0") not in prometheus.firing()
     disk.fill()
     background.run(send("follower:0", signal.SIGKILL))  # the next one finds what room there is
-    until(lambda: ("RayliteProblem", "follower:0") in prometheus.firing(), 60)
+    wait_until(lambda: ("RayliteProblem", "follower:0") in prometheus.firing(), 60, ignoring=[OSError])
     assert unanswered() == []
     disk.free()
-    until(lambda: ("RayliteProblem", "follower:0") not in prometheus.firing(), 60)
+    wait_until(lambda: ("RayliteProblem", "follower:0") not in prometheus.firing(), 60, ignoring=[OSError])
 
 
 def test_prometheus_finds_the_nodes_of_a_cluster_that_the_user_started(tmp_path):
@@ -145,4 +136,8 @@ def test_prometheus_finds_the_nodes_of_a_cluster_that_the_user_started(tmp_path)
         prometheus = Prometheus(settings, tmp_path)
         with prometheus.process, ExitStack() as stack:
             stack.callback(prometheus.process.terminate)
-            until(lambda: prometheus.get("query", query="ray_raylite_problems")["result"], 90)
+            wait_until(
+                lambda: prometheus.get("query", query="ray_raylite_problems")["result"],
+                90,
+                ignoring=[OSError],
+            )

@@ -9,7 +9,7 @@ import psutil
 import pytest
 from playwright.sync_api import expect
 from tests.cluster.computer import new_computer
-from tests.cluster.ray_processes import until
+from tests.support.waiting import wait_until
 
 from raylite.protocol import limits
 
@@ -67,7 +67,7 @@ def test_dashboard_shows_a_failover_and_a_hosted_database(page, screenshot, requ
         open_actor("primary:shop")
         for text in "failover: this process replaces one that failed (crash)", "restored: to", "slow query: ":
             expect(page.locator("body")).to_contain_text(text)
-        until(lambda: "busiest: primary:tenant-3" in all_logs(), "the host's summary")
+        wait_until(lambda: "busiest: primary:tenant-3" in all_logs(), what="the host's summary")
         page.get_by_role("button", name="Refresh", exact=True).last.click()
         expect(page.locator("body")).to_contain_text(re.compile(r"last minute: \d+ queries.*bookmark"))
         screenshot("ray-primary")

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
-from tests.cluster.ray_processes import until
 from tests.services.http_server import unassigned_port
+from tests.support.waiting import wait_until
 
 import raylite
 from raylite.cli.main import main
@@ -83,7 +83,7 @@ def test_failed_start_saves_no_token(tmp_path):
 @pytest.mark.slow
 def test_sigterm_during_the_start_is_a_clean_stop(tmp_path):
     with server(tmp_path, unassigned_port()) as process:
-        until((tmp_path / "data/lock").exists, "the data directory")
+        wait_until((tmp_path / "data/lock").exists, what="the data directory")
         process.terminate()
         assert process.wait(60) == 0
     with server(tmp_path, unassigned_port()) as process:

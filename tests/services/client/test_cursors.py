@@ -5,8 +5,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import shutil
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import closing
 from functools import partial
 from types import SimpleNamespace
@@ -18,6 +17,7 @@ from sqlalchemy import Engine, text
 from sqlalchemy.dialects import registry
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from tests.services.python_system import PythonSystem, python_system
+from tests.support.waiting import wait_until
 
 from raylite import dbapi
 from raylite.actors.primary.primary import Primary
@@ -55,7 +55,7 @@ def table(database: Database, served: PythonSystem, monkeypatch: pytest.MonkeyPa
     )
     yield
     for actor in (PRIMARY, REPLICA):
-        eventually(partial(is_released, served, actor))
+        wait_until(partial(is_released, served, actor), 30)
 
 
 @pytest.fixture
@@ -78,13 +78,6 @@ def is_released(served: PythonSystem, actor: str = PRIMARY) -> bool:
     held = cursors(served, actor)
     # A closed cursor still counts against the limits for a moment after its files are gone.
     return not (held._cursors_by_id or held.running_queries or [*held.batch_file_folder.glob("cursor-*")])
-
-
-def eventually(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + 30
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.002)
 
 
 def sent(served: PythonSystem, kind: type) -> int:
@@ -174,7 +167,7 @@ def test_rows_arrive_while_the_statement_runs_and_close_stops_it(
         assert [query.statements[0].sql for query, _ in service(served).queries_in_progress()].count(
             STALLING
         ) >= 1
-    eventually(partial(is_released, served))
+    wait_until(partial(is_released, served), 30)
 
 
 def test_slow_batch_times_out(connection: dbapi.Connection) -> None:
@@ -187,7 +180,7 @@ def test_slow_batch_times_out(connection: dbapi.Connection) -> None:
 @pytest.mark.slow
 def test_unread_cursor_holds_no_snapshot_and_no_connection(served: PythonSystem, database: Database) -> None:
     streams = [database.prepare(ALL).stream() for _ in range(2 * limits.MAX_CONCURRENT_SLOW_READS)]
-    eventually(lambda: not service(served)._dispatcher.read_pool.may_block_wal_restart)
+    wait_until(lambda: not service(served)._dispatcher.read_pool.may_block_wal_restart, 30)
     database.exec("DELETE FROM t")
 
     async def checkpoint() -> int:
@@ -214,17 +207,17 @@ def test_late_error_is_raised_by_every_later_fetch(database: Database, constrain
 def test_open_cursor_prevents_hibernation_and_moves(served: PythonSystem, database: Database) -> None:
     primary: Primary = service(served)
     with database.prepare(ALL).stream() as stream:
-        eventually(lambda: not cursors(served).running_queries and sent(served, FetchCursorBatchRequest))
+        wait_until(lambda: not cursors(served).running_queries and sent(served, FetchCursorBatchRequest), 30)
         assert primary.idle_timer.idle_seconds == 0
         assert not served.run(partial(primary.drain_queries, 5.0))
         assert [*stream.rows()] == EXPECTED
-    eventually(lambda: primary.idle_timer.idle_seconds > 0)
+    wait_until(lambda: primary.idle_timer.idle_seconds > 0, 30)
 
 
 def test_forgotten_cursor_is_closed(served: PythonSystem, connection: dbapi.Connection) -> None:
     connection.execute(ALL).fetchone()
     gc.collect(0)
-    eventually(partial(is_released, served))
+    wait_until(partial(is_released, served), 30)
     kept = connection.execute(ALL)
     connection.execute("SELECT 1").close()
     kept.execute("SELECT 1")
@@ -236,7 +229,7 @@ def test_cursor_of_a_dead_client_expires(
     monkeypatch.setattr(limits, "CURSOR_LEASE_SECONDS", 0.01)
     statement = database.prepare(STALLING)._inner._batched()
     cursor = served.run(partial(statement._ask, None)).answer.cursor
-    eventually(partial(is_released, served))
+    wait_until(partial(is_released, served), 30)
 
     async def fetch() -> object:
         return await served.drivers[-1].send_transfer_request(PRIMARY, FetchCursorBatchRequest(cursor, 0), 30)
@@ -251,9 +244,9 @@ def test_client_renews_a_cursor_until_the_program_stops_reading(
     monkeypatch.setattr("raylite.router.query.cursor._RENEWALS_PER_CURSOR_LEASE_PERIOD", 10_000)
     renewals = sent(served, CursorKeepaliveRequest)
     stream = database.prepare(ALL).stream()
-    eventually(lambda: sent(served, CursorKeepaliveRequest) > renewals + 1)
+    wait_until(lambda: sent(served, CursorKeepaliveRequest) > renewals + 1, 30)
     monkeypatch.setattr(limits, "CURSOR_IDLE_SECONDS", 0.0)
-    eventually(partial(is_released, served))
+    wait_until(partial(is_released, served), 30)
     with pytest.raises(CursorLost, match="read no row"):
         list(stream)
 
@@ -287,7 +280,7 @@ def test_disk_space_of_cursors_is_limited(
         patch.setattr(limits, "CURSOR_BYTES", 2 * limits.CURSOR_BATCH_BYTES)
         with pytest.raises(LimitExceeded, match="unread rows"):
             transaction.prepare(WIDE).stream()
-    eventually(partial(is_released, served))  # until then, the failed cursor's batches count as unread
+    wait_until(partial(is_released, served), 30)  # until then, the failed cursor's batches count as unread
     free = limits.CURSOR_FREE_BYTES + 2 * limits.CURSOR_BATCH_BYTES
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=free))
     with database.transaction() as transaction, pytest.raises(StorageFull):
@@ -339,7 +332,7 @@ def test_closing_a_connection_closes_its_cursors(served: PythonSystem, database:
     connection = dbapi.connect(database, consistency="always-primary")
     cursor = connection.execute(STALLING)
     connection.close()
-    eventually(partial(is_released, served))
+    wait_until(partial(is_released, served), 30)
     with pytest.raises(dbapi.ProgrammingError):
         cursor.fetchone()
 

@@ -14,6 +14,7 @@ from urllib.parse import urlsplit
 
 import pytest
 from tests.services.http_server import call, new_token, send
+from tests.support.waiting import wait_until
 
 import raylite
 from raylite.client import lifecycle
@@ -33,13 +34,6 @@ pytestmark = pytest.mark.skipif(not hasattr(socket, "SO_PEERCRED"), reason="only
 
 REST = "/client/v4/accounts/a/d1/database"
 _names = (name for one in count() if owner_of(f"/db/{(name := f'db-{one}')}/", 2) == 1)
-
-
-def until(condition):
-    deadline = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
 
 
 @pytest.fixture(scope="module")
@@ -75,7 +69,7 @@ def two_workers(**options):
         serving = server.serve(first, lambda: None, supervisor.hooks)
         served = asyncio.run_coroutine_threadsafe(serving, background.loop)
         try:
-            until(lambda: server.state == "serving" or served.done())
+            wait_until(lambda: server.state == "serving" or served.done(), 60)
             yield [f"http://127.0.0.1:{one}" for one in ports], drain
         finally:
             drain()
@@ -151,7 +145,7 @@ def test_token_that_one_worker_revokes_ends_a_stream_at_the_other(urls, token, d
     own = new_token("tenant", "write", database.name)
     baton = pipeline(urls[0], own, database, "SELECT 1")[1]["baton"]
     assert call(f"{urls[0]}/client/v4/accounts/a/d1/tokens/tenant", token, method="DELETE")[0] == 200
-    until(lambda: pipeline(urls[0], own, database, "SELECT 1", close=True)[0] == 401)
+    wait_until(lambda: pipeline(urls[0], own, database, "SELECT 1", close=True)[0] == 401, 60)
     assert [pipeline(one, own, database, "SELECT 1", baton)[0] for one in urls] == [401, 401]
 
 
@@ -259,12 +253,12 @@ def test_silent_worker_is_reported_until_it_is_replaced(monkeypatch):
     async def case(bound):
         supervisor = Supervisor(OPTIONS, None, run)
         async with supervisor.hooks.joined(None, bound):
-            await asyncio.to_thread(until, lambda: supervisor.problems)
+            await asyncio.to_thread(wait_until, lambda: supervisor.problems, 60)
             assert supervisor.problems[0].startswith("worker 2 of 2 failed")
             assert await request(supervisor.hooks.application, "/ready") == 503
             supervision.SILENCE_SECONDS = 60
             starts.release()
-            await asyncio.to_thread(until, lambda: not supervisor.problems)
+            await asyncio.to_thread(wait_until, lambda: not supervisor.problems, 60)
             supervisor.advance(Phase.DRAINING)
 
     with socket.create_server(("127.0.0.1", 0)) as bound:

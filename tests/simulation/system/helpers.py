@@ -60,10 +60,11 @@ async def uploaded(database: AsyncDatabase, numbers: Iterable[int]) -> None:
         await database.span()
 
 
-async def until(condition: Any, seconds: float = 60.0) -> None:
+async def until(condition: Any, seconds: float = 60.0, *, pause: float = 0.001) -> None:
+    """Wait in simulated time. The pause is constant, so that a scenario can act in a state that lasts only a moment."""
     async with asyncio.timeout(seconds):
         while not condition():
-            await asyncio.sleep(0.001)
+            await asyncio.sleep(pause)
 
 
 def core_of(system: System, name: str = "shop") -> Any:

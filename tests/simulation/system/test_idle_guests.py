@@ -8,7 +8,7 @@ from itertools import count
 from typing import Any
 
 import pytest
-from tests.simulation.system.helpers import played
+from tests.simulation.system.helpers import played, until
 from tests.simulation.system.system import System
 
 from raylite.actors.core.on_demand import IDLE_LEADER_CHUNK_CACHE_BYTES
@@ -138,12 +138,6 @@ class World:
         self.groups.clear()
 
 
-async def until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(60):
-        while not condition():
-            await asyncio.sleep(0.2)
-
-
 def hosted(use: Callable[[World], Awaitable[None]], *, cold: bool = False) -> None:
     async def scenario(system: System) -> None:
         world = World(system)
@@ -217,7 +211,7 @@ def test_returning_follower_resumes_only_the_databases_that_it_lacks(monkeypatch
         assert not (await world.call(HOST, "report", 0.0)).troubles
         assert (await world.call(HOST, "call_guest", "primary:other", "status")).answering == 4
         world.system.power_on("node-4")
-        await until(lambda: world.seen)
+        await until(lambda: world.seen, pause=0.2)
         await asyncio.sleep(3)
         assert world.log(4, "shop").commit_position == world.primary("shop").position
         assert {one.database_id for _, one in world.seen} == {world.configs["shop"].database_id}
@@ -249,7 +243,8 @@ def test_follower_that_lost_its_disk_rejoins_an_idle_primary() -> None:
             lambda: (
                 core.members != world.configs["shop"].members
                 and not core.leader.is_rejoining_or_replacing_follower
-            )
+            ),
+            pause=0.2,
         )
         assert world.log(4, "shop").incarnation == core.members.current[4].incarnation
 
@@ -268,7 +263,7 @@ def test_idle_primary_replaces_a_follower_that_is_gone() -> None:
         await world.rest(3.0)
         world.system.power_off("node-4")
         core = world.primary("shop").replicator.state_machine
-        await until(lambda: core.members.current[4].follower == "follower:5")
+        await until(lambda: core.members.current[4].follower == "follower:5", pause=0.2)
 
     hosted(use)
 
@@ -302,7 +297,7 @@ def test_settled_guest_that_is_not_closed_asks_for_a_restart() -> None:
         await world.rest(1.0)
         database_id = world.configs["shop"].database_id
         assert await world.call(HOST, "call_guest", "primary:shop", "quiesce", database_id, 0.5, False)
-        await until(lambda: world.primary("shop") is None)
+        await until(lambda: world.primary("shop") is None, pause=0.2)
         assert "did not finish" in world.system.crashes.pop()
 
     hosted(use)
@@ -434,7 +429,7 @@ def test_superseded_idle_primary_stops_without_a_query_and_drops_its_replica() -
         await world.open("shop", OTHER)
         hosts.append(OTHER)
         written = await world.rows("shop", "INSERT INTO t VALUES (1)", OTHER)
-        await until(lambda: str(replica.position) == written.bookmark)
+        await until(lambda: str(replica.position) == written.bookmark, pause=0.2)
         assert world.primary("shop") is None
 
     hosted(use)

@@ -6,7 +6,7 @@ from collections import Counter
 import pytest
 from tests.simulation.system import room, world
 from tests.simulation.system.checker import CheckFailed, checker
-from tests.simulation.system.helpers import give_up, insert, played, rows
+from tests.simulation.system.helpers import give_up, insert, played, rows, until
 from tests.simulation.system.regions import lose_region
 from tests.simulation.system.system import REGISTRY_ID
 from tests.simulation.system.test_regions import TWO_TWO_ONE
@@ -94,12 +94,7 @@ class Fleet:
     async def restart_hosts(self):
         for host in sorted({self.host_of(name).name for name in self.handles}):
             self.system.kill(host)
-        await self.wait_for(lambda: self.count_in("enam") == len(self.handles), 60)
-
-    async def wait_for(self, condition, seconds):
-        async with asyncio.timeout(seconds):
-            while not condition():
-                await asyncio.sleep(0.25)
+        await until(lambda: self.count_in("enam") == len(self.handles), 60, pause=0.25)
 
     def archived_sequence(self, name):
         folder = names.log_folder(self.handles[name]._executor.database_id)
@@ -127,8 +122,8 @@ def lose_home(opens, path, count, in_use):
         path.write_text(str(fleet.world.longest_pause))  # the simulation runs in a child process
         assert fleet.count_in("weur") == count
         assert await fleet.rows("fleet-0") == [0]
-        await fleet.wait_for(lambda: fleet.count_in("enam"), world.CONVERGENCE_SECONDS)
-        await fleet.wait_for(lambda: fleet.count_in("enam") == count, 15)
+        await until(lambda: fleet.count_in("enam"), world.CONVERGENCE_SECONDS, pause=0.25)
+        await until(lambda: fleet.count_in("enam") == count, 15, pause=0.25)
         await asyncio.sleep(2 * unopened.UPLOAD_CHECK_SECONDS)
         await fleet.call("overview")
         assert [*opens] == ["fleet-0"]
@@ -225,7 +220,7 @@ def test_unopened_tenants_hibernate_without_opening(opens):
     async def case(fleet):
         await fleet.restart_hosts()
         opens.clear()
-        await fleet.wait_for(lambda: not fleet.count_in("enam"), 120)
+        await until(lambda: not fleet.count_in("enam"), 120, pause=0.25)
         assert not opens
         assert await fleet.rows("fleet-0") == [0]
 
@@ -325,12 +320,13 @@ def test_lost_follower_of_an_unopened_tenant_is_refilled():
         member = entry.members.current[-1]
         give_up(fleet.system, member.follower, entry.database_id)
         logs = fleet.system.actors[member.follower].service._log_store._logs
-        await fleet.wait_for(
+        await until(
             lambda: (
                 logs[entry.database_id].commit_position.sequence > 2
                 and not logs[entry.database_id].is_discarded_as_corrupt
             ),
             300,
+            pause=0.25,
         )
 
     run(case, 2)

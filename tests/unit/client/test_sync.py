@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from tests.support.waiting import wait_until
 from tests.unit.router_world import HANG, NEAR, PRIMARY, READ, WRITE, Once, World, failed, mark
 
 from raylite.client import sync
@@ -46,7 +47,7 @@ def background(monkeypatch: pytest.MonkeyPatch) -> Iterator[BackgroundLoop]:
         monkeypatch.setattr(module, "background", own)
     yield own
     if own.loop_if_started is not None:
-        wait_until(lambda: not own.run(_others(), SOON))
+        wait_until(lambda: not own.run(_others(), SOON), SOON)
         own.stop()
 
 
@@ -65,13 +66,6 @@ def database(world: World) -> Database:
         return Database(world.database())
 
     return sync.background.run(make(), SOON)
-
-
-def wait_until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + SOON
-    while not condition():
-        assert time.monotonic() < deadline, "it never happened"
-        time.sleep(0.001)
 
 
 def test_the_whole_interface_works_without_a_loop(world: World) -> None:
@@ -142,13 +136,13 @@ def test_an_interrupted_query_whose_turn_has_not_come_never_runs(world: World) -
     world.on(PRIMARY, Once(interrupted, world.answer(_query())))
     with ThreadPoolExecutor(1) as threads:
         first = threads.submit(session.prepare(WRITE).run)
-        wait_until(lambda: world.under_way)
+        wait_until(lambda: world.under_way, SOON)
         killer = threading.Thread(target=_interrupt_when, args=(_two_wait,))
         killer.start()
         with pytest.raises(KeyboardInterrupt):
             session.prepare("INSERT INTO t VALUES (2)").run()
         killer.join()
-        wait_until(lambda: not _two_wait())
+        wait_until(lambda: not _two_wait(), SOON)
         interrupted.set()
         first.result(SOON)
     session.prepare(READ).all()
@@ -187,7 +181,7 @@ def _two_wait() -> bool:
 
 
 def _interrupt_when(condition: Callable[[], object]) -> None:
-    wait_until(condition)
+    wait_until(condition, SOON)
     os.kill(os.getpid(), signal.SIGINT)
 
 
@@ -227,7 +221,7 @@ def test_stopping_ends_waits_and_the_next_use_starts_anew(background: Background
     loop = background.loop
     with ThreadPoolExecutor(1) as threads:
         waiting = threads.submit(background.run, asyncio.sleep(SOON), SOON)
-        wait_until(lambda: background.run(_others(), SOON))
+        wait_until(lambda: background.run(_others(), SOON), SOON)
         background.stop()
         with pytest.raises(OutcomeUnknown, match="shut down while the request was in flight"):
             waiting.result(SOON)
@@ -296,7 +290,7 @@ def test_shutdown_reports_an_unknown_outcome_only_for_a_write(
     world.on(PRIMARY, *[RESEND_AS_WRITE_RESPONSE] * needs_writer, HANG)
     with ThreadPoolExecutor(1) as threads:
         waiting = threads.submit(lambda: db.batch([db.prepare(sql)]) if in_batch else db.prepare(sql).all())
-        wait_until(lambda: len(world.asked) > needs_writer)
+        wait_until(lambda: len(world.asked) > needs_writer, SOON)
         sync.background.stop()
         assert type(waiting.exception(SOON)) is expected
 

@@ -10,6 +10,7 @@ from pathlib import Path
 import msgspec
 import pytest
 from tests.services.local_system import LocalSystem
+from tests.support.waiting import until
 
 from raylite.actors.cold import marker
 from raylite.actors.cold.archive import Archive
@@ -90,12 +91,6 @@ def run(
 def archiving_of(primary: Primary) -> ArchiveManager:
     assert primary.archive_manager is not None
     return primary.archive_manager
-
-
-async def until(condition: Callable[[], Awaitable[bool]]) -> None:
-    async with asyncio.timeout(20):
-        while not await condition():
-            await asyncio.sleep(0.02)
 
 
 async def says(primary: Primary, text: str) -> None:

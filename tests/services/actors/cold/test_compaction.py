@@ -8,7 +8,8 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 import pytest
-from tests.services.actors.cold.test_archiving import ColdSystem, archiving_of, until
+from tests.services.actors.cold.test_archiving import ColdSystem, archiving_of
+from tests.support.waiting import until
 
 from raylite.actors.cold import catch_up, marker
 from raylite.actors.follower.follower import Follower

@@ -9,7 +9,8 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from tests.services.actors.cold.test_archiving import ColdSystem, archiving_of, until
+from tests.services.actors.cold.test_archiving import ColdSystem, archiving_of
+from tests.support.waiting import until
 
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.folder_store import open_store

@@ -1,10 +1,10 @@
 """A start refuses a new location of cold storage that lacks data, and accepts a complete copy."""
 
 import shutil
-import time
 
 import pytest
 from tests.services.local_cli import cli
+from tests.support.waiting import wait_until
 
 import raylite
 from raylite.actors.cold import connections
@@ -30,13 +30,6 @@ def data(tmp_path):
     return DataDirectory(tmp_path / "data")
 
 
-def wait_for(condition):
-    deadline = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
-
-
 def write(data, *numbers, name="shop", **options):
     """Write rows, and wait until the database hibernates and the followers have discarded them. Return its id."""
     with raylite.connect(name, create=True, **options) as db:
@@ -45,8 +38,8 @@ def write(data, *numbers, name="shop", **options):
             db.execute(f"INSERT INTO t VALUES ({number})")
             newest = db.span().newest
         database_id = db.info().database_id
-    wait_for(lambda: any(str(start) == newest for _, start in cold_move.read_log_starts(data)))
-    wait_for(lambda: background.run(process.peers.call("registry", "hibernate_if_idle", database_id)))
+    wait_until(lambda: any(str(start) == newest for _, start in cold_move.read_log_starts(data)), 60)
+    wait_until(lambda: background.run(process.peers.call("registry", "hibernate_if_idle", database_id)), 60)
     return database_id
 
 
@@ -95,7 +88,7 @@ def test_fork_needs_the_objects_of_its_deleted_parent(data, monkeypatch):
         raylite.connect("shop").fork("tenant")
         write(data, 2, name="tenant")
         raylite.delete_database("shop")
-        wait_for(lambda: (parent, None) in cold_move.read_log_starts(data))
+        wait_until(lambda: (parent, None) in cold_move.read_log_starts(data), 60)
     monkeypatch.setenv("RAYLITE_COLD_KEY", "0a" * 32)
     for copy in ("orphan", "purged"):
         cli("cold", "copy", "data/cold", copy)

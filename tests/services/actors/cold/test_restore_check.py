@@ -6,9 +6,10 @@ import asyncio
 from pathlib import Path
 
 import pytest
-from tests.services.actors.cold.test_archiving import ColdSystem, says, until
+from tests.services.actors.cold.test_archiving import ColdSystem, says
 from tests.services.actors.cold.test_compaction import restarted
 from tests.services.actors.cold.test_forks import run
+from tests.support.waiting import until
 
 from raylite.actors.primary.primary import Primary
 from raylite.actors.primary.restore_check import PeriodicRestoreCheck

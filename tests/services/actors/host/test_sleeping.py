@@ -4,7 +4,7 @@ import gc
 import weakref
 
 import pytest
-from tests.cluster.ray_processes import until
+from tests.support.waiting import wait_until
 
 import raylite
 from raylite.actors.host.sleeping import SleepScheduler
@@ -32,5 +32,5 @@ def test_primary_that_has_run_a_transaction_is_freed(monkeypatch):
         scheduler, guest = guests["primary:shop"]
         primary = weakref.ref(guest.primary_or_replica)
         assert type(primary()) is Primary
-        until(lambda: background.run(try_sleep(), 10), "the primary's sleep")
-        until(lambda: gc.collect() >= 0 and primary() is None, "the primary's release", 20)
+        wait_until(lambda: background.run(try_sleep(), 10), what="the primary's sleep")
+        wait_until(lambda: gc.collect() >= 0 and primary() is None, 20, what="the primary's release")

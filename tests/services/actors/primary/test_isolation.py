@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import os
 import threading
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -15,6 +15,7 @@ import apsw
 import pytest
 from msgspec.structs import replace
 from tests.services.local_system import LocalSystem
+from tests.support.waiting import until
 
 from raylite.actors.features.calls.pool import FunctionProcessPool
 from raylite.actors.hosting import SharedProcessResources
@@ -95,11 +96,6 @@ async def tenants(
         apsw.soft_heap_limit(0)
 
 
-async def until(condition: Callable[[], object]) -> None:
-    while not condition():
-        await asyncio.sleep(0.005)
-
-
 async def cancel(primary: Primary, number: int, *tasks: asyncio.Task[Answer]) -> None:
     assert not any(task.done() for task in tasks)
     await primary.cancel_query(number)
@@ -138,12 +134,12 @@ def test_no_sql_and_no_large_entry_runs_on_the_loop(tmp_path: Path, monkeypatch:
     async def main() -> None:
         async with tenants(tmp_path, monkeypatch) as host:
             replica = host.system.start_replica("weur")
-            await until(lambda: replica.position)
+            await until(lambda: replica.position, 120)
             for _ in range(5):
                 await host.run(host.shop, "INSERT INTO t VALUES (1)", repeated=True, key=os.urandom(16))
                 await host.run(host.shop, "SELECT 1")
             written = await host.run(host.shop, "INSERT INTO t VALUES (randomblob(500000))")
-            await until(lambda: str(replica.position) == written.bookmark)
+            await until(lambda: str(replica.position) == written.bookmark, 120)
             assert (await replica.check()).digest == (await host.shop.check()).digest
         assert threading.get_ident() not in threads
 
@@ -214,7 +210,7 @@ def test_write_that_lacked_memory_beside_another_query_runs_again(
     async def main() -> None:
         async with tenants(tmp_path, monkeypatch) as host:
             long = host.start(host.shop, ENDLESS, number=34_003)
-            await until(lambda: host.resources.memory_budget._meters)
+            await until(lambda: host.resources.memory_budget._meters, 120)
             apsw.hard_heap_limit(apsw.memory_used() + (2 << 20))
             await host.run(host.blog, "INSERT INTO t VALUES (length(randomblob(4000000)))")
             assert retries
@@ -235,7 +231,7 @@ def test_transaction_that_a_neighbour_left_without_memory_can_be_retried(
         async with tenants(tmp_path, monkeypatch) as host:
             number = 34_004 + pressure_bytes  # a cancelled number stays cancelled in this process
             long = host.start(host.shop, ENDLESS, number=number)
-            await until(lambda: host.resources.memory_budget._meters)
+            await until(lambda: host.resources.memory_budget._meters, 120)
             await host.run(host.blog, "INSERT INTO t VALUES (1)", transaction=b"t")
             host.resources.memory_budget._heap_pressure_bytes = pressure_bytes
             apsw.hard_heap_limit(apsw.memory_used() + (2 << 20))
@@ -319,7 +315,8 @@ def test_read_token_sees_the_writes_after_its_file_was_closed(tmp_path, monkeypa
                         host.resources.connection_budget.remove(host.shop._workers)
                         or host.shop._workers.close_connections()
                         or not host.shop._file.is_open
-                    )
+                    ),
+                    120,
                 )
                 assert len(open_files(tmp_path / "primary")) == 1  # the directory's lock
                 found = await host.run(host.shop, "SELECT count(*) FROM t", only_reads=True)
@@ -349,9 +346,9 @@ def test_idle_database_releases_its_caches_above_the_budget_and_its_threads(
             assert apsw.memory_used() > before + 1_000_000
             host.resources.connection_budget.max_heap_bytes = before + 300_000
             await host.run(host.blog, "SELECT 1")
-            await until(lambda: apsw.memory_used() < before + 300_000)
+            await until(lambda: apsw.memory_used() < before + 300_000, 120)
             assert host.shop._file.is_open
-            await until(lambda: not any(one.name == "host" for one in threading.enumerate()))
+            await until(lambda: not any(one.name == "host" for one in threading.enumerate()), 120)
             (await host.shop.time_travel.take_current_snapshot()).snapshot.close()
             await host.run(host.shop, "INSERT INTO t VALUES (1)")
 

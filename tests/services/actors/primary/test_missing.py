@@ -7,8 +7,9 @@ import shutil
 from pathlib import Path
 
 import pytest
-from tests.services.actors.primary.test_system import PRIMARY, run, until
+from tests.services.actors.primary.test_system import PRIMARY, run
 from tests.services.local_system import LocalSystem
+from tests.support.waiting import until
 
 from raylite.actors.follower.journal import Journal
 from raylite.actors.follower.ownership import OWNER_FILE, JournalOwner

@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import threading
-from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
+from collections.abc import AsyncGenerator, Callable, Coroutine
 from pathlib import Path
 
 import pytest
 import uvloop
 from tests.services.driver import Driver
 from tests.services.local_system import LocalSystem
+from tests.support.waiting import until
 
 from raylite.actors.core.replica import PublishToReaders
 from raylite.actors.primary.primary import Primary
@@ -53,12 +54,6 @@ def run(directory: Path, case: Case) -> None:
             await case(system)
 
     uvloop.run(main())
-
-
-async def until(condition: Callable[[], Awaitable[bool]], seconds: float = 10.0) -> None:
-    async with asyncio.timeout(seconds):
-        while not await condition():
-            await asyncio.sleep(0.02)
 
 
 async def copies_agree(*services: Primary | Replica) -> None:

@@ -7,8 +7,9 @@ from collections.abc import Generator
 from pathlib import Path
 
 import pytest
-from tests.services.actors.primary.test_system import PRIMARY, run, until
+from tests.services.actors.primary.test_system import PRIMARY, run
 from tests.services.local_system import LocalSystem
+from tests.support.waiting import until
 
 from raylite.actors.follower.follower import Follower
 from raylite.actors.primary.primary import Primary

@@ -9,10 +9,11 @@ from pathlib import Path
 import msgspec
 import pytest
 import uvloop
-from tests.services.actors.primary.test_system import PRIMARY, until
+from tests.services.actors.primary.test_system import PRIMARY
 from tests.services.actors.primary.test_system import run as run_system
 from tests.services.actors.registry.test_registry import World, run
 from tests.services.local_system import LocalSystem
+from tests.support.waiting import until
 
 from raylite.actors.cold import marker
 from raylite.actors.cold.folder_store import open_store

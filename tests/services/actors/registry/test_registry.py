@@ -10,8 +10,8 @@ from unittest import mock
 import msgspec
 import pytest
 import uvloop
-from tests.services.actors.primary.test_system import until
 from tests.services.local_system import LocalSystem
+from tests.support.waiting import until
 from tests.unit.cluster_world import FakeCluster
 
 from raylite.actors.registry.followers.bootstrap import LogBootstrapper

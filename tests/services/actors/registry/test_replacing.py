@@ -8,10 +8,10 @@ from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 
 import pytest
-from tests.services.actors.primary.test_system import until
 from tests.services.actors.registry.test_rejoining import numbers, write
 from tests.services.local_system import LocalSystem
 from tests.services.small_disk import SmallDisk
+from tests.support.waiting import until
 
 from raylite.actors.core.leader import MembershipChange
 from raylite.actors.primary.primary import Primary

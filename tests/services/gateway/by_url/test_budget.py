@@ -3,7 +3,6 @@
 import asyncio
 import json
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 from functools import partial
@@ -12,6 +11,7 @@ from http.client import IncompleteRead
 import pytest
 from tests.services.gateway.by_url.test_hrana import Connection, execute, transaction, values
 from tests.services.http_server import call, new_token, send, serving_gateway
+from tests.support.waiting import wait_until
 
 import raylite
 from raylite.gateway.hrana import batch
@@ -32,13 +32,6 @@ def series(count, columns="i"):
     return f"WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT {count}) SELECT {columns} FROM n"
 
 
-def wait_until(condition):
-    deadline = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.01)
-
-
 @pytest.fixture
 def start(direct, monkeypatch):
     """Start a gateway with other limits. Return its URL and its budget. At the end, no request may hold anything."""
@@ -57,7 +50,7 @@ def start(direct, monkeypatch):
             call(f"{base}/health", method="GET")
             budget = budgets[-1]
             yield base, budget
-            wait_until(lambda: budget.requests.used == budget.event_streams.used == 0)
+            wait_until(lambda: budget.requests.used == budget.event_streams.used == 0, 60)
         assert (
             budget.memory.used == budget.hrana_streams.used == budget.transfers.used == budget.disk.used == 0
         )
@@ -203,7 +196,7 @@ def test_bodies_count_before_they_are_decoded(start, direct, token, path, monkey
 
         announced = {"content-length": str(2 * MB)}
         with closing(send(url, sender, b"{", headers=announced)):
-            wait_until(lambda: budget.memory.used >= 6 * MB)
+            wait_until(lambda: budget.memory.used >= 6 * MB, 60)
             monkeypatch.setattr(limits, "HTTP_TURN_SECONDS", 0.2)
             assert call(url, sender, b"{", headers=announced)[0] == 503
             assert call(url, token("other"), body(b"0"))[0] == 200

@@ -7,10 +7,10 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from tests.cluster.ray_processes import until
 from tests.services.gateway.by_url.test_connecting import INSERT, count
 from tests.services.gateway.by_url.test_hrana import Connection
 from tests.services.http_server import call, new_token, serving_gateway
+from tests.support.waiting import wait_until
 
 import raylite
 from raylite.actors.features.files.imports import FileImport
@@ -190,7 +190,7 @@ def test_queued_writes_end_with_their_token(gateway, url, direct, tenant, protoc
         transaction.execute(INSERT)
         transaction.execute("SELECT 1")
         queued = pool.submit(write)
-        until(lambda: has_queued_write(direct), "the queued write")
+        wait_until(lambda: has_queued_write(direct), what="the queued write")
         revoke()
         assert "cancelled" in str(queued.exception(8) or queued.result()).lower()
     assert count(direct) == 1
@@ -215,7 +215,7 @@ def test_write_is_checked_when_it_leaves_the_gateways_queue(direct, monkeypatch)
             transaction.execute(INSERT)
             transaction.execute("SELECT 1")
             pool.submit(other.execute, INSERT)
-            until(lambda: has_queued_write(direct), "the first write")
+            wait_until(lambda: has_queued_write(direct), what="the first write")
             queued = pool.submit(own.execute, INSERT)
             time.sleep(0.3)
             login.is_valid = False

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import logging
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +15,7 @@ from starlette.responses import StreamingResponse
 from starlette.types import Receive, Scope, Send
 from tests.services.d1_client import Client, OneToken, Response, exchange, served
 from tests.services.gateway.http.test_d1_rest import D1, JSON, SHOP, code, query
+from tests.support.waiting import until
 
 from raylite.protocol import limits
 from raylite.protocol.bookmark import Bookmark
@@ -70,12 +71,6 @@ async def ended(client: Client, state: Any, **headers: str) -> Any:
             asked = {"action": "poll", "current_bookmark": state["at_bookmark"]}
             state = await result(client, IMPORT, asked, **headers)
     return state
-
-
-async def until(holds: Callable[[], bool]) -> None:
-    async with asyncio.timeout(WAIT_SECONDS):
-        while not holds():
-            await asyncio.sleep(0.01)
 
 
 def path_of(url: str) -> str:
@@ -175,7 +170,7 @@ def test_what_nobody_asks_about_goes_with_its_file(tmp_path: Path, monkeypatch: 
         place, ingest = await placed(client, FILE)
         assert (await put(client, place["upload_url"], FILE)).status == 200
         assert len(files(client)) == 2
-        await until(lambda: not files(client))
+        await until(lambda: not files(client), WAIT_SECONDS)
         assert code(await client.send("GET", path_of(state["result"]["signed_url"]))) == (404, 7404)
         assert code(await client.post(IMPORT, ingest, content_type=JSON)) == (404, 7404)
 
@@ -199,7 +194,7 @@ def test_a_new_export_takes_the_place_of_one_that_was_fetched(
         last = path_of((await exported(client))["result"]["signed_url"])
         found = [(await client.send("GET", one)).status for one in (*links, last)]
         assert found == [200, 404, 200]
-        await until(lambda: len(files(client)) == 2)
+        await until(lambda: len(files(client)) == 2, WAIT_SECONDS)
 
     served(tmp_path, case)
 

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import apsw
 import pytest
+from tests.support.waiting import until
 
 from raylite.actors.scheduler.read_pool import ReadPool, WriterChangeCounters
 from raylite.actors.scheduler.request import RequestEvent, RequestState, ScheduledRequest
@@ -125,11 +126,6 @@ def run(path: Path, case: Callable[[Host], Coroutine[object, object, None]]) -> 
     assert not crashes
 
 
-async def until(condition: Callable[[], object]) -> None:
-    while not condition():
-        await asyncio.sleep(0.005)
-
-
 def test_fast_reads_pass_while_the_long_read_connections_are_busy(
     path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -152,7 +148,7 @@ def test_slow_read_leaves_the_short_read_connection_and_restarts_once(path: Path
     async def case(host: Host) -> None:
         host.wal_is_large = True
         slow = host.submit(ENDLESS, 1.5)
-        await until(lambda: slow.transitions[RequestEvent.REQUEUE])
+        await until(lambda: slow.transitions[RequestEvent.REQUEUE], 30)
         assert not host.pool.may_block_wal_restart
         host.wal_is_large = False
         assert isinstance((await slow.execution()).error, LimitExceeded)

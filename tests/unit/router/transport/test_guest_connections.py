@@ -11,8 +11,9 @@ from typing import Any, cast
 
 import pytest
 from tests.services.local_system import LocalSurroundings
+from tests.support.waiting import until
 from tests.unit.runtime.stream.test_tls import certified
-from tests.unit.stream_world import KEY, LARGE, append, run_on, until
+from tests.unit.stream_world import KEY, LARGE, append, run_on
 
 from raylite.actors.service import service as services
 from raylite.actors.service.service import ActorService

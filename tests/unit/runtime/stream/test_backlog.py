@@ -3,10 +3,11 @@
 import asyncio
 
 import pytest
+from tests.support.waiting import until
 from tests.unit import virtual_loop
 from tests.unit.runtime.stream.test_multiplexed_socket import World
 from tests.unit.runtime.stream.test_stream import accepted, pair
-from tests.unit.stream_world import LOOPS, run_on, until
+from tests.unit.stream_world import LOOPS, run_on
 
 from raylite.protocol import limits
 from raylite.protocol.errors import NoReply, Overloaded

@@ -10,8 +10,9 @@ from functools import partial
 from pathlib import Path
 
 import pytest
+from tests.support.waiting import until
 from tests.unit.runtime.stream.test_tls import certified
-from tests.unit.stream_world import DIALLER, KEY, LISTENER, run_on, until
+from tests.unit.stream_world import DIALLER, KEY, LISTENER, run_on
 
 from raylite.client.runtime import Runtime
 from raylite.protocol import limits

@@ -6,7 +6,8 @@ import asyncio
 from functools import partial
 
 import pytest
-from tests.unit.stream_world import DIALLER, LARGE, LISTENER, LOOPS, Run, run_on, until
+from tests.support.waiting import until
+from tests.unit.stream_world import DIALLER, LARGE, LISTENER, LOOPS, Run, run_on
 
 from raylite.protocol import limits
 from raylite.protocol.errors import NoReply, Overloaded

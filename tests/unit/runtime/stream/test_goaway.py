@@ -8,8 +8,9 @@ from contextlib import suppress
 from functools import partial
 
 import pytest
+from tests.support.waiting import until
 from tests.unit.runtime.stream.test_stream import accepted, agree, pair
-from tests.unit.stream_world import LOOPS, append, run_on, until
+from tests.unit.stream_world import LOOPS, append, run_on
 
 from raylite.protocol import limits
 from raylite.protocol.errors import NoReply, Unreachable

@@ -8,7 +8,8 @@ from functools import partial
 from typing import Any
 
 import pytest
-from tests.unit.stream_world import KEY, LOOPS, Run, after, append, run_on, until
+from tests.support.waiting import until
+from tests.unit.stream_world import KEY, LOOPS, Run, after, append, run_on
 
 from raylite.protocol import limits
 from raylite.protocol.errors import LimitExceeded, Unreachable

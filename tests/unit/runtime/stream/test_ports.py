@@ -7,7 +7,8 @@ from contextlib import ExitStack, suppress
 
 import pytest
 from tests.free_ports import free_range
-from tests.unit.stream_world import DIALLER, LISTENER, LOOPS, run_on, until
+from tests.support.waiting import until
+from tests.unit.stream_world import DIALLER, LISTENER, LOOPS, run_on
 
 from raylite.cli.lifecycle.settings import parse_setting_overrides
 from raylite.protocol.config import check_setting

@@ -10,7 +10,8 @@ from contextlib import asynccontextmanager
 from functools import partial
 
 import pytest
-from tests.unit.stream_world import DIALLER, LISTENER, LOOPS, PLACE, Run, append, run_on, until
+from tests.support.waiting import until
+from tests.unit.stream_world import DIALLER, LISTENER, LOOPS, PLACE, Run, append, run_on
 
 from raylite.protocol import limits
 from raylite.protocol.errors import (

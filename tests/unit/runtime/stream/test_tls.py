@@ -9,7 +9,8 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from tests.unit.stream_world import DIALLER, LARGE, LISTENER, LOOPS, Run, run_on, until
+from tests.support.waiting import until
+from tests.unit.stream_world import DIALLER, LARGE, LISTENER, LOOPS, Run, run_on
 
 from raylite.protocol.errors import Unreachable
 from raylite.runtime.stream.codec import WireMessage

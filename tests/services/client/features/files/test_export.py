@@ -8,9 +8,10 @@ from pathlib import Path
 
 import apsw
 import pytest
-from tests.services.actors.primary.test_system import run, until
+from tests.services.actors.primary.test_system import run
 from tests.services.driver import PRIMARY, Driver
 from tests.services.local_system import LocalSystem
+from tests.support.waiting import until
 
 from raylite.actors.sqlite.apsw_types import cast_to_typed_connection
 from raylite.files.transfers import Step
@@ -170,7 +171,7 @@ def test_an_export_that_is_cancelled_leaves_nothing_anywhere(tmp_path: Path) -> 
         export.cancel()
         with pytest.raises(asyncio.CancelledError):
             await export
-        await until(lambda: _is(not spooled(system)))
+        await until(lambda: not spooled(system))
         assert names(tmp_path) == ["system"]
         with pytest.raises(Unavailable):
             await driver.database().export(tmp_path / "late.sql", timeout=0.0001)
@@ -192,7 +193,3 @@ def test_an_actor_takes_so_many_exports_at_a_time_and_stops_with_some_under_way(
         assert not spooled(system)
 
     driven(tmp_path, case)
-
-
-async def _is(value: bool) -> bool:
-    return value

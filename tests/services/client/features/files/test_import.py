@@ -6,10 +6,11 @@ import asyncio
 from pathlib import Path
 
 import pytest
-from tests.services.actors.primary.test_system import copies_agree, until
+from tests.services.actors.primary.test_system import copies_agree
 from tests.services.client.features.files.test_export import driven, names, spooled
 from tests.services.driver import PRIMARY, Driver
 from tests.services.local_system import LocalSystem
+from tests.support.waiting import until
 
 from raylite.actors.primary.primary import Primary
 from raylite.actors.replica.replica import Replica
@@ -155,7 +156,7 @@ def test_an_answer_that_is_lost_is_an_unknown_outcome_and_before_that_nothing_wa
             await driver.database().import_file(path)
         sent = [kind for _, kind in driver.requests if kind == "RunImportRequest"]
         assert len(sent) == 1
-        await until(lambda: _is(not spooled(system)))
+        await until(lambda: not spooled(system))
 
     driven(tmp_path, case)
 
@@ -178,7 +179,7 @@ def test_a_cancelled_import_leaves_nothing(tmp_path: Path) -> None:
         with pytest.raises(asyncio.CancelledError):
             await work
         assert await count(system, "SELECT count(*) FROM t") == 0
-        await until(lambda: _is(not spooled(system)))
+        await until(lambda: not spooled(system))
         with pytest.raises((Unavailable, LimitExceeded)):  # whoever notices first that time is up
             await driver.database().import_file(path, timeout=1.0)
         assert await count(system, "SELECT count(*) FROM t") == 0
@@ -248,7 +249,3 @@ def test_what_does_not_fit_is_refused_at_once(tmp_path: Path) -> None:
         assert "primary" in names(system.directory)
 
     driven(tmp_path, case)
-
-
-async def _is(value: bool) -> bool:
-    return value

@@ -13,10 +13,10 @@ from contextlib import closing
 import pytest
 import uvloop
 from starlette.responses import Response
-from tests.cluster.ray_processes import until
 from tests.services.gateway.by_url.test_connecting import INSERT, count
 from tests.services.gateway.by_url.websocket.network import TcpBalancer, real_gateway
 from tests.services.http_server import new_token, serving, serving_gateway
+from tests.support.waiting import wait_until
 
 import raylite
 from raylite import http
@@ -73,7 +73,7 @@ def test_write_leaves_a_silent_gateway_and_applies_once(connect, balancer, forwa
     balancer.hold(lost)
     assert db.execute(f"{INSERT} RETURNING id").rows == [(1,)]
     balancer.hold()  # the first attempt may arrive only now
-    until(lambda: forwarded[1].count(f"{INSERT} RETURNING id") >= 2, "both attempts")
+    wait_until(lambda: forwarded[1].count(f"{INSERT} RETURNING id") >= 2, what="both attempts")
     assert (count(db), db.transport) == (1, "websocket")
 
 
@@ -131,7 +131,7 @@ def test_connections_are_replaced_and_a_transaction_continues(connect, balancer,
         before = len(balancer.connections)
         time.sleep(1.3)
         transaction.execute(INSERT)
-        until(lambda: len(balancer.connections) > before, "a new connection")
+        wait_until(lambda: len(balancer.connections) > before, what="a new connection")
         for _ in range(2):
             time.sleep(0.3)  # the old one closes
             transaction.execute(INSERT)
@@ -171,7 +171,7 @@ def test_client_closes_old_connections_itself_and_keeps_its_idle_transaction(con
     db = connect(balancer.url)
     with db.transaction() as transaction:
         transaction.execute(INSERT)
-        until(lambda: not balancer.open_websockets, "the end of all WebSockets")
+        wait_until(lambda: not balancer.open_websockets, what="the end of all WebSockets")
         time.sleep(0.2)  # a rollback would arrive
         transaction.execute(INSERT)
     assert count(db) == 2
@@ -201,7 +201,7 @@ def test_old_connection_serves_while_the_name_does_not_resolve(connect, balancer
     monkeypatch.setattr(limits, "WEBSOCKET_LIFETIME_SECONDS", 1.0)
     db, lookups = connect(balancer.url), []
     monkeypatch.setattr(pool, "_resolve", fail)
-    until(lambda: count(db) or lookups, "a lookup")
+    wait_until(lambda: count(db) or lookups, what="a lookup")
     assert (db.execute(INSERT).meta.total_attempts, db.transport) == (1, "websocket")
 
 
@@ -222,10 +222,10 @@ def test_gateway_that_stops_finishes_its_script_and_sends_its_clients_elsewhere(
         with direct.transaction() as transaction:
             transaction.execute(INSERT)
             script = threads.submit(db.exec, INSERT)
-            until(lambda: INSERT in forwarded[0], "the script")
+            wait_until(lambda: INSERT in forwarded[0], what="the script")
             balancer.port, before = other, len(balancer.connections)
             stopping.drain()
-            until(lambda: count(db) == 0 and len(balancer.connections) > before, "a new connection")
+            wait_until(lambda: count(db) == 0 and len(balancer.connections) > before, what="a new connection")
             time.sleep(0.3)
         script.result()
         stopping.thread.join(20)
@@ -258,7 +258,7 @@ def test_cut_off_gateway_gives_up_a_query_and_takes_connections_again_later(conn
         db.exec(INSERT)
         assert db.transport == "http"
         reach.pop()
-        until(lambda: count(db) == 1 and db.transport == "websocket", "a WebSocket")
+        wait_until(lambda: count(db) == 1 and db.transport == "websocket", what="a WebSocket")
 
 
 def test_dead_first_address_fails_no_attempt(gateway, direct, tokens, monkeypatch):

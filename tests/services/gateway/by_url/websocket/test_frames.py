@@ -10,10 +10,10 @@ from itertools import islice
 
 import msgspec
 import pytest
-from tests.cluster.ray_processes import until
 from tests.services.gateway.by_url.test_connecting import INSERT, count
 from tests.services.gateway.by_url.websocket.network import real_gateway
 from tests.services.http_server import new_token
+from tests.support.waiting import wait_until
 from websockets.exceptions import ConnectionClosed, InvalidStatus
 from websockets.sync.client import connect
 
@@ -168,7 +168,7 @@ def test_unread_small_results_hold_back_the_queued_queries(direct, tokens, monke
             socket.send(
                 w.encode([request(one, direct, sql, **fields(one)) for one in range(first, first + 64)])
             )
-        until(lambda: budget.memory.used > 1 << 20, "unread responses")
+        wait_until(lambda: budget.memory.used > 1 << 20, what="unread responses")
         time.sleep(1.5)
         assert budget.memory.used < 5 << 20
         answers = islice((one for one in messages(socket) if isinstance(one, w.Answered)), 640)
