@@ -17,8 +17,8 @@ from functools import partial
 from pathlib import Path
 
 from rich.console import Console
-from tests.unit.aging import UPLOADS_PER_DAY, WRITES_PER_UPLOAD, Tenant
-from tests.unit.cold_world import MemoryStore
+from tests.support.aging import UPLOADS_PER_DAY, WRITES_PER_UPLOAD, Tenant
+from tests.support.cold_world import MemoryStore
 
 import raylite
 from benchmarks.compare import wait_until_idle

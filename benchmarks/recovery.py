@@ -11,7 +11,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from tests.unit.s3_server import Server
+from tests.support.s3_server import Server
 
 import raylite
 from benchmarks.record import Recorder

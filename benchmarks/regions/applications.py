@@ -18,7 +18,7 @@ from tests.compat.frameworks import wagtail_site as wagtail
 from tests.operations import proxy
 from tests.operations.machines import ADDRESS
 from tests.operations.regions import LANS, NODES, Regions
-from tests.source import ROOT
+from tests.support.source import ROOT
 from tests.support.waiting import wait_until
 
 from benchmarks.regions.clients import DISTANT, HOME, emit

@@ -10,7 +10,7 @@ import aiohttp
 import msgspec
 from tests.compat.d1_corpus.record import DATABASE, PORT, reference
 from tests.compat.d1_corpus.request import Request, batch, rows
-from tests.source import ROOT
+from tests.support.source import ROOT
 
 from benchmarks.workload import DEDICATED, TENANT, Client, for_sqlite, transfer_statements, two_accounts
 

@@ -15,7 +15,7 @@ from pathlib import Path
 from rich.console import Console
 from tests.chaos import inside
 from tests.chaos.campaign import Grounds, Report, run
-from tests.cluster.several_nodes import NODES, SeveralNodes
+from tests.support.several_nodes import NODES, SeveralNodes
 
 import raylite
 from raylite.actors.cluster import ray_calls

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import ray  # before raylite, as in a program that uses both
 from ray._private import services
-from tests.cluster.cold_reading import cold_rows
+from tests.support.cold_reading import cold_rows
 
 import raylite
 from raylite.actors.cluster import nodes, ray_private, system

@@ -10,7 +10,7 @@ from collections import Counter
 
 import pytest
 from tests.cluster.test_faults import copies_agree
-from tests.cluster.writers import send
+from tests.support.writers import send
 
 import raylite
 from raylite.protocol.system import primary_actor_name

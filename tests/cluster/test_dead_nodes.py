@@ -2,7 +2,7 @@
 
 import psutil
 import pytest
-from tests.cluster.ray_processes import RayProcesses, printed_object
+from tests.support.ray_processes import RayProcesses, printed_object
 from tests.support.waiting import wait_until
 
 from raylite.protocol.head import HEALTH_CHECK_ADVICE

@@ -7,8 +7,8 @@ import signal
 from pathlib import Path
 
 import pytest
-from tests.cluster.writers import pid_of, send
 from tests.support.waiting import until
+from tests.support.writers import pid_of, send
 
 import raylite
 from raylite.actors.cluster import ray_calls

@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 from tests.cluster.conftest import make_database
 from tests.cluster.test_faults import copies_agree, under_load
-from tests.cluster.writers import Writers, pid_of, send
-from tests.small_mount import SmallMount, small_mount
+from tests.support.small_mount import SmallMount, small_mount
+from tests.support.writers import Writers, pid_of, send
 
 import raylite
 from raylite.actors.cluster import ray_calls

@@ -11,7 +11,7 @@ from itertools import count
 from pathlib import Path
 
 import pytest
-from tests.cluster.several_nodes import NODES, SeveralNodes
+from tests.support.several_nodes import NODES, SeveralNodes
 from tests.support.waiting import wait_until
 
 import raylite

@@ -3,9 +3,9 @@
 import secrets
 
 import pytest
-from tests.cluster.several_nodes import NODES, SeveralNodes
 from tests.cluster.test_nodes import sessions_read_near, tolerates
-from tests.marker_search import files_with
+from tests.support.marker_search import files_with
+from tests.support.several_nodes import NODES, SeveralNodes
 from tests.support.waiting import until, wait_until
 
 import raylite

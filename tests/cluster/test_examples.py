@@ -1,7 +1,7 @@
 """The examples of `--help` and of the manual run through the real command, and print what their page shows.
 So does `examples/agents.py`.
 
-tests/example_setups.py has what each example needs, and lists those that cannot run.
+tests/support/example_setups.py has what each example needs, and lists those that cannot run.
 """
 
 import json
@@ -20,10 +20,10 @@ from pathlib import Path
 
 import psutil
 import pytest
-from tests.doc_examples import ROOT, Example, examples, program, reader_environment, run
-from tests.example_setups import DATABASES, SOURCES, TWO_NODES, runnable, steps, system_of
-from tests.source import FOLDERS
-from tests.unit.s3_server import Server
+from tests.support.doc_examples import ROOT, Example, examples, program, reader_environment, run
+from tests.support.example_setups import DATABASES, SOURCES, TWO_NODES, runnable, steps, system_of
+from tests.support.s3_server import Server
+from tests.support.source import FOLDERS
 
 import raylite
 from raylite.actors.cluster import ray_node

@@ -11,7 +11,7 @@ import time
 from collections.abc import Awaitable, Callable
 
 import pytest
-from tests.cluster.writers import Writers, pid_of, send
+from tests.support.writers import Writers, pid_of, send
 
 import raylite
 from raylite.actors.cluster import ray_calls

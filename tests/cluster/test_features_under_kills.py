@@ -6,8 +6,8 @@ import os
 import random
 import signal
 
-from tests.cluster.writers import send
-from tests.feed_mirror import Mirror
+from tests.support.feed_mirror import Mirror
+from tests.support.writers import send
 
 import raylite
 from raylite.protocol.system import primary_actor_name

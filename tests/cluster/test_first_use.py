@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from tests.cluster.ray_processes import printed_lines
+from tests.support.ray_processes import printed_lines
 
 PROGRAM = """
 import sys

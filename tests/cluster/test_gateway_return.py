@@ -8,8 +8,8 @@ import subprocess
 import sys
 
 import pytest
-from tests.cluster.several_nodes import SeveralNodes
-from tests.services.http_server import call, unassigned_port
+from tests.support.http_server import call, unassigned_port
+from tests.support.several_nodes import SeveralNodes
 from tests.support.waiting import wait_until
 
 from raylite.actors.cluster import local_clusters, nodes, processes, ray_actors, system

@@ -10,9 +10,9 @@ from urllib.request import Request, urlopen
 import libsql
 import psutil
 import pytest
-from tests import next_release
 from tests.cluster import test_upgrade
-from tests.services.http_server import call, unassigned_port
+from tests.support import next_release
+from tests.support.http_server import call, unassigned_port
 from tests.support.waiting import wait_until
 
 import raylite

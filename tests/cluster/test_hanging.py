@@ -9,7 +9,7 @@ import signal
 import time
 
 from tests.cluster.test_faults import under_load
-from tests.cluster.writers import Writers, pid_of, send
+from tests.support.writers import Writers, pid_of, send
 
 import raylite
 from raylite.actors.cluster import ray_actors, ray_calls

@@ -14,7 +14,7 @@ import time
 from collections import Counter
 
 import pytest
-from tests.cluster.ray_processes import RayProcesses, printed_object
+from tests.support.ray_processes import RayProcesses, printed_object
 from tests.support.waiting import wait_until
 
 from raylite.cli.lifecycle.cluster import find_free_ports

@@ -6,7 +6,7 @@ import json
 import shutil
 
 import pytest
-from tests.cluster.ray_processes import ROOT, RayProcesses, printed_object
+from tests.support.ray_processes import ROOT, RayProcesses, printed_object
 
 FIRST_JOB = """
 import json, sys, ray, raylite

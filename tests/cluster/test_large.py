@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 from tests.cluster.test_faults import copies_agree
-from tests.cluster.writers import pid_of, send
+from tests.support.writers import pid_of, send
 
 import raylite
 from raylite.router.background import background

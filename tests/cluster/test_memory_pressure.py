@@ -9,7 +9,7 @@ import psutil
 import pytest
 from ray._common.utils import get_system_memory
 from ray._private.utils import get_used_memory
-from tests.cluster.ray_processes import RayProcesses, is_alive, printed_object
+from tests.support.ray_processes import RayProcesses, is_alive, printed_object
 from tests.support.waiting import wait_until
 
 HEADROOM_BYTES = 5_000_000_000

@@ -11,9 +11,9 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from tests.cluster.several_nodes import NODES, SeveralNodes
-from tests.cluster.writers import Writers
+from tests.support.several_nodes import NODES, SeveralNodes
 from tests.support.waiting import until
+from tests.support.writers import Writers
 
 import raylite
 from raylite.actors.cluster import ray_calls

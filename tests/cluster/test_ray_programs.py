@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pexpect
 import pytest
-from tests.cluster.computer import new_computer
+from tests.support.computer import new_computer
 
 PROGRAM = str(Path(__file__).with_name("ordinary_program.py"))
 pytestmark = pytest.mark.timeout(600)

@@ -1,8 +1,8 @@
 """A restricted database on real Ray nodes, each with its own disk."""
 
 import pytest
-from tests.cluster.several_nodes import SeveralNodes
 from tests.services.actors.cold.test_location_and_keys import MARKER, files_with_marker, filled
+from tests.support.several_nodes import SeveralNodes
 
 import raylite
 

@@ -10,9 +10,9 @@ from functools import partial
 from importlib import metadata
 
 import pytest
-from tests import next_release
 from tests.releases import add
-from tests.services.http_server import unassigned_port
+from tests.support import next_release
+from tests.support.http_server import unassigned_port
 
 import raylite
 from raylite.protocol.versions import DATA_FORMAT_VERSION

@@ -5,7 +5,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from tests.cluster.ray_processes import printed_object
+from tests.support.ray_processes import printed_object
 
 HOSTED = 200
 PROGRAM = """
@@ -17,7 +17,7 @@ import urllib.request
 import msgspec
 import raylite
 import raylite.http
-from tests.services.http_server import new_token, serving
+from tests.support.http_server import new_token, serving
 
 folder, run, hosted = sys.argv[1], sys.argv[2], int(sys.argv[3])
 raylite.init("local", data_dir=folder, regions=["enam"], dashboard=False)

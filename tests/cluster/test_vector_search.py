@@ -6,7 +6,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
-from tests.vector_data import nearest, vectors
+from tests.support.vector_data import nearest, vectors
 
 from raylite.actors.cluster import ray_calls
 from raylite.protocol import limits

@@ -1,6 +1,6 @@
 """The commands of docs/operations/containers.md."""
 
-from tests.doc_examples import examples
+from tests.support.doc_examples import examples
 
 COMMANDS = [
     line.partition(" #")[0].strip()

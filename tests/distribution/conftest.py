@@ -9,7 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 from tests.distribution.environments import Environment, build_client_wheel
-from tests.free_ports import free_range
+from tests.support.free_ports import free_range
 
 
 @pytest.fixture(scope="session")

@@ -7,7 +7,7 @@ import sys
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.source import ROOT
+from tests.support.source import ROOT
 
 
 def run(*command, check=True, **options):

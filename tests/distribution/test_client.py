@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from tests.distribution.windows import MISSING_MODULES, missing_names, unavailable_on_windows
-from tests.source import ROOT, source_files
+from tests.support.source import ROOT, source_files
 
 PROGRAMS = Path(__file__).with_name("programs")
 EXTRAS = tomllib.loads((ROOT / "packages/client/pyproject.toml").read_text())["project"][

@@ -6,7 +6,7 @@ import zipfile
 
 import pytest
 from tests.distribution.environments import Environment, run, uv
-from tests.source import FOLDERS, ROOT, source_files
+from tests.support.source import FOLDERS, ROOT, source_files
 
 pytestmark = pytest.mark.timeout(900)
 

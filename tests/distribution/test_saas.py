@@ -15,9 +15,9 @@ from types import SimpleNamespace
 
 import pytest
 from tests.cluster.test_examples import reader
-from tests.doc_examples import examples, run
-from tests.services.http_server import call, send, unassigned_port
-from tests.source import ROOT
+from tests.support.doc_examples import examples, run
+from tests.support.http_server import call, send, unassigned_port
+from tests.support.source import ROOT
 
 import raylite
 

@@ -7,8 +7,8 @@ import zlib
 
 import msgspec
 from tests.fuzz.decoder import Decoder
-from tests.unit.log_disk import Disk
-from tests.unit.log_model import DIRECTORY, OWNER, opened
+from tests.support.log_disk import Disk
+from tests.support.log_model import DIRECTORY, OWNER, opened
 
 from raylite.actors.core.idempotency import IdempotencyKeys, encode_idempotency_records
 from raylite.actors.core.log_effects import (

@@ -5,10 +5,10 @@ import time
 
 import psutil
 import pytest
-from tests import next_release
 from tests.operations.deployment import DEADLINE_SECONDS, say
 from tests.operations.machines import WORKERS
 from tests.operations.units import Service
+from tests.support import next_release
 from tests.support.waiting import wait_until
 
 SECONDS_INTO_STEP = {

@@ -6,13 +6,13 @@ import sys
 import time
 
 import pytest
-from tests.cluster.ray_processes import printed_lines
-from tests.doc_examples import ROOT
 from tests.operations import proxy
 from tests.operations.conftest import new_machines
 from tests.operations.deployment import DEADLINE_SECONDS, Deployment, say
 from tests.operations.programs import DEDICATED
 from tests.operations.regions import LANS, NODES
+from tests.support.doc_examples import ROOT
+from tests.support.ray_processes import printed_lines
 from tests.support.waiting import wait_until
 
 READ = "SELECT count(*) AS n FROM t"

@@ -14,13 +14,13 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
 import pytest
-from tests.marker_search import files_with
 from tests.operations import history, proxy
 from tests.operations.conftest import new_machines
 from tests.operations.deployment import DEADLINE_SECONDS, Deployment, say
 from tests.operations.machines import ADDRESS, STORAGE
 from tests.operations.regions import LANS, NODES
 from tests.operations.soak import resources, tenants
+from tests.support.marker_search import files_with
 from tests.support.waiting import wait_until
 
 MINUTE = 60 * float(os.environ.get("RAYLITE_SOAK_MINUTES", "45")) / 45

@@ -5,8 +5,8 @@ import shutil
 import subprocess
 import sys
 
-from tests import next_release
 from tests.operations.deployment import Deployment
+from tests.support import next_release
 
 PRETEND_EARLIER_RELEASE = """
 import ray

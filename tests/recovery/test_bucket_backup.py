@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 from tests.services.actors.cold.test_location_and_keys import MARKER, files_with_marker
-from tests.unit.s3_server import Server
+from tests.support.s3_server import Server
 
 MANUAL = Path(__file__).parents[2] / "docs"
 

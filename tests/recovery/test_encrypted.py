@@ -3,7 +3,7 @@
 import pytest
 from tests.cluster.test_restart import keep, raylite
 from tests.services.actors.cold.test_location_and_keys import MARKER, files_with_marker
-from tests.services.local_cli import cli
+from tests.support.local_cli import cli
 
 
 def test_recovery_and_a_restore_from_backups_work_after_a_rotation(tmp_path, monkeypatch):

@@ -14,8 +14,8 @@ from tests.scenarios import seats
 from tests.scenarios.names import DATABASE, Entries, member_of, members_of
 from tests.scenarios.script import Command
 from tests.scenarios.world import World
-from tests.unit.log_disk import Disk, PowerLoss
-from tests.unit.log_model import opened
+from tests.support.log_disk import Disk, PowerLoss
+from tests.support.log_model import opened
 
 from raylite.actors.core import follower
 from raylite.actors.core.leader import CommitPositionAdvanced

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 from sqlalchemy import Engine, create_engine
 from sqlalchemy.dialects import registry
-from tests.services.python_system import PythonSystem, python_system
+from tests.support.python_system import PythonSystem, python_system
 
 from raylite.client.sync import Database
 

@@ -10,8 +10,8 @@ from types import SimpleNamespace
 import apsw
 import pytest
 from tests.services.gateway.by_url.test_hrana import Connection, execute, ok
-from tests.services.http_server import call, local_gateway
-from tests.services.local_cli import cli
+from tests.support.http_server import call, local_gateway
+from tests.support.local_cli import cli
 
 import raylite
 from raylite import dbapi, migrations

@@ -6,7 +6,7 @@ tests/cluster/test_examples.py runs the guides that have commands or Ray tasks.
 import sys
 
 import pytest
-from tests.doc_examples import GUIDES, examples, program, run, runs_locally
+from tests.support.doc_examples import GUIDES, examples, program, run, runs_locally
 
 WITHOUT_RAY = [page.stem for page in GUIDES if runs_locally(page)]
 

@@ -20,9 +20,9 @@ from pathlib import Path
 from typing import Final, TypeVar
 
 import msgspec
-from tests.unit import virtual_loop
-from tests.unit.catalogue_database import CatalogueDatabase
-from tests.unit.cluster_world import FakeCluster
+from tests.support import virtual_loop
+from tests.support.catalogue_database import CatalogueDatabase
+from tests.support.cluster_world import FakeCluster
 
 from raylite.actors.registry.catalogue.awake import AwakeDatabases
 from raylite.actors.registry.catalogue.catalogue import DATABASE_COLUMNS, Catalogue

@@ -7,10 +7,10 @@ from contextlib import closing
 from typing import TYPE_CHECKING
 
 import pytest
-from tests.unit.replica_world import Process
+from tests.support.replica_world import Process
 
 if TYPE_CHECKING:
-    from tests.unit.s3_server import Server
+    from tests.support.s3_server import Server
 
 
 @pytest.fixture(autouse=True)
@@ -37,7 +37,7 @@ def process() -> Iterator[Process]:
 def server() -> Iterator[Server]:
     """A server that speaks S3, with a bucket for each test that asks for one."""
     # What it is made of takes a second to import.
-    from tests.unit.s3_server import Server
+    from tests.support.s3_server import Server
 
     with Server() as running:
         yield running

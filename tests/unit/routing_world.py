@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from tests.unit.virtual_loop import run
+from tests.support.virtual_loop import run
 
 from raylite.actors.routing.routing import Routing
 from raylite.client.runtime import Runtime

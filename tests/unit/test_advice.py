@@ -7,7 +7,7 @@ import ast
 import re
 
 import pytest
-from tests.source import ROOT, source_files
+from tests.support.source import ROOT, source_files
 
 from raylite.cli.main import main
 

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import click
 import pytest
-from tests.doc_examples import examples
-from tests.source import FOLDERS, source_files
+from tests.support.doc_examples import examples
+from tests.support.source import FOLDERS, source_files
 
 from raylite.cli.main import main
 

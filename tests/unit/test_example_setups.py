@@ -3,9 +3,9 @@
 import re
 
 import pytest
-from tests import example_setups
-from tests.doc_examples import MANUAL, ROOT, Example, examples
-from tests.example_setups import CANNOT_RUN, EVERYWHERE, SETUPS, SOURCES, parts, runnable, steps
+from tests.support import example_setups
+from tests.support.doc_examples import MANUAL, ROOT, Example, examples
+from tests.support.example_setups import CANNOT_RUN, EVERYWHERE, SETUPS, SOURCES, parts, runnable, steps
 
 EXAMPLES = [one for found in SOURCES.values() for one in found]
 

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import re
 
-from tests.source import source_files
+from tests.support.source import source_files
 
 
 def test_no_pattern_repeats_a_group_possessively() -> None:

@@ -10,7 +10,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from tests.source import FOLDERS
+from tests.support.source import FOLDERS
 
 ROOT = Path(__file__).parents[2]
 PORTABLE = ROOT / "tests" / "portable"

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import pytest
-from tests.cluster.ray_processes import printed_object
+from tests.support.ray_processes import printed_object
 from tests.wan.network import Network
 from tests.wan.nodes import Nodes
 

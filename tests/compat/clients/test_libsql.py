@@ -6,7 +6,7 @@ import libsql
 import pytest
 import turso_serverless
 from tests.compat.clients.conftest import HERE, MODULES, node
-from tests.doc_examples import examples
+from tests.support.doc_examples import examples
 from tests.support.waiting import wait_until
 
 import raylite

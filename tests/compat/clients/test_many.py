@@ -13,8 +13,8 @@ from typing import Any, cast
 import aiohttp
 import msgspec
 import pytest
-from tests.cluster.writers import pid_of
 from tests.compat.clients.conftest import Gateways
+from tests.support.writers import pid_of
 
 from raylite.router.background import background
 

@@ -18,9 +18,9 @@ from tests.compat.frameworks.wagtail_site import (
     create_environment,
     start_gateway,
 )
-from tests.doc_examples import examples
 from tests.services.integrations.frameworks.projects import Django
-from tests.source import ROOT
+from tests.support.doc_examples import examples
+from tests.support.source import ROOT
 
 import raylite
 from raylite.actors.cluster import ray_calls

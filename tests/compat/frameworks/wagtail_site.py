@@ -6,7 +6,7 @@ from contextlib import contextmanager
 
 import httpx
 from tests.distribution.environments import Environment, build_client_wheel
-from tests.free_ports import free_range
+from tests.support.free_ports import free_range
 
 import raylite
 from raylite.actors.cluster.gateways import GatewayOptions

@@ -18,10 +18,10 @@ from typing import Any
 
 import pytest
 import yaml
-from tests.cluster.computer import new_computer
-from tests.cluster.writers import send
-from tests.small_mount import SmallMount, small_mount
+from tests.support.computer import new_computer
+from tests.support.small_mount import SmallMount, small_mount
 from tests.support.waiting import wait_until
+from tests.support.writers import send
 
 import raylite
 from raylite.cli.lifecycle.backup import back_up

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 import uvicorn
-from tests.services.d1_client import Client
-from tests.services.local_system import LocalSystem
+from tests.support.d1_client import Client
+from tests.support.local_system import LocalSystem
 
 from raylite.gateway.http.ports import AllowAllAuthorizer
 

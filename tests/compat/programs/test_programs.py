@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.cluster.ray_processes import printed_lines
+from tests.support.ray_processes import printed_lines
 
 import raylite
 from raylite import dbapi

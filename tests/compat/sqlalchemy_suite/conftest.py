@@ -17,8 +17,8 @@ pytest.register_assert_rewrite("sqlalchemy.testing.assertions")
 from sqlalchemy.testing import config, provision  # noqa: E402 - the dialect is registered first, as SQLAlchemy says
 from sqlalchemy.testing.plugin import pytestplugin  # noqa: E402 - likewise
 from sqlalchemy.testing.plugin.pytestplugin import *  # noqa: E402, F403 - it is the plugin's hooks, as SQLAlchemy says
-from tests.services.http_server import local_gateway  # noqa: E402 - behind those
-from tests.services.python_system import python_system  # noqa: E402 - behind those
+from tests.support.http_server import local_gateway  # noqa: E402 - behind those
+from tests.support.python_system import python_system  # noqa: E402 - behind those
 
 _running = ExitStack()
 if os.environ.get("RAYLITE_TEST_BY_URL"):

@@ -9,7 +9,7 @@ from types import ModuleType
 from typing import Any
 
 import pytest
-from tests.services.python_system import PythonSystem, python_system
+from tests.support.python_system import PythonSystem, python_system
 
 from raylite import dbapi
 

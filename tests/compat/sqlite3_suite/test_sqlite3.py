@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import pytest
 from tests.compat.sqlite3_suite.conftest import Sqlite3
-from tests.services.python_system import PythonSystem
+from tests.support.python_system import PythonSystem
 
 MODULES = ("test_transactions", "test_dbapi", "test_factory", "test_regression", "test_types")
 DIFFERENT = {

@@ -18,9 +18,9 @@ from benchmarks.s3 import seaweedfs
 from botocore.session import Session
 from tests.cluster.test_gateway import free_port
 from tests.releases.stored import rows_of
-from tests.services.local_cli import cli
+from tests.support.local_cli import cli
+from tests.support.mock_bucket import set_dummy_credentials
 from tests.unit.actors.cold import test_store as contract
-from tests.unit.mock_bucket import set_dummy_credentials
 
 import raylite
 from raylite.actors.cluster import ray_calls

@@ -22,7 +22,7 @@ from tests.compat.ui.steps import (
     select_row,
     shown,
 )
-from tests.services.http_server import local_gateway
+from tests.support.http_server import local_gateway
 
 import raylite
 

@@ -4,7 +4,7 @@ import pytest
 from playwright.sync_api import Error, sync_playwright
 from starlette.responses import HTMLResponse
 from tests.compat.ui.browser import launched
-from tests.services.http_server import local_gateway, serving
+from tests.support.http_server import local_gateway, serving
 
 import raylite
 

@@ -18,7 +18,7 @@ from tests.compat.ui.steps import (
     save,
     shown,
 )
-from tests.services.http_server import local_gateway
+from tests.support.http_server import local_gateway
 
 import raylite
 

@@ -7,7 +7,7 @@ from playwright.sync_api import expect
 from tests.compat.ui.command import running_ui
 from tests.compat.ui.contrast import faint_texts
 from tests.compat.ui.steps import cell, choose, click, create_token, open_table, shown
-from tests.services.http_server import local_gateway
+from tests.support.http_server import local_gateway
 
 import raylite
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import psutil
 import pytest
 from playwright.sync_api import expect
-from tests.cluster.computer import new_computer
+from tests.support.computer import new_computer
 from tests.support.waiting import wait_until
 
 from raylite.protocol import limits

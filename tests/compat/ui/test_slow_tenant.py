@@ -7,7 +7,7 @@ import pytest
 from playwright.sync_api import expect
 from tests.compat.ui.command import running_ui
 from tests.compat.ui.steps import choose, click, expect_first_row, open_tab, shown
-from tests.services.http_server import local_gateway
+from tests.support.http_server import local_gateway
 
 import raylite
 

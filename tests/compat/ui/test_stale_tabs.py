@@ -6,7 +6,7 @@ import pytest
 from playwright.sync_api import expect
 from tests.compat.ui.command import running_ui
 from tests.compat.ui.steps import cell, click, edit, open_tab, shown
-from tests.services.http_server import local_gateway, new_token, unassigned_port
+from tests.support.http_server import local_gateway, new_token, unassigned_port
 
 import raylite
 

@@ -14,7 +14,7 @@ import apsw
 import pytest
 from msgspec.structs import replace
 from tests.services.actors.cold.test_archiving import ColdSystem
-from tests.services.driver import PRIMARY, Driver
+from tests.support.driver import PRIMARY, Driver
 
 import raylite
 from raylite.actors.features.extensions import READ_CONNECTION_EXTENSIONS

@@ -1,8 +1,8 @@
 """The advice in a command's error fits RAYLITE_URL and --url."""
 
 import pytest
-from tests.services.http_server import local_gateway
-from tests.services.local_cli import cli, refusal
+from tests.support.http_server import local_gateway
+from tests.support.local_cli import cli, refusal
 
 import raylite
 

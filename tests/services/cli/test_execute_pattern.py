@@ -3,8 +3,8 @@
 import json
 
 import pytest
-from tests.services.http_server import local_gateway, new_token
-from tests.services.local_cli import cli, refusal
+from tests.support.http_server import local_gateway, new_token
+from tests.support.local_cli import cli, refusal
 
 import raylite
 

@@ -4,7 +4,7 @@ import json
 
 import msgspec
 import pytest
-from tests.services.local_cli import cli, refusal
+from tests.support.local_cli import cli, refusal
 
 import raylite
 from raylite.actors.registry.registry import Registry

@@ -4,7 +4,7 @@ import json
 import re
 
 import pytest
-from tests.services.local_cli import cli
+from tests.support.local_cli import cli
 
 import raylite
 from raylite.client.moments import format_restore_time

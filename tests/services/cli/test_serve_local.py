@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
-from tests.services.http_server import unassigned_port
+from tests.support.http_server import unassigned_port
 from tests.support.waiting import wait_until
 
 import raylite

@@ -5,7 +5,7 @@ from itertools import count
 
 import pytest
 from msgspec.structs import replace
-from tests.services.http_server import local_gateway
+from tests.support.http_server import local_gateway
 
 import raylite
 from raylite.actors.registry.lifecycle.relocation import Relocator

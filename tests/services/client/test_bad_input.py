@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 from tests.services.actors.primary.test_system import PRIMARY, run
-from tests.services.local_system import LocalSystem
+from tests.support.local_system import LocalSystem
 
 from raylite.protocol.errors import (
     BookmarkError,

@@ -16,7 +16,7 @@ import pytest
 from sqlalchemy import Engine, text
 from sqlalchemy.dialects import registry
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
-from tests.services.python_system import PythonSystem, python_system
+from tests.support.python_system import PythonSystem, python_system
 from tests.support.waiting import wait_until
 
 from raylite import dbapi

@@ -4,7 +4,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from tests.services.local_cli import refusal
+from tests.support.local_cli import refusal
 
 import raylite
 

@@ -4,7 +4,7 @@ import asyncio
 import pickle
 
 import pytest
-from tests.services.http_server import local_gateway
+from tests.support.http_server import local_gateway
 
 import raylite
 

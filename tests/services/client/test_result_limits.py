@@ -9,8 +9,8 @@ import pyarrow as pa
 import pytest
 from prompt_toolkit.completion import CompleteEvent
 from prompt_toolkit.document import Document
-from tests.services.local_cli import cli
-from tests.vector_data import vectors
+from tests.support.local_cli import cli
+from tests.support.vector_data import vectors
 
 import raylite
 from raylite.actors.scheduler.memory import SharedMemoryBudget

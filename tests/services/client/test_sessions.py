@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Iterator
 
 import pytest
-from tests.services.python_system import PythonSystem
+from tests.support.python_system import PythonSystem
 
 from raylite.client.execution.conversion import Bindable
 from raylite.client.sync import Database

@@ -4,9 +4,9 @@ import json
 from itertools import count
 
 import pytest
-from tests.marker_search import files_with
-from tests.services.http_server import serving_gateway
-from tests.services.local_cli import cli, refusal
+from tests.support.http_server import serving_gateway
+from tests.support.local_cli import cli, refusal
+from tests.support.marker_search import files_with
 
 import raylite
 from raylite.actors.cluster import ray_calls

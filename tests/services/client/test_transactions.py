@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.services.driver import Driver
-from tests.services.python_system import PythonSystem
+from tests.support.driver import Driver
+from tests.support.python_system import PythonSystem
 
 from raylite.client.sync import Database, Transaction
 from raylite.protocol import limits

@@ -9,8 +9,8 @@ from unittest.mock import AsyncMock
 import msgspec
 import pytest
 from starlette.testclient import TestClient
-from tests.services.d1_client import served
-from tests.services.local_cli import cli, refusal
+from tests.support.d1_client import served
+from tests.support.local_cli import cli, refusal
 
 import raylite
 from raylite import http

@@ -7,8 +7,8 @@ import sys
 import aiohttp
 import pytest
 from msgspec.structs import replace
-from tests.services.http_server import unassigned_port
-from tests.unit.catalogue_database import CatalogueDatabase
+from tests.support.catalogue_database import CatalogueDatabase
+from tests.support.http_server import unassigned_port
 
 import raylite
 from raylite.actors.cluster import gateways, nodes, scheduling

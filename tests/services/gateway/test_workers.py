@@ -13,7 +13,7 @@ from types import SimpleNamespace
 from urllib.parse import urlsplit
 
 import pytest
-from tests.services.http_server import call, new_token, send
+from tests.support.http_server import call, new_token, send
 from tests.support.waiting import wait_until
 
 import raylite

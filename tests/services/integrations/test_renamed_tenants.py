@@ -4,7 +4,7 @@ import asyncio
 from itertools import count
 
 import pytest
-from tests.services.http_server import serving_gateway
+from tests.support.http_server import serving_gateway
 
 import raylite
 from raylite import migrations

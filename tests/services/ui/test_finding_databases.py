@@ -1,7 +1,7 @@
 """How the web UI finds a database, and words what it finds, without a browser."""
 
 import pytest
-from tests.services.http_server import local_gateway, new_token
+from tests.support.http_server import local_gateway, new_token
 
 import raylite
 from raylite.protocol.operations import ListSizes, ListTokens

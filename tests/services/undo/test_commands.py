@@ -3,8 +3,8 @@
 import json
 
 import pytest
-from tests.services.http_server import local_gateway
-from tests.services.local_cli import cli
+from tests.support.http_server import local_gateway
+from tests.support.local_cli import cli
 
 import raylite
 from raylite.cli.printing import output

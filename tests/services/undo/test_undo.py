@@ -7,7 +7,7 @@ import threading
 import apsw
 import pytest
 from tests.services.undo.helpers import assert_refused, mistake, rows
-from tests.vector_data import vectors
+from tests.support.vector_data import vectors
 
 import raylite
 from raylite.actors.features.undo import compare, plan

@@ -20,7 +20,7 @@ from tests.simulation.system.run import Report
 from tests.simulation.system.sleep import sleep_often
 from tests.simulation.system.store import Bucket
 from tests.simulation.system.system import REGIONS
-from tests.unit.cold_world import ImagePages
+from tests.support.cold_world import ImagePages
 
 from raylite.actors.backup import restoring, taking
 from raylite.actors.backup.transfer import Transfer

@@ -11,12 +11,12 @@ from itertools import count
 from random import Random
 
 import msgspec
-from tests.marker_search import files_with, holds
 from tests.simulation.system.checker import checker
 from tests.simulation.system.faults import OF_HOSTS, Faults
 from tests.simulation.system.run import Report, _check_quiet
 from tests.simulation.system.sleep import sleep_often
 from tests.simulation.system.system import REGIONS, System
+from tests.support.marker_search import files_with, holds
 
 from raylite.actors.registry.lifecycle import removal
 from raylite.client.admin.by_registry import RegistryAdmin

@@ -6,11 +6,11 @@ import asyncio
 import contextlib
 from random import Random
 
-from tests.feed_mirror import Mirror
 from tests.simulation.system import callers
 from tests.simulation.system.checker import checker
 from tests.simulation.system.system import REGIONS, Driver, System
 from tests.simulation.system.workload import SECOND, Ledger, Violation, prepared
+from tests.support.feed_mirror import Mirror
 
 from raylite.client.database import AsyncDatabase
 from raylite.protocol import limits

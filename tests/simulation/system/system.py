@@ -21,7 +21,7 @@ from tests.simulation.system.loop import Device, Loop, Process, running
 from tests.simulation.system.machines import Node, Simulated
 from tests.simulation.system.network import Connected
 from tests.simulation.system.store import ADDRESS, Bucket
-from tests.unit.log_disk import Disk
+from tests.support.log_disk import Disk
 
 from raylite.actors.cold import keys, marker
 from raylite.actors.cold.recovery import log_start_after_recovery

@@ -9,13 +9,13 @@ from random import Random
 
 import msgspec
 import pytest
-from tests.marker_search import holds
 from tests.simulation.system.checker import CheckFailed, checker
 from tests.simulation.system.faults import Faults
 from tests.simulation.system.helpers import until, used
 from tests.simulation.system.sleep import asleep
 from tests.simulation.system.store import Bucket
 from tests.simulation.system.system import System
+from tests.support.marker_search import holds
 
 from raylite.actors.backup.expiry import delete_expired_backup_history
 from raylite.actors.cold import copying, names

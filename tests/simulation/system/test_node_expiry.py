@@ -4,11 +4,11 @@ import asyncio
 from contextlib import suppress
 
 import pytest
-from tests.marker_search import files_with
 from tests.simulation.system.helpers import insert, played, rows, until, used
 from tests.simulation.system.run import everything
 from tests.simulation.system.sleep import asleep
 from tests.simulation.system.workload import prepared
+from tests.support.marker_search import files_with
 
 from raylite.actors.follower import erasure, follower
 from raylite.actors.scheduler import connection_budget, resources

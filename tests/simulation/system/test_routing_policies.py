@@ -6,9 +6,9 @@ import re
 
 import cloudpickle
 import pytest
-from tests.doc_examples import MANUAL
 from tests.simulation.system.helpers import insert, until, used
 from tests.simulation.system.workload import prepared
+from tests.support.doc_examples import MANUAL
 
 from raylite.protocol.config import Config
 

@@ -5,7 +5,6 @@ import os
 from random import Random
 
 import pytest
-from tests import marker_search
 from tests.simulation.system.checker import CheckFailed, checker
 from tests.simulation.system.helpers import until, used
 from tests.simulation.system.store import Bucket
@@ -29,6 +28,7 @@ from tests.simulation.system.test_expiry import (
     pass_days,
     values,
 )
+from tests.support import marker_search
 
 from raylite.actors.backup.expiry import delete_expired_backup_history
 from raylite.actors.backup.verification import verify_backup

@@ -13,11 +13,11 @@ from pathlib import Path
 from types import FrameType
 
 import greenlet
-from tests import source
 from tests.simulation.system.loop import running
 from tests.simulation.system.room import play
 from tests.simulation.system.system import Driver, System
 from tests.simulation.system.workload import prepared
+from tests.support import source
 
 import raylite
 

@@ -6,8 +6,8 @@ from collections import Counter
 from unittest.mock import Mock
 
 import pytest
-from tests.services.local_cli import cli
-from tests.unit.virtual_loop import VirtualLoop
+from tests.support.local_cli import cli
+from tests.support.virtual_loop import VirtualLoop
 
 from raylite.actors.backup.positions import read_positions
 from raylite.actors.cluster import (

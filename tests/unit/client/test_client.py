@@ -9,7 +9,7 @@ import traceback
 from collections.abc import Callable
 
 import pytest
-from tests.unit.router_world import (
+from tests.support.router_world import (
     DATABASE,
     HANG,
     NAME,
@@ -23,7 +23,7 @@ from tests.unit.router_world import (
     mark,
     rows,
 )
-from tests.unit.virtual_loop import now, run
+from tests.support.virtual_loop import now, run
 
 from raylite.client.database import AsyncDatabase
 from raylite.client.execution.conversion import Bindable

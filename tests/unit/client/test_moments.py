@@ -4,7 +4,7 @@ import time
 from datetime import UTC, datetime
 
 import pytest
-from tests.unit.router_world import mark
+from tests.support.router_world import mark
 
 from raylite.client import moments
 from raylite.protocol.errors import ParameterError

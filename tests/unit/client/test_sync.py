@@ -13,8 +13,8 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from tests.support.router_world import HANG, NEAR, PRIMARY, READ, WRITE, Once, World, failed, mark
 from tests.support.waiting import wait_until
-from tests.unit.router_world import HANG, NEAR, PRIMARY, READ, WRITE, Once, World, failed, mark
 
 from raylite.client import sync
 from raylite.client.process import process

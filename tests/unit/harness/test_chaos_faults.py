@@ -18,7 +18,7 @@ from tests.chaos.rules import Clock, Cut, Disk, DiskFault, World
 from tests.chaos.wrong_clocks import WrongClocks
 from tests.chaos.wrong_disks import wrong_files
 from tests.chaos.wrong_streams import dialling
-from tests.unit.log_model import OWNER, begin, entries, position_of
+from tests.support.log_model import OWNER, begin, entries, position_of
 from tests.unit.stream_world import DIALLER, LISTENER, append, run_on
 
 from raylite.actors.follower.journal import Journal

@@ -1,8 +1,8 @@
 """A wait that ended without its condition would let other tests pass without checking anything."""
 
 import pytest
+from tests.support.virtual_loop import now, run
 from tests.support.waiting import until, wait_until
-from tests.unit.virtual_loop import now, run
 
 
 def test_blocking_wait_returns_the_first_true_result():

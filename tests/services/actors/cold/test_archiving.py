@@ -9,7 +9,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from tests.services.local_system import LocalSystem
+from tests.support.local_system import LocalSystem
 from tests.support.waiting import until
 
 from raylite.actors.cold import marker

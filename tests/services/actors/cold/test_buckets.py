@@ -2,8 +2,8 @@
 
 import pytest
 from tests.services.actors.cold.test_location_and_keys import filled
-from tests.services.local_cli import cli, refusal
-from tests.unit.s3_server import Server
+from tests.support.local_cli import cli, refusal
+from tests.support.s3_server import Server
 
 import raylite
 from raylite.actors.cluster import ray_calls

@@ -3,7 +3,7 @@
 from types import SimpleNamespace
 
 import pytest
-from tests.cluster.cold_reading import cold_rows
+from tests.support.cold_reading import cold_rows
 
 import raylite
 from raylite.actors.cluster import final_upload

@@ -9,8 +9,8 @@ from functools import partial
 import msgspec
 import pytest
 import zstandard
-from tests.services.http_server import new_token, serving
-from tests.services.local_cli import cli, refusal
+from tests.support.http_server import new_token, serving
+from tests.support.local_cli import cli, refusal
 
 import raylite
 from raylite import http

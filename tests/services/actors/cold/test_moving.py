@@ -3,7 +3,7 @@
 import shutil
 
 import pytest
-from tests.services.local_cli import cli
+from tests.support.local_cli import cli
 from tests.support.waiting import wait_until
 
 import raylite

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from tests.services.actors.cold import test_archiving, test_compaction, test_forks
 from tests.services.actors.cold.test_archiving import ColdSystem
-from tests.unit.s3_server import Server
+from tests.support.s3_server import Server
 
 from raylite.protocol import limits
 

@@ -2,8 +2,8 @@
 
 import pytest
 from tests.releases.stored import rows_of
-from tests.services.local_cli import cli, refusal
-from tests.unit.mock_bucket import NOT_IMPLEMENTED, PROTECTIONS, mock_bucket
+from tests.support.local_cli import cli, refusal
+from tests.support.mock_bucket import NOT_IMPLEMENTED, PROTECTIONS, mock_bucket
 
 import raylite
 from raylite.actors.cluster import ray_calls

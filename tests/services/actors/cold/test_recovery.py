@@ -10,9 +10,9 @@ from pathlib import Path
 import msgspec
 import pytest
 from tests.services.actors.cold.test_archiving import archiving_of
-from tests.services.local_system import LocalSystem
+from tests.support.cluster_world import FakeCluster
+from tests.support.local_system import LocalSystem
 from tests.support.waiting import until
-from tests.unit.cluster_world import FakeCluster
 
 from raylite.actors.cluster import recovery
 from raylite.actors.cold import marker

@@ -4,7 +4,7 @@ import asyncio
 from contextlib import asynccontextmanager
 
 import pytest
-from tests.services.local_system import LocalSystem
+from tests.support.local_system import LocalSystem
 
 from raylite.actors.host import monitor
 from raylite.actors.host.host import Host

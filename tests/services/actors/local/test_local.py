@@ -14,7 +14,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from tests.services.local_system import short_quorum_wait
+from tests.support.local_system import short_quorum_wait
 
 import raylite
 from raylite.actors.local.system import LOCAL_NODE_ID, LocalSystem

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 import psutil
 import pytest
-from tests.free_ports import free_range
+from tests.support.free_ports import free_range
 
 import raylite
 from raylite.client.process import process

@@ -9,7 +9,7 @@ from functools import partial
 from itertools import count
 
 import pytest
-from tests.services.http_server import local_gateway
+from tests.support.http_server import local_gateway
 
 import raylite
 from raylite.client.moments import parse_time_us

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 import msgspec
 import pytest
-from tests.services.local_system import LocalSystem
+from tests.support.local_system import LocalSystem
 
 from raylite.actors.core.entry_writer import LogEntryWriter, WalChunk
 from raylite.actors.core.sending import SendAppend

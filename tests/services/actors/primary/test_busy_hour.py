@@ -12,7 +12,7 @@ import msgspec
 import pytest
 from tests.services.actors.cold.test_archiving import ColdSystem, archiving_of
 from tests.services.actors.cold.test_compaction import restarted
-from tests.services.driver import Driver
+from tests.support.driver import Driver
 
 from raylite.actors.cold.archive import ArchiveState
 from raylite.actors.primary.primary import Primary

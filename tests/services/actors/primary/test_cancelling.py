@@ -11,8 +11,8 @@ from unittest.mock import Mock
 
 import pytest
 from tests.services.actors.primary.test_system import running
-from tests.services.driver import Driver
-from tests.services.local_system import LocalSystem
+from tests.support.driver import Driver
+from tests.support.local_system import LocalSystem
 
 from raylite.actors.service.service import ActorService
 from raylite.actors.writer.file import JobResult, PrimaryDatabaseFile

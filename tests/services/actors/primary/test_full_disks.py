@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 from tests.services.actors.primary.test_system import PRIMARY, copies_agree, run
-from tests.services.local_system import LocalSystem, short_quorum_wait
-from tests.services.small_disk import SmallDisk
-from tests.small_mount import small_mount
+from tests.support.local_system import LocalSystem, short_quorum_wait
+from tests.support.small_disk import SmallDisk
+from tests.support.small_mount import small_mount
 from tests.support.waiting import until
 
 from raylite.actors.follower.follower import Follower

@@ -14,7 +14,7 @@ from typing import Any
 import apsw
 import pytest
 from msgspec.structs import replace
-from tests.services.local_system import LocalSystem
+from tests.support.local_system import LocalSystem
 from tests.support.waiting import until
 
 from raylite.actors.features.calls.pool import FunctionProcessPool

@@ -11,8 +11,8 @@ from typing import Any
 import msgspec
 import pytest
 import uvloop
-from tests.services.driver import Driver
-from tests.services.local_system import LocalSystem
+from tests.support.driver import Driver
+from tests.support.local_system import LocalSystem
 
 from raylite.actors.primary.primary import Primary
 from raylite.actors.scheduler.job import wait_until

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from tests.services.actors.cold.test_archiving import ColdSystem, archiving_of
 from tests.services.actors.cold.test_compaction import begin, restarted, run, trimmed
-from tests.services.local_system import LocalSystem
+from tests.support.local_system import LocalSystem
 
 from raylite.actors.replica.replica import Replica
 from raylite.protocol import limits

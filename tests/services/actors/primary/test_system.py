@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 import uvloop
-from tests.services.driver import Driver
-from tests.services.local_system import LocalSystem
+from tests.support.driver import Driver
+from tests.support.local_system import LocalSystem
 from tests.support.waiting import until
 
 from raylite.actors.core.replica import PublishToReaders

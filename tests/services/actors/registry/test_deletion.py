@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 from tests.services.actors.primary.test_system import PRIMARY, run
-from tests.services.local_system import LocalSystem
+from tests.support.local_system import LocalSystem
 from tests.support.waiting import until
 
 from raylite.actors.follower.follower import Follower

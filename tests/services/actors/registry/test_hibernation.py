@@ -12,7 +12,7 @@ import uvloop
 from tests.services.actors.primary.test_system import PRIMARY
 from tests.services.actors.primary.test_system import run as run_system
 from tests.services.actors.registry.test_registry import World, run
-from tests.services.local_system import LocalSystem
+from tests.support.local_system import LocalSystem
 from tests.support.waiting import until
 
 from raylite.actors.cold import marker

@@ -10,9 +10,9 @@ from unittest import mock
 import msgspec
 import pytest
 import uvloop
-from tests.services.local_system import LocalSystem
+from tests.support.cluster_world import FakeCluster
+from tests.support.local_system import LocalSystem
 from tests.support.waiting import until
-from tests.unit.cluster_world import FakeCluster
 
 from raylite.actors.registry.followers.bootstrap import LogBootstrapper
 from raylite.actors.registry.overview import find_followers_holding_logs

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 import pytest
-from tests.services.local_system import LocalSystem
+from tests.support.local_system import LocalSystem
 
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.overview import find_followers_holding_logs

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 from tests.services.actors.registry.test_rejoining import numbers, write
-from tests.services.local_system import LocalSystem
-from tests.services.small_disk import SmallDisk
+from tests.support.local_system import LocalSystem
+from tests.support.small_disk import SmallDisk
 from tests.support.waiting import until
 
 from raylite.actors.core.leader import MembershipChange

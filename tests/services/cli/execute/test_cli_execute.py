@@ -5,7 +5,7 @@ import json
 import re
 
 import pytest
-from tests.services.local_cli import cli, refusal
+from tests.support.local_cli import cli, refusal
 
 import raylite
 

@@ -5,8 +5,8 @@ import sqlite3
 from contextlib import closing, contextmanager
 from unittest.mock import patch
 
-from tests.services.local_cli import cli
-from tests.unit.cold_world import ImagePages
+from tests.support.cold_world import ImagePages
+from tests.support.local_cli import cli
 
 import raylite
 from raylite.actors.cluster import ray_calls, recovery

@@ -3,9 +3,9 @@
 import json
 
 import pytest
-from tests.cluster.cold_reading import cold_rows
-from tests.services.local_cli import cli, refusal
-from tests.unit.s3_server import Server
+from tests.support.cold_reading import cold_rows
+from tests.support.local_cli import cli, refusal
+from tests.support.s3_server import Server
 
 import raylite
 from raylite.actors.cluster import ray_calls

@@ -10,7 +10,7 @@ from contextlib import closing
 from types import SimpleNamespace
 
 import pytest
-from tests.services.local_cli import cli
+from tests.support.local_cli import cli
 
 import raylite
 from raylite.client.process import process

@@ -6,7 +6,7 @@ from unittest.mock import patch
 
 import pytest
 from tests.services.cli.lifecycle.backup_site import DAY, Site, read, registry
-from tests.services.local_cli import cli, refusal
+from tests.support.local_cli import cli, refusal
 
 import raylite
 from raylite.actors.backup import positions, restoring, taking

@@ -5,7 +5,7 @@ import json
 from itertools import count
 
 import pytest
-from tests.services.local_cli import cli, refusal
+from tests.support.local_cli import cli, refusal
 
 import raylite
 from raylite.cli.migrations import report

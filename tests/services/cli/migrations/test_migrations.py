@@ -8,8 +8,8 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
-from tests.services.driver import Driver
-from tests.services.local_system import LocalSystem
+from tests.support.driver import Driver
+from tests.support.local_system import LocalSystem
 
 from raylite.client.database import AsyncDatabase
 from raylite.integrations.migrations import migrations

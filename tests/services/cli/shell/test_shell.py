@@ -13,7 +13,7 @@ import pytest
 from prompt_toolkit.completion import CompleteEvent
 from prompt_toolkit.document import Document
 from tests.services.actors.primary.test_cancelling import ENDLESS
-from tests.services.local_cli import cli
+from tests.support.local_cli import cli
 
 import raylite
 from raylite.cli.shell import dot_commands, terminal

@@ -3,7 +3,7 @@ from __future__ import annotations
 import re
 
 import pytest
-from tests.services.python_system import PythonSystem
+from tests.support.python_system import PythonSystem
 
 import raylite
 from raylite import StatementUsage

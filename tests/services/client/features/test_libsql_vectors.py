@@ -5,7 +5,7 @@ from contextlib import closing
 from itertools import count
 
 import pytest
-from tests.vector_data import DIMENSIONS, nearest, vectors
+from tests.support.vector_data import DIMENSIONS, nearest, vectors
 
 import raylite
 from raylite.actors.features.vectors.functions import VectorSqlFunctions

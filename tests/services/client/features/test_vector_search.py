@@ -11,7 +11,7 @@ import pyarrow as pa
 import pytest
 import sqlalchemy
 from sqlalchemy.dialects import registry
-from tests.vector_data import DIMENSIONS, nearest, vectors
+from tests.support.vector_data import DIMENSIONS, nearest, vectors
 
 import raylite
 from raylite.cli.shell import completion, dot_commands

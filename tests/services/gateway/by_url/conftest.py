@@ -1,7 +1,7 @@
 from itertools import count
 
 import pytest
-from tests.services.http_server import local_gateway
+from tests.support.http_server import local_gateway
 
 import raylite
 

@@ -12,7 +12,7 @@ from typing import NamedTuple
 import pytest
 from tests.releases.surface import http_application, route_items
 from tests.services.gateway.by_url.test_hrana import execute
-from tests.services.http_server import call, local_gateway, new_token, send, serving
+from tests.support.http_server import call, local_gateway, new_token, send, serving
 
 import raylite
 from raylite import http

@@ -10,7 +10,7 @@ from http.client import IncompleteRead
 
 import pytest
 from tests.services.gateway.by_url.test_hrana import Connection, execute, transaction, values
-from tests.services.http_server import call, new_token, send, serving_gateway
+from tests.support.http_server import call, new_token, send, serving_gateway
 from tests.support.waiting import wait_until
 
 import raylite

@@ -14,8 +14,8 @@ import traceback
 
 import pytest
 from starlette.responses import Response
-from tests.doc_examples import examples
-from tests.services.http_server import new_token, serving
+from tests.support.doc_examples import examples
+from tests.support.http_server import new_token, serving
 
 import raylite
 from raylite import http

@@ -5,7 +5,7 @@ from unittest import mock
 
 import msgspec
 import pytest
-from tests.services.http_server import call
+from tests.support.http_server import call
 
 import raylite
 from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor

@@ -4,8 +4,8 @@ import re
 from pathlib import Path
 
 import pytest
-from tests.doc_examples import ROOT
-from tests.services.http_server import new_token
+from tests.support.doc_examples import ROOT
+from tests.support.http_server import new_token
 
 import raylite
 from raylite import migrations

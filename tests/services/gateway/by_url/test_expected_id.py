@@ -3,7 +3,7 @@
 from itertools import count
 
 import pytest
-from tests.services.http_server import local_gateway
+from tests.support.http_server import local_gateway
 
 import raylite
 from raylite.client.catalogue import choose_admin

@@ -6,8 +6,8 @@ import time
 from contextlib import closing
 
 import pytest
-from tests.services.http_server import call
-from tests.services.local_cli import cli, refusal
+from tests.support.http_server import call
+from tests.support.local_cli import cli, refusal
 
 import raylite
 

@@ -9,7 +9,7 @@ import urllib.request
 from contextlib import closing
 
 import pytest
-from tests.services.http_server import new_token
+from tests.support.http_server import new_token
 
 import raylite
 from raylite.protocol import limits

@@ -7,7 +7,7 @@ from contextlib import suppress
 
 import pytest
 from tests.services.gateway.by_url.test_hrana import execute, integer, transaction
-from tests.services.http_server import call
+from tests.support.http_server import call
 
 from raylite.gateway.hrana.routes import _PIPELINE_DECODER
 

@@ -11,7 +11,7 @@ import pytest
 from starlette.routing import Router
 from tests.services.gateway.by_url.test_hrana import Connection, ids, transaction, values
 from tests.services.gateway.by_url.test_hrana_sqlite import ASK, CLOSE, batch
-from tests.services.http_server import serving
+from tests.support.http_server import serving
 
 import raylite.dbapi
 from raylite.gateway import hosted

@@ -5,7 +5,7 @@ from unittest.mock import Mock
 
 import pytest
 from tests.services.gateway.by_url.test_hrana import Connection, execute
-from tests.services.http_server import call
+from tests.support.http_server import call
 
 import raylite
 from raylite.gateway.hrana import forwarding, responses

@@ -2,7 +2,7 @@
 
 import pytest
 from tests.services.gateway.by_url.test_hrana import Connection, transaction
-from tests.services.http_server import call
+from tests.support.http_server import call
 
 pytestmark = pytest.mark.slow
 

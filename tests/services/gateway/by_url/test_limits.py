@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import numpy as np
 import pyarrow as pa
 import pytest
-from tests.services.http_server import call, new_token
+from tests.support.http_server import call, new_token
 
 import raylite
 import raylite.dbapi

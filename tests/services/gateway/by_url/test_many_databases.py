@@ -4,7 +4,7 @@ import json
 
 import pytest
 from click.testing import CliRunner
-from tests.services.http_server import new_token
+from tests.support.http_server import new_token
 
 import raylite
 from raylite.cli.main import main

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 from tests.services.gateway.by_url.test_limits import LARGE, LIMIT, fill, size
-from tests.services.http_server import new_token
+from tests.support.http_server import new_token
 
 import raylite
 from raylite import migrations

@@ -10,8 +10,8 @@ import pytest
 from tests.services.gateway.by_url.test_access import ANY_TOKEN, LIST, PUBLIC, RULES, SIGNED
 from tests.services.gateway.by_url.test_hrana import execute
 from tests.services.gateway.by_url.test_tokens import ACCOUNT, wait_until_refused, works
-from tests.services.http_server import call, local_gateway, new_token, send
-from tests.services.local_cli import cli
+from tests.support.http_server import call, local_gateway, new_token, send
+from tests.support.local_cli import cli
 
 import raylite
 from raylite import migrations

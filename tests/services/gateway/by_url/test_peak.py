@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from tests.services.gateway.by_url.test_connecting import INSERT, count
 from tests.services.gateway.by_url.test_hrana import Connection
-from tests.services.http_server import call, new_token, serving_gateway
+from tests.support.http_server import call, new_token, serving_gateway
 from tests.support.waiting import wait_until
 
 import raylite

@@ -5,7 +5,7 @@ from threading import Event
 
 import pytest
 from tests.services.gateway.by_url.test_access import LIST
-from tests.services.http_server import call
+from tests.support.http_server import call
 
 import raylite
 

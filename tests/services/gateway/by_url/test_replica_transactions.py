@@ -8,7 +8,7 @@ import pytest
 import sqlalchemy
 from sqlalchemy import orm
 from tests.services.gateway.by_url.test_hrana import execute, ids, values
-from tests.services.http_server import call, serving_gateway
+from tests.support.http_server import call, serving_gateway
 
 import raylite
 from raylite import dbapi

@@ -1,7 +1,7 @@
 from itertools import islice
 
 import pytest
-from tests.services.http_server import new_token, serving_gateway
+from tests.support.http_server import new_token, serving_gateway
 
 import raylite
 from raylite.protocol.query import RayliteGeneratedSql

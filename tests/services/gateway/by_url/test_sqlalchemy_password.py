@@ -7,7 +7,7 @@ import traceback
 import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import create_async_engine
-from tests.services.http_server import new_token
+from tests.support.http_server import new_token
 
 pytestmark = pytest.mark.slow
 

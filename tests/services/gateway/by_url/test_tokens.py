@@ -7,8 +7,8 @@ from unittest.mock import Mock, patch
 
 import pytest
 from tests.services.gateway.by_url.websocket.test_frames import exchange
-from tests.services.http_server import call, serving_gateway
-from tests.services.local_cli import cli
+from tests.support.http_server import call, serving_gateway
+from tests.support.local_cli import cli
 from websockets.exceptions import InvalidStatus
 from websockets.sync.client import connect
 

@@ -11,8 +11,8 @@ from mcp import Client, StdioServerParameters
 from sqlalchemy import create_engine, text
 from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import Session
-from tests.services.http_server import unassigned_port
-from tests.services.local_cli import cli
+from tests.support.http_server import unassigned_port
+from tests.support.local_cli import cli
 
 import raylite
 from raylite import migrations

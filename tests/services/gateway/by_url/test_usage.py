@@ -5,7 +5,7 @@ from contextlib import closing
 
 import msgspec
 import pytest
-from tests.services.http_server import call, new_token
+from tests.support.http_server import call, new_token
 
 import raylite
 import raylite.dbapi

@@ -4,7 +4,7 @@ import json
 from functools import partial
 
 import pytest
-from tests.services.local_cli import cli, refusal
+from tests.support.local_cli import cli, refusal
 
 import raylite
 from raylite.client.admin.by_url import GatewayAdmin

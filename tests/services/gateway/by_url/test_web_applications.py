@@ -7,7 +7,7 @@ import urllib.request
 import pytest
 from fastapi import FastAPI
 from starlette.datastructures import Headers
-from tests.services.http_server import serving
+from tests.support.http_server import serving
 
 import raylite
 from raylite import http

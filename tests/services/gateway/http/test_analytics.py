@@ -12,7 +12,7 @@ from types import SimpleNamespace
 
 import graphql
 import pytest
-from tests.services.http_server import local_gateway, new_token
+from tests.support.http_server import local_gateway, new_token
 
 import raylite
 from raylite.actors.features.usage import meter

@@ -5,7 +5,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 from starlette.testclient import TestClient
-from tests.services.d1_client import served
+from tests.support.d1_client import served
 
 from raylite import http
 from raylite.gateway import hosted

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.services.d1_client import Client, OneToken, served
+from tests.support.d1_client import Client, OneToken, served
 
 from raylite.gateway.http.requests import (
     SqlWithParams,

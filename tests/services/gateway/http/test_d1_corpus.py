@@ -10,7 +10,7 @@ import pytest
 from tests.compat.d1_corpus.compared import ANSWERS, COUNTERS, judged, metas, steady
 from tests.compat.d1_corpus.groups import GROUPS
 from tests.compat.d1_corpus.request import Request
-from tests.services.d1_client import Client, served
+from tests.support.d1_client import Client, served
 
 DOCUMENT = Path(__file__).parents[4] / "docs/internals/testing.md"
 

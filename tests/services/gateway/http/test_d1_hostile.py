@@ -13,8 +13,8 @@ import pytest
 from fastapi import FastAPI
 from fastapi.routing import APIRoute
 from starlette.routing import Route
-from tests.services.d1_client import Client, OneToken, Response, served
 from tests.services.gateway.http.test_d1_rest import D1, JSON, SHOP, UUID, code, query
+from tests.support.d1_client import Client, OneToken, Response, served
 
 from raylite.gateway.http import requests
 from raylite.gateway.http.error_text import InvalidQueryRequest, error_text

@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 from tests.services.actors.cold.test_archiving import ColdSystem
-from tests.services.d1_client import Client, OneToken, served
+from tests.support.d1_client import Client, OneToken, served
 
 from raylite.gateway.http.envelope import error_response
 from raylite.gateway.http.ports import AllowAllAuthorizer, Leave

@@ -13,8 +13,8 @@ import msgspec
 import pytest
 from starlette.responses import StreamingResponse
 from starlette.types import Receive, Scope, Send
-from tests.services.d1_client import Client, OneToken, Response, exchange, served
 from tests.services.gateway.http.test_d1_rest import D1, JSON, SHOP, code, query
+from tests.support.d1_client import Client, OneToken, Response, exchange, served
 from tests.support.waiting import until
 
 from raylite.protocol import limits

@@ -5,7 +5,7 @@ import json
 from urllib.parse import urlencode
 
 import pytest
-from tests.services.d1_client import OneToken, served
+from tests.support.d1_client import OneToken, served
 from tests.unit.gateway.http.test_gate import NamedByToken
 
 from raylite.actors.scheduler.subprocess_reader import SubprocessReader

@@ -16,8 +16,8 @@ from contextlib import closing
 from typing import Any
 
 import pytest
-from tests.services.python_system import PythonSystem
-from tests.unit.router_world import NEAR, PRIMARY, READ, WRITE, World
+from tests.support.python_system import PythonSystem
+from tests.support.router_world import NEAR, PRIMARY, READ, WRITE, World
 
 from raylite import dbapi
 from raylite.client.execution.transactions import TransactionExecutor

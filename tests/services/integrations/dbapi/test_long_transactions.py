@@ -9,7 +9,7 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from tests.services.http_server import unassigned_port
+from tests.support.http_server import unassigned_port
 
 from raylite import dbapi
 

@@ -18,7 +18,7 @@ from sqlalchemy.dialects.sqlite import insert as upsert
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, relationship, selectinload
 from sqlalchemy.orm.exc import StaleDataError
-from tests.services.python_system import PythonSystem
+from tests.support.python_system import PythonSystem
 
 from raylite import dbapi
 from raylite.client.sync import Database

@@ -1,6 +1,6 @@
 import pytest
-from tests.services.http_server import new_token, serving
 from tests.services.integrations.frameworks.projects import Alembic, Django
+from tests.support.http_server import new_token, serving
 
 import raylite
 from raylite import http

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import urllib3
-from tests.source import ROOT
+from tests.support.source import ROOT
 
 import raylite
 from raylite.cli.lifecycle.cluster import find_free_ports

@@ -1,8 +1,8 @@
 """The commands of the two frameworks' guides run, and their excerpts are those of the example projects."""
 
 import pytest
-from tests.doc_examples import ROOT, examples
 from tests.services.integrations.frameworks.projects import Django
+from tests.support.doc_examples import ROOT, examples
 
 import raylite
 

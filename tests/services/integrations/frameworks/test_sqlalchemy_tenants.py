@@ -3,7 +3,7 @@
 import sys
 
 import pytest
-from tests.doc_examples import examples
+from tests.support.doc_examples import examples
 
 pytestmark = pytest.mark.slow
 

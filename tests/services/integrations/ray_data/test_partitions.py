@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Iterator
 
 import pytest
-from tests.services.python_system import PythonSystem, python_system
+from tests.support.python_system import PythonSystem, python_system
 
 from raylite.client.sync import Database
 from raylite.integrations.ray_data.dataset import rows_to_arrow_table

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 from unittest import mock
 
 import pytest
-from tests.unit.virtual_loop import now, run
+from tests.support.virtual_loop import now, run
 
 from raylite.actors.cluster import handle_cache, head, ray_calls
 from raylite.actors.cluster.actor_environment import make_ray_peer_client

@@ -7,7 +7,7 @@ import tomllib
 from pathlib import Path
 
 import pytest
-from tests.source import source_files
+from tests.support.source import source_files
 
 from raylite.actors.cluster import ray_private
 from raylite.protocol.errors import UnsupportedVersion

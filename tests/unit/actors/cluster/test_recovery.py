@@ -8,7 +8,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from tests.unit.cold_world import Log
+from tests.support.cold_world import Log
 
 from raylite.actors.cluster import recovery
 from raylite.actors.cluster.recovery import (

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from tests.unit.cold_world import (
+from tests.support.cold_world import (
     DATABASE,
     Crash,
     Log,

@@ -8,7 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from tests.unit.cold_world import DATABASE, Crash, Log, MemoryStore, begun, restored, snapshot_at, upload
+from tests.support.cold_world import DATABASE, Crash, Log, MemoryStore, begun, restored, snapshot_at, upload
 
 from raylite.actors.backup.restoring import restore_history
 from raylite.actors.backup.transfer import Transfer

@@ -5,7 +5,7 @@ import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
-from tests.unit.s3_server import Server
+from tests.support.s3_server import Server
 
 from raylite.actors.cold.folder_store import open_store
 from raylite.actors.startup.cold_location import absolute_cold_storage_address

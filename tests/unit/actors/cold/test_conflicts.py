@@ -8,7 +8,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 from obstore.store import S3Store
-from tests.unit.cold_world import DATABASE, Log, MemoryStore
+from tests.support.cold_world import DATABASE, Log, MemoryStore
 
 from raylite.actors.cold import names
 from raylite.actors.cold.archive import Archive

@@ -6,8 +6,8 @@ from contextlib import closing
 from unittest.mock import patch
 
 import pytest
-from tests.unit.aging import UPLOADS_PER_DAY, Tenant
-from tests.unit.cold_world import DATABASE, DAY, MemoryStore
+from tests.support.aging import UPLOADS_PER_DAY, Tenant
+from tests.support.cold_world import DATABASE, DAY, MemoryStore
 
 from raylite.actors.backup.verification import verify_backup
 from raylite.actors.cold import copying, keys
@@ -170,8 +170,8 @@ def test_month_of_writes(tmp_path):
 @pytest.mark.slow
 def test_backup_and_retention_cost_the_same_after_ten_times_the_history(tmp_path, monkeypatch):
     monkeypatch.setattr(limits, "MIN_LOG_ENTRIES_BEFORE_SNAPSHOT", 4)
-    monkeypatch.setattr("tests.unit.aging.ROWS", 10)
-    for module in ("tests.unit.cold_world", "raylite.actors.cold.listing"):
+    monkeypatch.setattr("tests.support.aging.ROWS", 10)
+    for module in ("tests.support.cold_world", "raylite.actors.cold.listing"):
         monkeypatch.setattr(f"{module}.PAGE_OBJECTS", 100)
     costs = []
     for days in (3, 30):

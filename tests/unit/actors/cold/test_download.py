@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 from obstore.store import S3Store
-from tests.unit.cold_world import MemoryStore
+from tests.support.cold_world import MemoryStore
 
 from raylite.actors.cold import access, download, pools
 from raylite.actors.cold.archive import Archive

@@ -5,7 +5,7 @@ from itertools import count, permutations
 from random import Random
 
 import pytest
-from tests.unit.cold_world import Crash, MemoryStore, run_within
+from tests.support.cold_world import Crash, MemoryStore, run_within
 
 from raylite.actors.cold import encryption, keys, marker
 from raylite.actors.cold.copying import copy_store

@@ -5,8 +5,8 @@ from functools import partial
 from itertools import count
 
 import pytest
-from tests.marker_search import objects_with
-from tests.unit.cold_world import DATABASE, Crash, Log, begun, restored, run_within, snapshot_at, upload
+from tests.support.cold_world import DATABASE, Crash, Log, begun, restored, run_within, snapshot_at, upload
+from tests.support.marker_search import objects_with
 
 from raylite.actors.cold import erasure, folder_store, merge, names
 from raylite.actors.cold.archive import Archive

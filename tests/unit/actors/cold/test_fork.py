@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from tests.unit.cold_world import DATABASE, Crash, Log, MemoryStore, begun, restored, snapshot_at, upload
+from tests.support.cold_world import DATABASE, Crash, Log, MemoryStore, begun, restored, snapshot_at, upload
 
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.fork import fork, fork_start_position

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from tests.unit.cold_world import DATABASE, Log, begun, upload
+from tests.support.cold_world import DATABASE, Log, begun, upload
 
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.catch_up import catch_up

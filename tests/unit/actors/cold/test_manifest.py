@@ -9,7 +9,7 @@ import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.unit.cold_world import DATABASE, MemoryStore
+from tests.support.cold_world import DATABASE, MemoryStore
 
 from raylite.actors.cold import codec
 from raylite.actors.cold.archive import Archive

@@ -5,8 +5,8 @@ from contextlib import suppress
 from functools import partial
 
 import pytest
-from tests.unit.aging import InlineMachine
-from tests.unit.cold_world import (
+from tests.support.aging import InlineMachine
+from tests.support.cold_world import (
     DATABASE,
     DAY,
     NOW_US,
@@ -146,7 +146,7 @@ def test_reader_beside_a_merge(store, log, check, reader, tmp_path):
 
 @pytest.mark.parametrize("page", [1, 2, 6])
 def test_listing_in_pages_beside_a_merge_reaches_the_end(store, log, page, monkeypatch):
-    for module in ("tests.unit.cold_world", "raylite.actors.cold.listing"):
+    for module in ("tests.support.cold_world", "raylite.actors.cold.listing"):
         monkeypatch.setattr(f"{module}.PAGE_OBJECTS", page)
 
     def lists_a_whole_log(one):

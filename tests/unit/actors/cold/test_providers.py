@@ -1,7 +1,7 @@
 """The providers' denials, missing features and damaged uploads, on a mock."""
 
 import pytest
-from tests.unit.mock_bucket import NOT_IMPLEMENTED, PROTECTIONS, mock_bucket
+from tests.support.mock_bucket import NOT_IMPLEMENTED, PROTECTIONS, mock_bucket
 
 from raylite.actors.cold import object_store, probe
 from raylite.actors.cold.folder_store import FolderStore, Fsyncer, open_store

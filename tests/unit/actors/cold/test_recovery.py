@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from tests.unit.cold_world import (
+from tests.support.cold_world import (
     DATABASE,
     Crash,
     Log,

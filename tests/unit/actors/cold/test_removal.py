@@ -10,8 +10,8 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from tests.unit.catalogue_database import CatalogueDatabase
-from tests.unit.cold_world import (
+from tests.support.catalogue_database import CatalogueDatabase
+from tests.support.cold_world import (
     DATABASE,
     DAY,
     Crash,

@@ -10,9 +10,8 @@ from pathlib import Path
 
 import apsw
 import pytest
-from tests.services.small_disk import SmallDisk
-from tests.unit.aging import InlineMachine
-from tests.unit.cold_world import (
+from tests.support.aging import InlineMachine
+from tests.support.cold_world import (
     DATABASE,
     NOW_US,
     ImagePages,
@@ -24,8 +23,9 @@ from tests.unit.cold_world import (
     snapshot_at,
     upload,
 )
-from tests.unit.log_disk import Disk, PowerLoss
-from tests.unit.s3_server import Server
+from tests.support.log_disk import Disk, PowerLoss
+from tests.support.s3_server import Server
+from tests.support.small_disk import SmallDisk
 
 from raylite.actors.cold.archive import Archive, RestorePlan
 from raylite.actors.cold.catch_up import catch_up, catch_up_file_to_entry

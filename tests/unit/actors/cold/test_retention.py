@@ -8,7 +8,7 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from tests.unit.cold_world import (
+from tests.support.cold_world import (
     DATABASE,
     DAY,
     NOW_US,

@@ -3,7 +3,7 @@
 from random import Random
 
 import pytest
-from tests.unit.cold_world import Log, begun, snapshot_at, upload
+from tests.support.cold_world import Log, begun, snapshot_at, upload
 
 from raylite.actors.cold import segment, snapshot
 from raylite.actors.cold.archive import Archive

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.unit.cold_world import DATABASE, Log, MemoryStore, decode_segment
+from tests.support.cold_world import DATABASE, Log, MemoryStore, decode_segment
 
 from raylite.actors.cold import codec
 from raylite.actors.cold.names import (

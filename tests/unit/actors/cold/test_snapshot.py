@@ -3,7 +3,7 @@
 from random import Random
 
 import pytest
-from tests.unit.cold_world import DATABASE, ImagePages, MemoryStore
+from tests.support.cold_world import DATABASE, ImagePages, MemoryStore
 
 from raylite.actors.cold import snapshot
 from raylite.actors.cold.manifest import SnapshotState

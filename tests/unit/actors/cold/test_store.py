@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 from obstore.exceptions import PermissionDeniedError, UnauthenticatedError
-from tests.unit.cold_world import MemoryStore
-from tests.unit.s3_server import Server
+from tests.support.cold_world import MemoryStore
+from tests.support.s3_server import Server
 
 from raylite.actors.cold import keys
 from raylite.actors.cold.connections import connect

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from tests.unit.cold_world import (
+from tests.support.cold_world import (
     DATABASE,
     NOW_US,
     START_US,

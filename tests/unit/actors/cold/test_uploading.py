@@ -10,8 +10,8 @@ from typing import TypeVar
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.unit import virtual_loop
-from tests.unit.cold_world import DATABASE, Log, MemoryStore, begun, restored
+from tests.support import virtual_loop
+from tests.support.cold_world import DATABASE, Log, MemoryStore, begun, restored
 
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.names import SegmentName

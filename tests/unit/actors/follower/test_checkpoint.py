@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from tests.support.log_disk import Disk
+from tests.support.log_model import entries, first_needed
 from tests.unit.actors.follower.test_records import members, positions
-from tests.unit.log_disk import Disk
-from tests.unit.log_model import entries, first_needed
 
 from raylite.actors.core.log_index import JournalRecordLocation
 from raylite.actors.follower import checkpoint as log_checkpoint

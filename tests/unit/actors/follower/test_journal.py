@@ -11,8 +11,8 @@ from copy import deepcopy
 from pathlib import Path
 
 import pytest
-from tests.unit.log_disk import Disk
-from tests.unit.log_model import DIRECTORY, OWNER, begin, entries, entry, observe, opened, position_of
+from tests.support.log_disk import Disk
+from tests.support.log_model import DIRECTORY, OWNER, begin, entries, entry, observe, opened, position_of
 
 from raylite.actors.core.log_effects import (
     StoreChunk,

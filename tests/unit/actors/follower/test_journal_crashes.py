@@ -11,8 +11,8 @@ from random import Random
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from tests.unit.log_disk import Disk, PowerLoss
-from tests.unit.log_model import (
+from tests.support.log_disk import Disk, PowerLoss
+from tests.support.log_model import (
     State,
     Writer,
     apply,

@@ -7,8 +7,8 @@ import zlib
 from pathlib import Path
 
 import pytest
-from tests.unit.log_disk import Disk
-from tests.unit.log_model import DIRECTORY, begin, entries, observe, opened, position_of
+from tests.support.log_disk import Disk
+from tests.support.log_model import DIRECTORY, begin, entries, observe, opened, position_of
 
 from raylite.actors.core.log_effects import StoreChunk, StoreDatabaseDeleted, StorePromisedEpoch
 from raylite.actors.core.log_index import JournalRecordLocation

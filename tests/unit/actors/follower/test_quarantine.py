@@ -5,9 +5,9 @@ from itertools import count
 
 import msgspec
 import pytest
+from tests.support.log_disk import Disk, PowerLoss
+from tests.support.log_model import DIRECTORY, begin, entries, opened
 from tests.unit.actors.follower.test_journal_damage import given_up, segment, stored, three_segments
-from tests.unit.log_disk import Disk, PowerLoss
-from tests.unit.log_model import DIRECTORY, begin, entries, opened
 
 from raylite.actors.follower import checkpoint, quarantine
 from raylite.actors.follower import segment as segments

@@ -5,9 +5,9 @@ from functools import partial
 from types import SimpleNamespace
 
 import pytest
+from tests.support.log_disk import Disk
+from tests.support.log_model import chunk_of, entries, position_of
 from tests.unit.actors.follower.test_stored_logs import Life
-from tests.unit.log_disk import Disk
-from tests.unit.log_model import chunk_of, entries, position_of
 
 from raylite.actors.follower import log_store, read_queue
 from raylite.protocol import limits

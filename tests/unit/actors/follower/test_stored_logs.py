@@ -10,9 +10,8 @@ import math
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 
 import pytest
-from tests.unit.actors.follower.test_journal_damage import stored
-from tests.unit.log_disk import Disk
-from tests.unit.log_model import (
+from tests.support.log_disk import Disk
+from tests.support.log_model import (
     DIRECTORY,
     begin,
     checkpoint_of,
@@ -22,6 +21,7 @@ from tests.unit.log_model import (
     opened,
     position_of,
 )
+from tests.unit.actors.follower.test_journal_damage import stored
 
 from raylite.actors.core.log_effects import StoreLogBase
 from raylite.actors.core.log_index import JournalRecordLocation

@@ -6,7 +6,7 @@ import asyncio
 from types import SimpleNamespace
 
 import pytest
-from tests.unit.virtual_loop import run
+from tests.support.virtual_loop import run
 
 from raylite.actors.host import guest, guests
 from raylite.actors.host.guests import HostedActorSupervisor

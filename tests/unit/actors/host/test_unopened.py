@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import msgspec
 import pytest
-from tests.unit.virtual_loop import run
+from tests.support.virtual_loop import run
 
 from raylite.actors.host.unopened import read_uploaded_position
 from raylite.protocol.bookmark import empty_log_bookmark

@@ -6,7 +6,7 @@ import asyncio
 from itertools import pairwise
 
 import pytest
-from tests.unit.virtual_loop import now, run
+from tests.support.virtual_loop import now, run
 
 from raylite.actors.local.restarts import RESTART_BACKOFF, UPTIME_TO_RESET_BACKOFF_SECONDS
 from raylite.actors.local.system import LocalSystem

@@ -4,7 +4,7 @@ import asyncio
 
 import msgspec
 import pytest
-from tests.unit.catalogue_database import CatalogueDatabase
+from tests.support.catalogue_database import CatalogueDatabase
 
 from raylite.actors.migrations.catalogue import MIGRATIONS, migrate
 from raylite.actors.registry.catalogue.catalogue import DeletedDatabase, Tombstone

@@ -3,7 +3,7 @@
 import asyncio
 
 import pytest
-from tests.unit.cluster_world import FakeCluster
+from tests.support.cluster_world import FakeCluster
 
 from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
 from raylite.actors.registry.placement import locations

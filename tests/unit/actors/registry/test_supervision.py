@@ -9,8 +9,8 @@ from unittest import mock
 
 import msgspec
 import pytest
-from tests.unit.cluster_world import FakeCluster
-from tests.unit.virtual_loop import now, run
+from tests.support.cluster_world import FakeCluster
+from tests.support.virtual_loop import now, run
 
 from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
 from raylite.actors.registry.placement import supervisor

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 from types import SimpleNamespace
 
 import pytest
-from tests.unit.catalogue_database import CatalogueDatabase
+from tests.support.catalogue_database import CatalogueDatabase
 
 from raylite.actors.migrations import catalogue as schema
 from raylite.actors.registry.catalogue.tokens import TokenStore

@@ -6,7 +6,7 @@ from itertools import count
 
 import apsw
 import pytest
-from tests.unit.catalogue_database import CatalogueDatabase
+from tests.support.catalogue_database import CatalogueDatabase
 
 from raylite.actors.features.usage import meter
 from raylite.actors.features.usage.outbox import UsageOutbox

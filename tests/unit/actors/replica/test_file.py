@@ -8,8 +8,8 @@ from pathlib import Path
 
 import apsw
 import pytest
-from tests.unit.replica_process import state_of
-from tests.unit.replica_world import DATABASE, Copy, Primary, Process, cut_into_chunks, doomed
+from tests.support.replica_process import state_of
+from tests.support.replica_world import DATABASE, Copy, Primary, Process, cut_into_chunks, doomed
 
 from raylite.actors.replica.file import ReplicaFile
 from raylite.actors.sqlite.connection import connect

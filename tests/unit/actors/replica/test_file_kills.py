@@ -13,9 +13,9 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from tests.unit.replica_process import KILLED, Numbered, Scenario, Step, state_of
-from tests.unit.replica_process import Counter as Fatal
-from tests.unit.replica_world import DATABASE, Copy, Entry, Primary, Process
+from tests.support.replica_process import KILLED, Numbered, Scenario, Step, state_of
+from tests.support.replica_process import Counter as Fatal
+from tests.support.replica_world import DATABASE, Copy, Entry, Primary, Process
 
 from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
 

@@ -14,8 +14,8 @@ import apsw
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from tests.unit.replica_process import state_of
-from tests.unit.replica_world import EXAMPLES, Copy, Entry, Primary, Process, cut_into_chunks
+from tests.support.replica_process import state_of
+from tests.support.replica_world import EXAMPLES, Copy, Entry, Primary, Process, cut_into_chunks
 
 from raylite.actors.sqlite.connection import connect
 from raylite.actors.storage.wal_format import PAGE_SIZE

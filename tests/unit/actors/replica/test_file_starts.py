@@ -9,8 +9,8 @@ from pathlib import Path
 
 import apsw
 import pytest
-from tests.unit.replica_process import check_of
-from tests.unit.replica_world import DATABASE, Copy, Primary, Process, doomed
+from tests.support.replica_process import check_of
+from tests.support.replica_world import DATABASE, Copy, Primary, Process, doomed
 
 from raylite.actors.replica.file import ReplicaFile
 from raylite.actors.sqlite.apsw_types import Connection

@@ -13,7 +13,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from tests.unit.replica_world import DATABASE, Copy, Primary, Process, doomed
+from tests.support.replica_world import DATABASE, Copy, Primary, Process, doomed
 
 from raylite.actors.replica.database import ReplicaDatabase
 from raylite.actors.replica.file import ReplicaFile

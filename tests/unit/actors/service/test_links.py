@@ -7,7 +7,7 @@ from collections.abc import Coroutine
 from typing import Any, cast
 
 import pytest
-from tests.unit import virtual_loop
+from tests.support import virtual_loop
 
 from raylite.actors.service.links import RECONNECT_BACKOFF, ReconnectingActorLink
 from raylite.actors.service.service import ActorService

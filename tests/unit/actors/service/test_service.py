@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable
 
 import pytest
-from tests.services.local_system import LocalSurroundings
+from tests.support.local_system import LocalSurroundings
 
 from raylite.actors.service.service import ActorService
 from raylite.protocol.regions import Regions

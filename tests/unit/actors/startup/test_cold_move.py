@@ -1,6 +1,6 @@
 """What an archive must have, given the position up to which the followers have compacted."""
 
-from tests.unit.cold_world import DATABASE, Log, begun, snapshot_at, upload
+from tests.support.cold_world import DATABASE, Log, begun, snapshot_at, upload
 
 from raylite.actors.cold import names
 from raylite.actors.startup.cold_move import find_incomplete_archives, last_discarded_entries

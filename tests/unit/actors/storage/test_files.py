@@ -9,7 +9,7 @@ from pathlib import Path
 from threading import Timer
 
 import pytest
-from tests.unit.log_disk import SECTOR, Disk, PowerLoss
+from tests.support.log_disk import SECTOR, Disk, PowerLoss
 
 from raylite.actors.storage.files import FileSystem, RealFileSystem, is_disk_full
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from tests.unit.replica_world import DATABASE, Entry, Primary
+from tests.support.replica_world import DATABASE, Entry, Primary
 
 from raylite.actors.core.idempotency import IdempotencyKeys
 from raylite.actors.sqlite.engine import Engine

@@ -5,7 +5,7 @@ import itertools
 import os
 
 import pytest
-from tests.unit.replica_world import DATABASE, Primary, doomed
+from tests.support.replica_world import DATABASE, Primary, doomed
 
 from raylite.actors.core.idempotency import IdempotencyKeys
 from raylite.actors.replica.file import ReplicaFile

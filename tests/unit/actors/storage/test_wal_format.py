@@ -8,7 +8,7 @@ from random import Random
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from tests.unit.replica_world import Primary
+from tests.support.replica_world import Primary
 
 from raylite.actors.storage.wal_checksums import fill_frame_checksums
 from raylite.actors.storage.wal_format import (

@@ -9,7 +9,7 @@ from tempfile import TemporaryDirectory
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from tests.unit.replica_world import EXAMPLES
+from tests.support.replica_world import EXAMPLES
 
 from raylite.actors.storage.files import RealWalFileOperations
 from raylite.actors.storage.wal_index import (

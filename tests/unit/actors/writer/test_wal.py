@@ -10,7 +10,7 @@ import apsw
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from tests.unit.replica_world import EXAMPLES, Primary
+from tests.support.replica_world import EXAMPLES, Primary
 
 from raylite.actors.sqlite.connection import connect
 from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT, PAGE_SIZE

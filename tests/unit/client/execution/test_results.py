@@ -8,7 +8,7 @@ import pandas as pd
 import pyarrow as pa
 import pytest
 from rich.pretty import pretty_repr
-from tests.unit.router_world import rows
+from tests.support.router_world import rows
 
 from raylite.client.execution.results import Result, results_from_response
 from raylite.protocol.query import Answer

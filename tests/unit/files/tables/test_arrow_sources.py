@@ -9,7 +9,7 @@ import numpy as np
 import pandas as pd
 import pyarrow as pa
 import pytest
-from tests.table_files import read
+from tests.support.table_files import read
 
 from raylite import ParameterError
 from raylite.files.tables.batches import RowEncoder

@@ -7,7 +7,7 @@ import struct
 
 import pyarrow as pa
 import pytest
-from tests.table_files import read
+from tests.support.table_files import read
 
 from raylite import ParameterError
 

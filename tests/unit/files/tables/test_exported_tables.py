@@ -3,7 +3,7 @@
 import random
 
 import pytest
-from tests.table_files import read
+from tests.support.table_files import read
 
 from raylite.files.tables.writers import CsvWriter, JsonWriter
 

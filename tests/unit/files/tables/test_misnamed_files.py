@@ -12,7 +12,7 @@ import openpyxl
 import pyarrow as pa
 import pyarrow.parquet
 import pytest
-from tests.table_files import read
+from tests.support.table_files import read
 
 from raylite import ParameterError
 

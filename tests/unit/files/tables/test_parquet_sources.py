@@ -8,7 +8,7 @@ import pandas as pd
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
-from tests.table_files import read
+from tests.support.table_files import read
 
 from raylite import LimitExceeded, ParameterError
 from raylite.files.tables.options import TableLoadOptions

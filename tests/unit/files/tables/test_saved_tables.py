@@ -8,7 +8,7 @@ import random
 import re
 
 import pytest
-from tests.table_files import read
+from tests.support.table_files import read
 
 from raylite import ParameterError
 

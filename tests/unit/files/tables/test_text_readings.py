@@ -5,7 +5,7 @@ import json
 import re
 
 import pytest
-from tests.table_files import read
+from tests.support.table_files import read
 
 from raylite import LimitExceeded, ParameterError
 from raylite.files.tables import csv_cells, json_batches, text_files

@@ -6,7 +6,7 @@ import json
 import re
 
 import pytest
-from tests.table_files import read
+from tests.support.table_files import read
 
 from raylite import ParameterError
 from raylite.files.tables import csv_cells, json_batches

@@ -9,7 +9,7 @@ import zipfile
 import openpyxl
 import pytest
 from openpyxl.utils.datetime import MAC_EPOCH
-from tests.table_files import read
+from tests.support.table_files import read
 
 from raylite import LimitExceeded, ParameterError
 from raylite.files.tables.xlsx_cells import open_workbook

@@ -8,8 +8,8 @@ from unittest.mock import Mock
 import pytest
 from starlette.requests import Request
 from starlette.types import Message
-from tests.unit.router_world import DATABASE, PRIMARY, READ, WRITE, World
-from tests.unit.virtual_loop import run
+from tests.support.router_world import DATABASE, PRIMARY, READ, WRITE, World
+from tests.support.virtual_loop import run
 
 from raylite.gateway.http.budget import TICKET_KEY, Budget, Ticket
 from raylite.gateway.http.ports import TargetDatabase

@@ -1,7 +1,7 @@
 import asyncio
 
 import pytest
-from tests.unit.virtual_loop import run
+from tests.support.virtual_loop import run
 
 from raylite.gateway.http.waiting import DelayedCalls, run_until_waiting
 

@@ -10,7 +10,7 @@ import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.unit.router_world import (
+from tests.support.router_world import (
     DATABASE,
     FAR,
     HANG,
@@ -27,7 +27,7 @@ from tests.unit.router_world import (
     mark,
     query,
 )
-from tests.unit.virtual_loop import now, run
+from tests.support.virtual_loop import now, run
 
 from raylite.protocol import limits
 from raylite.protocol.errors import (

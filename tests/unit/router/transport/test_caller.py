@@ -6,7 +6,7 @@ import asyncio
 from collections import deque
 
 import pytest
-from tests.unit import virtual_loop
+from tests.support import virtual_loop
 
 from raylite.client.runtime import Runtime
 from raylite.policies.backoff import Backoff

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, cast
 
 import pytest
-from tests.services.local_system import LocalSurroundings
+from tests.support.local_system import LocalSurroundings
 from tests.support.waiting import until
 from tests.unit.runtime.stream.test_tls import certified
 from tests.unit.stream_world import KEY, LARGE, append, run_on

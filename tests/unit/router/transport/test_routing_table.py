@@ -6,8 +6,8 @@ import asyncio
 
 import cloudpickle
 import pytest
+from tests.support.virtual_loop import now
 from tests.unit.routing_world import HOST, OTHER_HOST, World, database, in_world
-from tests.unit.virtual_loop import now
 
 from raylite.actors.routing.routing import Routing
 from raylite.client.handles import open_database_handle

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from tests.unit import virtual_loop
+from tests.support import virtual_loop
 
 from raylite.protocol import limits
 from raylite.protocol.errors import Unreachable

@@ -4,7 +4,7 @@ import asyncio
 from collections import Counter
 
 import pytest
-from tests.unit.virtual_loop import now, run
+from tests.support.virtual_loop import now, run
 
 from raylite.protocol.errors import Unreachable
 from raylite.runtime.ports import peers

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from random import Random
 
 import pytest
-from tests.unit import virtual_loop
+from tests.support import virtual_loop
 from tests.unit.stream_world import DIALLER, KEY, LARGE, append
 
 from raylite.protocol import limits

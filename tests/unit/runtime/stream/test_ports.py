@@ -6,7 +6,7 @@ import socket
 from contextlib import ExitStack, suppress
 
 import pytest
-from tests.free_ports import free_range
+from tests.support.free_ports import free_range
 from tests.support.waiting import until
 from tests.unit.stream_world import DIALLER, LISTENER, LOOPS, run_on
 

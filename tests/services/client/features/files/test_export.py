@@ -9,8 +9,8 @@ from pathlib import Path
 import apsw
 import pytest
 from tests.services.actors.primary.test_system import run
-from tests.services.driver import PRIMARY, Driver
-from tests.services.local_system import LocalSystem
+from tests.support.driver import PRIMARY, Driver
+from tests.support.local_system import LocalSystem
 from tests.support.waiting import until
 
 from raylite.actors.sqlite.apsw_types import cast_to_typed_connection

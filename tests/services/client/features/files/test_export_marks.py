@@ -6,7 +6,7 @@ import sqlite3
 from contextlib import closing
 
 import pytest
-from tests.services.local_cli import cli, refusal
+from tests.support.local_cli import cli, refusal
 
 import raylite
 from raylite.protocol.sql.splitting import EXPORT_END_MARK, EXPORT_START_MARK, read_sql_file_statements

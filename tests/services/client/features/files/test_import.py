@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 from tests.services.actors.primary.test_system import copies_agree
 from tests.services.client.features.files.test_export import driven, names, spooled
-from tests.services.driver import PRIMARY, Driver
-from tests.services.local_system import LocalSystem
+from tests.support.driver import PRIMARY, Driver
+from tests.support.local_system import LocalSystem
 from tests.support.waiting import until
 
 from raylite.actors.primary.primary import Primary

@@ -2,7 +2,7 @@
 
 import pandas as pd
 import pytest
-from tests.services.local_cli import cli, refusal
+from tests.support.local_cli import cli, refusal
 
 import raylite
 

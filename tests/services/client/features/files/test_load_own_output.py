@@ -3,7 +3,7 @@
 import json
 
 import pytest
-from tests.services.local_cli import cli, refusal
+from tests.support.local_cli import cli, refusal
 
 import raylite
 from raylite.files.tables import batches

@@ -3,7 +3,7 @@
 import datetime as dt
 
 import openpyxl
-from tests.services.local_cli import cli, refusal
+from tests.support.local_cli import cli, refusal
 
 import raylite
 

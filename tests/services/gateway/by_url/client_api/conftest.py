@@ -5,8 +5,8 @@ from unittest.mock import patch
 
 import pytest
 from starlette.routing import Router as Application
-from tests.services.http_server import serving, serving_gateway
-from tests.services.python_system import python_system
+from tests.support.http_server import serving, serving_gateway
+from tests.support.python_system import python_system
 
 import raylite
 from raylite.client import connecting, known_databases

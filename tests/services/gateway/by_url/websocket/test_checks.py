@@ -7,7 +7,7 @@ import time
 import pytest
 from tests.services.gateway.by_url.test_connecting import INSERT, count
 from tests.services.gateway.by_url.websocket.network import real_gateway
-from tests.services.http_server import new_token, serving_gateway
+from tests.support.http_server import new_token, serving_gateway
 
 import raylite
 from raylite.protocol import limits

@@ -12,7 +12,7 @@ import msgspec
 import pytest
 from tests.services.gateway.by_url.test_connecting import INSERT, count
 from tests.services.gateway.by_url.websocket.network import real_gateway
-from tests.services.http_server import new_token
+from tests.support.http_server import new_token
 from tests.support.waiting import wait_until
 from websockets.exceptions import ConnectionClosed, InvalidStatus
 from websockets.sync.client import connect

@@ -7,7 +7,7 @@ from contextlib import closing
 import pytest
 from tests.services.gateway.by_url.test_connecting import count
 from tests.services.gateway.by_url.websocket.network import TcpBalancer
-from tests.services.http_server import serving_gateway
+from tests.support.http_server import serving_gateway
 
 import raylite
 from raylite.gateway.http import gate

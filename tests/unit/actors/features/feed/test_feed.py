@@ -9,7 +9,7 @@ from types import SimpleNamespace
 
 import msgspec
 import pytest
-from tests.feed_mirror import Mirror
+from tests.support.feed_mirror import Mirror
 
 from raylite.actors.features.extensions import WRITE_CONNECTION_EXTENSIONS
 from raylite.actors.features.feed.buffer import ChangeFeedBuffer

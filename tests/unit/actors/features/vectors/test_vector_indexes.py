@@ -12,7 +12,7 @@ import apsw
 import msgspec
 import numpy as np
 import pytest
-from tests.vector_data import DIMENSIONS, nearest, vectors
+from tests.support.vector_data import DIMENSIONS, nearest, vectors
 
 from raylite.actors.features.extensions import READ_CONNECTION_EXTENSIONS, WRITE_CONNECTION_EXTENSIONS
 from raylite.actors.features.files.load import apply_uploaded_file

@@ -17,7 +17,8 @@ import shlex
 import textwrap
 from typing import NamedTuple
 
-from tests.doc_examples import (
+from tests.services.test_docstring_examples import EXAMPLE, NEED_RAY
+from tests.support.doc_examples import (
     GUIDES,
     MANUAL,
     ROOT,
@@ -25,7 +26,6 @@ from tests.doc_examples import (
     examples,
     runs_locally,
 )
-from tests.services.test_docstring_examples import EXAMPLE, NEED_RAY
 from tests.unit.cli.commands.test_help import COMMANDS
 
 import raylite
@@ -114,7 +114,7 @@ EVERYWHERE = {
 
 
 class Setup(NamedTuple):
-    """What one example needs. `run_shell` in tests/doc_examples.py describes the last four fields.
+    """What one example needs. `run_shell` in tests/support/doc_examples.py describes the last four fields.
 
     Attributes:
         before: Code that runs first, in the example's language.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 
-from tests.services.local_system import LocalSystem
+from tests.support.local_system import LocalSystem
 
 from raylite.actors.primary.primary import Primary
 from raylite.client.database import AsyncDatabase

@@ -12,7 +12,7 @@ from typing import Self
 
 import apsw
 import msgspec
-from tests.unit.replica_process import check_of
+from tests.support.replica_process import check_of
 
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.manifest import Manifest, SnapshotState

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from random import Random
 
-from tests.unit.log_disk import Disk
+from tests.support.log_disk import Disk
 
 from raylite.actors.core.log import StoredLog
 from raylite.actors.core.log_effects import (

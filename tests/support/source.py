@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-ROOT = Path(__file__).parents[1]
+ROOT = Path(__file__).parents[2]
 FOLDERS = tuple(sorted(path.name for path in (ROOT / "src/raylite").iterdir() if path.is_symlink()))
 """The top-level folders that the package `raylite` links to."""
 

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 import msgspec
-from tests.unit.virtual_loop import now
+from tests.support.virtual_loop import now
 
 from raylite.client.database import AsyncDatabase
 from raylite.policies.routing import Candidate

@@ -5,8 +5,8 @@ import os
 from contextlib import ExitStack
 from unittest.mock import patch
 
-from tests.unit.cold_world import DATABASE, Log, MemoryStore
-from tests.unit.virtual_loop import VirtualLoop
+from tests.support.cold_world import DATABASE, Log, MemoryStore
+from tests.support.virtual_loop import VirtualLoop
 
 from raylite.actors.cold import keys, marker
 from raylite.actors.cold.object_store import STORE_OPENERS_BY_SCHEME

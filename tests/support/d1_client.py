@@ -11,8 +11,8 @@ from typing import Any, cast
 import msgspec
 from starlette.types import ASGIApp
 from tests.services.actors.cold.test_archiving import ColdSystem
-from tests.services.driver import Driver
-from tests.services.local_system import LocalSystem
+from tests.support.driver import Driver
+from tests.support.local_system import LocalSystem
 
 from raylite.client.database import AsyncDatabase
 from raylite.gateway.http.application import application

@@ -12,7 +12,7 @@ from random import Random
 
 import apsw
 import msgspec
-from tests.unit.replica_process import Command, Reply, check_of, state_of
+from tests.support.replica_process import Command, Reply, check_of, state_of
 
 from raylite.actors.replica.file import ReplicaFile
 from raylite.actors.sqlite.apsw_types import Connection

@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import TypeVar
 
 from tests.services.actors.cold.test_archiving import ColdSystem
-from tests.services.driver import Driver
-from tests.services.local_system import LocalSystem
+from tests.support.driver import Driver
+from tests.support.local_system import LocalSystem
 
 from raylite.client.sync import Database
 from raylite.protocol import limits
