@@ -16,13 +16,13 @@ from random import Random
 from statistics import median
 
 from rich.console import Console
-from tests.operations import history, test_fleet
+from tests.operations import fleet, history
 from tests.operations.conftest import new_machines
 from tests.operations.deployment import Deployment, say
+from tests.operations.normal_state import AWAY, HOME, wait_until_normal
+from tests.operations.partitions import partition
 from tests.operations.programs import DATABASES, DEDICATED
 from tests.operations.regions import LANS, NODES
-from tests.operations.test_partial_failures import partition
-from tests.operations.test_regions import AWAY, HOME, wait_until_normal
 from tests.support.waiting import wait_until
 
 from benchmarks.machines import add_logs_option, logs_folder
@@ -137,11 +137,11 @@ def lose_region(pauses: Pauses, logs: Path) -> None:
 
 
 def lose_region_with_fleet(pauses: Pauses, cluster: Deployment) -> None:
-    if {one["region"] for one in test_fleet.write(cluster, 0, HOME)} != {HOME}:
+    if {one["region"] for one in fleet.write(cluster, 0, HOME)} != {HOME}:
         raise RuntimeError(f"some tenants were not created in {HOME}")
-    time.sleep(test_fleet.COMPACTION_SECONDS)
+    time.sleep(fleet.COMPACTION_SECONDS)
     lost_at = cut_power_at_home(cluster)
-    writes = test_fleet.write(cluster, 1)
+    writes = fleet.write(cluster, 1)
     for event, pick in ("fleet_half", median), ("fleet_all", max):
         pauses.add(event, "url", pick(one["time"] - lost_at for one in writes))
     pauses.failed_queries["fleet_all"] += sum(len(one["errors"]) for one in writes)
@@ -153,13 +153,13 @@ def regions_without_databases(logs: Path) -> Generator[Deployment]:
         cluster = Deployment(machines, "--hibernate 0")
         cluster.use_token(cluster.start_nodes())
         cluster.wait_until_healed()
-        machines[LANS[test_fleet.AWAY]].boot()
+        machines[LANS[fleet.AWAY]].boot()
         yield cluster
 
 
 def lose_region_with_sleepers(pauses: Pauses, logs: Path, tenants: int) -> None:
     """Lose and regain a region whose tenants are all awake, while only `IN_USE` of them get a write each second."""
-    event, away = f"sleepers_{tenants}", test_fleet.AWAY
+    event, away = f"sleepers_{tenants}", fleet.AWAY
     names = [f"fleet-{number}" for number in range(tenants)]
     used = Random(0).sample(names, min(IN_USE, tenants // 2))
     with regions_without_databases(logs) as cluster:
@@ -179,12 +179,12 @@ def lose_region_with_sleepers(pauses: Pauses, logs: Path, tenants: int) -> None:
             cluster.run_in_region(HOME, "create_sleepers", str(first), str(end), HOME)
             say(f"{end} tenants exist")
         output = cluster.start_in_region(away, "use_fleet", *used)
-        time.sleep(test_fleet.COMPACTION_SECONDS)
+        time.sleep(fleet.COMPACTION_SECONDS)
         if count_guests_at_home() != tenants or not is_writing(time.monotonic() - 10):
             raise RuntimeError(f"some tenants are not awake in {HOME}, or take no writes")
 
         lost_at = cut_power_at_home(cluster)
-        wait_until(partial(is_writing, time.monotonic()), test_fleet.RETURN_SECONDS, what="the failover")
+        wait_until(partial(is_writing, time.monotonic()), fleet.RETURN_SECONDS, what="the failover")
         sleeper = cluster.run_in_region(
             away, "write_once", next(one for one in reversed(names) if one not in used)
         )
@@ -196,9 +196,9 @@ def lose_region_with_sleepers(pauses: Pauses, logs: Path, tenants: int) -> None:
         cluster.boot(*NODES[HOME])
         cluster.wait_for_services()
         started_at = time.monotonic()
-        wait_until(lambda: count_guests_at_home() == tenants, test_fleet.RETURN_SECONDS, what="the return")
+        wait_until(lambda: count_guests_at_home() == tenants, fleet.RETURN_SECONDS, what="the return")
         pauses.add(f"{event}_back", "url", time.monotonic() - started_at)
-        wait_until(partial(is_writing, time.monotonic()), test_fleet.RETURN_SECONDS, what="the writes")
+        wait_until(partial(is_writing, time.monotonic()), fleet.RETURN_SECONDS, what="the writes")
 
         events = history.read_events([output])
         if stale := [one for one in events if one.is_stale]:
@@ -247,7 +247,7 @@ def main() -> None:
     recorder.save(
         rounds=given.rounds,
         databases=len(DATABASES),
-        tenants=test_fleet.TENANTS,
+        tenants=fleet.TENANTS,
         sleepers=given.tenants,
         in_use=IN_USE,
         seconds=pauses.seconds,

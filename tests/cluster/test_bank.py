@@ -9,7 +9,7 @@ import signal
 from collections import Counter
 
 import pytest
-from tests.cluster.test_faults import copies_agree
+from tests.cluster.under_load import copies_agree
 from tests.support.writers import send
 
 import raylite

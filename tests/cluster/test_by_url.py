@@ -10,7 +10,7 @@ import aiohttp
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
-from tests.cluster.test_gateway import free_port
+from tests.support.free_ports import free_port
 
 import raylite
 from raylite.actors.cluster import ray_calls

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 from tests.cluster.conftest import make_database
-from tests.cluster.test_faults import copies_agree, under_load
+from tests.cluster.under_load import copies_agree, under_load
 from tests.support.small_mount import SmallMount, small_mount
 from tests.support.writers import Writers, pid_of, send
 

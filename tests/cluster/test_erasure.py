@@ -3,7 +3,7 @@
 import secrets
 
 import pytest
-from tests.cluster.test_nodes import sessions_read_near, tolerates
+from tests.cluster.node_checks import sessions_read_near, tolerates
 from tests.support.marker_search import files_with
 from tests.support.several_nodes import NODES, SeveralNodes
 from tests.support.waiting import until, wait_until

@@ -8,53 +8,17 @@ import os
 import signal
 import statistics
 import time
-from collections.abc import Awaitable, Callable
 
 import pytest
+from tests.cluster.under_load import under_load
 from tests.support.writers import Writers, pid_of, send
 
 import raylite
-from raylite.actors.cluster import ray_calls
-from raylite.protocol.status import DatabaseFileCheck
 from raylite.router.background import background
 
 pytestmark = pytest.mark.ci
 
 KILLS = int(os.environ.get("RAYLITE_KILLS", "3"))
-
-Case = Callable[[raylite.AsyncDatabase, Writers], Awaitable[None]]
-
-
-def under_load(database: raylite.Database, case: Case) -> Writers:
-    """Runs a case while clients write, then checks what is there and that all copies agree; returns the clients."""
-
-    async def main() -> Writers:
-        here = await raylite.connect_async(database.name)
-        writers = Writers(here)
-        try:
-            await writers.acknowledges_after(time.monotonic(), 20)
-            await case(here, writers)
-            await writers.acknowledges_after(time.monotonic(), 20)
-        finally:
-            await writers.stop()
-        await writers.check()
-        await copies_agree(here)
-        return writers
-
-    return background.run(main())
-
-
-async def copies_agree(database: raylite.AsyncDatabase) -> None:
-    """Every copy is whole, at one bookmark and of the same pages, within half a minute."""
-    async with asyncio.timeout(30):
-        while True:
-            actors = [one.actor for one in (await database.info()).actors]
-            asked = [ray_calls.call(actor, "check", seconds=10) for actor in actors]
-            found = await asyncio.gather(*asked, return_exceptions=True)
-            copies = [one for one in found if isinstance(one, DatabaseFileCheck) and not one.problems]
-            if len(copies) == 4 and len({(one.bookmark, one.digest) for one in copies}) == 1:
-                return
-            await asyncio.sleep(0.2)
 
 
 def test_two_stopped_followers_hold_nothing_up_and_a_third_is_reported(database: raylite.Database) -> None:

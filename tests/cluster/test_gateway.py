@@ -16,6 +16,7 @@ from ssl import create_default_context
 import aiohttp
 import msgspec
 import pytest
+from tests.support.free_ports import free_port
 
 import raylite
 from raylite.actors.cluster import ray_calls
@@ -58,12 +59,6 @@ class Served:
         url, body = f"{self.url}/d1/{database}/query", {"sql": sql, "params": params}
         async with client.post(url, json=body, headers=headers) as response:
             return response.status, json.loads(await response.text()), response.headers.get(SESSION, "")
-
-
-def free_port() -> int:
-    with socket.socket() as found:
-        found.bind(("127.0.0.1", 0))
-        return int(found.getsockname()[1])
 
 
 def stop(port: int) -> None:

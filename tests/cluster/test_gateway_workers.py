@@ -10,7 +10,7 @@ from urllib.request import Request, urlopen
 import libsql
 import psutil
 import pytest
-from tests.cluster import test_upgrade
+from tests.cluster import upgrades
 from tests.support import next_release
 from tests.support.http_server import call, unassigned_port
 from tests.support.waiting import wait_until
@@ -18,16 +18,16 @@ from tests.support.waiting import wait_until
 import raylite
 from raylite.gateway.workers.ownership import owner_of
 
-connect, old = test_upgrade.connect, test_upgrade.old
+connect, old = upgrades.connect, upgrades.old
 
 
 @pytest.mark.timeout(500)
 def test_workers_share_a_port_and_return_after_a_crash_or_an_upgrade(connect, tmp_path):
-    program = test_upgrade.CURRENT
+    program = upgrades.CURRENT
     port = unassigned_port()
 
     def run(*arguments):
-        return test_upgrade.run(program, *map(str, arguments))
+        return upgrades.run(program, *map(str, arguments))
 
     def listening():
         found = set()
@@ -74,7 +74,7 @@ def test_workers_share_a_port_and_return_after_a_crash_or_an_upgrade(connect, tm
     (url,) = run(*serve, "--workers", 3)["serving"]
     handles = [raylite.connect(f"{url}/db/{one.name}") for one in databases]
     write_everywhere()
-    status = json.loads(test_upgrade.start(program, "status", "--json").communicate(timeout=60)[0])
+    status = json.loads(upgrades.start(program, "status", "--json").communicate(timeout=60)[0])
     (pid,) = (one["pid"] for one in status["actors"] if one["actor"].endswith(f":{port}"))
     actor = psutil.Process(pid)
     worker, _ = listening() - {actor}

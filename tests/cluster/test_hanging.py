@@ -8,7 +8,7 @@ import os
 import signal
 import time
 
-from tests.cluster.test_faults import under_load
+from tests.cluster.under_load import under_load
 from tests.support.writers import Writers, pid_of, send
 
 import raylite

@@ -9,7 +9,7 @@ import time
 from pathlib import Path
 
 import pytest
-from tests.cluster.test_faults import copies_agree
+from tests.cluster.under_load import copies_agree
 from tests.support.writers import pid_of, send
 
 import raylite

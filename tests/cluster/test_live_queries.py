@@ -12,7 +12,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 import aiohttp
-from tests.cluster.test_gateway import free_port
+from tests.support.free_ports import free_port
 
 import raylite
 from raylite.actors.cluster import ray_calls

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import secrets
 import shutil
 import time
 from collections.abc import Iterator
@@ -11,26 +10,18 @@ from functools import partial
 from pathlib import Path
 
 import pytest
+from tests.cluster.node_checks import REGIONS, sessions_read_near, tolerates
 from tests.support.several_nodes import NODES, SeveralNodes
 from tests.support.waiting import until
 from tests.support.writers import Writers
 
 import raylite
 from raylite.actors.cluster import ray_calls
-from raylite.protocol.status import DatabaseFileCheck, SystemOverview
+from raylite.protocol.status import DatabaseFileCheck
 from raylite.router.background import background
 
-REGIONS = ("enam", "weur", "apac")
 FOLLOWERS = [f"follower:{number}" for number in range(5)]
 COPIES = ["primary:shop", *(f"replica:shop:{region}" for region in REGIONS)]
-
-
-async def tolerates(losses: int) -> bool:
-    try:
-        overview: SystemOverview = await ray_calls.call("registry", "overview", seconds=20)
-    except raylite.Error:
-        return False
-    return overview.tolerated_node_losses == losses
 
 
 async def copies_agree() -> bool:
@@ -53,21 +44,6 @@ async def status_says(cluster: SeveralNodes, tolerated: int, missing: list[str])
     status = await asyncio.to_thread(cluster.command, "status")
     assert isinstance(status, dict)
     return (status["tolerated_nodes"], status["missing"]) == (tolerated, missing)
-
-
-async def sessions_read_near() -> None:
-    """Each reads what it has just written, and before long from its own region's replica."""
-    for region in REGIONS:
-        await until(partial(reads_near, region), 45)
-
-
-async def reads_near(region: str) -> bool:
-    session = (await raylite.connect_async("shop", region=region)).with_session()
-    key = secrets.randbits(60)
-    await session.prepare("INSERT INTO t VALUES (100, ?)").bind(key).run()
-    found = await session.prepare("SELECT count(*) AS rows FROM t WHERE n = ?").bind(key).all()
-    assert found.results == [{"rows": 1}]
-    return (found.meta.served_by_region, found.meta.served_by_primary) == (region, False)
 
 
 async def begin() -> Writers:

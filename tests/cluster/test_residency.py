@@ -1,7 +1,7 @@
 """A restricted database on real Ray nodes, each with its own disk."""
 
 import pytest
-from tests.services.actors.cold.test_location_and_keys import MARKER, files_with_marker, filled
+from tests.support.marked_rows import MARKER, files_with_marker, filled
 from tests.support.several_nodes import SeveralNodes
 
 import raylite

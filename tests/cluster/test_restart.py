@@ -6,7 +6,6 @@ With everything all files go, too, but cold storage and the disks of three follo
 from __future__ import annotations
 
 import contextlib
-import json
 import os
 import shutil
 import signal
@@ -16,41 +15,15 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
+from tests.support.data_directories import cluster_of, family, keep, raylite
 
-from raylite.actors.cluster.system import ClusterFile, read_cluster_file
-from raylite.cli.lifecycle.cluster import descendant_pids, wait_for_processes_to_exit
+from raylite.cli.lifecycle.cluster import wait_for_processes_to_exit
 
 ROWS = 40
 RECORDS = ("system.json", "registry.json", "followers.json", "cluster.json")
 """What every node has a copy of, beside the disk of its follower, and what tells this test how to end a cluster."""
 DISKS = ("followers/0", "followers/2", "followers/4")
 RAY_PROCESSES = ("gcs_server", "raylet", "ray_node")
-
-
-def raylite(directory: Path, *arguments: str) -> object:
-    """What a command prints as JSON."""
-    command = [
-        sys.executable,
-        "-m",
-        "raylite.cli.main",
-        *arguments,
-        "--json",
-        "--data",
-        str(directory),
-    ]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
-    assert done.returncode == 0, done.stderr
-    return json.loads(done.stdout)
-
-
-def cluster_of(directory: Path) -> ClusterFile:
-    found = read_cluster_file(directory)
-    assert found is not None
-    return found
-
-
-def family(directory: Path) -> list[int]:
-    return [one for pid in cluster_of(directory).pids for one in (pid, *descendant_pids(pid))]
 
 
 def kill(pids: list[int]) -> None:
@@ -84,16 +57,6 @@ def everything(pids: list[int]) -> list[int]:
 
 def ray_alone(pids: list[int]) -> list[int]:
     return [pid for pid in pids if is_ray_itself(pid)]
-
-
-def keep(directory: Path, *kept: str) -> None:
-    """Of all files only these are left, and what is in these folders."""
-    for path in sorted(directory.rglob("*"), reverse=True):  # what is in a folder before the folder
-        name = str(path.relative_to(directory))
-        if path.is_file() and not any(name == one or name.startswith(f"{one}/") for one in kept):
-            path.unlink()
-        elif path.is_dir() and not any(path.iterdir()):
-            path.rmdir()
 
 
 @pytest.fixture

@@ -2,22 +2,21 @@
 
 import json
 import os
-import subprocess
-import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from importlib import metadata
 
 import pytest
-from tests.releases import add
+from tests.cluster import upgrades
+from tests.cluster.upgrades import CURRENT, finish, run, start
 from tests.support import next_release
 from tests.support.http_server import unassigned_port
 
 import raylite
 from raylite.protocol.versions import DATA_FORMAT_VERSION
 
-CURRENT = [sys.executable, "-P", "-m", "raylite.cli.main"]
+connect, old = upgrades.connect, upgrades.old
+
 OLD_PROGRAM = """
 import raylite
 class OnlyPrimary:
@@ -65,22 +64,6 @@ print(written.result())
 ENDLESS = "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c) INSERT INTO t SELECT max(n) FROM c"
 
 
-def start(program, *arguments):
-    pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
-    return subprocess.Popen([*program, *arguments], text=True, **pipes)
-
-
-def finish(process, status=0):
-    output, errors = process.communicate("\n", timeout=180)
-    print(errors)
-    assert process.returncode == status, output + errors
-    return errors if status else json.loads(output)
-
-
-def run(program, *arguments, status=0):
-    return finish(start(program, *arguments, "--json"), status)
-
-
 def run_until(step, program, *arguments):
     process = start(program, "upgrade", "--json", *arguments)
     lines = []
@@ -89,18 +72,6 @@ def run_until(step, program, *arguments):
         lines.append(line)
     print(*lines, line)
     return process
-
-
-@pytest.fixture
-def old(request, tmp_path):
-    """The command that starts the system."""
-    if getattr(request, "param", "this source") == "this source":
-        return CURRENT
-    python = add.install(add.last_release(), tmp_path / "old") / "bin/python"
-    # An upgrade keeps Ray's processes, so both releases need the same Ray.
-    same_ray = ["uv", "pip", "install", "--quiet", "--compile-bytecode", f"ray=={metadata.version('ray')}"]
-    subprocess.run([*same_ray, f"--python={python}"], check=True, timeout=300)
-    return [str(python), *CURRENT[1:]]
 
 
 @pytest.fixture
@@ -116,16 +87,6 @@ def url(old, tmp_path, monkeypatch):
         yield url
     finally:
         run(CURRENT, "down")
-
-
-@pytest.fixture
-def connect(url):
-    def create(name, placement):
-        db = raylite.connect(f"{url}/db/{name}", create=True, placement=placement)
-        db.exec("CREATE TABLE t (n)")
-        return db
-
-    return create
 
 
 @pytest.mark.timeout(600)

@@ -14,8 +14,8 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from tests.cluster.test_examples import reader
 from tests.support.doc_examples import examples, run
+from tests.support.example_reader import reader
 from tests.support.http_server import call, send, unassigned_port
 from tests.support.source import ROOT
 

@@ -10,7 +10,7 @@ import msgspec
 from tests.fuzz.decoder import Decoder
 from tests.fuzz.storage_decoders import MEMBERS
 from tests.support.cold_world import DATABASE, ImagePages, MemoryStore, decode_segment
-from tests.unit.actors.cold.test_manifest import FORKED
+from tests.support.manifests import FORKED
 
 from raylite.actors.cluster.system import ClusterFile, read_cluster_file, write_cluster_file
 from raylite.actors.cold import codec, marker

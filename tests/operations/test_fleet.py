@@ -6,24 +6,8 @@ import time
 import pytest
 from tests.operations.conftest import new_machines, record_pauses
 from tests.operations.deployment import Deployment, say
+from tests.operations.fleet import AWAY, COMPACTION_SECONDS, HOME, RETURN_SECONDS, TENANTS, write
 from tests.operations.regions import LANS, NODES
-
-TENANTS = 300
-HOME, AWAY = "enam", "weur"
-COMPACTION_SECONDS = 60
-"""Time after which the followers have dropped the uploaded entries, so that each failover needs the bucket."""
-RETURN_SECONDS = 600
-
-
-def write(cluster, number, location=""):
-    """Write to every tenant, and check that it has every earlier write."""
-    writes = cluster.run_in_region(AWAY, "write_to_fleet", str(TENANTS), str(number), location)
-    assert [one["rows"] for one in writes] == [[*range(number + 1)]] * TENANTS
-    errors = [error for one in writes for error in one["errors"]]
-    say(
-        f"{sum(one['region'] == HOME for one in writes)} tenants are in {HOME}. {len(errors)} errors: {errors[:3]}"
-    )
-    return writes
 
 
 @pytest.mark.timeout(1500)

@@ -1,10 +1,11 @@
 """Machines that half work. Every database must take writes while the fault lasts, and Ray must restart nowhere."""
 
 import time
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 
 import pytest
-from tests.operations.machines import ADDRESS, STORAGE, WORKERS
+from tests.operations.machines import STORAGE, WORKERS
+from tests.operations.partitions import partition
 from tests.support.waiting import wait_until
 
 FILE_SYSTEM = "ext4"
@@ -24,19 +25,6 @@ def no_restarts(cluster):
     before = starts()
     yield
     assert starts() == before
-
-
-@contextmanager
-def partition(cluster, some, others=None):
-    """The proxy and the bucket still reach both sides, unless `others` names their machine."""
-    others = others or [one for one in (*STORAGE, "app") if one not in some]
-    with ExitStack() as cuts:
-        for names, senders in (some, others), (others, some):
-            for name in names:
-                cuts.enter_context(
-                    cluster.machines[name].dropping(*(f"ip saddr {ADDRESS[one]}" for one in senders))
-                )
-        yield
 
 
 @contextmanager

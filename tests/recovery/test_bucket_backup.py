@@ -1,15 +1,13 @@
 """A backup to a bucket and a restore from it, by the manual's commands, through the installed `raylite` command."""
 
-import json
 import os
 import re
 import shlex
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
-from tests.services.actors.cold.test_location_and_keys import MARKER, files_with_marker
+from tests.recovery.command import raylite
+from tests.support.marked_rows import MARKER, files_with_marker
 from tests.support.s3_server import Server
 
 MANUAL = Path(__file__).parents[2] / "docs"
@@ -20,13 +18,6 @@ def manual(page, start):
     return shlex.split(
         re.search(rf"^raylite ({start}.*)", (MANUAL / page).read_text(), re.M)[1], comments=True
     )
-
-
-def raylite(*arguments, status=0):
-    command = [Path(sys.executable).with_name("raylite"), *arguments, "--json"]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=150, check=False)
-    assert done.returncode == status, done.stderr
-    return done.stdout + done.stderr if status else json.loads(done.stdout)
 
 
 @pytest.fixture

@@ -1,9 +1,9 @@
 """Encrypted cold storage with a jurisdiction: backups, a key rotation, and the recovery of the whole system."""
 
 import pytest
-from tests.cluster.test_restart import keep, raylite
-from tests.services.actors.cold.test_location_and_keys import MARKER, files_with_marker
+from tests.support.data_directories import keep, raylite
 from tests.support.local_cli import cli
+from tests.support.marked_rows import MARKER, files_with_marker
 
 
 def test_recovery_and_a_restore_from_backups_work_after_a_rotation(tmp_path, monkeypatch):

@@ -9,7 +9,7 @@ import time
 from random import Random
 
 import pytest
-from tests.cluster.test_restart import raylite
+from tests.support.data_directories import raylite
 
 KILLS, TENANTS, SEGMENTS = 20, 16, 4
 PROGRAM = f"""

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.cluster.test_restart import cluster_of, family, keep, raylite
+from tests.support.data_directories import cluster_of, family, keep, raylite
 
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.folder_store import open_store

@@ -1,7 +1,7 @@
 """Two systems and one cold store: the old one runs in this process, and `raylite recover` starts the new one."""
 
 import pytest
-from tests.recovery.test_bucket_backup import raylite as command
+from tests.recovery.command import raylite as command
 from tests.support.waiting import wait_until
 
 import raylite

@@ -7,7 +7,7 @@ import subprocess
 from contextlib import closing
 from pathlib import Path
 
-from tests.services.actors.local.test_local import World
+from tests.support.local_world import World
 
 from raylite.actors.local.system import LocalSystem
 

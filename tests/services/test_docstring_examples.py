@@ -24,15 +24,12 @@ from typing import Any
 from unittest.mock import patch
 
 import pytest
+from tests.support.doc_examples import EXAMPLE, NEED_RAY
 
 SHOP = """
 CREATE TABLE orders (id INTEGER PRIMARY KEY, customer TEXT, qty INTEGER);
 INSERT INTO orders VALUES (1, 'ada', 3), (2, 'grace', 5);
 """
-NEED_RAY = ("raylite.init", "raylite.query_all", "raylite.read_sql", "raylite.write_dataset")
-NEED_RAY += ("raylite.drain_node", "raylite.undrain_node")
-"""tests/cluster/test_examples.py runs these examples."""
-EXAMPLE = re.compile(r"^Example:\n +```python\n(.+?)\n +```$", re.MULTILINE | re.DOTALL)
 
 
 @pytest.mark.release

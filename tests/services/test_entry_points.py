@@ -9,7 +9,7 @@ from types import SimpleNamespace
 
 import apsw
 import pytest
-from tests.services.gateway.by_url.test_hrana import Connection, execute, ok
+from tests.services.hrana_client import Connection, execute, ok
 from tests.support.http_server import call, local_gateway
 from tests.support.local_cli import cli
 

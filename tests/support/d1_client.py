@@ -10,7 +10,7 @@ from typing import Any, cast
 
 import msgspec
 from starlette.types import ASGIApp
-from tests.services.actors.cold.test_archiving import ColdSystem
+from tests.support.cold_system import ColdSystem
 from tests.support.driver import Driver
 from tests.support.local_system import LocalSystem
 

@@ -130,3 +130,9 @@ def reader_environment(folder):
         "RAY_ENABLE_UV_RUN_RUNTIME_ENV": "0",  # Ray would take the tests' `uv run` for the reader's
         "AWS_EC2_METADATA_DISABLED": "true",
     }
+
+
+NEED_RAY = ("raylite.init", "raylite.query_all", "raylite.read_sql", "raylite.write_dataset")
+NEED_RAY += ("raylite.drain_node", "raylite.undrain_node")
+"""tests/cluster/test_examples.py runs these examples."""
+EXAMPLE = re.compile(r"^Example:\n +```python\n(.+?)\n +```$", re.MULTILINE | re.DOTALL)

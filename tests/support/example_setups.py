@@ -17,16 +17,17 @@ import shlex
 import textwrap
 from typing import NamedTuple
 
-from tests.services.test_docstring_examples import EXAMPLE, NEED_RAY
+from tests.support.commands import COMMANDS
 from tests.support.doc_examples import (
+    EXAMPLE,
     GUIDES,
     MANUAL,
+    NEED_RAY,
     ROOT,
     Example,
     examples,
     runs_locally,
 )
-from tests.unit.cli.commands.test_help import COMMANDS
 
 import raylite
 

@@ -1,4 +1,4 @@
-"""Finds consecutive free ports for tests of `actor_ports`."""
+"""Finds free ports on loopback."""
 
 import random
 import socket
@@ -16,3 +16,9 @@ def free_range(count):
             continue
         return range(first, first + count)
     raise AssertionError(f"there are no {count} consecutive free ports")
+
+
+def free_port() -> int:
+    with socket.socket() as found:
+        found.bind(("127.0.0.1", 0))
+        return int(found.getsockname()[1])

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TypeVar
 
-from tests.services.actors.cold.test_archiving import ColdSystem
+from tests.support.cold_system import ColdSystem
 from tests.support.driver import Driver
 from tests.support.local_system import LocalSystem
 

@@ -11,12 +11,12 @@ from collections import defaultdict
 from collections.abc import Iterator
 from itertools import combinations
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import pytest
-from tests.support.ray_processes import printed_object
 from tests.wan.network import Network
 from tests.wan.nodes import Nodes
+from tests.wan.outcomes import ended
 
 from raylite.protocol.regions import Regions
 
@@ -54,20 +54,6 @@ def use(nodes: Nodes, seconds: float) -> dict[str, subprocess.Popen[str]]:
         assert one.stdout is not None
         assert one.stdout.readline() == "begins\n"
     return users
-
-
-def ended(nodes: Nodes, users: dict[str, subprocess.Popen[str]]) -> dict[str, Any]:
-    """What they say, which must be in the database, and in order."""
-    said: dict[str, Any] = {
-        one: printed_object(user.communicate(timeout=120)[0]) for one, user in users.items()
-    }
-    rows = nodes.raylite("execute", "shop", "--command", "SELECT region, n FROM t")[0]["results"]
-    for region, one in said.items():
-        held = [row["n"] for row in rows if row["region"] == region]
-        assert one["backwards"] == 0
-        assert set(one["acknowledged"]) <= set(held)
-        assert len(set(held)) == len(held), "nothing is applied twice"
-    return said
 
 
 def test_a_copy_is_hardly_later_than_light(nodes: Nodes) -> None:

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from tests.wan.network import Network
 from tests.wan.nodes import Nodes
-from tests.wan.test_distance import ended
+from tests.wan.outcomes import ended
 
 from raylite.protocol.regions import Regions
 

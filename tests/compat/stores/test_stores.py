@@ -16,8 +16,8 @@ from urllib.parse import urlencode
 import pytest
 from benchmarks.s3 import seaweedfs
 from botocore.session import Session
-from tests.cluster.test_gateway import free_port
 from tests.releases.stored import rows_of
+from tests.support.free_ports import free_port
 from tests.support.local_cli import cli
 from tests.support.mock_bucket import set_dummy_credentials
 from tests.unit.actors.cold import test_store as contract

@@ -13,7 +13,7 @@ from random import Random
 import apsw
 import pytest
 from msgspec.structs import replace
-from tests.services.actors.cold.test_archiving import ColdSystem
+from tests.support.cold_system import ColdSystem
 from tests.support.driver import PRIMARY, Driver
 
 import raylite

@@ -9,9 +9,9 @@ import click
 import pytest
 from fastapi import FastAPI
 from starlette.responses import JSONResponse
+from tests.support.commands import COMMANDS, GROUPS
 from tests.support.http_server import local_gateway, new_token, serving, unassigned_port
 from tests.support.local_cli import cli, refusal
-from tests.unit.cli.commands.test_help import COMMANDS, GROUPS
 
 import raylite
 from raylite import http

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from tests.services.actors.primary.test_system import PRIMARY, run
+from tests.services.system_cases import PRIMARY, run
 from tests.support.local_system import LocalSystem
 
 from raylite.protocol.errors import (

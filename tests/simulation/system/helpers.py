@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from functools import partial
 from typing import Any
 
@@ -17,6 +17,7 @@ from raylite.client.statements import AsyncPast
 from raylite.protocol import errors
 from raylite.protocol.quorum import Member, Members
 from raylite.protocol.system import REGISTRY_ACTOR_NAME, primary_actor_name
+from raylite.runtime.platform import machine
 
 
 def played(scenario: Scenario, seed: int = 1, **options: Any) -> None:
@@ -119,3 +120,17 @@ async def replace_primary(system, driver, database, event):
             assert event == "hibernation"
     await until(lambda: system.service(name) is not first)
     return database
+
+
+async def took(work: Awaitable[object]) -> float:
+    """Simulated seconds."""
+    began = machine.boottime()
+    await work
+    return machine.boottime() - began
+
+
+def returning(value):
+    async def method(*_):
+        return value
+
+    return method

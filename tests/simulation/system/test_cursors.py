@@ -5,28 +5,14 @@ from __future__ import annotations
 import asyncio
 
 import pytest
+from tests.simulation.system.cursor_rows import ALL, EXPECTED, filled
 from tests.simulation.system.helpers import core_of, insert, until, used
 from tests.simulation.system.system import Driver, System
-from tests.simulation.system.workload import prepared
 
-from raylite.client.database import AsyncDatabase
-from raylite.protocol import limits
 from raylite.protocol.errors import CursorLost
 from raylite.protocol.system import primary_actor_name
 
 pytestmark = pytest.mark.slow
-
-ALL = "SELECT n FROM t ORDER BY n"
-EXPECTED = [(one,) for one in range(11)]
-
-
-async def filled(driver: Driver) -> AsyncDatabase:
-    """Return a database whose table needs six batches."""
-    limits.CURSOR_BATCH_BYTES = 256
-    limits.CURSOR_FREE_BYTES = 0  # the simulated nodes share a small real disk
-    database = await prepared(driver, "shop")
-    await database.executemany("INSERT INTO t VALUES (?)", EXPECTED)
-    return database
 
 
 def test_cursor_waits_for_a_quorum_of_the_writes_that_it_has_read() -> None:

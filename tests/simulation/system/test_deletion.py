@@ -6,8 +6,8 @@ import msgspec
 import pytest
 from tests.simulation.system.chores import admin_of
 from tests.simulation.system.helpers import core_of, give_up, insert, rows, used
+from tests.simulation.system.retention import allow_hibernation, epoch_of, hibernate
 from tests.simulation.system.system import ADDRESS
-from tests.simulation.system.test_expiry import allow_hibernation, epoch_of, hibernate
 from tests.simulation.system.workload import prepared
 
 from raylite.actors.cold import names

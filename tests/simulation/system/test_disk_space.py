@@ -3,8 +3,8 @@
 import asyncio
 
 import pytest
+from tests.simulation.system.five_nodes import FIVE, fleet
 from tests.simulation.system.helpers import used
-from tests.simulation.system.test_failover import FIVE, fleet
 
 from raylite.actors.follower.disk_space import RECOVERY_SECONDS
 

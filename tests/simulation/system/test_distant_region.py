@@ -4,11 +4,10 @@ import asyncio
 
 import pytest
 from tests.simulation.system import world
-from tests.simulation.system.helpers import insert, rows, used
+from tests.simulation.system.helpers import insert, rows, took, used
+from tests.simulation.system.reads import REPLICA, distant_session, served_by
+from tests.simulation.system.region_cases import run
 from tests.simulation.system.regions import lose_region
-from tests.simulation.system.test_regions import run
-from tests.simulation.system.test_replica_transactions import REPLICA, distant_session, served_by
-from tests.simulation.system.test_transactions import took
 from tests.simulation.system.workload import prepared
 from tests.simulation.system.world import Tenant
 

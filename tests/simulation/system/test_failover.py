@@ -5,52 +5,25 @@ from collections import Counter
 from random import Random
 
 import pytest
+from tests.simulation.system.five_nodes import FIVE, fleet, node_of
 from tests.simulation.system.helpers import insert, rows, until, used
+from tests.simulation.system.placement import ask, created, dedicated, hosts
 from tests.simulation.system.room import play
-from tests.simulation.system.test_placement import ask, created, dedicated, hosts
 from tests.simulation.system.workload import Ledger, check, prepared, use_sessions
 
 from raylite.actors.registry.failover.failover import Failover
 from raylite.actors.registry.standby import Standby
-from raylite.protocol import limits
 from raylite.protocol.config import Config
 from raylite.router.transport.connections import ConnectionPool
 from raylite.runtime.ports.peers import PeerActorClient
 
 pytestmark = pytest.mark.slow
 
-FIVE = {"regions": ["enam"] * 5, "config": Config(placement="shared")}
 DEADLINE_SECONDS = Config().lease_seconds + 1
-
-
-def node_of(system, name):
-    return system.find(name)[0].node.name
 
 
 def primaries_by_node(system):
     return Counter(host.node.name for name, (host, _) in system.guests.items() if name.startswith("primary:"))
-
-
-async def fleet(system, driver, count=10, *, replicas=False, own=0):
-    """Create databases with one row, of which `own` are dedicated, and wait until the system can fail over."""
-    limits.FOLLOWER_GONE_SECONDS = 600.0
-    limits.DRILL_SECONDS = 86_400.0
-    await until(lambda: len(hosts(system)) == len(system.nodes))
-    await asyncio.sleep(1)
-
-    async def create(number):
-        placement = "dedicated" if number < own else "auto"
-        database = await created(driver, f"db{number}", "enam" if replicas else "disabled", placement)
-        await insert(database, 0)
-        return database
-
-    databases = []
-    for first in range(0, count, 50):
-        databases += await asyncio.gather(*map(create, range(first, min(count, first + 50))))
-    await asyncio.sleep(8)
-    assert await system.service("standby").is_ready()
-    system.node_notice_seconds = 20.0
-    return databases
 
 
 async def longest_pause(system, node, databases, *, reads=False):

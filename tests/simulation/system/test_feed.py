@@ -5,7 +5,7 @@ import asyncio
 import pytest
 from tests.simulation.system.consumer import Consumer
 from tests.simulation.system.helpers import insert, played, rows, until, used
-from tests.simulation.system.test_watch import PRIMARY, REPLICA, near_session
+from tests.simulation.system.reads import PRIMARY, REPLICA, near_session
 from tests.simulation.system.workload import Ledger, prepared
 
 from raylite.actors.replica.subscription import LogSubscription

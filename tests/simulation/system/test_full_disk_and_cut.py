@@ -4,8 +4,8 @@ import asyncio
 from contextlib import suppress
 
 import pytest
+from tests.simulation.system.five_nodes import FIVE, fleet, node_of
 from tests.simulation.system.helpers import until, used
-from tests.simulation.system.test_failover import FIVE, fleet, node_of
 
 from raylite.protocol.errors import Error
 

@@ -9,11 +9,11 @@ from unittest import mock
 import msgspec
 import pytest
 from tests.simulation.system import system as simulated
+from tests.simulation.system.drains import drained, hibernate, members, on_node, start_drain, writing
 from tests.simulation.system.helpers import rows, until, used
 from tests.simulation.system.machines import Node
+from tests.simulation.system.placement import ask, created
 from tests.simulation.system.system import SimulatedCluster
-from tests.simulation.system.test_draining import drained, hibernate, members, on_node, start_drain, writing
-from tests.simulation.system.test_placement import ask, created
 
 from raylite.actors.follower.follower import Follower
 from raylite.actors.primary.primary import Primary

@@ -3,8 +3,8 @@
 import asyncio
 
 import pytest
+from tests.simulation.system.assigned_hosts import HOST, OTHER, hosted
 from tests.simulation.system.helpers import give_up
-from tests.simulation.system.test_idle_guests import HOST, OTHER, hosted
 
 from raylite.actors.core.leader import Leader
 from raylite.actors.core.on_demand import OnDemandHeartbeatLeader

@@ -8,7 +8,7 @@ import sys
 from itertools import count
 
 import pytest
-from tests.simulation.system.helpers import played
+from tests.simulation.system.helpers import played, returning
 from tests.simulation.system.liveness import OPTIONS, Campaign, lasting_faults, unexpected
 from tests.simulation.system.room import play
 from tests.simulation.system.sleep import leave_guests_awake
@@ -29,13 +29,6 @@ from raylite.router.transport import connections
 pytestmark = pytest.mark.slow
 
 SERVES = "every database serves"
-
-
-def returning(value):
-    async def method(*_):
-        return value
-
-    return method
 
 
 def ignoring(*faults):

@@ -8,10 +8,10 @@ from itertools import permutations
 from unittest import mock
 
 import pytest
+from tests.simulation.system.drains import hibernate, members
 from tests.simulation.system.helpers import core_of, insert, rows, until, used
 from tests.simulation.system.residency import check_stays_in, created, regions_with_marker, retried
 from tests.simulation.system.system import REGIONS
-from tests.simulation.system.test_draining import hibernate, members
 
 from raylite.actors.registry.lifecycle.waking import DatabaseWaker
 from raylite.actors.registry.repair.reconciler import FollowerReconciler

@@ -9,10 +9,11 @@ from datetime import UTC, datetime
 from itertools import count
 
 import pytest
+from tests.simulation.system.drains import NODE, drained, hibernate, populated
 from tests.simulation.system.helpers import insert, rows, until, used
+from tests.simulation.system.moves import PRIMARY, move
+from tests.simulation.system.placement import ask, created
 from tests.simulation.system.residency import created as created_in
-from tests.simulation.system.test_draining import NODE, drained, hibernate, populated
-from tests.simulation.system.test_placement import ask, created
 
 from raylite.actors.features.files import imports
 from raylite.actors.features.files.imports import ImportJob
@@ -26,8 +27,6 @@ from raylite.protocol.errors import CursorLost, DrainIncomplete, OutcomeUnknown,
 from raylite.runtime.platform.machine import wall_seconds
 
 pytestmark = pytest.mark.slow
-
-PRIMARY = "primary:shop"
 
 
 async def script(database, number, folder):
@@ -63,13 +62,6 @@ async def export(database, number, folder):
     await database.export(folder / f"{number}.db")
     with contextlib.closing(sqlite3.connect(folder / f"{number}.db")) as exported:
         assert exported.execute("SELECT n FROM t WHERE n = ?", [number]).fetchall() == [(number,)]
-
-
-async def move(system, driver):
-    """Promote or demote the database, and return when the old primary has stopped."""
-    old = system.service(PRIMARY)
-    await ask(driver, "set_placement", "shop", "dedicated" if old.runs_in_host_actor else "shared")
-    await until(lambda: system.service(PRIMARY) not in (None, old))
 
 
 @contextlib.asynccontextmanager

@@ -7,13 +7,12 @@ from contextlib import suppress
 from types import SimpleNamespace
 
 import pytest
-from tests.simulation.system.helpers import insert, rows, until, used
+from tests.simulation.system.five_nodes import FIVE, fleet, node_of
+from tests.simulation.system.helpers import insert, returning, rows, until, used
 from tests.simulation.system.loop import running
 from tests.simulation.system.node_faults import failing_reads
+from tests.simulation.system.placement import ask, created, hosts
 from tests.simulation.system.system import SimulatedCluster
-from tests.simulation.system.test_failover import FIVE, fleet, hosts, node_of
-from tests.simulation.system.test_liveness import returning
-from tests.simulation.system.test_placement import ask, created
 
 from raylite.actors.registry.catalogue.awake import primary_config
 from raylite.actors.registry.failover.own_health import OwnHealth

@@ -7,7 +7,7 @@ import contextlib
 
 import pytest
 from tests.simulation.system.helpers import give_up, insert, rows, until, used
-from tests.simulation.system.workload import prepared
+from tests.simulation.system.placement import SHARED, ask, created, dedicated, guests, hosts, one_slot
 
 from raylite.actors.host import load
 from raylite.actors.host.host import TOTAL_GUEST_BUFFER_BUDGET_BYTES
@@ -15,7 +15,6 @@ from raylite.actors.primary.primary import Primary
 from raylite.actors.registry import overview
 from raylite.actors.registry.followers.bootstrap import LogBootstrapper
 from raylite.actors.registry.lifecycle import hibernation
-from raylite.actors.registry.placement import balancer
 from raylite.actors.registry.placement.moves import DatabaseMover
 from raylite.actors.registry.placement.reconciler import DatabaseActorReconciler
 from raylite.actors.registry.repair import audit
@@ -27,41 +26,7 @@ from raylite.policies.placement import promotion
 from raylite.protocol import limits
 from raylite.protocol.config import Config
 from raylite.protocol.errors import Overloaded, Unreachable
-from raylite.protocol.hosting import HOST_ACTOR_NAME_PREFIX
 from raylite.protocol.system import REGISTRY_ACTOR_NAME, primary_actor_name
-
-SHARED = Config(placement="shared")
-
-
-def hosts(system):
-    return sorted(name for name in system.actors if name.startswith(HOST_ACTOR_NAME_PREFIX))
-
-
-def guests(system):
-    """Return the running guests of all hosts by name."""
-    services = (system.actors[name].service for name in hosts(system) if system.actors[name].up.is_set())
-    return {guest.name: guest for host in services for guest in host.guest_supervisor.running_guests()}
-
-
-def dedicated(system):
-    return sorted(name for name in system.actors if name.startswith(("primary:", "replica:")))
-
-
-async def ask(driver, method, *arguments):
-    return await driver.peers.call(REGISTRY_ACTOR_NAME, method, *arguments, seconds=60.0)
-
-
-async def created(driver, name, replication="disabled", placement="auto"):
-    await ask(driver, "create", name, "enam", "", replication, "", None, "", placement)
-    async with asyncio.timeout(20):
-        return await prepared(driver, name)
-
-
-def one_slot():
-    """Give the whole system one dedicated slot, instead of at least one per node."""
-    host_placement.max_databases_with_own_actors = balancer.max_databases_with_own_actors = (
-        lambda config, nodes: 1
-    )
 
 
 @pytest.mark.slow

@@ -7,8 +7,8 @@ import pytest
 from tests.simulation.system import world
 from tests.simulation.system.helpers import until
 from tests.simulation.system.ray_model import Topology
+from tests.simulation.system.region_cases import hosted, run
 from tests.simulation.system.regions import lose_region
-from tests.simulation.system.test_regions import hosted, run
 from tests.simulation.system.world import Tenant
 
 from raylite.actors.cluster import launch, ray_calls

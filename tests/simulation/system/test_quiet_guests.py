@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 from tests.simulation.system.helpers import core_of, insert, rows, until, used
-from tests.simulation.system.test_placement import SHARED, ask, created, guests
+from tests.simulation.system.placement import SHARED, ask, created, guests
 
 from raylite.actors.host import followers, load, monitor
 from raylite.actors.scheduler import resources

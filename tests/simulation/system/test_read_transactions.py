@@ -6,9 +6,17 @@ from random import Random
 
 import pytest
 from msgspec.structs import replace
-from tests.simulation.system.helpers import core_of, insert, insert_many, replace_primary, rows, until, used
-from tests.simulation.system.test_cursors import ALL, EXPECTED, filled
-from tests.simulation.system.test_transactions import took
+from tests.simulation.system.cursor_rows import ALL, EXPECTED, filled
+from tests.simulation.system.helpers import (
+    core_of,
+    insert,
+    insert_many,
+    replace_primary,
+    rows,
+    took,
+    until,
+    used,
+)
 from tests.simulation.system.workload import Ledger, check, prepared, use_sessions
 
 from raylite.actors.read_transactions import ReadTransactions

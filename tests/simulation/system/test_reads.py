@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Any
 
 import pytest
 from tests.simulation.system.checker import checker
@@ -17,33 +16,19 @@ from tests.simulation.system.helpers import (
     used,
 )
 from tests.simulation.system.loop import running
+from tests.simulation.system.reads import delay_reads
 from tests.simulation.system.system import Driver, System
 from tests.simulation.system.workload import prepared
 
 from raylite.actors.sqlite.trace import QueryTracer
 from raylite.protocol import limits
 from raylite.protocol.errors import Error
-from raylite.protocol.query import Statement
 from raylite.protocol.system import REGISTRY_ACTOR_NAME, primary_actor_name
 from raylite.runtime.platform import machine
 
 pytestmark = pytest.mark.slow
 
 SLOW_SQL = "SELECT max(n) FROM t"
-
-
-def delay_reads(sql: str, seconds: float) -> list[float]:
-    """Make every run of `sql` take `seconds`. Return a list that collects the start time of each run."""
-    repeat, starts = QueryTracer.run_cached_statement, list[float]()
-
-    def slow(self: QueryTracer, cursor: Any, statement: Statement) -> bool:
-        if statement.sql == sql:
-            starts.append(machine.boottime())
-            machine.current_machine.sleep(seconds)
-        return repeat(self, cursor, statement)
-
-    QueryTracer.run_cached_statement = slow  # type: ignore[method-assign]
-    return starts
 
 
 def test_read_that_blocks_the_event_loop_is_answered_by_the_next_primary() -> None:

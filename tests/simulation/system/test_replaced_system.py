@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 from tests.simulation.system.helpers import insert, rows, used
+from tests.simulation.system.placement import ask, created
 from tests.simulation.system.system import REGISTRY_ID, SYSTEM
-from tests.simulation.system.test_placement import ask, created
 
 from raylite.actors.cold import marker
 from raylite.actors.cold.archive import Archive

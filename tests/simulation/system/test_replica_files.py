@@ -5,8 +5,8 @@ import os
 
 import msgspec
 import pytest
+from tests.simulation.system.assigned_hosts import HOST, hosted
 from tests.simulation.system.helpers import until
-from tests.simulation.system.test_idle_guests import HOST, hosted
 
 from raylite.actors.host.host import Host
 from raylite.actors.replica.replica import Replica

@@ -5,9 +5,9 @@ from random import Random
 
 import pytest
 from msgspec.structs import replace
-from tests.simulation.system.helpers import insert, insert_many, rows, until, used
-from tests.simulation.system.test_cursors import ALL, EXPECTED, filled
-from tests.simulation.system.test_transactions import took
+from tests.simulation.system.cursor_rows import ALL, EXPECTED, filled
+from tests.simulation.system.helpers import insert, insert_many, rows, took, until, used
+from tests.simulation.system.reads import REPLICA, distant_session, served_by
 from tests.simulation.system.workload import Ledger, Traveller, check, move, prepared, use_sessions
 
 from raylite.actors.registry.placement.hosts import Destination
@@ -19,20 +19,6 @@ from raylite.protocol.errors import ParameterError, StatementError, TransactionL
 from raylite.protocol.system import REGISTRY_ACTOR_NAME
 
 pytestmark = pytest.mark.slow
-
-REPLICA = "replica:shop:apac"
-
-
-async def served_by(target):
-    return (await target.prepare("SELECT 1").run()).meta.served_by
-
-
-async def distant_session(driver):
-    session = (await driver.connect("shop", "apac")).with_session("first-primary")
-    async with asyncio.timeout(30):
-        while await served_by(session) != REPLICA:
-            await asyncio.sleep(0.05)
-    return session
 
 
 async def begun(session):

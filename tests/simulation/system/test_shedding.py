@@ -5,8 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 from starlette.responses import Response
+from tests.simulation.system.five_nodes import FIVE, fleet, node_of
 from tests.simulation.system.helpers import insert, rows, until, used
-from tests.simulation.system.test_failover import FIVE, fleet, node_of
 
 from raylite.gateway.http.shedding import SheddingMiddleware
 from raylite.gateway.partitions.reach import Reach, ReachWatch

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import msgspec
 import pytest
+from tests.simulation.system.assigned_hosts import HOST, OTHER, hosted
 from tests.simulation.system.checker import CheckFailed, checker
 from tests.simulation.system.sleep import put_to_sleep
-from tests.simulation.system.test_idle_guests import HOST, OTHER, hosted
 
 from raylite.actors.cold import names
 from raylite.actors.cold.uploader import Uploader

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 from tests.simulation.system.helpers import insert, rows, until, used
-from tests.simulation.system.test_placement import SHARED, ask, created, dedicated, guests, one_slot
+from tests.simulation.system.placement import SHARED, ask, created, dedicated, guests, one_slot
 
 from raylite.actors.registry.placement import reconciler
 from raylite.actors.registry.supervision import restarts

@@ -7,9 +7,7 @@ from random import Random
 import pytest
 from tests.simulation.system.checker import CheckFailed, checker
 from tests.simulation.system.helpers import until, used
-from tests.simulation.system.store import Bucket
-from tests.simulation.system.system import REGISTRY_ID, SYSTEM
-from tests.simulation.system.test_expiry import (
+from tests.simulation.system.retention import (
     BOUND_DAYS,
     DAY,
     LIMITS,
@@ -28,6 +26,8 @@ from tests.simulation.system.test_expiry import (
     pass_days,
     values,
 )
+from tests.simulation.system.store import Bucket
+from tests.simulation.system.system import REGISTRY_ID, SYSTEM
 from tests.support import marker_search
 
 from raylite.actors.backup.expiry import delete_expired_backup_history

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable
 
 import pytest
 from tests.simulation.system.checker import checker
-from tests.simulation.system.helpers import insert, rows, used
+from tests.simulation.system.helpers import insert, rows, took, used
 from tests.simulation.system.system import Driver, System
 from tests.simulation.system.workload import prepared
 
@@ -17,13 +16,6 @@ from raylite.protocol.system import primary_actor_name
 from raylite.runtime.platform import machine
 
 INSERT = "INSERT INTO t VALUES (?)"
-
-
-async def took(work: Awaitable[object]) -> float:
-    """Simulated seconds."""
-    began = machine.boottime()
-    await work
-    return machine.boottime() - began
 
 
 def test_transaction_that_loses_its_primary_applies_nothing_and_is_retried() -> None:

@@ -3,10 +3,10 @@
 import asyncio
 
 import pytest
+from tests.simulation.system.drains import hibernate
 from tests.simulation.system.helpers import insert, rows, used
-from tests.simulation.system.test_draining import hibernate
-from tests.simulation.system.test_moves import PRIMARY, move
-from tests.simulation.system.test_placement import created
+from tests.simulation.system.moves import PRIMARY, move
+from tests.simulation.system.placement import created
 
 from raylite.actors.features.undo.apply import UndoJob
 

@@ -7,9 +7,9 @@ import pytest
 from tests.simulation.system import room, world
 from tests.simulation.system.checker import CheckFailed, checker
 from tests.simulation.system.helpers import give_up, insert, played, rows, until
+from tests.simulation.system.region_cases import TWO_TWO_ONE
 from tests.simulation.system.regions import lose_region
 from tests.simulation.system.system import REGISTRY_ID
-from tests.simulation.system.test_regions import TWO_TWO_ONE
 from tests.simulation.system.workload import prepared
 from tests.simulation.system.world import Tenant, World
 

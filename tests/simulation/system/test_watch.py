@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 from tests.simulation.system.helpers import insert, rows, until, used
-from tests.simulation.system.test_reads import delay_reads
+from tests.simulation.system.reads import ALL, PRIMARY, REPLICA, delay_reads, near_session
 from tests.simulation.system.workload import prepared
 
 from raylite.actors.features.live.watchers import LongPollServer
@@ -21,9 +21,6 @@ from raylite.router.query.read import ReadRequest
 from raylite.router.query.watch import wait_for_commit
 from raylite.runtime.platform import machine
 from raylite.runtime.platform.cancellation import cancelled_query_numbers
-
-ALL = "SELECT n FROM t ORDER BY n"
-PRIMARY, REPLICA = "primary:shop", "replica:shop:apac"
 
 
 class Consumer:
@@ -45,14 +42,6 @@ class Consumer:
         await until(lambda: self.task.done() or self.states[-1:] == [state], seconds)
         assert not self.task.done(), self.task.exception()
         return self.results[-1]
-
-
-async def near_session(driver):
-    """Return a session in apac, once its replica serves it."""
-    session = (await driver.connect("shop", "apac")).with_session("first-primary")
-    while (await session.execute(ALL)).meta.served_by != REPLICA:
-        await asyncio.sleep(0.2)
-    return session
 
 
 async def ask(driver, method, *arguments):

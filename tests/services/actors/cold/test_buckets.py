@@ -1,8 +1,8 @@
 """raylite refuses a store that ignores conditional writes, and a copy of a store onto itself."""
 
 import pytest
-from tests.services.actors.cold.test_location_and_keys import filled
 from tests.support.local_cli import cli, refusal
+from tests.support.marked_rows import filled
 from tests.support.s3_server import Server
 
 import raylite

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import shutil
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from pathlib import Path
 
 import msgspec
 import pytest
-from tests.services.actors.cold.test_archiving import ColdSystem, archiving_of
+from tests.services.actors.cold.forking import run
+from tests.support.cold_system import ColdSystem, archiving_of
 from tests.support.waiting import until
 
 from raylite.actors.cold.archive import Archive
@@ -29,19 +30,6 @@ from raylite.protocol.errors import BookmarkError, StorageFull, Unreachable
 from raylite.protocol.replication import messages as m
 
 COPY = "fedcba9876543210"
-
-
-def run(directory: Path, case: Callable[[ColdSystem, Primary], Awaitable[None]]) -> None:
-    async def main() -> None:
-        system = ColdSystem(directory)
-        system.claim()
-        await system.start()
-        try:
-            await case(system, system.start_primary())
-        finally:
-            await system.stop()
-
-    asyncio.run(main())
 
 
 async def forked(

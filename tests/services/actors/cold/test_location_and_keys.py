@@ -1,16 +1,14 @@
 """Jurisdictions and encryption through the public interfaces of a local system."""
 
-import contextlib
 import json
-import re
 import urllib.request
 from functools import partial
 
 import msgspec
 import pytest
-import zstandard
 from tests.support.http_server import new_token, serving
 from tests.support.local_cli import cli, refusal
+from tests.support.marked_rows import MARKER, files_with_marker, filled
 
 import raylite
 from raylite import http
@@ -24,30 +22,6 @@ from raylite.client import lifecycle
 from raylite.client.process import process
 from raylite.protocol.errors import ForeignDirectory, NotAllowed, ParameterError
 from raylite.protocol.features.usage import statement_label
-
-MARKER = "a-marker-that-must-not-leak"
-
-
-def files_with_marker(folder):
-    """Return the files that hold the marker, plainly or in any zstd frame."""
-    found = []
-    for path in folder.rglob("*"):
-        with contextlib.suppress(OSError):
-            parts = [data := path.read_bytes()]
-            for start in re.finditer(re.escape(zstandard.FRAME_HEADER), data):
-                with contextlib.suppress(zstandard.ZstdError):
-                    parts.append(
-                        zstandard.ZstdDecompressor().decompressobj().decompress(data[start.start() :])
-                    )
-            found += [path] * any(MARKER.encode() in one for one in parts)
-    return found
-
-
-def filled(name, **options):
-    db = raylite.connect(name, create=True, **options)
-    db.exec(f"CREATE TABLE t (v); INSERT INTO t VALUES ('{MARKER}')")
-    assert not db.verify().problems
-    return db
 
 
 @pytest.mark.slow

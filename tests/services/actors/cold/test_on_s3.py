@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from tests.services.actors.cold import test_archiving, test_compaction, test_forks
-from tests.services.actors.cold.test_archiving import ColdSystem
+from tests.support.cold_system import ColdSystem
 from tests.support.s3_server import Server
 
 from raylite.protocol import limits

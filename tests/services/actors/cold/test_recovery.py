@@ -9,8 +9,8 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from tests.services.actors.cold.test_archiving import archiving_of
 from tests.support.cluster_world import FakeCluster
+from tests.support.cold_system import archiving_of
 from tests.support.local_system import LocalSystem
 from tests.support.waiting import until
 

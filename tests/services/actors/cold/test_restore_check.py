@@ -6,9 +6,9 @@ import asyncio
 from pathlib import Path
 
 import pytest
-from tests.services.actors.cold.test_archiving import ColdSystem, says
-from tests.services.actors.cold.test_compaction import restarted
-from tests.services.actors.cold.test_forks import run
+from tests.services.actors.cold.forking import run
+from tests.services.actors.compacting import restarted
+from tests.support.cold_system import ColdSystem, says
 from tests.support.waiting import until
 
 from raylite.actors.primary.primary import Primary

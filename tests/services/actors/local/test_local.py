@@ -15,6 +15,7 @@ from typing import Any
 import msgspec
 import pytest
 from tests.support.local_system import short_quorum_wait
+from tests.support.local_world import World
 
 import raylite
 from raylite.actors.local.system import LOCAL_NODE_ID, LocalSystem
@@ -24,7 +25,6 @@ from raylite.client import lifecycle
 from raylite.client.handles import open_database_handle
 from raylite.client.runtime import Runtime
 from raylite.protocol import limits
-from raylite.protocol.catalogue import DatabaseEntry
 from raylite.protocol.errors import (
     DatabaseExists,
     DatabaseNotFound,
@@ -33,7 +33,7 @@ from raylite.protocol.errors import (
     ParameterError,
     Unreachable,
 )
-from raylite.protocol.system import REGISTRY_ACTOR_NAME, Settings, primary_actor_name
+from raylite.protocol.system import REGISTRY_ACTOR_NAME, primary_actor_name
 from raylite.runtime.ports.peers import PeerActorClient
 
 TEST = """
@@ -142,27 +142,6 @@ def test_an_actor_that_fails_begins_anew_unless_the_system_ends(tmp_path: Path) 
         assert not system.primary_and_replica_names
 
     asyncio.run(use())
-
-
-class World:
-    """A system, and a client that reads no copy's file."""
-
-    def __init__(self, system: LocalSystem, settings: Settings, elsewhere: Path) -> None:
-        self.surroundings = PeerActorClient(system.call_top_level_actor)
-        self.runtime = Runtime(
-            msgspec.structs.replace(settings, data_dir=str(elsewhere)), peers=self.surroundings
-        )
-
-    async def ask(self, method: str, *arguments: str) -> Any:
-        """The registry's answer."""
-        return await self.surroundings.call(REGISTRY_ACTOR_NAME, method, *arguments, seconds=60)
-
-    async def rows(self, entry: DatabaseEntry) -> set[Any]:
-        """What the table of this database has."""
-        found = (
-            await (open_database_handle(self.runtime, entry, LOCAL_NODE_ID)).prepare("SELECT n FROM t").raw()
-        )
-        return {number for (number,) in found}
 
 
 def run(directory: Path, case: Callable[[World], Awaitable[None]]) -> None:

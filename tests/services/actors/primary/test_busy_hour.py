@@ -10,8 +10,8 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from tests.services.actors.cold.test_archiving import ColdSystem, archiving_of
-from tests.services.actors.cold.test_compaction import restarted
+from tests.services.actors.compacting import restarted
+from tests.support.cold_system import ColdSystem, archiving_of
 from tests.support.driver import Driver
 
 from raylite.actors.cold.archive import ArchiveState

@@ -10,7 +10,8 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
-from tests.services.actors.primary.test_system import running
+from tests.services.statements import ENDLESS
+from tests.services.system_cases import running
 from tests.support.driver import Driver
 from tests.support.local_system import LocalSystem
 
@@ -26,7 +27,6 @@ from raylite.protocol.query import Query, Statement
 from raylite.protocol.status import QueryInFlight
 from raylite.router.query.router import Router
 
-ENDLESS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT max(i) FROM n"
 FILLED = f"INSERT INTO t (a) {ENDLESS}"
 
 Scenario = Callable[[LocalSystem, AsyncDatabase], Coroutine[object, object, None]]

@@ -8,7 +8,7 @@ import time
 from pathlib import Path
 
 import pytest
-from tests.services.actors.primary.test_system import PRIMARY, copies_agree, run
+from tests.services.system_cases import PRIMARY, copies_agree, run
 from tests.support.local_system import LocalSystem, short_quorum_wait
 from tests.support.small_disk import SmallDisk
 from tests.support.small_mount import small_mount

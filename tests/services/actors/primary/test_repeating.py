@@ -7,8 +7,8 @@ from collections.abc import Awaitable
 from pathlib import Path
 
 import pytest
-from tests.services.actors.cold.test_archiving import ColdSystem, archiving_of
-from tests.services.actors.cold.test_compaction import begin, restarted, run, trimmed
+from tests.services.actors.compacting import begin, restarted, run, trimmed
+from tests.support.cold_system import ColdSystem, archiving_of
 from tests.support.local_system import LocalSystem
 
 from raylite.actors.replica.replica import Replica

@@ -39,7 +39,7 @@ def main() -> None:
     from opentelemetry.sdk.trace import TracerProvider
     from opentelemetry.sdk.trace.export import SimpleSpanProcessor
     from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
-    from tests.services.actors.primary.test_system import running
+    from tests.services.system_cases import running
     from tests.support.driver import Driver
 
     exported, provider = InMemorySpanExporter(), TracerProvider()

@@ -7,7 +7,7 @@ from collections.abc import Generator
 from pathlib import Path
 
 import pytest
-from tests.services.actors.primary.test_system import PRIMARY, run
+from tests.services.system_cases import PRIMARY, run
 from tests.support.local_system import LocalSystem
 from tests.support.waiting import until
 

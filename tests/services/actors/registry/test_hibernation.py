@@ -9,9 +9,9 @@ from pathlib import Path
 import msgspec
 import pytest
 import uvloop
-from tests.services.actors.primary.test_system import PRIMARY
-from tests.services.actors.primary.test_system import run as run_system
-from tests.services.actors.registry.test_registry import World, run
+from tests.services.actors.registry.world import World, run
+from tests.services.system_cases import PRIMARY
+from tests.services.system_cases import run as run_system
 from tests.support.local_system import LocalSystem
 from tests.support.waiting import until
 

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 import pytest
+from tests.services.actors.registry.rows import numbers, write
 from tests.support.local_system import LocalSystem
 
 from raylite.actors.primary.primary import Primary
@@ -54,16 +55,6 @@ async def rejoined(system: LocalSystem, primary: Primary, index: int) -> None:
                 system.members = members
                 return
             await asyncio.sleep(0.02)
-
-
-async def numbers(system: LocalSystem) -> list[object]:
-    answer = await system.query("primary:shop", "SELECT n FROM t ORDER BY n")
-    return [row[0] for row in answer.results[0].rows]
-
-
-async def write(system: LocalSystem, *values: int) -> None:
-    for n in values:
-        await system.query("primary:shop", "INSERT INTO t VALUES (?)", n)
 
 
 def test_a_follower_that_lost_its_disk_joins_anew_while_clients_write_and_then_its_word_counts(

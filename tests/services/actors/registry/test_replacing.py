@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 
 import pytest
-from tests.services.actors.registry.test_rejoining import numbers, write
+from tests.services.actors.registry.rows import numbers, write
 from tests.support.local_system import LocalSystem
 from tests.support.small_disk import SmallDisk
 from tests.support.waiting import until

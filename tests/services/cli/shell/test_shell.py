@@ -12,7 +12,7 @@ from unittest.mock import patch
 import pytest
 from prompt_toolkit.completion import CompleteEvent
 from prompt_toolkit.document import Document
-from tests.services.actors.primary.test_cancelling import ENDLESS
+from tests.services.statements import ENDLESS
 from tests.support.local_cli import cli
 
 import raylite

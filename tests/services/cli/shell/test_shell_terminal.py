@@ -6,8 +6,8 @@ import shutil
 from contextlib import closing
 
 import pytest
-from tests.services.actors.primary.test_cancelling import ENDLESS
 from tests.services.shell_terminal import Terminal
+from tests.services.statements import ENDLESS
 
 from raylite.cli.shell.pager import PagedOutput
 

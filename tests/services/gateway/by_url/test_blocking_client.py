@@ -11,7 +11,7 @@ from unittest.mock import patch
 
 import pytest
 from sqlalchemy.ext.asyncio import create_async_engine
-from tests.services.gateway.by_url.test_connecting import INSERT, Balancer, count, run_program
+from tests.services.gateway.by_url.clients import INSERT, Balancer, count, run_program
 from tests.support.http_server import new_token, serving
 
 import raylite

@@ -9,7 +9,7 @@ from functools import partial
 from http.client import IncompleteRead
 
 import pytest
-from tests.services.gateway.by_url.test_hrana import Connection, execute, transaction, values
+from tests.services.hrana_client import Connection, execute, transaction, values
 from tests.support.http_server import call, new_token, send, serving_gateway
 from tests.support.waiting import wait_until
 

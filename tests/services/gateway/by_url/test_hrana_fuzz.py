@@ -6,7 +6,7 @@ import tracemalloc
 from contextlib import suppress
 
 import pytest
-from tests.services.gateway.by_url.test_hrana import execute, integer, transaction
+from tests.services.hrana_client import execute, integer, transaction
 from tests.support.http_server import call
 
 from raylite.gateway.hrana.routes import _PIPELINE_DECODER

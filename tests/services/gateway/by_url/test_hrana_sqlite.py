@@ -4,7 +4,7 @@ import json
 import urllib.request
 
 import pytest
-from tests.services.gateway.by_url.test_hrana import Connection, execute, ids, transaction
+from tests.services.hrana_client import ASK, CLOSE, Connection, batch, execute, ids, transaction
 
 from raylite.protocol import limits
 
@@ -22,7 +22,6 @@ CREATE = "CREATE TABLE new_t (id INTEGER PRIMARY KEY, v DEFAULT 1)"
 REBUILD = [CREATE, "INSERT INTO new_t SELECT * FROM t", DROP, "ALTER TABLE new_t RENAME TO t"]
 ORPHAN, PARENT = "INSERT INTO late VALUES (7)", "INSERT INTO t (id) VALUES (7)"
 CONFLICT = "INSERT OR ROLLBACK INTO t (id) VALUES (1)"
-ASK, CLOSE = {"type": "get_autocommit"}, {"type": "close"}
 
 
 @pytest.fixture
@@ -33,10 +32,6 @@ def client(url, tokens, direct):
 
 def children(database):
     return database.execute("SELECT * FROM child").rows
-
-
-def batch(*statements):
-    return {"type": "batch", "batch": {"steps": [{"stmt": {"sql": sql}} for sql in statements]}}
 
 
 def separately(client, *statements):

@@ -9,8 +9,7 @@ from functools import partial
 
 import pytest
 from starlette.routing import Router
-from tests.services.gateway.by_url.test_hrana import Connection, ids, transaction, values
-from tests.services.gateway.by_url.test_hrana_sqlite import ASK, CLOSE, batch
+from tests.services.hrana_client import ASK, CLOSE, Connection, batch, ids, transaction, values
 from tests.support.http_server import serving
 
 import raylite.dbapi

@@ -4,7 +4,7 @@ import json
 from unittest.mock import Mock
 
 import pytest
-from tests.services.gateway.by_url.test_hrana import Connection, execute
+from tests.services.hrana_client import Connection, execute
 from tests.support.http_server import call
 
 import raylite

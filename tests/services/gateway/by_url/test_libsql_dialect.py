@@ -1,7 +1,7 @@
 """A translated statement needs the same rights as any other schema change."""
 
 import pytest
-from tests.services.gateway.by_url.test_hrana import Connection, transaction
+from tests.services.hrana_client import Connection, transaction
 from tests.support.http_server import call
 
 pytestmark = pytest.mark.slow

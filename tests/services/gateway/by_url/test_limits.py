@@ -7,6 +7,7 @@ from types import SimpleNamespace
 import numpy as np
 import pyarrow as pa
 import pytest
+from tests.services.gateway.by_url.size_limit import LARGE, LIMIT, fill, size
 from tests.support.http_server import call, new_token
 
 import raylite
@@ -14,18 +15,6 @@ import raylite.dbapi
 from raylite.actors.features.limits import size_limit
 from raylite.actors.registry.registry import Registry
 from raylite.actors.sqlite.trace import QueryTracer
-
-LIMIT = 200_000
-LARGE = "INSERT INTO t (v) VALUES (zeroblob(300000))"
-
-
-def fill(db, sql="INSERT INTO t (v) VALUES (randomblob(3000))"):
-    with pytest.raises(raylite.StatementError, match="size limit of 200,000 bytes"):
-        [db.execute(sql) for _ in range(1000)]
-
-
-def size(db):
-    return db.execute("SELECT count(*) FROM t").meta.size_after
 
 
 def import_sql(db, folder):

@@ -4,7 +4,7 @@ import json
 import urllib.request
 
 import pytest
-from tests.services.gateway.by_url.test_hrana import execute, integer
+from tests.services.hrana_client import execute, integer
 
 import raylite
 from raylite.gateway.hrana import routes

@@ -3,7 +3,7 @@
 import asyncio
 
 import pytest
-from tests.services.gateway.by_url.test_limits import LARGE, LIMIT, fill, size
+from tests.services.gateway.by_url.size_limit import LARGE, LIMIT, fill, size
 from tests.support.http_server import new_token
 
 import raylite

@@ -7,9 +7,9 @@ from functools import partial
 from itertools import count, product
 
 import pytest
-from tests.services.gateway.by_url.test_access import ANY_TOKEN, LIST, PUBLIC, RULES, SIGNED
-from tests.services.gateway.by_url.test_hrana import execute
-from tests.services.gateway.by_url.test_tokens import ACCOUNT, wait_until_refused, works
+from tests.services.gateway.by_url.access_rules import ANY_TOKEN, LIST, PUBLIC, RULES, SIGNED
+from tests.services.gateway.by_url.token_checks import ACCOUNT, wait_until_refused, works
+from tests.services.hrana_client import execute
 from tests.support.http_server import call, local_gateway, new_token, send
 from tests.support.local_cli import cli
 

@@ -7,8 +7,8 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from tests.services.gateway.by_url.test_connecting import INSERT, count
-from tests.services.gateway.by_url.test_hrana import Connection
+from tests.services.gateway.by_url.clients import INSERT, count
+from tests.services.hrana_client import Connection
 from tests.support.http_server import call, new_token, serving_gateway
 from tests.support.waiting import wait_until
 

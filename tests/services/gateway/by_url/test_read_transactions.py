@@ -4,7 +4,7 @@ import asyncio
 from contextlib import ExitStack, closing
 
 import pytest
-from tests.services.gateway.by_url.test_hrana import Connection, ids
+from tests.services.hrana_client import Connection, ids
 
 import raylite
 import raylite.dbapi

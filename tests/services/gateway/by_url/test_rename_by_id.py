@@ -4,7 +4,7 @@ from concurrent.futures import ThreadPoolExecutor
 from threading import Event
 
 import pytest
-from tests.services.gateway.by_url.test_access import LIST
+from tests.services.gateway.by_url.access_rules import LIST
 from tests.support.http_server import call
 
 import raylite

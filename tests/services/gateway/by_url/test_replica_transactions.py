@@ -7,7 +7,7 @@ from functools import partialmethod
 import pytest
 import sqlalchemy
 from sqlalchemy import orm
-from tests.services.gateway.by_url.test_hrana import execute, ids, values
+from tests.services.hrana_client import execute, ids, values
 from tests.support.http_server import call, serving_gateway
 
 import raylite

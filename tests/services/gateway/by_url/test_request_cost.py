@@ -9,7 +9,7 @@ from functools import partial
 import pytest
 import uvicorn
 from starlette.responses import PlainTextResponse
-from tests.services.gateway.by_url.test_hrana import execute
+from tests.services.hrana_client import execute
 from uvicorn.server import ServerState
 
 from raylite.client import lifecycle

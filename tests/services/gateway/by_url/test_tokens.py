@@ -2,54 +2,23 @@
 
 import asyncio
 import time
-from contextlib import suppress
 from unittest.mock import Mock, patch
 
 import pytest
-from tests.services.gateway.by_url.websocket.test_frames import exchange
+from tests.services.gateway.by_url.token_checks import ACCOUNT, wait_until_refused, works
 from tests.support.http_server import call, serving_gateway
 from tests.support.local_cli import cli
-from websockets.exceptions import InvalidStatus
-from websockets.sync.client import connect
 
 import raylite
 from raylite.cli.main import main
 from raylite.client.catalogue import choose_admin
 from raylite.gateway.databases import GatewayDatabaseManager
 from raylite.gateway.http.tokens import TokenAuthorizer
-from raylite.protocol import limits, websocket
+from raylite.protocol import limits
 from raylite.protocol import operations as ops
 from raylite.protocol.tokens import Grant, Token, format_token, secret_digest
 from raylite.router.background import background
 from raylite.router.query.router import Router
-
-ACCOUNT = "/client/v4/accounts/a/d1"
-
-
-def works(url, token):
-    status = call(f"{url}/v3/pipeline", token, {"requests": [{"type": "close"}]})[0]
-    assert status in (200, 401, 403)
-    assert works_on_websocket(url, token) == (status == 200)
-    return status == 200
-
-
-def works_on_websocket(url, token):
-    base, _, name = url.replace("http", "ws", 1).partition("/db/")
-    options = {"additional_headers": {"Authorization": f"Bearer {token}"}, "proxy": None}
-    with (
-        suppress(InvalidStatus),
-        connect(base + websocket.PATH, subprotocols=[websocket.SUBPROTOCOL], **options) as socket,
-    ):
-        return exchange(socket, [1, name, None]).status == 400  # only an authorized query is decoded
-    return False
-
-
-def wait_until_refused(url, token):
-    deadline = time.monotonic() + 30
-    while call(f"{url}/v3/pipeline", token, {"requests": []})[0] == 200:
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
-    assert not works(url, token)
 
 
 def names(url, token):

@@ -13,7 +13,7 @@ import pytest
 from fastapi import FastAPI
 from fastapi.routing import APIRoute
 from starlette.routing import Route
-from tests.services.gateway.http.test_d1_rest import D1, JSON, SHOP, UUID, code, query
+from tests.services.gateway.http.d1_requests import D1, JSON, SHOP, UUID, code, query
 from tests.support.d1_client import Client, OneToken, Response, served
 
 from raylite.gateway.http import requests

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import logging
 from pathlib import Path
-from typing import Any
 
 import msgspec
 import pytest
-from tests.services.actors.cold.test_archiving import ColdSystem
+from tests.services.gateway.http.d1_requests import D1, JSON, SHOP, UUID, code, query
+from tests.support.cold_system import ColdSystem
 from tests.support.d1_client import Client, OneToken, served
 
 from raylite.gateway.http.envelope import error_response
@@ -30,23 +30,7 @@ from raylite.protocol.errors import (
 from raylite.protocol.names import format_database_uuid
 from raylite.protocol.tokens import Scope
 
-D1 = "/client/v4/accounts/a/d1/database"
-SHOP = f"{D1}/shop"
-UUID = "01234567-89ab-cdef-0123-456789abcdef"
-JSON = "application/json"
 REPEATED_BY_CLIENTS = {408, 409, 429, *range(500, 600)}
-
-
-async def query(client: Client, sql: str, *params: object, **headers: str) -> Any:
-    found = await client.post(f"{SHOP}/query", {"sql": sql, "params": params}, content_type=JSON, **headers)
-    assert found.status == 200, found
-    return found.content["result"]
-
-
-def code(response: Any) -> tuple[int, int]:
-    assert response.content["success"] is False
-    assert response.content["result"] is None
-    return response.status, response.content["errors"][0]["code"]
 
 
 @pytest.mark.slow

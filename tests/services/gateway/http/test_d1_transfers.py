@@ -13,7 +13,7 @@ import msgspec
 import pytest
 from starlette.responses import StreamingResponse
 from starlette.types import Receive, Scope, Send
-from tests.services.gateway.http.test_d1_rest import D1, JSON, SHOP, code, query
+from tests.services.gateway.http.d1_requests import D1, JSON, SHOP, code, query
 from tests.support.d1_client import Client, OneToken, Response, exchange, served
 from tests.support.waiting import until
 

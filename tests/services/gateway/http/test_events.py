@@ -5,8 +5,8 @@ import json
 from urllib.parse import urlencode
 
 import pytest
+from tests.support.authorizers import NamedByToken
 from tests.support.d1_client import OneToken, served
-from tests.unit.gateway.http.test_gate import NamedByToken
 
 from raylite.actors.scheduler.subprocess_reader import SubprocessReader
 from raylite.gateway.http.gate import AdmissionMiddleware

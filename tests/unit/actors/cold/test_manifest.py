@@ -10,49 +10,25 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from tests.support.cold_world import DATABASE, MemoryStore
+from tests.support.manifests import FORKED, PARENT, SEGMENT, START
 
 from raylite.actors.cold import codec
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.manifest import (
     MAGIC,
-    AncestorLogRange,
     Manifest,
-    SnapshotChunkRef,
-    SnapshotState,
     read_manifest,
     write_manifest,
 )
 from raylite.actors.cold.names import SegmentName
 from raylite.actors.cold.segment import MAGIC as SEGMENT_MAGIC
 from raylite.actors.cold.segment import SegmentIndex, decode_index, encode_segment
-from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
+from raylite.protocol.bookmark import empty_log_bookmark
 from raylite.protocol.errors import Corrupt
-from raylite.protocol.quorum import Member, Members
 from raylite.protocol.replication.chunk import ChunkHeader, ChunkPages, EntryKind, encode
 
 T = TypeVar("T")
 
-START = empty_log_bookmark(DATABASE)
-PARENT = "9a2e"
-SEGMENT = SegmentName(
-    PARENT,
-    empty_log_bookmark(PARENT),
-    Bookmark(1, 4, empty_log_bookmark(PARENT).history, b"x" * 12),
-    1_000,
-    True,
-)
-FORKED = Manifest(
-    SnapshotState(
-        DATABASE, Bookmark(3, 9, START.history, b"d" * 12), 77, 2000, epoch_starts=((1, 1), (3, 8)),
-        members=Members((Member("follower:0", "a"),)), encoded_idempotency_keys=b"keys",
-    ),
-    (
-        SnapshotChunkRef(PARENT, "0" * 16, b"1" * 32, 1024, 5000),
-        SnapshotChunkRef(DATABASE, "1" * 16, b"2" * 32, 500, 900),
-    ),
-    (AncestorLogRange(SEGMENT.after_position, SEGMENT.last_position, (str(SEGMENT),), 4000),),
-    "a bookmark",
-)  # fmt: skip
 CHUNK = encode(ChunkHeader(EntryKind.EMPTY, True, 1, 1, 0, 5, 0, 0), ChunkPages((), ()))
 
 leaves = st.one_of(

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.support.log_disk import Disk
 from tests.support.log_model import entries, first_needed
-from tests.unit.actors.follower.test_records import members, positions
+from tests.unit.actors.follower.strategies import members, positions
 
 from raylite.actors.core.log_index import JournalRecordLocation
 from raylite.actors.follower import checkpoint as log_checkpoint

@@ -8,8 +8,8 @@ from random import Random
 import pytest
 from tests.support.log_disk import Disk, PowerLoss
 from tests.support.log_model import DIRECTORY, OWNER, begin, chunk_of, entries, observe, opened, position_of
-from tests.unit.actors.follower.test_journal_damage import segment, stored
-from tests.unit.actors.follower.test_stored_logs import INCARNATION, Life, append, play
+from tests.unit.actors.follower.journals import segment, stored
+from tests.unit.actors.follower.life import INCARNATION, Life, append, play
 
 from raylite.actors.core.log_effects import StoreDatabaseDeleted
 from raylite.actors.follower import erasure

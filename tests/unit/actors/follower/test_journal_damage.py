@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import struct
 import zlib
-from pathlib import Path
 
 import pytest
 from tests.support.log_disk import Disk
 from tests.support.log_model import DIRECTORY, begin, entries, observe, opened, position_of
+from tests.unit.actors.follower.journals import given_up, segment, stored, three_segments
 
 from raylite.actors.core.log_effects import StoreChunk, StoreDatabaseDeleted, StorePromisedEpoch
 from raylite.actors.core.log_index import JournalRecordLocation
-from raylite.actors.follower.journal import Journal
 from raylite.actors.follower.records import (
     RECORD_HEADER_BYTES,
     JournalRecord,
@@ -24,7 +23,6 @@ from raylite.actors.follower.segment import (
     DISK_BLOCK_BYTES,
     FIRST_RECORD_OFFSET,
     list_segment_numbers,
-    segment_path,
 )
 from raylite.protocol.bookmark import empty_log_bookmark
 from raylite.protocol.errors import Corrupt, UnsupportedVersion
@@ -35,33 +33,6 @@ from raylite.protocol.replication.chunk import (
     encode,
     parse_chunk_metadata,
 )
-
-
-def segment(number: int) -> Path:
-    return segment_path(DIRECTORY, number)
-
-
-def stored(disk: Disk, *batches: list[JournalRecord]) -> list[list[JournalRecordLocation]]:
-    """One life that writes these batches, each synced, and says so on disk at its end."""
-    journal = opened(disk)
-    found: list[list[JournalRecordLocation]] = []
-    for batch in batches:
-        found.append(journal.write(batch))
-        journal.sync()
-    journal.close()
-    return found
-
-
-def given_up(journal: Journal) -> set[str]:
-    return {database for database, held in journal.recovered_logs.items() if held.is_discarded_as_corrupt}
-
-
-def three_segments(disk: Disk) -> tuple[JournalRecordLocation, ...]:
-    """Databases old, a, b: `old` in segment 1 alone, a and b in segment 2, b in segment 3; b's and a's in 2."""
-    stored(disk, begin("old") + entries("old", 2))
-    (found,) = stored(disk, begin("a") + begin("b") + entries("a", 2) + entries("b", 2))
-    stored(disk, entries("b", 2, end=position_of(entries("b", 2)[-1])))
-    return tuple(found)
 
 
 @pytest.mark.slow

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 from tests.support.log_disk import Disk
 from tests.support.log_model import DATABASES, chunk_of, entry
-from tests.unit.actors.follower.test_stored_logs import Life
+from tests.unit.actors.follower.life import Life
 
 from raylite.actors.core.log_effects import StoreChunk
 from raylite.protocol import limits

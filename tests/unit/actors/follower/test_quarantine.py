@@ -7,7 +7,7 @@ import msgspec
 import pytest
 from tests.support.log_disk import Disk, PowerLoss
 from tests.support.log_model import DIRECTORY, begin, entries, opened
-from tests.unit.actors.follower.test_journal_damage import given_up, segment, stored, three_segments
+from tests.unit.actors.follower.journals import given_up, segment, stored, three_segments
 
 from raylite.actors.follower import checkpoint, quarantine
 from raylite.actors.follower import segment as segments

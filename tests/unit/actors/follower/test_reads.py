@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 from tests.support.log_disk import Disk
 from tests.support.log_model import chunk_of, entries, position_of
-from tests.unit.actors.follower.test_stored_logs import Life
+from tests.unit.actors.follower.life import Life
 
 from raylite.actors.follower import log_store, read_queue
 from raylite.protocol import limits

@@ -8,6 +8,7 @@ import zlib
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from tests.unit.actors.follower.strategies import members, positions
 
 from raylite.actors.core.log_effects import (
     StoreChunk,
@@ -41,24 +42,13 @@ from raylite.actors.follower.segment import (
     decode_header,
     encode_header,
 )
-from raylite.protocol.bookmark import DATABASE_ID_HASH_BYTES, LOG_DIGEST_BYTES, Bookmark, empty_log_bookmark
+from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
 from raylite.protocol.errors import Corrupt, UnsupportedVersion
-from raylite.protocol.quorum import Member, Members
 from raylite.protocol.replication.chunk import Chunk
 from raylite.protocol.replication.chunk import EntryKind as ChunkKind
 from raylite.protocol.replication.log_base import LogBase
 
 SALT = b"8 bytes!"
-positions = st.builds(
-    Bookmark,
-    st.integers(0, (1 << 32) - 1),
-    st.integers(0, (1 << 64) - 1),
-    st.binary(min_size=DATABASE_ID_HASH_BYTES, max_size=DATABASE_ID_HASH_BYTES),
-    st.binary(min_size=LOG_DIGEST_BYTES, max_size=LOG_DIGEST_BYTES),
-)
-members = st.builds(
-    Members, st.lists(st.builds(Member, st.text(), st.text()), max_size=5).map(tuple[Member, ...])
-)
 changes: st.SearchStrategy[JournalChange] = st.one_of(
     st.builds(StoreCommitPosition, positions),
     st.builds(StorePromisedEpoch, st.integers(0, (1 << 32) - 1)),

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 
 import pytest
-from tests.unit.actors.registry.test_supervision import LOST, PRIMARY, in_world
+from tests.unit.actors.registry.supervised import LOST, PRIMARY, in_world
 
 from raylite.actors.registry.supervision import restarts
 from raylite.protocol.restarts import RestartCause

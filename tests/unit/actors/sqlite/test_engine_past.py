@@ -7,7 +7,7 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from tests.unit.actors.sqlite.test_engine import Database, batch, open_immutable_database, run
+from tests.unit.engine_database import Database, batch, open_immutable_database, run
 
 from raylite.actors.sqlite.engine import Engine
 from raylite.protocol.errors import Corrupt, Error, StatementError

@@ -6,7 +6,7 @@ from random import Random
 from types import SimpleNamespace
 
 import pytest
-from tests.unit.actors.writer.test_file_kills import DATABASE, Life, restore_whole_file
+from tests.unit.actors.writer.killed_writes import DATABASE, Life, restore_whole_file
 
 from raylite.actors.storage.files import RealWalFileOperations
 from raylite.actors.storage.page_set import PageSet

@@ -12,24 +12,13 @@ from pathlib import Path
 import click
 import pytest
 from click.testing import CliRunner
+from tests.support.commands import COMMANDS, GROUPS
 
-from raylite.cli.commands.help import Argument, Command, Group
+from raylite.cli.commands.help import Argument, Command
 from raylite.cli.main import main
 
 WIDTH = 80
 EXAMPLE_FILES = ("schema.sql", "shop.sql", "shop.db", "cert.pem", "key.pem", "orders.csv", "orders.parquet")
-
-
-def walk(path: str, command: click.Command) -> Iterator[tuple[str, Command]]:
-    assert isinstance(command, Command), f"{path} must be defined with raylite's Command or Group"
-    yield path, command
-    if isinstance(command, Group):
-        for name, subcommand in command.commands.items():
-            yield from walk(f"{path} {name}", subcommand)
-
-
-COMMANDS = dict(walk("raylite", main))
-GROUPS = {path: command for path, command in COMMANDS.items() if isinstance(command, Group)}
 
 
 def help_lines(path: str) -> list[str]:

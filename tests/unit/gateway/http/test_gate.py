@@ -9,17 +9,13 @@ from typing import Any
 import msgspec
 import pytest
 from starlette.types import Message, Receive, Scope, Send
+from tests.support.authorizers import NamedByToken
 
 from raylite.gateway.http import budget
 from raylite.gateway.http.gate import AdmissionMiddleware
 from raylite.protocol import limits
 
 Reply = tuple[int, dict[str, str], Any]
-
-
-class NamedByToken:
-    async def who(self, token):
-        return token
 
 
 def make_gate(application, max_requests=limits.HTTP_REQUESTS, **options):

@@ -6,9 +6,9 @@ import os
 import msgspec
 import pytest
 from tests.support.waiting import until
-from tests.unit.router.transport.test_guest_connections import cluster
-from tests.unit.runtime.stream.test_blocking import asked, echo, value
-from tests.unit.runtime.stream.test_tls import certified
+from tests.unit.certificates import certified
+from tests.unit.echo_queries import asked, echo, value
+from tests.unit.router.transport.echo_guests import cluster
 from tests.unit.stream_world import run_on
 
 from raylite.actors.service import service

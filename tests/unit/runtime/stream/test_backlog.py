@@ -5,8 +5,8 @@ import asyncio
 import pytest
 from tests.support import virtual_loop
 from tests.support.waiting import until
-from tests.unit.runtime.stream.test_multiplexed_socket import World
-from tests.unit.runtime.stream.test_stream import accepted, pair
+from tests.unit.runtime.stream.pairs import accepted, pair
+from tests.unit.runtime.stream.pipes import World
 from tests.unit.stream_world import LOOPS, run_on
 
 from raylite.protocol import limits

@@ -4,49 +4,27 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Awaitable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
 import pytest
 from tests.support.waiting import until
-from tests.unit.runtime.stream.test_tls import certified
+from tests.unit.certificates import certified
+from tests.unit.echo_queries import asked, echo, value
 from tests.unit.stream_world import DIALLER, KEY, LISTENER, run_on
 
 from raylite.client.runtime import Runtime
 from raylite.protocol import limits
 from raylite.protocol.errors import NoReply, ParameterError, Unauthorized, Unreachable
-from raylite.protocol.query import Answer, Mode, Query, Rows, Statement, StatementMeta
+from raylite.protocol.query import Answer
 from raylite.protocol.regions import Regions
 from raylite.protocol.system import Settings
 from raylite.router.transport.blocking_pool import BlockingConnectionPool
 from raylite.runtime.ports.peers import PeerActorClient
 from raylite.runtime.stream.blocking import BlockingConnection
-from raylite.runtime.stream.codec import WireMessage
-from raylite.runtime.stream.connection import Connection
 from raylite.runtime.stream.handshake import Endpoint, Identity, TlsContexts, derive_auth_key
 from raylite.runtime.stream.server import Server
-
-META = StatementMeta(0.1, 0, 0, False, 4096, 1, 0)
-
-
-def asked(value: object) -> Query:
-    return Query("db", Mode.RUN, (Statement("SELECT ?", (value,)),), "", 5.0)  # type: ignore[arg-type]
-
-
-def echo(_: Connection | None, message: WireMessage) -> Answer | Awaitable[None]:
-    """The first parameter; "silence" is never answered."""
-    assert isinstance(message, Query)
-    value = message.statements[0].params[0]
-    if value == "silence":
-        return asyncio.get_running_loop().create_future()
-    return Answer([Rows(("x",), [(value,)], META)], "", "follower:1", "enam", False, False)
-
-
-def value(answer: object) -> object:
-    assert isinstance(answer, Answer)
-    return answer.results[0].rows[0][0]
 
 
 def dial(

@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 import zstandard
-from tests.unit.runtime.stream.test_outgoing import Written
+from tests.unit.runtime.stream.written import Written
 from tests.unit.stream_world import KEY
 
 from raylite.protocol.replication.messages import LogStatusRequest

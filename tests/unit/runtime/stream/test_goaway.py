@@ -9,7 +9,7 @@ from functools import partial
 
 import pytest
 from tests.support.waiting import until
-from tests.unit.runtime.stream.test_stream import accepted, agree, pair
+from tests.unit.runtime.stream.pairs import accepted, agree, pair
 from tests.unit.stream_world import LOOPS, append, run_on
 
 from raylite.protocol import limits

@@ -9,12 +9,13 @@ from typing import Any
 
 import pytest
 from tests.support.waiting import until
+from tests.unit.runtime.stream.written import Written
 from tests.unit.stream_world import KEY, LOOPS, Run, after, append, run_on
 
 from raylite.protocol import limits
 from raylite.protocol.errors import LimitExceeded, Unreachable
 from raylite.protocol.replication.messages import LogStatusRequest
-from raylite.runtime.stream.codec import REQUEST_FRAME_KIND, FrameParser, WireMessage
+from raylite.runtime.stream.codec import REQUEST_FRAME_KIND, WireMessage
 from raylite.runtime.stream.connection import Connection, SendBuffer, WriteBatcher
 from raylite.runtime.stream.handshake import Identity
 from raylite.runtime.stream.server import Server, connect
@@ -23,31 +24,6 @@ from raylite.runtime.stream.server import Server, connect
 @pytest.fixture(params=LOOPS)
 def run(request: pytest.FixtureRequest) -> Run:
     return partial(run_on, request.param)
-
-
-class Written(asyncio.Transport):
-    """A transport that keeps each write with its time."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.writes: list[tuple[float, bytes]] = []
-
-    def write(self, data: bytes | bytearray | memoryview) -> None:
-        self.writes.append((time.monotonic(), bytes(data)))
-
-    def get_write_buffer_size(self) -> int:
-        return 0
-
-    def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        assert high == limits.SOCKET_WRITE_BUFFER_BYTES
-
-    def numbers(self) -> list[int]:
-        frames = FrameParser(limits.MAX_FRAME_BYTES)
-        frames.feed(b"".join(data for _, data in self.writes))
-        found: list[int] = []
-        while (frame := frames.next_frame()) is not None:
-            found.append(frame.request_number)
-        return found
 
 
 def made(transport: Written, delay: float = 0.0) -> SendBuffer:

@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 import os
 import socket
-from collections.abc import AsyncGenerator, Coroutine
-from contextlib import asynccontextmanager
+from collections.abc import Coroutine
 from functools import partial
 
 import pytest
 from tests.support.waiting import until
+from tests.unit.runtime.stream.pairs import accepted, agree, number, pair, refuse
 from tests.unit.stream_world import DIALLER, LISTENER, LOOPS, PLACE, Run, append, run_on
 
 from raylite.protocol import limits
@@ -31,51 +31,14 @@ from raylite.protocol.replication.messages import AppendReply, AppendRequest, Cr
 from raylite.runtime.platform import machine
 from raylite.runtime.platform.machine import Machine
 from raylite.runtime.stream.codec import WireMessage
-from raylite.runtime.stream.connection import Connection, RequestHandler, UnexpectedErrorCallback
+from raylite.runtime.stream.connection import Connection
 from raylite.runtime.stream.handshake import Endpoint, Identity, derive_auth_key
-from raylite.runtime.stream.server import RegionDelayFunction, Server, connect, report_crash_to_event_loop
+from raylite.runtime.stream.server import Server, connect
 
 
 @pytest.fixture(params=LOOPS)
 def run(request: pytest.FixtureRequest) -> Run:
     return partial(run_on, request.param)
-
-
-def number(message: WireMessage) -> int:
-    assert isinstance(message, AppendRequest)
-    return message.message_number
-
-
-def agree(_connection: Connection, message: WireMessage) -> WireMessage:
-    return AppendReply("db", number(message), 1, PLACE)
-
-
-def refuse(_connection: Connection, message: WireMessage) -> WireMessage:
-    raise NotPrimary("shop", 3)
-
-
-@asynccontextmanager
-async def pair(
-    handler: RequestHandler,
-    asked: RequestHandler = refuse,
-    *,
-    on_crash: UnexpectedErrorCallback = report_crash_to_event_loop,
-    distance: RegionDelayFunction | None = None,
-) -> AsyncGenerator[tuple[Connection, Server]]:
-    server = await Server.start(LISTENER, handler, "127.0.0.1", on_crash=on_crash, distance=distance)
-    connection = await connect(DIALLER, server.endpoint, asked, on_crash=on_crash, distance=distance)
-    try:
-        yield connection, server
-    finally:
-        await connection.stop()
-        await server.stop()
-
-
-async def accepted(server: Server) -> Connection:
-    """The server's side of its only connection."""
-    await until(lambda: len(server.connections) == 1)
-    (found,) = server.connections
-    return found
 
 
 def test_a_call_returns_the_handlers_reply(run: Run) -> None:

@@ -10,37 +10,19 @@ from pathlib import Path
 
 import pytest
 from tests.support.waiting import until
+from tests.unit.certificates import certified
 from tests.unit.stream_world import DIALLER, LARGE, LISTENER, LOOPS, Run, run_on
 
 from raylite.protocol.errors import Unreachable
 from raylite.runtime.stream.codec import WireMessage
 from raylite.runtime.stream.connection import Connection
-from raylite.runtime.stream.handshake import TlsContexts, tls_from_environment
+from raylite.runtime.stream.handshake import tls_from_environment
 from raylite.runtime.stream.server import Server, connect
 
 
 @pytest.fixture(params=LOOPS)
 def run(request: pytest.FixtureRequest) -> Run:
     return partial(run_on, request.param)
-
-
-def certified(folder: Path, name: str, address: str) -> TlsContexts:
-    """Contexts of a certificate for `address` that is its own authority."""
-    key, certificate = folder / f"{name}.key", folder / f"{name}.pem"
-    command = (
-        "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -days 2 "
-        f"-subj /CN={name} -addext subjectAltName=IP:{address} -keyout {key} -out {certificate}"
-    )
-    subprocess.run(command.split(), check=True, capture_output=True, timeout=30)
-    environment = {
-        "RAY_USE_TLS": "1",
-        "RAY_TLS_SERVER_CERT": str(certificate),
-        "RAY_TLS_SERVER_KEY": str(key),
-        "RAY_TLS_CA_CERT": str(certificate),
-    }
-    found = tls_from_environment(environment)
-    assert found is not None
-    return found
 
 
 def echo(_connection: Connection, message: WireMessage) -> WireMessage:

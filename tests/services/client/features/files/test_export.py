@@ -3,54 +3,24 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine
 from pathlib import Path
 
-import apsw
 import pytest
-from tests.services.actors.primary.test_system import run
+from tests.services.client.features.files.transfers import driven, names, rows, spooled
 from tests.support.driver import PRIMARY, Driver
 from tests.support.local_system import LocalSystem
 from tests.support.waiting import until
 
-from raylite.actors.sqlite.apsw_types import cast_to_typed_connection
 from raylite.files.transfers import Step
 from raylite.protocol import limits
 from raylite.protocol.bookmark import Bookmark
 from raylite.protocol.errors import NotAllowed, Overloaded, ParameterError, Unavailable
 from raylite.protocol.features.transfer import StartExportRequest
-from raylite.protocol.query import Mode, Value
+from raylite.protocol.query import Mode
 
 REPLICA = "replica:shop:weur"
 NUMBERS = "WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 3000)"
 ROWS = f"{NUMBERS} INSERT INTO t SELECT i, randomblob(2000) FROM n"
-Case = Callable[[LocalSystem, Driver], Coroutine[object, object, None]]
-
-
-def driven(directory: Path, case: Case) -> None:
-    async def whole(system: LocalSystem) -> None:
-        driver = Driver(system)
-        try:
-            await case(system, driver)
-        finally:
-            await driver.close()
-
-    run(directory / "system", whole)
-
-
-def rows(path: Path, sql: str) -> list[tuple[Value, ...]]:
-    connection = cast_to_typed_connection(apsw.Connection(str(path)))
-    found = list(connection.execute(sql))
-    connection.close()
-    return found
-
-
-def names(folder: Path) -> list[str]:
-    return sorted(one.name for one in folder.iterdir())
-
-
-def spooled(system: LocalSystem) -> list[Path]:
-    return [one for one in system.directory.glob("*/transfers/*") if one.is_file()]
 
 
 @pytest.mark.slow

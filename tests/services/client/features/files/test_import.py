@@ -6,8 +6,8 @@ import asyncio
 from pathlib import Path
 
 import pytest
-from tests.services.actors.primary.test_system import copies_agree
-from tests.services.client.features.files.test_export import driven, names, spooled
+from tests.services.client.features.files.transfers import driven, names, spooled
+from tests.services.system_cases import copies_agree
 from tests.support.driver import PRIMARY, Driver
 from tests.support.local_system import LocalSystem
 from tests.support.waiting import until

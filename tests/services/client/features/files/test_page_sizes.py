@@ -5,7 +5,7 @@ from contextlib import closing
 from itertools import count
 
 import pytest
-from tests.services.client.features.files.test_round_trips import BY_FILE, BY_SQL, TABLE, application_file
+from tests.services.client.features.files.unusual_states import BY_FILE, BY_SQL, TABLE, application_file
 
 import raylite
 from raylite.actors.storage.wal_format import PAGE_SIZE

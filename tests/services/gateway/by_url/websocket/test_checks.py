@@ -5,7 +5,7 @@ import logging
 import time
 
 import pytest
-from tests.services.gateway.by_url.test_connecting import INSERT, count
+from tests.services.gateway.by_url.clients import INSERT, count
 from tests.services.gateway.by_url.websocket.network import real_gateway
 from tests.support.http_server import new_token, serving_gateway
 

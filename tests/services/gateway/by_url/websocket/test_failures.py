@@ -13,7 +13,7 @@ from contextlib import closing
 import pytest
 import uvloop
 from starlette.responses import Response
-from tests.services.gateway.by_url.test_connecting import INSERT, count
+from tests.services.gateway.by_url.clients import INSERT, count
 from tests.services.gateway.by_url.websocket.network import TcpBalancer, real_gateway
 from tests.support.http_server import new_token, serving, serving_gateway
 from tests.support.waiting import wait_until

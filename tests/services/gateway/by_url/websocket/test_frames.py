@@ -10,7 +10,8 @@ from itertools import islice
 
 import msgspec
 import pytest
-from tests.services.gateway.by_url.test_connecting import INSERT, count
+from tests.services.gateway.by_url.clients import INSERT, count
+from tests.services.gateway.by_url.websocket.frames import exchange, messages
 from tests.services.gateway.by_url.websocket.network import real_gateway
 from tests.support.http_server import new_token
 from tests.support.waiting import wait_until
@@ -45,17 +46,6 @@ def request(number, db, sql="SELECT 1", args=(), **changes):
         "query_id": str(number),
     }
     return [number, db.name, query | {"stmts": [{"sql": sql, "args": args}], "expect_read": True} | changes]
-
-
-def messages(socket):
-    with suppress(ConnectionClosed):
-        while True:
-            yield from w.decode_gateway_messages(socket.recv(30))
-
-
-def exchange(socket, one):
-    socket.send(w.encode([one]))
-    return next(messages(socket))
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,7 @@ import random
 from contextlib import closing
 
 import pytest
-from tests.services.gateway.by_url.test_connecting import count
+from tests.services.gateway.by_url.clients import count
 from tests.services.gateway.by_url.websocket.network import TcpBalancer
 from tests.support.http_server import serving_gateway
 

@@ -6,7 +6,7 @@ from contextlib import closing
 
 import apsw
 import pytest
-from tests.unit.actors.features.files.test_load import Loading
+from tests.unit.loading import Loading
 
 from raylite.actors.sqlite.engine import Engine
 from raylite.protocol import limits

@@ -4,7 +4,7 @@ from contextlib import closing
 
 import msgspec
 import pytest
-from tests.unit.actors.features.files.test_load import Loading
+from tests.unit.loading import Loading
 
 from raylite.actors.features.files.load_state import FileLoadState
 from raylite.files.tables.upload import append_table_metadata_trailer

@@ -1,0 +1,51 @@
+"""Fixtures and commands that start a system with one release, to upgrade it with another."""
+
+import json
+import subprocess
+import sys
+from importlib import metadata
+
+import pytest
+from tests.releases import add
+
+import raylite
+
+CURRENT = [sys.executable, "-P", "-m", "raylite.cli.main"]
+
+
+def start(program, *arguments):
+    pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
+    return subprocess.Popen([*program, *arguments], text=True, **pipes)
+
+
+def finish(process, status=0):
+    output, errors = process.communicate("\n", timeout=180)
+    print(errors)
+    assert process.returncode == status, output + errors
+    return errors if status else json.loads(output)
+
+
+def run(program, *arguments, status=0):
+    return finish(start(program, *arguments, "--json"), status)
+
+
+@pytest.fixture
+def old(request, tmp_path):
+    """The command that starts the system."""
+    if getattr(request, "param", "this source") == "this source":
+        return CURRENT
+    python = add.install(add.last_release(), tmp_path / "old") / "bin/python"
+    # An upgrade keeps Ray's processes, so both releases need the same Ray.
+    same_ray = ["uv", "pip", "install", "--quiet", "--compile-bytecode", f"ray=={metadata.version('ray')}"]
+    subprocess.run([*same_ray, f"--python={python}"], check=True, timeout=300)
+    return [str(python), *CURRENT[1:]]
+
+
+@pytest.fixture
+def connect(url):
+    def create(name, placement):
+        db = raylite.connect(f"{url}/db/{name}", create=True, placement=placement)
+        db.exec("CREATE TABLE t (n)")
+        return db
+
+    return create
