@@ -9,12 +9,12 @@ import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 from typing import Any
 
 import pytest
 from tests.support.driver import Driver
 from tests.support.python_system import PythonSystem
+from tests.support.source import ROOT
 
 from raylite.client.sync import Database, Transaction
 from raylite.protocol import limits
@@ -380,7 +380,7 @@ def test_those_who_wait_keep_nobody_from_ending_what_they_wait_for(
 
 def example(name: str) -> Any:
     """The module of an example."""
-    path = Path(__file__).parents[3] / "examples" / f"{name}.py"
+    path = ROOT / "examples" / f"{name}.py"
     spec = importlib.util.spec_from_file_location(f"example_{name}", path)
     assert spec is not None
     assert spec.loader is not None

@@ -8,7 +8,6 @@ import decimal
 import tomllib
 import uuid
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 import pytest
 import sqlalchemy as sa
@@ -19,6 +18,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, relationship, selectinload
 from sqlalchemy.orm.exc import StaleDataError
 from tests.support.python_system import PythonSystem
+from tests.support.source import ROOT
 
 from raylite import dbapi
 from raylite.client.sync import Database
@@ -77,7 +77,7 @@ def orm(engine: sa.Engine) -> sa.Engine:
 
 
 def test_the_project_announces_the_dialect() -> None:
-    project = tomllib.loads((Path(__file__).parents[4] / "pyproject.toml").read_text())["project"]
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     name = f"{RayliteDialect.__module__}:{RayliteDialect.__name__}"
     others = {
         "raylite.aio": f"{RayliteDialect.__module__}:{AsyncRayliteDialect.__name__}",

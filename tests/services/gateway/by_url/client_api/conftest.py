@@ -1,4 +1,4 @@
-"""The modules of this folder repeat the tests of the client API with handles that have a URL."""
+"""Repeats the tests of the client API with handles that have a URL. The test files here are symbolic links."""
 
 from contextlib import ExitStack
 from unittest.mock import patch
@@ -19,6 +19,20 @@ from raylite.gateway.http.shedding import SheddingMiddleware
 from raylite.gateway.partitions.reach import ReachWatch
 from raylite.gateway.websocket.connection import GatewayLayers
 from raylite.gateway.websocket.route import WebSocketMiddleware
+
+NOT_BY_URL = {
+    # It uses `call`.
+    "test_dbapi_load_import_and_call_are_recorded",
+    # `shutdown` does not close a handle that has a URL.
+    "test_shutdown_ends_a_waiting_loop",
+    # It lowers the size limit of the cluster's own connections.
+    "test_a_first_statement_that_is_too_large_to_be_sent_begins_nothing",
+}
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_pycollect_makeitem(name):
+    return [] if name in NOT_BY_URL else None
 
 
 def pytest_itemcollected(item):

@@ -1,1 +1,1 @@
-from tests.services.integrations.dbapi.test_alembic import *  # noqa: F403
+../../../integrations/dbapi/test_alembic.py

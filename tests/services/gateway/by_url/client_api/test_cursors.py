@@ -1,1 +1,1 @@
-from tests.services.client.test_cursors import *  # noqa: F403
+../../../client/test_cursors.py

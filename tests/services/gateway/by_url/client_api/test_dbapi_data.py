@@ -1,1 +1,1 @@
-from tests.services.integrations.dbapi.test_dbapi_data import *  # noqa: F403
+../../../integrations/dbapi/test_dbapi_data.py

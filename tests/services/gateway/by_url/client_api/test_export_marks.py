@@ -1,1 +1,1 @@
-from tests.services.client.features.files.test_export_marks import *  # noqa: F403
+../../../client/features/files/test_export_marks.py

@@ -1,1 +1,1 @@
-from tests.services.client.test_foreign_keys import *  # noqa: F403
+../../../client/test_foreign_keys.py

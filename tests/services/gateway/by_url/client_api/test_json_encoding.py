@@ -1,1 +1,1 @@
-from tests.services.client.test_json_encoding import *  # noqa: F403
+../../../client/test_json_encoding.py

@@ -1,1 +1,1 @@
-from tests.services.client.test_longest_timeout import *  # noqa: F403
+../../../client/test_longest_timeout.py

@@ -1,1 +1,1 @@
-from tests.services.client.test_pandas import *  # noqa: F403
+../../../client/test_pandas.py

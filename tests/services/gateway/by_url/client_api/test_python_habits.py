@@ -1,1 +1,1 @@
-from tests.services.client.test_python_habits import *  # noqa: F403
+../../../client/test_python_habits.py

@@ -1,1 +1,1 @@
-from tests.services.client.test_result_limits import *  # noqa: F403
+../../../client/test_result_limits.py

@@ -1,1 +1,1 @@
-from tests.services.client.test_sessions import *  # noqa: F403
+../../../client/test_sessions.py

@@ -1,1 +1,1 @@
-from tests.services.integrations.dbapi.test_sqlalchemy import *  # noqa: F403
+../../../integrations/dbapi/test_sqlalchemy.py

@@ -1,1 +1,1 @@
-from tests.services.client.features.files.test_table_load import *  # noqa: F403
+../../../client/features/files/test_table_load.py

@@ -1,1 +1,1 @@
-from tests.services.client.features.test_vector_search import *  # noqa: F403
+../../../client/features/test_vector_search.py
