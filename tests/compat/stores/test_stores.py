@@ -17,10 +17,10 @@ import pytest
 from benchmarks.s3 import seaweedfs
 from botocore.session import Session
 from tests.releases.stored import rows_of
+from tests.support import store_contract
 from tests.support.free_ports import free_port
 from tests.support.local_cli import cli
 from tests.support.mock_bucket import set_dummy_credentials
-from tests.unit.actors.cold import test_store as contract
 
 import raylite
 from raylite.actors.cluster import ray_calls
@@ -123,11 +123,11 @@ def new_url(scheme, port):
 @pytest.mark.parametrize(
     "check",
     [
-        contract.test_an_object_is_written_once_and_read_whole_or_in_part,
-        contract.test_what_is_not_there_is_none_and_is_gone_after_a_delete,
-        contract.test_a_listing_is_of_a_folder_in_order_and_begins_where_one_says,
-        contract.test_the_store_has_a_clock_which_is_that_of_its_objects,
-        contract.test_of_many_that_write_one_name_each_finds_the_same_object,
+        store_contract.check_writing_and_reading,
+        store_contract.check_missing_objects,
+        store_contract.check_listing,
+        store_contract.check_clock,
+        store_contract.check_concurrent_writes,
     ],
 )
 def test_store_contract(server, check):

@@ -51,6 +51,8 @@ def run(
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("each_store", ["folder", "s3"], indirect=True)  # CI runs this one on S3 too
+@pytest.mark.usefixtures("each_store")
 def test_what_is_committed_comes_to_cold_storage_and_can_be_restored_from_it_alone(tmp_path: Path) -> None:
     async def case(system: ColdSystem, primary: Primary) -> None:
         await system.query("primary:shop", "CREATE TABLE t (n INTEGER, b BLOB)")
@@ -245,6 +247,7 @@ def test_times_lead_to_bookmarks(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("each_store")
 def test_the_past_is_read_as_it_was_and_cannot_be_written(tmp_path: Path) -> None:
     async def case(system: ColdSystem, _: Primary) -> None:
         await system.query("primary:shop", "CREATE TABLE t (n INTEGER)")
@@ -287,6 +290,7 @@ def test_without_cold_storage_there_is_no_past(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("each_store")
 def test_a_restore_is_a_write_that_replicas_and_sessions_follow_and_that_can_be_undone(
     tmp_path: Path,
 ) -> None:

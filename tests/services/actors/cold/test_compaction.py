@@ -33,6 +33,7 @@ async def numbers(system: ColdSystem, actor: str, bookmark: Bookmark) -> list[ob
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("each_store")
 def test_a_primary_without_files_is_rebuilt_from_cold_storage_and_what_followers_still_hold(
     tmp_path: Path,
 ) -> None:
@@ -115,6 +116,7 @@ def test_replicas_that_are_new_or_far_behind_begin_with_what_cold_storage_holds(
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("each_store")
 def test_a_follower_that_was_away_begins_where_the_others_do(tmp_path: Path) -> None:
     async def case(system: ColdSystem) -> None:
         primary, _ = await begin(system)

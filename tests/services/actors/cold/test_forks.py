@@ -221,6 +221,7 @@ def test_a_fork_of_now_has_what_was_acknowledged_before_and_nothing_of_what_came
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("each_store")
 def test_a_fork_is_kept_in_cold_storage_by_itself_and_can_be_forked_again(tmp_path: Path) -> None:
     async def case(system: ColdSystem, primary: Primary) -> None:
         await system.query("primary:shop", "CREATE TABLE t (n INTEGER)")

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 from obstore.exceptions import PermissionDeniedError, UnauthenticatedError
+from tests.support import store_contract
 from tests.support.cold_world import MemoryStore
 from tests.support.s3_server import Server
 
@@ -54,41 +55,17 @@ def store(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.Mo
 
 @pytest.mark.slow
 def test_an_object_is_written_once_and_read_whole_or_in_part(store: Store) -> None:
-    assert store.put("databases/a/log/one", b"0123456789")
-    assert not store.put("databases/a/log/one", b"other")
-    assert store.read("databases/a/log/one") == b"0123456789"
-    assert store.read("databases/a/log/one", 3, 4) == b"3456"
-    assert store.read("databases/a/log/one", 8, 100) == b"89"
-    assert store.read("databases/a/log/one", 4) == b"456789"
-    assert store.read("databases/a/log/one", 2, 0) == b""
-    store.put("databases/a/log/empty", b"")
-    for name, first in (("one", 10), ("one", 99), ("empty", 0), ("empty", 7)):
-        assert store.read(f"databases/a/log/{name}", first, 5) == b""
-        assert store.read(f"databases/a/log/{name}", first) == b""
+    store_contract.check_writing_and_reading(store)
 
 
 @pytest.mark.slow
 def test_what_is_not_there_is_none_and_is_gone_after_a_delete(store: Store) -> None:
-    assert store.read("databases/a/none") is None
-    assert store.read("databases/a/none", 5, 5) is None
-    store.delete("databases/a/none")
-    store.put("databases/a/some", b"")
-    assert store.read("databases/a/some") == b""
-    store.delete("databases/a/some")
-    assert store.read("databases/a/some") is None
-    store.put("databases/a/some", b"again")
-    assert store.read("databases/a/some") == b"again"
+    store_contract.check_missing_objects(store)
 
 
 @pytest.mark.slow
 def test_a_listing_is_of_a_folder_in_order_and_begins_where_one_says(store: Store) -> None:
-    for name in ("ab/x", "a/b/2", "a/b/1", "a/c", "a/b/10"):
-        store.put(name, name.encode())
-    assert [one.name for one in store.list("a")] == ["a/b/1", "a/b/10", "a/b/2", "a/c"]
-    assert [one.name for one in store.list("a", "a/b/1")] == ["a/b/10", "a/b/2", "a/c"]
-    assert [one.name for one in store.list("a", "a/b/15")] == ["a/b/2", "a/c"]
-    assert [one.size_bytes for one in store.list("a/b")] == [5, 6, 5]
-    assert store.list("nothing") == []
+    store_contract.check_listing(store)
 
 
 @pytest.mark.slow
@@ -104,12 +81,7 @@ def test_a_listing_of_more_than_one_answer_is_whole(store: Store, server: Server
 
 @pytest.mark.slow
 def test_the_store_has_a_clock_which_is_that_of_its_objects(store: Store) -> None:
-    before = store.now()
-    store.put("a/one", b"")
-    after = store.now()
-    (one,) = store.list("a")
-    assert before - 1 <= one.modified_at <= after + 1
-    assert store.list("clock") == [], "what it was read by is gone again"
+    store_contract.check_clock(store)
 
 
 def test_what_must_be_there_and_is_not_is_corruption(store: Store) -> None:
@@ -123,19 +95,7 @@ def test_what_must_be_there_and_is_not_is_corruption(store: Store) -> None:
 
 @pytest.mark.parametrize("store", ["memory", "folder"], indirect=True)  # moto looks first, and then writes
 def test_of_many_that_write_one_name_each_finds_the_same_object(store: Store) -> None:
-    found: list[bytes | None] = []
-
-    def race(data: bytes) -> None:
-        store.put("a/race", data)
-        found.append(store.read("a/race"))
-
-    threads = [threading.Thread(target=race, args=(b"%d" % number,)) for number in range(8)]
-    for one in threads:
-        one.start()
-    for one in threads:
-        one.join(30)
-    assert len(found) == 8
-    assert set(found) == {store.read("a/race")}
+    store_contract.check_concurrent_writes(store)
 
 
 @pytest.mark.slow
