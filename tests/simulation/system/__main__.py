@@ -35,7 +35,7 @@ def main() -> int:
     parser.add_argument("--seeds", type=int, default=1, help="how many")
     parser.add_argument("--processes", type=int, default=multiprocessing.cpu_count())
     parser.add_argument("--log", type=Path, help="write all that happens in the first seed here")
-    parser.add_argument("--defect", type=int, help="with this one of test_defects.py put back")
+    parser.add_argument("--defect", help="the name of a function in defects.py, which puts a past bug back")
     parser.add_argument("--hosted", type=float, default=HOSTED, help="the share of seeds that use hosts")
     parser.add_argument(
         "--resident",
@@ -67,12 +67,12 @@ def main() -> int:
         scenario, options = chores.chores, chores.options
     elif given.regions:
         scenario, options = regions.lose_and_return, regions.options
-    number: int | None = given.defect
-    if number is not None:
-        from tests.simulation.system.test_defects import DEFECTS
+    if given.defect:
+        from tests.simulation.system import defects
 
-        print(DEFECTS[number].what)
-        DEFECTS[number].put_back(pytest.MonkeyPatch())
+        if not hasattr(defects, given.defect):
+            parser.error(f"tests/simulation/system/defects.py has no function {given.defect}")
+        getattr(defects, given.defect)(pytest.MonkeyPatch())
     if given.log or given.seeds == 1:
         return _one(played(scenario, options, given.seed, given.log))
     return _many(given, scenario, options)

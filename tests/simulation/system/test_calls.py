@@ -7,11 +7,12 @@ import pickle
 
 import msgspec
 import pytest
-from tests.simulation.system import function_processes
+from tests.simulation.system import defects, function_processes
 from tests.simulation.system.callers import Callers, create_counter, increment
 from tests.simulation.system.checker import checker
 from tests.simulation.system.function_processes import runs, started
 from tests.simulation.system.helpers import core_of, insert, played, until, used
+from tests.simulation.system.mutation import Defect, mutation_test
 from tests.simulation.system.workload import prepared
 
 from raylite.actors.features.calls import process
@@ -467,3 +468,19 @@ def test_call_that_is_rejected_after_its_process_started_it_writes_nothing(monke
         assert await counter(database) == 3
 
     used(use)
+
+
+test_it_is_noticed_that = mutation_test(
+    Defect(
+        "the statements of a late call are missing when its group is replayed",
+        defects.records_calls_only_at_first,
+        test_random_calls_that_roll_each_other_back_lose_no_write,
+        "acknowledged calls are stored",
+    ),
+    Defect(
+        "a call that was too large to record counts as replayed",
+        defects.replays_discarded_recordings,
+        test_call_that_is_too_large_to_record_runs_again_after_a_rollback_by_the_next_call,
+        "the call runs again",
+    ),
+)

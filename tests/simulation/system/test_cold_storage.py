@@ -6,6 +6,7 @@ import asyncio
 from datetime import UTC, datetime
 
 import pytest
+from tests.simulation.system import defects
 from tests.simulation.system.checker import checker
 from tests.simulation.system.helpers import (
     core_of,
@@ -15,6 +16,7 @@ from tests.simulation.system.helpers import (
     uploaded,
     used,
 )
+from tests.simulation.system.mutation import Defect, mutation_test
 from tests.simulation.system.system import Driver, System
 from tests.simulation.system.workload import prepared
 
@@ -186,3 +188,25 @@ def test_restore_whose_download_fails_has_a_known_outcome():
             await database.restore(bookmark)
 
     used(use)
+
+
+test_it_is_noticed_that = mutation_test(
+    Defect(
+        "entries are dated by a clock that steps",
+        defects.dates_by_its_clock,
+        test_wrong_primary_clock_does_not_change_timestamps,
+        "timestamps",
+    ),
+    Defect(
+        "a snapshot is held while cold storage is waited for",
+        defects.holds_snapshots_for_long,
+        test_queries_continue_during_verification,
+        "writes are not paused",
+    ),
+    Defect(
+        "a replica cannot start while cold storage refuses access",
+        defects.needs_cold_storage,
+        test_replica_starts_while_cold_storage_denies_access,
+        "a replica serves",
+    ),
+)

@@ -2,13 +2,16 @@
 
 import asyncio
 from contextlib import suppress
+from functools import partial
 from random import Random
 
 import pytest
+from tests.simulation.system import defects
 from tests.simulation.system.checker import checker
 from tests.simulation.system.chores import PATIENCE, admin_of
 from tests.simulation.system.helpers import insert, rows, until, used
 from tests.simulation.system.loop import running
+from tests.simulation.system.mutation import Defect, mutation_test
 from tests.simulation.system.workload import prepared
 
 from raylite.actors.cold import erasure
@@ -159,3 +162,19 @@ def test_former_registry_beside_the_new_one_spares_a_fork():
         await check(system, driver, parent_id, fork_id)
 
     used(use, config=SHARED, regions=["enam"] * 5)
+
+
+test_it_is_noticed_that = mutation_test(
+    Defect(
+        "two erasures each delete the segment that the other one keeps",
+        defects.erases_an_archive_twice_at_once,
+        partial(test_concurrent_erasures_spare_a_fork_while_the_bucket_reorders, 60),
+        "the fork survives",
+    ),
+    Defect(
+        "only a lock protects a fork from the erasure of a former registry",
+        defects.deletes_segments_for_listed_ones,
+        test_former_registry_beside_the_new_one_spares_a_fork,
+        "the fork survives",
+    ),
+)

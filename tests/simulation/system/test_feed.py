@@ -3,8 +3,10 @@
 import asyncio
 
 import pytest
+from tests.simulation.system import defects
 from tests.simulation.system.consumer import Consumer
 from tests.simulation.system.helpers import insert, played, rows, until, used
+from tests.simulation.system.mutation import Defect, mutation_test
 from tests.simulation.system.reads import PRIMARY, REPLICA, near_session
 from tests.simulation.system.workload import Ledger, prepared
 
@@ -51,3 +53,13 @@ def test_replica_serves_the_feed_and_accepts_a_cursor_that_it_has_not_reached():
             await waiting
 
     used(use)
+
+
+test_it_is_noticed_that = mutation_test(
+    Defect(
+        "the change feed has the changes of a statement that was rolled back",
+        defects.records_rolled_back_changes,
+        test_consumer_rebuilds_the_tables_over_a_failover,
+        "the feed rebuilds the tables",
+    ),
+)

@@ -7,6 +7,7 @@ import contextlib
 from typing import Any
 
 import pytest
+from tests.simulation.system import defects
 from tests.simulation.system.checker import checker
 from tests.simulation.system.helpers import (
     core_of,
@@ -18,6 +19,7 @@ from tests.simulation.system.helpers import (
     used,
 )
 from tests.simulation.system.loop import running
+from tests.simulation.system.mutation import Defect, mutation_test
 from tests.simulation.system.system import Driver, System
 from tests.simulation.system.workload import prepared
 
@@ -315,3 +317,25 @@ def test_hung_cold_storage_blocks_one_thread_per_follower(monkeypatch: pytest.Mo
         await driver.start(use())
 
     played(scenario)
+
+
+test_it_is_noticed_that = mutation_test(
+    Defect(
+        "a follower that is told late who the members are forgets what it holds",
+        defects.founded_anew,
+        test_follower_that_missed_log_creation_keeps_acknowledged_writes,
+        "writes resume",
+    ),
+    Defect(
+        "a primary forgets the end of a change of members that it finds half done",
+        defects.forgets_proposals,
+        test_interrupted_membership_change_finishes_and_allows_the_next,
+        "the change ends",
+    ),
+    Defect(
+        "a change of members is refused because clients wait",
+        defects.refuses_own_work,
+        test_membership_change_succeeds_while_write_queue_is_full,
+        "the primary survives the change",
+    ),
+)

@@ -6,6 +6,7 @@ import asyncio
 
 import msgspec
 import pytest
+from tests.simulation.system import defects
 from tests.simulation.system.checker import checker
 from tests.simulation.system.helpers import (
     core_of,
@@ -15,6 +16,7 @@ from tests.simulation.system.helpers import (
     until,
     used,
 )
+from tests.simulation.system.mutation import Defect, mutation_test
 from tests.simulation.system.system import Driver, System
 from tests.simulation.system.workload import prepared
 
@@ -144,3 +146,19 @@ def test_database_wakes_promptly_while_routing_actor_is_down() -> None:
         assert await rows(database) == [2]
 
     used(use, rest_seconds=3.0)
+
+
+test_it_is_noticed_that = mutation_test(
+    Defect(
+        "nobody looks after the followers of databases that are asleep",
+        defects.leaves_sleepers,
+        test_hibernating_database_survives_three_successive_disk_losses,
+        "the database wakes",
+    ),
+    Defect(
+        "a follower that hangs is waited for whenever a database wakes",
+        defects.waits_for_all_followers,
+        test_hung_follower_does_not_delay_waking,
+        "time to wake",
+    ),
+)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import pytest
+from tests.simulation.system import defects
 from tests.simulation.system.checker import checker
 from tests.simulation.system.helpers import (
     core_of,
@@ -16,6 +17,7 @@ from tests.simulation.system.helpers import (
     used,
 )
 from tests.simulation.system.loop import running
+from tests.simulation.system.mutation import Defect, mutation_test
 from tests.simulation.system.reads import delay_reads
 from tests.simulation.system.system import Driver, System
 from tests.simulation.system.workload import prepared
@@ -179,3 +181,25 @@ def test_reads_up_to_the_queue_limit_succeed_beside_writes() -> None:
         await driver.start(use())
 
     played(scenario)
+
+
+test_it_is_noticed_that = mutation_test(
+    Defect(
+        "slow reads keep a large WAL from restarting",
+        defects.never_pauses_reads,
+        test_slow_read_waits_while_the_wal_is_large,
+        "slow reads pause",
+    ),
+    Defect(
+        "slow reads block fast reads",
+        defects.has_no_short_read_connection,
+        test_slow_reads_block_neither_fast_reads_nor_writes,
+        "fast queries finish",
+    ),
+    Defect(
+        "a table is counted on the event loop",
+        defects.counts_on_the_loop,
+        test_only_fast_reads_without_count_run_on_the_event_loop,
+        "thread of a read",
+    ),
+)

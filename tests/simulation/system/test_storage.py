@@ -6,10 +6,12 @@ import asyncio
 import contextlib
 import contextvars
 from collections.abc import Iterable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
+from tests.simulation.system import defects
 from tests.simulation.system.checker import checker
 from tests.simulation.system.helpers import (
     insert,
@@ -19,6 +21,7 @@ from tests.simulation.system.helpers import (
     used,
 )
 from tests.simulation.system.loop import running
+from tests.simulation.system.mutation import Defect, mutation_test
 from tests.simulation.system.system import Driver, System
 from tests.simulation.system.workload import prepared
 
@@ -217,3 +220,25 @@ def test_transaction_larger_than_replica_wal_limit_keeps_the_replica() -> None:
         assert not system.crashes
 
     used(use)
+
+
+test_it_is_noticed_that = mutation_test(
+    Defect(
+        "a damaged copy stays",
+        defects.keeps_damaged_copies,
+        partial(test_corrupt_file_is_rebuilt, 4096),
+        "the file is rebuilt",
+    ),
+    Defect(
+        "a primary goes on after a commit that it could not read back",
+        defects.goes_on_after_a_lost_commit,
+        test_unreadable_commit_restarts_the_primary,
+        "the primary restarts",
+    ),
+    Defect(
+        "writes continue while the WAL is too large",
+        defects.never_pauses_writes,
+        partial(test_wal_of_busy_database_is_bounded, stuck=True),
+        "writes pause",
+    ),
+)

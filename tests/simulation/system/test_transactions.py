@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 
+import msgspec
 import pytest
+from tests.simulation.system import defects
 from tests.simulation.system.checker import checker
 from tests.simulation.system.helpers import insert, rows, took, used
+from tests.simulation.system.mutation import Defect, check_detection, mutation_test
 from tests.simulation.system.system import Driver, System
 from tests.simulation.system.workload import prepared
 
+from raylite.actors.writer.transactions import TransactionManager
 from raylite.client.sessions import AsyncTransaction
 from raylite.protocol.errors import OutcomeUnknown, Overloaded, PartlyApplied, TransactionLost
 from raylite.protocol.system import primary_actor_name
@@ -175,3 +180,50 @@ def test_errors_after_an_unanswered_commit_do_not_deny_the_writes():
         assert await rows(database) == [1]
 
     used(use)
+
+
+ABANDONED_TRANSACTION = Defect(
+    "a transaction stays open though its caller has gone",
+    defects.keeps_what_was_left,
+    test_transaction_ends_when_its_client_dies,
+    "the writer is released",
+)
+test_it_is_noticed_that = mutation_test(
+    Defect(
+        "others write while a transaction is open",
+        defects.lets_others_in,
+        test_open_transaction_allows_reads_and_queues_writes_in_order,
+        "one writer",
+    ),
+    ABANDONED_TRANSACTION,
+    Defect(
+        "nobody knows a transaction's COMMIT again",
+        defects.forgets_commits,
+        partial(
+            test_interrupted_commit_applies_at_most_once,
+            dies=False,
+        ),
+        "reported outcome",
+    ),
+)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("change", "reason"),
+    [
+        ({"checker": "timestamps"}, "another checker failed"),
+        (
+            {
+                "put_back": lambda patch: patch.setattr(
+                    TransactionManager, "_on_client_disconnected", lambda self, *_: self.renamed
+                )
+            },
+            "no attribute 'renamed'",
+        ),
+    ],
+    ids=["another checker", "a crash with the same symptom"],
+)
+def test_other_failures_do_not_count_as_detection(change, reason, monkeypatch, tmp_path):
+    with pytest.raises(AssertionError, match=reason):
+        check_detection(msgspec.structs.replace(ABANDONED_TRANSACTION, **change), monkeypatch, tmp_path)

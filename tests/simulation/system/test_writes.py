@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import Any
 
 import msgspec
 import pytest
+from tests.simulation.system import defects
 from tests.simulation.system.checker import checker
 from tests.simulation.system.helpers import (
     core_of,
@@ -18,6 +20,7 @@ from tests.simulation.system.helpers import (
     rows,
     used,
 )
+from tests.simulation.system.mutation import Defect, mutation_test
 from tests.simulation.system.system import Driver, System
 from tests.simulation.system.workload import prepared
 
@@ -370,3 +373,19 @@ def test_primary_forgets_keys_that_no_retry_can_need_and_still_serves_an_old_ses
         assert await rows(database) == [*range(32)]
 
     used(use, config=Config(query_seconds=10, max_query_seconds=10))
+
+
+test_it_is_noticed_that = mutation_test(
+    Defect(
+        "a statement that was reported as stuck is replicated",
+        defects.replicates_stuck_writes,
+        partial(test_statement_reported_as_stuck_is_never_applied, 1),
+        "refused writes are absent",
+    ),
+    Defect(
+        "a write with an unknown outcome can apply after the next read",
+        defects.does_not_cancel_lost_writes,
+        test_late_write_is_rejected_after_a_read_that_did_not_see_it,
+        "the late write is absent",
+    ),
+)

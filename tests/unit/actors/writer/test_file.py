@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import contextlib
 import subprocess
 import sys
 import threading
 from collections.abc import Iterator, Sequence
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import apsw
 import pytest
+from tests.simulation.system import defects
+from tests.simulation.system.checker import checker
+from tests.simulation.system.mutation import Defect, mutation_test
 
 from raylite.actors.core.entry_writer import LogEntryWriter, NewlyWrittenChunk
 from raylite.actors.features.extensions import WRITE_CONNECTION_EXTENSIONS
@@ -244,3 +249,21 @@ def test_what_other_connections_read_is_covered_by_an_entry(copy: Copy) -> None:
     ended.set()
     thread.join()
     reader.close()
+
+
+def _opens_the_file_once_more() -> None:
+    """Two processes have the file open, so this one is no simulation."""
+    with TemporaryDirectory() as folder, contextlib.closing(Copy(Path(folder) / "primary")) as copy:
+        copy.write("CREATE TABLE t (a)")
+        with checker("uncommitted pages stay in the WAL"):
+            test_after_a_snapshot_nobody_else_copies_what_is_not_committed_into_the_file(copy, Path(folder))
+
+
+test_it_is_noticed_that = mutation_test(
+    Defect(
+        "a snapshot drops the locks that SQLite has on the primary's file",
+        defects.drops_sqlites_locks,
+        _opens_the_file_once_more,
+        "uncommitted pages stay in the WAL",
+    ),
+)
