@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+import math
+from collections.abc import Awaitable, Callable, Sequence
 
 from raylite.policies.placement.actors import Wish
 from raylite.policies.placement.storage_nodes import DEFAULT_JOURNAL_SCAN_SCOPE, JournalScanScope
@@ -82,10 +83,16 @@ class FakeCluster:
         wishes: The wish with which each actor last started.
         unresponsive: The actors that give no report until they are killed.
         reports: What an actor reports until it is killed, if that is not good health.
+        start_seconds: How long actors are starting after the latest request to start one.
+        on_start_primary: Called with the configuration of each primary that starts, for example to run a real one.
+        on_kill: Awaited with the name of each actor that is killed.
     """
 
-    def __init__(self, nodes: Sequence[Node] = ()) -> None:
+    def __init__(self, nodes: Sequence[Node] = (), *, start_seconds: float = 0.0) -> None:
         self.alive = list(nodes)
+        self.start_seconds, self._starting_until = start_seconds, -math.inf
+        self.on_start_primary: Callable[[PrimaryConfig], None] | None = None
+        self.on_kill: Callable[[str], Awaitable[None]] | None = None
         self.done: list[tuple[object, ...]] = []
         self.broken = False
         self.silent: list[str] = []
@@ -108,12 +115,18 @@ class FakeCluster:
         if config.database in self.failing:
             raise Unreachable(config.database, "it cannot be started")
         self.done.append(("primary", config.database))
-        self.wishes[primary_actor_name(config.database)] = wish
+        self._start(primary_actor_name(config.database), wish)
+        if self.on_start_primary:
+            self.on_start_primary(config)
 
     async def start_replica(self, entry: DatabaseEntry, wish: Wish) -> None:
         actor = replica_actor_name(entry.name, wish.region)
         self.done.append(("replica", actor))
+        self._start(actor, wish)
+
+    def _start(self, actor: str, wish: Wish) -> None:
         self.wishes[actor] = wish
+        self._starting_until = asyncio.get_running_loop().time() + self.start_seconds
 
     def actor_proxy(self, kind, name, *, host="", seconds=0.0):
         return FakeActor(self, name)
@@ -125,12 +138,15 @@ class FakeCluster:
         self.done.append(("kill", actor))
         self.unresponsive.discard(actor)
         self.reports.pop(actor, None)
+        if self.on_kill:
+            await self.on_kill(actor)
 
     async def own_process_database_actor_names(self) -> Sequence[str]:
         return self.named
 
     async def actor_process_state(self, actor: str) -> ActorProcessState:
-        return self.there
+        is_starting = asyncio.get_running_loop().time() < self._starting_until
+        return ActorProcessState("1", is_starting=True) if is_starting else self.there
 
     async def publish_routing_table(self, table: RoutingTable) -> None:
         if table.version > self.table.version and table.base_version in (0, self.table.version):

@@ -43,21 +43,6 @@ from raylite.protocol.versions import DATA_FORMAT_VERSION
 NODES = [Node(str(number), "enam") for number in range(5)]
 
 
-class LocalCluster(FakeCluster):
-    """Starts primaries in this process; of replicas it only takes note."""
-
-    def __init__(self, system: LocalSystem) -> None:
-        super().__init__(NODES)
-        self._system = system
-
-    async def start_primary(self, config: PrimaryConfig, wish) -> None:
-        await super().start_primary(config, wish)
-        services = self._system.surroundings.services
-        if primary_actor_name(config.database) not in services:
-            made = Primary(config, self._system.settings, self._system.surroundings)
-            services[made.name] = made
-
-
 class WholeSystem(LocalSystem):
     """Five followers, a registry, and its databases; with cold storage at `cold`."""
 
@@ -65,7 +50,14 @@ class WholeSystem(LocalSystem):
         super().__init__(directory)
         self.record, self.database_id = record, record.registry_id
         self.settings = msgspec.structs.replace(self.settings, system_id=record.system_id, cold=str(cold))
-        self.cluster = LocalCluster(self)
+        self.cluster = FakeCluster(NODES)
+        self.cluster.on_start_primary = self._run_primary
+
+    def _run_primary(self, config: PrimaryConfig) -> None:
+        services = self.surroundings.services
+        if primary_actor_name(config.database) not in services:
+            made = Primary(config, self.settings, self.surroundings)
+            services[made.name] = made
 
     async def start(self) -> None:
         for index in range(5):

@@ -178,7 +178,7 @@ def test_a_registry_that_dies_before_it_ends_the_actors_leaves_nobody_awake(tmp_
         with pytest.raises(Unreachable):
             await world.now.hibernate_if_idle(await id_of(world, "a"))
         await world.system.end(REGISTRY_ACTOR_NAME)
-        del world.cluster.on_kill
+        world.cluster.on_kill = None
         world.cluster.done.clear()
         world.registry()
         await world.now.ready()

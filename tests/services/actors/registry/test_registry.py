@@ -8,7 +8,7 @@ from unittest import mock
 
 import msgspec
 import pytest
-from tests.services.actors.registry.world import NODES, World, nothing, run
+from tests.services.actors.registry.world import NODES, World, run
 from tests.support.waiting import until
 
 from raylite.actors.registry.followers.bootstrap import LogBootstrapper
@@ -384,7 +384,7 @@ def test_an_actor_that_could_not_be_ended_is_before_another_database_gets_it(tmp
         await world.now.delete("a")
         assert len(await world.create("b")) == 5, "another database does not wait for that"
         world.cluster.done.clear()
-        world.cluster.on_kill = nothing
+        world.cluster.on_kill = None
         await world.create("a")
         ended = world.cluster.done.index(("kill", "replica:a:weur"))
         started = [one[:2] for one in world.cluster.done].index(("replica", "replica:a:weur"))
@@ -399,7 +399,7 @@ def test_a_deletion_waits_for_a_replacement_and_ends_whom_that_started(tmp_path:
         deletions: list[asyncio.Task[None]] = []
 
         async def delete(actor: str) -> None:
-            world.cluster.on_kill = nothing
+            world.cluster.on_kill = None
             deletions.append(asyncio.create_task(world.now.delete("a")))
             done, _ = await asyncio.wait(deletions, timeout=0.5)
             assert not done

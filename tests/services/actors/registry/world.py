@@ -17,28 +17,12 @@ from raylite.protocol.system import REGISTRY_ACTOR_NAME, FollowerLocation, Node,
 
 NODES = [Node(str(number), ("enam", "weur", "apac")[number % 3]) for number in range(6)]
 
-Event = Callable[[str], Awaitable[None]]
-
-
-async def nothing(actor: str) -> None:
-    pass
-
-
-class EventfulCluster(FakeCluster):
-    """Calls `on_kill` whenever it kills an actor."""
-
-    on_kill: Event = staticmethod(nothing)
-
-    async def kill_actor(self, actor: str) -> None:
-        await super().kill_actor(actor)
-        await self.on_kill(actor)
-
 
 class World:
     """A registry over six followers, each on a node of its own."""
 
     def __init__(self, directory: Path) -> None:
-        self.system, self.cluster = LocalSystem(directory), EventfulCluster(NODES)
+        self.system, self.cluster = LocalSystem(directory), FakeCluster(NODES)
         self.system.settings = msgspec.structs.replace(
             self.system.settings, config=Config(placement="dedicated")
         )

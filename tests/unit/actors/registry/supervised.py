@@ -23,7 +23,6 @@ from raylite.protocol.quorum import Member, Members
 from raylite.protocol.regions import Regions
 from raylite.protocol.system import FollowerLocation, Node, Settings
 from raylite.runtime.platform.work_queue import WorkQueue
-from raylite.runtime.ports.cluster import ActorProcessState
 
 MEMBERS = Members(tuple(Member(f"follower:{number}", "x") for number in range(5)))
 ENTRY = DatabaseEntry("id", "shop", MEMBERS, "weur", ("enam", "weur"), "auto", 0)
@@ -32,24 +31,6 @@ PRIMARY, REPLICA = "primary:shop", "replica:shop:weur"
 LOST, CUT_OFF = NodeReport(math.inf), NodeReport(math.inf, is_reached_by_quorum=True)
 FIVE = [Node(str(number), "enam" if number < 3 else "weur") for number in range(5)]
 SITES = tuple(FollowerLocation(f"follower:{node.id}", node.id, node.region) for node in FIVE)
-
-
-class Cluster(FakeCluster):
-    """As on Ray, an actor is starting for a moment after a request to start it."""
-
-    started_at = -math.inf
-
-    async def start_primary(self, config, wish):
-        await super().start_primary(config, wish)
-        self.started_at = now()
-
-    async def start_replica(self, entry, wish):
-        await super().start_replica(entry, wish)
-        self.started_at = now()
-
-    async def actor_process_state(self, actor):
-        is_starting = now() < self.started_at + 1.5
-        return ActorProcessState("1", True) if is_starting else await super().actor_process_state(actor)
 
 
 class World:
@@ -61,7 +42,11 @@ class World:
     """
 
     def __init__(self) -> None:
-        self.cluster, self.entries, self.lock = Cluster(FIVE), {"shop": ENTRY}, asyncio.Lock()
+        self.cluster, self.entries, self.lock = (
+            FakeCluster(FIVE, start_seconds=1.5),
+            {"shop": ENTRY},
+            asyncio.Lock(),
+        )
         self.check_lease = mock.AsyncMock()
         self.tasks: list[asyncio.Task] = []
         queue = WorkQueue(self._spawn)
