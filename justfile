@@ -153,82 +153,48 @@ portable *args:
     tests/portable/run uv run --locked --all-extras pytest tests/services {{args}}
     tests/portable/run uv run --locked raylite demo --seconds 5
 
-# test the Python tools in Ray tasks, actors, Serve and Ray Data
+# test other people's programs with a folder of tests/compat, e.g. `just compat clients`; docs/internals/testing.md lists them
 [group("compatibility")]
-compat-ray *args:
-    uv run --locked --all-extras pytest {{serial}} tests/compat/python {{args}}
+compat name *args:
+    #!/usr/bin/env bash
+    set -euo pipefail
+    run() { uv run --locked --all-extras --group compat "$@"; }
+    install() { npm install --prefix tests/compat/{{name}} --no-save --ignore-scripts --no-audit --no-fund "$@"; }
+    case {{name}} in
+    aws | frameworks)
+        run pytest {{serial}} -s tests/compat/{{name}} {{args}} ;;
+    clients)
+        install
+        run pytest {{serial}} tests/compat/clients {{args}} ;;
+    django_suite)
+        PYTHONPATH=. run --with pip --with tblib --with jinja2 --with pillow --with docutils \
+            python -m tests.compat.django_suite {{args}} ;;
+    libsql)
+        install --legacy-peer-deps
+        run --with sqlalchemy-libsql==0.2.0 --with libsql-client==0.3.1 pytest {{serial}} tests/compat/libsql {{args}} ;;
+    programs)
+        run --with optuna==5.1.0 --with kombu==5.7.0 --with aiosql==15.0 \
+            --with langgraph==1.3.6 --with langgraph-checkpoint-sqlite==3.1.2 --with langgraph-checkpoint-conformance==0.0.2 \
+            --with mlflow==3.18.2 --with 'dlt[sqlalchemy]==1.31.0' --with sqlmodel==0.0.51 --with flask-migrate==4.1.0 \
+            pytest {{serial}} tests/compat/programs --deselect tests/compat/programs/test_programs.py::test_airflow_makes_its_tables {{args}}
+        # Airflow needs an environment of its own.
+        run --with apache-airflow==3.2.2 pytest {{serial}} tests/compat/programs -k airflow {{args}} ;;
+    sqlalchemy_suite)
+        cd tests/compat/sqlalchemy_suite
+        PYTHONPATH=../../.. run pytest -c pytest.ini {{args}}
+        PYTHONPATH=../../.. RAYLITE_TEST_BY_URL=1 run pytest -c pytest.ini {{args}} ;;
+    sqlite3_suite)
+        run pytest tests/compat/sqlite3_suite {{args}} ;;
+    stores)
+        run python -m pytest {{serial}} tests/compat/stores {{args}} ;;
+    monitoring | openapi | python | ui)
+        run pytest {{serial}} tests/compat/{{name}} {{args}} ;;
+    *)
+        echo "There is no suite named {{name}}. See 'Other programs' in docs/internals/testing.md." >&2
+        exit 2 ;;
+    esac
 
-# test unmodified clients: a Worker on workerd, Drizzle, Prisma, wrangler, Cloudflare's SDK and libSQL's drivers
-[group("compatibility")]
-compat *args:
-    npm install --prefix tests/compat/clients --no-save --ignore-scripts --no-audit --no-fund
-    uv run --locked --all-extras --group compat pytest {{serial}} tests/compat/clients {{args}}
-
-# compare drizzle-kit, Payload, LangChain, Mastra and libSQL's Python drivers on a file and by URL; `--local` needs no Ray
-[group("compatibility")]
-compat-libsql *args:
-    npm install --prefix tests/compat/libsql --no-save --ignore-scripts --legacy-peer-deps --no-audit --no-fund
-    uv run --locked --all-extras --group compat --with sqlalchemy-libsql==0.2.0 --with libsql-client==0.3.1 \
-        pytest {{serial}} tests/compat/libsql {{args}}
-
-# check HTTP responses against the OpenAPI document, e.g. `just compat-openapi 500` (examples per operation)
-[group("compatibility")]
-compat-openapi examples="50" *args:
-    RAYLITE_OPENAPI={{examples}} uv run --locked --all-extras --group compat pytest {{serial}} tests/compat/openapi {{args}}
-
-# test `raylite ui`, Ray's dashboard and cross-origin requests in Chromium, which must be on the path; `--pictures` redraws the pictures of the docs
-[group("compatibility")]
-compat-ui *args:
-    uv run --locked --all-extras --group compat pytest {{serial}} tests/compat/ui {{args}}
-
-# test the dashboard queries and alerts of docs/monitoring with Prometheus, which must be on the path
-[group("compatibility")]
-compat-prometheus *args:
-    uv run --locked --all-extras pytest {{serial}} tests/compat/monitoring {{args}}
-
-# test cold storage and backups on Azurite, MinIO and SeaweedFS, which must be on the path
-[group("compatibility")]
-compat-stores *args:
-    uv run --locked --all-extras python -m pytest {{serial}} tests/compat/stores {{args}}
-
-# launch and restart cluster.yaml with Ray's autoscaler on a simulated EC2; needs root
-[group("compatibility")]
-compat-aws *args:
-    uv run --locked --all-extras pytest {{serial}} -s tests/compat/aws {{args}}
-
-# run unmodified programs that support SQLite; Airflow gets its own environment
-[group("compatibility")]
-compat-programs *args:
-    uv run --locked --all-extras --with optuna==5.1.0 --with kombu==5.7.0 --with aiosql==15.0 \
-        --with langgraph==1.3.6 --with langgraph-checkpoint-sqlite==3.1.2 --with langgraph-checkpoint-conformance==0.0.2 \
-        --with mlflow==3.18.2 --with 'dlt[sqlalchemy]==1.31.0' --with sqlmodel==0.0.51 --with flask-migrate==4.1.0 \
-        pytest {{serial}} tests/compat/programs --deselect tests/compat/programs/test_programs.py::test_airflow_makes_its_tables {{args}}
-    uv run --locked --all-extras --with apache-airflow==3.2.2 \
-        pytest {{serial}} tests/compat/programs -k airflow {{args}}
-
-# serve 20 Wagtail tenants with gunicorn and uvicorn while hosts die, and run pytest-django and Flask-Migrate
-[group("compatibility")]
-compat-frameworks *args:
-    uv run --locked --all-extras pytest {{serial}} -s tests/compat/frameworks {{args}}
-
-# run Python's sqlite3 test suite against raylite.dbapi, if this Python includes it
-[group("compatibility")]
-compat-sqlite3 *args:
-    uv run --locked --all-extras pytest tests/compat/sqlite3_suite {{args}}
-
-# run Django's database tests, or only some folders, e.g. `just compat-django queries`
-[group("compatibility")]
-compat-django *args:
-    PYTHONPATH=. uv run --locked --all-extras --with pip --with tblib --with jinja2 --with pillow --with docutils \
-        python -m tests.compat.django_suite {{args}}
-
-# run SQLAlchemy's dialect test suite, inside the cluster and by URL
-[group("compatibility")]
-compat-sqlalchemy *args:
-    cd tests/compat/sqlalchemy_suite && PYTHONPATH=../../.. uv run --locked --all-extras pytest -c pytest.ini {{args}}
-    cd tests/compat/sqlalchemy_suite && PYTHONPATH=../../.. RAYLITE_TEST_BY_URL=1 uv run --locked --all-extras pytest -c pytest.ini {{args}}
-
-# record D1's responses to tests/compat/d1_corpus, using the workerd that `just compat` installs
+# record D1's responses to tests/compat/d1_corpus, using the workerd that `just compat clients` installs
 [group("compatibility")]
 record-d1:
     uv run --locked --all-extras python -m tests.compat.d1_corpus.record tests/compat/clients/node_modules/@cloudflare/workerd-linux-64/bin/workerd

@@ -13,17 +13,20 @@ import psutil
 import pytest
 
 ROOT = Path(__file__).parents[2]
+COMPAT_SUITES = "good", "flaky", "empty", "hang", "ui"
 JUSTFILE = """
-compat-good:
+compat name:
+    @just {{name}}
+good:
     @echo good >> .cache/ran; echo '=== 3 passed, 1 skipped in 0.10s ==='
-compat-flaky:
+flaky:
     @echo flaky >> .cache/ran; test -e .cache/fixed
-compat-empty:
+empty:
     @echo '=== 1 skipped in 0.10s ==='
-compat-hang:
+hang:
     @setsid --fork sh -c 'echo $$ > .cache/new; mv .cache/new .cache/pid; exec sleep 600'
     @test -e .cache/fixed || sleep 600
-compat-ui:
+ui:
     @echo ui >> .cache/ran
 simulate-system *args:
     @echo {{args}} >> .cache/ran; echo '200 seeds in 3 s: writes 9 acknowledged'; test -e .cache/fixed
@@ -41,9 +44,12 @@ pytestmark = pytest.mark.skipif(
 class Project:
     def __init__(self, path):
         self.path, self.cache = path, path / ".cache"
-        for folder in ("tests/cluster", "tests/operations", ".cache/bin"):
+        for folder in ("tests/cluster", "tests/operations", "tests/compat/only_data", ".cache/bin"):
             (path / folder).mkdir(parents=True)
         (path / "tests/operations/test_one.py").touch()
+        for name in COMPAT_SUITES:
+            (path / "tests/compat" / name).mkdir()
+            (path / "tests/compat" / name / ("__main__.py" if name == "good" else "test_one.py")).touch()
         for name in ("one", "two", "sessions"):
             (path / f"tests/cluster/test_{name}.py").touch()
         for program in ("just", "git", "sh", "setsid", "sleep", "mv"):
@@ -97,10 +103,10 @@ def project(tmp_path):
 
 
 @pytest.mark.slow
-def test_every_python_compat_recipe_and_cluster_file_is_a_suite(project):
+def test_every_python_compat_folder_and_cluster_file_is_a_suite(project):
     assert project.check("--table") == (1, [])
     assert project.rows.keys() == {
-        *(f"compat-{name}" for name in ("good", "flaky", "empty", "hang", "ui")),
+        *(f"compat/{name}" for name in COMPAT_SUITES),
         *(
             "ci",
             "release",
@@ -120,7 +126,7 @@ def test_every_python_compat_recipe_and_cluster_file_is_a_suite(project):
     assert project.check("cluster") == (0, ["test_one.py"])
     assert project.check("operations") == (1, [])
     assert "nginx" in project.rows["operations/one"]["Result"]
-    assert project.check("compat-good", "typo") == (2, [])
+    assert project.check("compat/good", "typo") == (2, [])
 
 
 @pytest.mark.slow
@@ -131,11 +137,11 @@ def test_python_selects_every_supported_version(project):
 
 @pytest.mark.slow
 def test_rerun_repeats_only_what_has_not_passed(project):
-    assert project.check("compat-flaky", "compat-good") == (1, ["flaky", "good"])
-    assert project.rows["compat-flaky"]["Result"] == "failed"
+    assert project.check("compat/flaky", "compat/good") == (1, ["flaky", "good"])
+    assert project.rows["compat/flaky"]["Result"] == "failed"
     (project.cache / "fixed").touch()
-    assert project.check("compat-flaky", "compat-good") == (0, ["flaky"])
-    good = project.rows["compat-good"]
+    assert project.check("compat/flaky", "compat/good") == (0, ["flaky"])
+    good = project.rows["compat/good"]
     assert (good["Result"], good["Counts"]) == ("passed", "3 passed, 1 skipped")
     assert "3 passed" in (project.path / good["Log"]).read_text()
 
@@ -156,11 +162,11 @@ def test_each_commit_draws_and_prints_its_own_seeds(project, capfd):
 @pytest.mark.slow
 def test_logs_of_failed_runs_are_kept(project):
     commit = project.commit()
-    project.check("compat-flaky")
-    project.check("compat-flaky")
+    project.check("compat/flaky")
+    project.check("compat/flaky")
     (project.cache / "fixed").touch()
     for _ in range(2):
-        assert project.check("compat-flaky") == (0, ["flaky"])
+        assert project.check("compat/flaky") == (0, ["flaky"])
         project.commit()
     kept = sorted(project.path.glob(".release-check/failed/compat-flaky/*"))
     assert [log.name for log in kept] == [f"001-{commit}.log", f"002-{commit}.log"]
@@ -170,41 +176,41 @@ def test_logs_of_failed_runs_are_kept(project):
 @pytest.mark.slow
 def test_pass_of_other_code_counts_only_if_kept(project):
     first = project.commit()
-    project.check("compat-good")
+    project.check("compat/good")
     second = project.commit()
-    assert project.check("compat-good", "--table") == (1, [])
-    assert project.check("compat-good", "--keep") == (0, [])
-    assert project.rows["compat-good"]["Commit"] == first
-    assert project.check("compat-good") == (0, ["good"])
+    assert project.check("compat/good", "--table") == (1, [])
+    assert project.check("compat/good", "--keep") == (0, [])
+    assert project.rows["compat/good"]["Commit"] == first
+    assert project.check("compat/good") == (0, ["good"])
     (project.path / "uncommitted").touch()
     for _ in range(2):
-        assert project.check("compat-good") == (0, ["good"])
-        assert project.rows["compat-good"]["Commit"] == f"{second}+"
+        assert project.check("compat/good") == (0, ["good"])
+        assert project.rows["compat/good"]["Commit"] == f"{second}+"
 
 
 @pytest.mark.slow
 def test_suite_that_cannot_test_anything_does_not_pass(project):
-    for name, outcome in (("compat-ui", "needs chromium"), ("compat-empty", "all skipped")):
+    for name, outcome in (("compat/ui", "needs chromium"), ("compat/empty", "all skipped")):
         assert project.check(name) == (1, [])
         assert project.rows[name]["Result"] == outcome
 
 
 @pytest.mark.slow
 def test_suite_that_misses_its_deadline_is_stopped(project):
-    assert project.check("compat-hang", "--minutes=0.01") == (1, [])
-    assert project.rows["compat-hang"]["Result"] == "timed out"
+    assert project.check("compat/hang", "--minutes=0.01") == (1, [])
+    assert project.rows["compat/hang"]["Result"] == "timed out"
 
 
 @pytest.mark.slow
 def test_interrupted_suite_leaves_no_process_and_runs_again(project):
-    process = project.start("compat-hang", "compat-good")
+    process = project.start("compat/hang", "compat/good")
     pid = project.detached_process()
     process.send_signal(signal.SIGTERM)
     assert project.finish(process) == (1, [])
     assert not psutil.pid_exists(pid)
     assert [row["Result"] for row in project.rows.values()] == ["interrupted", "not run"]
     (project.cache / "fixed").touch()
-    assert project.check("compat-hang", "compat-good") == (0, ["good"])
+    assert project.check("compat/hang", "compat/good") == (0, ["good"])
 
 
 @pytest.mark.parametrize(

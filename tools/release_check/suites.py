@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import shutil
-import subprocess
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -15,12 +14,12 @@ PREREQUISITES = {
     "cluster/examples": ("curl", "jq", "openssl"),
     "cluster/head_loss": ("redis-server",),
     "cluster/stays_local": ("unshare", "ip", "ss"),
-    "compat": ("npm",),
-    "compat-aws": ("root", "ip", "unshare", "/usr/sbin/sshd", "rsync"),
-    "compat-libsql": ("npm",),
-    "compat-prometheus": ("prometheus",),
-    "compat-stores": ("azurite-blob", "minio", "weed"),
-    "compat-ui": ("chromium",),
+    "compat/aws": ("root", "ip", "unshare", "/usr/sbin/sshd", "rsync"),
+    "compat/clients": ("npm",),
+    "compat/libsql": ("npm",),
+    "compat/monitoring": ("prometheus",),
+    "compat/stores": ("azurite-blob", "minio", "weed"),
+    "compat/ui": ("chromium",),
     "deployments": ("root", "ip", "unshare", "debootstrap", "openssl", "curl"),
     "deployments/containers": ("buildah", "podman", "crun", "catatonit", "iptables", "micromamba"),
     "deployments/systemd": ("systemd-nspawn", "journalctl"),
@@ -32,9 +31,9 @@ PREREQUISITES = {
 DEADLINE_MINUTES = {
     "ci": 90,
     "cluster/examples": 60,
-    "compat-aws": 45,
-    "compat-django": 60,
-    "compat-programs": 40,
+    "compat/aws": 45,
+    "compat/django_suite": 60,
+    "compat/programs": 40,
     "deployments/containers": 45,
     "deployments/systemd": 45,
     "operations/scenarios": 60,
@@ -89,14 +88,7 @@ def discover(commit: str) -> list[Suite]:
     The commit's hash draws the simulators' seeds. Each commit gets new ones, and a second run cannot evade a failure.
     """
     seeds = f"--seed={int(commit[:6], 16) * PROTOCOL_SEEDS}", f"--processes={os.cpu_count() or 1}"
-    recipes = subprocess.check_output(["just", "--summary"], text=True, timeout=60).split()
-    whole = [
-        *(name for name in recipes if name.startswith("compat")),
-        "distribution",
-        "portable",
-        "recovery",
-        "wan",
-    ]
+    entry_points = *Path("tests/compat").glob("*/test_*.py"), *Path("tests/compat").glob("*/__main__.py")
     return [
         Suite("ci", ("ci",)),
         *(Suite(f"python/{version}", ("python", version)) for version in supported_versions()),
@@ -108,7 +100,11 @@ def discover(commit: str) -> list[Suite]:
         Suite("seeds/chores", ("simulate-system", "--chores", *seeds, f"--seeds={BACKUP_SEEDS}")),
         Suite("seeds/liveness", ("simulate-system", "--liveness", *seeds, f"--seeds={SYSTEM_SEEDS}")),
         Suite("seeds/regions", ("simulate-regions", *seeds, f"--seeds={SYSTEM_SEEDS}")),
-        *(Suite(name, (name,)) for name in whole),
+        *(
+            Suite(f"compat/{name}", ("compat", name))
+            for name in sorted({path.parent.name for path in entry_points})
+        ),
+        *(Suite(name, (name,)) for name in ("distribution", "portable", "recovery", "wan")),
         *(
             Suite(f"{recipe}/{path.stem.removeprefix('test_')}", (recipe, "-k", path.name))
             for recipe in ("operations", "deployments")

@@ -1,4 +1,4 @@
-"""A running raylite with gateways in two regions, and D1's own tools, which `just compat` installs."""
+"""A running raylite with gateways in two regions, and D1's own tools, which `just compat clients` installs."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ class Gateways(msgspec.Struct, frozen=True):
 def installed() -> None:
     """Says what to do if the tools are not there."""
     if not NODE.exists():
-        pytest.fail("D1's tools are not installed: run `just compat`")
+        pytest.fail("D1's tools are not installed: run `just compat clients`")
 
 
 @pytest.fixture(scope="session")

@@ -1,4 +1,4 @@
-"""Programs that people run on SQLite, unmodified: `just compat-programs` brings them."""
+"""Programs that people run on SQLite, unmodified: `just compat programs` brings them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Hrana as libSQL's drivers send it. `just compat` runs the drivers themselves."""
+"""Hrana as libSQL's drivers send it. `just compat clients` runs the drivers themselves."""
 
 import json
 import math
