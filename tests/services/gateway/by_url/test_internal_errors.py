@@ -66,6 +66,6 @@ def test_python_client_resolves_the_outcome(url, tokens, direct, monkeypatch, ca
 
     db = raylite.connect(url, token=tokens["write"])
     monkeypatch.setattr(forwarding, "encode_results", fail_once)
-    monkeypatch.setattr(outbox, "is_small", fail_once)
+    monkeypatch.setattr(outbox, "is_reserved", fail_once)
     assert db.execute(INSERT).rows == direct.execute("SELECT v FROM t").rows == [(1,)]
     assert "a secret" in caplog.text
