@@ -18,7 +18,7 @@ from tests.support.waiting import wait_until
 import raylite
 from raylite.gateway.workers.ownership import owner_of
 
-connect, old = upgrades.connect, upgrades.old
+connect, old, url = upgrades.connect, upgrades.old, upgrades.url
 
 
 @pytest.mark.timeout(500)

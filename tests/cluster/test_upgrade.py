@@ -10,12 +10,11 @@ import pytest
 from tests.cluster import upgrades
 from tests.cluster.upgrades import CURRENT, finish, run, start
 from tests.support import next_release
-from tests.support.http_server import unassigned_port
 
 import raylite
 from raylite.protocol.versions import DATA_FORMAT_VERSION
 
-connect, old = upgrades.connect, upgrades.old
+connect, old, url = upgrades.connect, upgrades.old, upgrades.url
 
 OLD_PROGRAM = """
 import raylite
@@ -72,21 +71,6 @@ def run_until(step, program, *arguments):
         lines.append(line)
     print(*lines, line)
     return process
-
-
-@pytest.fixture
-def url(old, tmp_path, monkeypatch):
-    monkeypatch.setenv("RAYLITE_DATA", str(tmp_path / "data"))
-    monkeypatch.delenv("RAY_ADDRESS", raising=False)
-    options = "--no-dashboard", "--regions", "enam", "--set", "transaction_idle_seconds=120"
-    try:
-        url = run(old, "up", *options, "--set", "transaction_seconds=120", "--http", str(unassigned_port()))[
-            "http"
-        ]
-        monkeypatch.setenv("RAYLITE_TOKEN", run(old, "token", "create", "app", "--scope", "admin")["token"])
-        yield url
-    finally:
-        run(CURRENT, "down")
 
 
 @pytest.mark.timeout(600)

@@ -7,6 +7,7 @@ from importlib import metadata
 
 import pytest
 from tests.releases import add
+from tests.support.http_server import unassigned_port
 
 import raylite
 
@@ -39,6 +40,21 @@ def old(request, tmp_path):
     same_ray = ["uv", "pip", "install", "--quiet", "--compile-bytecode", f"ray=={metadata.version('ray')}"]
     subprocess.run([*same_ray, f"--python={python}"], check=True, timeout=300)
     return [str(python), *CURRENT[1:]]
+
+
+@pytest.fixture
+def url(old, tmp_path, monkeypatch):
+    monkeypatch.setenv("RAYLITE_DATA", str(tmp_path / "data"))
+    monkeypatch.delenv("RAY_ADDRESS", raising=False)
+    options = "--no-dashboard", "--regions", "enam", "--set", "transaction_idle_seconds=120"
+    try:
+        url = run(old, "up", *options, "--set", "transaction_seconds=120", "--http", str(unassigned_port()))[
+            "http"
+        ]
+        monkeypatch.setenv("RAYLITE_TOKEN", run(old, "token", "create", "app", "--scope", "admin")["token"])
+        yield url
+    finally:
+        run(CURRENT, "down")
 
 
 @pytest.fixture
