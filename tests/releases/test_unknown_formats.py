@@ -65,7 +65,7 @@ def test_local_start_is_refused(later):
 
 @pytest.mark.slow
 def test_commands_are_refused_before_ray_starts(later, monkeypatch):
-    monkeypatch.setattr("subprocess.Popen", lambda *_, **__: pytest.fail("a process was started"))
+    monkeypatch.setattr("subprocess.Popen.__init__", lambda *_, **__: pytest.fail("a process was started"))
     for command in (["up"], ["recover"], ["restore", str(later / "cold")]):
         done = CliRunner().invoke(main, [*command, "--data", str(later)])
         assert done.exit_code == 3, done.output
