@@ -13,7 +13,7 @@ from raylite.client.database import AsyncDatabase
 from raylite.client.handles import open_database_handle
 from raylite.client.lifecycle import init, system_settings_async
 from raylite.client.process import process
-from raylite.client.regions import check_region_is_known
+from raylite.client.regions import check_region_is_known, declared_region
 from raylite.client.runtime import client_region
 from raylite.client.sync import Database
 from raylite.policies.placement.location import (
@@ -52,8 +52,8 @@ def connect(
         name: The database's name: 1 to 64 ASCII letters, digits, `-` and `_`, starting with a letter or digit. Or
             its URL, such as `http://HOST:8787/db/NAME`. The default is the environment variable `RAYLITE_URL`.
         create: Whether to create the database if it does not exist.
-        region: The client's region, which determines the nearest replica. The default is the region of this node.
-            A URL has the region of its gateway.
+        region: The client's region, which determines the nearest replica. The default is the environment variable
+            `RAYLITE_REGION`, or else the region of this node. A URL has the region of its gateway.
         location_hint: The preferred region for the primary of a new database. The default is the client's region.
         placement: Where a new database runs: `"dedicated"` in its own Ray actors, or `"shared"` in a host together with
             other databases. `"isolated"` is like `"dedicated"`, but does not use a host even during a failover.
@@ -154,8 +154,8 @@ async def connect_async(
         )
     joined = await system_settings_async()
     here = region or client_region(joined)
-    if region:
-        await check_region_is_known(joined, region)
+    if region or declared_region():
+        await check_region_is_known(joined, here)
     runtime = await process.runtime_for_running_loop(joined)
     entry = await ask_registry(
         runtime,

@@ -13,7 +13,7 @@ import msgspec
 
 from raylite.client.lifecycle import join_system_of_unpickled_handle
 from raylite.client.process import process
-from raylite.client.regions import default_region, node_region
+from raylite.client.regions import check_region_is_known, declared_region, default_region, process_region
 from raylite.client.runtime import Runtime
 from raylite.protocol.config import Config
 from raylite.protocol.errors import NotAllowed
@@ -52,13 +52,13 @@ class HandleRouter(Router):
     Args:
         name: The database's name.
         system: The system that has the database.
-        region: The client's region. The default is the region of this process's node.
+        region: The client's region. The default is this process's region.
     """
 
     def __init__(self, name: str, system: SystemReference, region: str = "") -> None:
         detached = _AttachOnFirstUseTransport(self)
         super().__init__(
-            name, region or node_region(system.default_region), detached, detached, system.config
+            name, region or process_region(system.default_region), detached, detached, system.config
         )
         self.system = system
         self.chosen_region = region
@@ -66,7 +66,7 @@ class HandleRouter(Router):
 
     def attach_to_runtime(self, runtime: Runtime) -> None:
         """Make the router send its queries through the connections of `runtime`, which belongs to one event loop."""
-        self.region = self.chosen_region or node_region(self.system.default_region)
+        self.region = self.chosen_region or process_region(self.system.default_region)
         self._runtime = runtime
         self._set_transport(runtime.transport_for_region(self.region))
         runtime.attached_routers.add(self)
@@ -88,6 +88,8 @@ class HandleRouter(Router):
         if self._runtime is not None:
             return self._runtime
         runtime = await client_runtime_for_system(self.system)
+        if not self.chosen_region and (declared := declared_region()):
+            await check_region_is_known(runtime.settings, declared)
         self.attach_to_runtime(runtime)
         return runtime
 

@@ -46,7 +46,7 @@ def init(
 ) -> None:
     """Connect this process to raylite, and start raylite if it is not running. Do nothing if already connected.
 
-    `connect` calls `init` when necessary, so call `init` yourself only to pass options. The options `regions`, `wan`,
+    `connect` calls `init` when necessary, so call `init` yourself only to pass options. The options `regions`,
     `cold`, `hibernate` and `retention` apply only when this call starts raylite. After `ray.shutdown()`, a call without
     arguments connects again with the previous options.
 
@@ -58,7 +58,8 @@ def init(
         data_dir: The data directory. The default is `RAYLITE_DATA`, or `~/.raylite` if that variable is not set.
         regions: The regions to simulate, as names or as a mapping from name to `(latitude, longitude)`. The default
             for an embedded node is `enam`, `weur` and `apac`.
-        wan: Whether to delay messages between the simulated regions by realistic round-trip times.
+        wan: Whether to delay messages between the simulated regions by realistic round-trip times. On a Ray
+            cluster of one node, it implies the default `regions`.
         cold: The location of cold storage: a directory that all nodes share, a URL (`s3://`, `gs://` or `az://`), or
             `"off"`. The default is the previous setting. On the first start, the default is a subdirectory of the data
             directory.
@@ -84,7 +85,8 @@ def init(
         InvalidName: A region's name or coordinates are invalid.
         ParameterError: `cold`, `hibernate`, `retention`, `settings`, `placement` or `object_store_memory` is invalid.
         NotAllowed: This process uses Ray Client, or was forked from a process that was connected to raylite. Or
-            `settings` or `placement` differs from the settings of the running system.
+            the running system has other `settings` or another `placement`, or lacks the delays of `wan`. Or `wan` was
+            given without `regions` on a cluster of several nodes.
         UnsupportedVersion: This release does not support the version of the cluster, a node or the stored data.
 
     Example:
@@ -110,13 +112,23 @@ def init(
     )
     with process.connect_disconnect_lock:
         if process.settings is not None and process.is_connected:
-            check_settings_match_running_config(options.setting_overrides, process.settings.config)
+            _check_options_apply(options, process.settings)
             return
         clean_up_after_ray_shutdown()
         if process.was_ended_by_ray_shutdown and options == InitOptions():
             _reconnect_after_ray_shutdown()
         else:
             _join_or_start_system(options, address)
+
+
+def _check_options_apply(options: InitOptions, running: Settings) -> None:
+    """Raise `NotAllowed` if the running system has other settings, or lacks the delays that the program expects."""
+    check_settings_match_running_config(options.setting_overrides, running.config)
+    if options.simulates_wan_latency and not running.simulates_wan_latency:
+        raise NotAllowed(
+            "`wan=True` while raylite is running without simulated delays",
+            "Stop raylite with `raylite down`, and call `raylite.init` before `raylite.connect`. Or omit `wan`.",
+        )
 
 
 def _reconnect_after_ray_shutdown() -> None:
@@ -153,7 +165,7 @@ def _join_or_start_system(options: InitOptions, address: str | None) -> None:
         undo.callback(shutdown)
         ray = _connect_to_ray(address, path, options)
         joined = ray.settings_of_running_system() or ray.start_system(path, start_options)
-        check_settings_match_running_config(options.setting_overrides, joined.config)
+        _check_options_apply(options, joined)
         process.settings = joined
         if ray.owns_local_ray_node:
             register_shutdown_at_exit()

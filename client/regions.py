@@ -2,11 +2,25 @@
 
 from __future__ import annotations
 
+import os
 import warnings
+from typing import Final
 
 from raylite.protocol.errors import InvalidName
 from raylite.protocol.system import REGION_OF_UNLABELLED_NODES, Settings
 from raylite.router import backends
+
+REGION_VARIABLE: Final = "RAYLITE_REGION"
+
+
+def declared_region() -> str:
+    """Return the region that this process's environment names, or ""."""
+    return os.environ.get(REGION_VARIABLE, "")
+
+
+def process_region(default: str) -> str:
+    """Return the region of a handle that was given none: the declared region, the node's, or `default`."""
+    return declared_region() or node_region(default)
 
 
 def node_region(default: str) -> str:

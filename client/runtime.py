@@ -7,7 +7,7 @@ from collections.abc import AsyncGenerator, Callable
 from typing import Protocol
 from weakref import WeakSet
 
-from raylite.client.regions import default_region, node_region
+from raylite.client.regions import default_region, process_region
 from raylite.protocol.system import Settings
 from raylite.router import backends
 from raylite.router.transport.caller import ClientTransport
@@ -102,5 +102,5 @@ class Runtime:
 
 
 def client_region(settings: Settings) -> str:
-    """Return the region label of this process's Ray node, or the system's default region if it has none."""
-    return node_region(default_region(settings))
+    """Return this process's region, or the system's default region if it has none."""
+    return process_region(default_region(settings))

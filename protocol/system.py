@@ -16,6 +16,8 @@ from raylite.protocol.rebuilt import RecoveryPoint
 from raylite.protocol.regions import Regions
 
 _DAY_SECONDS = 24 * 3600.0
+REGION_LABEL = "ray.io/availability-region"
+"""The Ray node label that names the node's region."""
 REGION_OF_UNLABELLED_NODES = "local"
 """The region of nodes without a region label."""
 STORAGE_NODE_LABEL = "raylite.io/storage"

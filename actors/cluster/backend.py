@@ -176,12 +176,12 @@ class RayConnection:
 
     def start_system(self, path: Path, options: SystemStartOptions) -> Settings:
         """Start a raylite system, or join the one that another process is starting. Return its settings."""
-        is_embedded = self._locked_directory is not None
+        simulates = self._locked_directory is not None or options.simulate_regions_on_any_node
         start = partial(
             system.start_system,
-            virtual=options.simulated_region_names
-            if is_embedded or options.simulate_regions_on_any_node
-            else (),
+            virtual=system.regions_to_simulate(
+                options.simulated_region_names if simulates else (), wan=options.simulate_wan_latency
+            ),
             regions=options.region_coordinates,
             wan=options.simulate_wan_latency,
             cold=options.cold_storage_location,

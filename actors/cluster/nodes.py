@@ -34,6 +34,7 @@ from raylite.protocol.errors import Corrupt, Error, Unreachable, UnsupportedVers
 from raylite.protocol.quorum import Members
 from raylite.protocol.system import (
     RAY_NAMESPACE,
+    REGION_LABEL,
     REGION_OF_UNLABELLED_NODES,
     STORAGE_NODE_LABEL,
     FollowerLocation,
@@ -46,7 +47,6 @@ from raylite.runtime.platform.paths import node_data_directory
 from raylite.runtime.ports.cluster import ActorProcessState
 
 ray: Any = _ray  # Ray leaves parts of its API untyped
-REGION_LABEL = "ray.io/availability-region"
 ZONE_LABEL = "ray.io/availability-zone"
 NODE_ID_LABEL = "ray.io/node-id"
 MARKET_TYPE_LABEL = "ray.io/market-type"

@@ -46,7 +46,7 @@ from raylite.protocol.errors import NotAllowed, Unavailable, Unreachable, Unsupp
 from raylite.protocol.head import GCS_RECONNECT_TIMEOUT_ENV_VAR
 from raylite.protocol.quorum import Member, Members, majority
 from raylite.protocol.rebuilt import RecoveryReport
-from raylite.protocol.regions import Regions
+from raylite.protocol.regions import DEFAULT_SIMULATED_REGIONS, Regions
 from raylite.protocol.replication import messages as m
 from raylite.protocol.system import (
     REGISTRY_ACTOR_NAME,
@@ -286,6 +286,22 @@ def running_system_settings() -> Settings | None:
     """Return the settings of the system in the connected Ray cluster, or None if no system runs there."""
     plan = nodes.load_registry_start_args()
     return plan.settings if plan and not nodes.has_system_stopped() else None
+
+
+def regions_to_simulate(named: Sequence[str], *, wan: bool) -> tuple[str, ...]:
+    """Return the regions to simulate on the connected cluster. Delays need regions, so `wan` implies the default ones.
+
+    Raises:
+        NotAllowed: Only `wan` asks for a simulation, which would put all of a cluster's followers on one node.
+    """
+    if named or not wan:
+        return tuple(named)
+    if (count := len(nodes.live_nodes())) > 1:
+        raise NotAllowed(
+            f"simulating network delays without naming the regions on a cluster of {count} nodes",
+            "Omit `wan` to use the nodes' own regions, or pass `regions` to run all of raylite on this node.",
+        )
+    return DEFAULT_SIMULATED_REGIONS
 
 
 def start_system(

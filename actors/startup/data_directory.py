@@ -286,6 +286,15 @@ class DataDirectory:
             self._replace_file_atomically("retention.json", msgspec.json.encode(given))
         return given or before
 
+    def read_wan(self) -> bool:
+        """Return whether the last command that started raylite here simulated network delays."""
+        return bool(self._read_json_file("wan.json", bool))
+
+    def store_wan(self, wan: bool) -> None:
+        """Store the result of `read_wan`."""
+        if wan != self.read_wan():
+            self._replace_file_atomically("wan.json", msgspec.json.encode(wan))
+
     def read_config(self) -> Config:
         """Return the settings that the system's previous start stored. Raise `Corrupt` if they are invalid."""
         try:

@@ -42,7 +42,11 @@ from raylite.protocol.wording import count_with_noun
     ],
 )
 @simulated_regions_option
-@simulate_wan_option
+@click.option(
+    "--wan/--no-wan",
+    default=None,
+    help="Add realistic network delays between the simulated regions.  [default: the previous setting, or --no-wan]",
+)
 @click.option(
     "--cold",
     default="",
@@ -119,7 +123,7 @@ from raylite.protocol.wording import count_with_noun
 @json_option
 def up(
     regions: str,
-    wan: bool,
+    wan: bool | None,
     cold: str,
     accept_cold_loss: bool,
     jurisdictions: tuple[str, ...],
@@ -154,8 +158,10 @@ def up(
     from raylite.cli.lifecycle import cluster
     from raylite.runtime.ports.client import RayNodeOptions
 
-    if expected_nodes and (regions or "RAY_ADDRESS" not in os.environ):
-        raise click.UsageError("--nodes requires RAY_ADDRESS, and cannot be used together with --regions.")
+    if expected_nodes and (regions or wan or "RAY_ADDRESS" not in os.environ):
+        raise click.UsageError(
+            "--nodes requires RAY_ADDRESS, and cannot be used together with --regions or --wan."
+        )
     object_store_bytes = parse_size_bytes(object_store_memory or "")
     if object_store_memory is not None and object_store_bytes is None:
         raise click.UsageError("--object-store-memory needs a size, such as 2GiB.")
@@ -190,6 +196,8 @@ def _describe_start(found: dict[str, object], data_dir: Path | None) -> str:
     data = "" if data_dir is None else f" --data {shlex.quote(str(data_dir))}"
     state = "is running" if found["started"] else "is already running and keeps its settings"
     lines = [f"raylite {state}. Its data is in {found['data']}."]
+    if "wan" in found:
+        lines.append("It simulates network delays between regions, until you start it with --no-wan.")
     if "http" in found:
         lines.append(f"HTTP API: {found['http']}")
     if "dashboard" in found:

@@ -110,7 +110,7 @@ class _StartOptions(msgspec.Struct, frozen=True):
     cold_storage_location: str
     hibernate_seconds: float | None
     retention_seconds: float
-    simulates_wan_latency: bool
+    simulates_wan_latency: bool | None
     setting_overrides: Mapping[str, float | str] | None
     object_store_bytes: int | None = None
     accepts_cold_loss: bool = False
@@ -130,6 +130,7 @@ class _StartOptions(msgspec.Struct, frozen=True):
             "--object-store-memory": self.object_store_bytes
             and self.object_store_bytes != nodes.own_object_store_bytes(),
             "--wan": self.simulates_wan_latency and not running.simulates_wan_latency,
+            "--no-wan": self.simulates_wan_latency is False and running.simulates_wan_latency,
         }
         if changed := [option for option, is_different in differs.items() if is_different]:
             raise NotAllowed(
@@ -145,7 +146,7 @@ def start_raylite_system(
     hibernate: float | None,
     retention: float,
     *,
-    wan: bool,
+    wan: bool | None,
     overrides: Mapping[str, float | str] | None = None,
     node: RayNodeOptions = DEFAULT_RAY_NODE,
     expected_nodes: int = 0,
@@ -153,7 +154,8 @@ def start_raylite_system(
 ) -> dict[str, object]:
     """Start raylite on a data directory unless it is running, and return the cluster's details to print.
 
-    raylite runs on the Ray cluster at RAY_ADDRESS if that is set, and otherwise on a new Ray head node.
+    raylite runs on the Ray cluster at RAY_ADDRESS if that is set, and otherwise on a new Ray head node. If `wan`
+    is None, simulated regions keep the previous choice, and a cluster's own regions get no delays.
     """
     seconds = checked_hibernation_idle_seconds(limits.HIBERNATE_SECONDS if hibernate is None else hibernate)
     kept = retention_days_to_seconds(retention)
@@ -182,6 +184,8 @@ def start_raylite_system(
         if settings is not None:
             options.check_matches_running_system(settings)
         else:
+            virtual = system.regions_to_simulate(virtual, wan=bool(wan))
+            has_delays = bool(virtual) and directory.read_wan() if wan is None else wan
             previous_run.wait_until_ended()
             environments.choose_environment_for_restart()
             upgrade_record.delete()
@@ -189,7 +193,7 @@ def start_raylite_system(
                 directory,
                 virtual,
                 region_locations,
-                wan=wan,
+                wan=has_delays,
                 cold=cold,
                 hibernate_seconds=seconds,
                 retention_seconds=kept,
@@ -198,6 +202,7 @@ def start_raylite_system(
                 expected_nodes=expected_nodes,
                 accepts_cold_loss=accepts_cold_loss,
             )
+            directory.store_wan(has_delays)
         # A head node that this command started shares its environment, so only other clusters need the check.
         return is_new, cold_check.find_cold_storage_problems(settings) if "RAY_ADDRESS" in os.environ else ""
 
@@ -244,6 +249,8 @@ def _cluster_details_for_display(
     """Return the cluster details that `raylite up` prints."""
     assert found is not None, "it was recorded"
     facts: dict[str, object] = {"address": found.address, "data": str(path), "started": started}
+    if started and DataDirectory(path).read_wan():
+        facts["wan"] = True
     if found.dashboard:
         facts["dashboard"] = found.dashboard
     if found.pids:
@@ -273,7 +280,7 @@ def start_system_from_cold_storage(
     def start(directory: DataDirectory, virtual: tuple[str, ...], region_locations: Regions) -> Settings:
         settings = system.running_system_settings() or system.recover_system_from_cold_storage(
             directory,
-            virtual,
+            system.regions_to_simulate(virtual, wan=wan),
             region_locations,
             wan=wan,
             cold=cold,
@@ -288,7 +295,9 @@ def start_system_from_cold_storage(
                 "To rebuild one database, run `raylite recover NAME`. "
                 "To rebuild all databases from cold storage, stop the system and use an empty data directory.",
             )
-        _StartOptions("", "", None, kept, False, overrides).check_matches_running_system(settings)
+        _StartOptions("", "", None, kept, None, overrides).check_matches_running_system(settings)
+        if wan:
+            directory.store_wan(settings.simulates_wan_latency)
         return settings
 
     data_format.check_stored_format_versions(path, cold_location.absolute_cold_storage_address(cold))

@@ -74,6 +74,7 @@ if TYPE_CHECKING:
     from raylite.client.sync import Database, Past, Session, Statement, Transaction
     from raylite.client.system.draining import drain_node, undrain_node
     from raylite.client.system.held_nodes import held_nodes
+    from raylite.client.system.region_options import region_options
     from raylite.client.system.routing_policy import set_routing_policy
     from raylite.client.tokens import create_token, list_tokens, revoke_token
     from raylite.client.usage import usage
@@ -132,6 +133,7 @@ _LAZY: Final = {
     "protocol.catalogue": ("DatabaseInfo",),
     "client.system.draining": ("drain_node", "undrain_node"),
     "client.system.held_nodes": ("held_nodes",),
+    "client.system.region_options": ("region_options",),
     "client.system.routing_policy": ("set_routing_policy",),
     "client.features.live.queries": ("AsyncLiveQuery", "LiveQuery", "LiveResult"),
     "client.features.feed.settings": ("FeedInfo",),
@@ -264,6 +266,7 @@ __all__ = [
     "local",
     "query_all",
     "read_sql",
+    "region_options",
     "rename_database",
     "revoke_token",
     "set_routing_policy",

@@ -133,6 +133,6 @@ def reader_environment(folder):
 
 
 NEED_RAY = ("raylite.init", "raylite.query_all", "raylite.read_sql", "raylite.write_dataset")
-NEED_RAY += ("raylite.drain_node", "raylite.undrain_node")
+NEED_RAY += ("raylite.drain_node", "raylite.undrain_node", "raylite.region_options")
 """tests/cluster/test_examples.py runs these examples."""
 EXAMPLE = re.compile(r"^Example:\n +```python\n(.+?)\n +```$", re.MULTILINE | re.DOTALL)

@@ -69,7 +69,9 @@ def test_option_reaches_the_new_system(up, tmp_path, monkeypatch):
     monkeypatch.setattr(system, "running_system_settings", lambda: None)
     monkeypatch.setattr(system, "start_system", lambda *_, **options: started.update(options))
     monkeypatch.setattr(
-        cluster, "_start_cluster", lambda path, _, __, start, **___: ("", start(path, (), None))
+        cluster,
+        "_start_cluster",
+        lambda path, _, __, start, **___: ("", start(DataDirectory(path), (), None)),
     )
     system.write_cluster_file(tmp_path, system.ClusterFile("nowhere", "", ()))
     assert up("--set", "result_rows=10", "--set", "result_bytes=1MiB").exit_code == 0
