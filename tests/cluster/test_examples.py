@@ -146,6 +146,18 @@ def test_readme_program(tmp_path, s3):
     assert without_rays_lines(printed) == example.output.splitlines()
 
 
+@pytest.mark.ci
+def test_ray_guide_on_the_programs_own_ray(tmp_path, s3):
+    """The guide's output names the replicas that answered."""
+    code, output = program(examples("docs/guides/ray.md")[:2])
+    far = "assert raylite.connect('team', region='apac').execute('SELECT 1')"
+    code += f"{far}.meta.timings.round_trip_ms >= 200\n"
+    with reader(tmp_path, s3) as variables:
+        variables.update(ray_node.env_vars_for_node_ip(ray_node.LOOPBACK_IP))
+        printed = run([sys.executable, "-c", code], cwd=tmp_path, env=variables, timeout=300)
+    assert without_rays_lines(printed) == output.splitlines()
+
+
 def test_readme_commands(tmp_path, environment):
     """pip takes the dependencies from this environment, and `pytest` selects one file instead of the whole suite."""
     clone, venv = tmp_path / "clone", tmp_path / "venv"

@@ -417,7 +417,7 @@ SETUPS = {
         "raylite up": Setup(then="[ -e traced ]"),
     },
     "docs/guides/ray.md": {
-        "def add_order": Setup('run_shell("raylite up --placement shared")'),
+        "class Agent": Setup('run_shell("raylite up --wan --placement shared")'),
         "ray job submit": Setup(
             """echo 'import raylite; raylite.connect("jobs", create=True)' > job.py""",
             then="raylite info jobs",
