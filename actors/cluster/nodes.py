@@ -25,6 +25,7 @@ from raylite.actors.cluster import (
     processes,
     ray_node,
     ray_private,
+    ray_version,
     upgrade_record,
 )
 from raylite.actors.startup.data_directory import DataDirectory, DirectoryContents, StoredOptions
@@ -45,6 +46,8 @@ from raylite.protocol.system import (
 )
 from raylite.runtime.platform.paths import node_data_directory
 from raylite.runtime.ports.cluster import ActorProcessState
+
+ray_version.check_ray_is_supported()  # everything that uses Ray imports this module first
 
 ray: Any = _ray  # Ray leaves parts of its API untyped
 ZONE_LABEL = "ray.io/availability-zone"

@@ -164,7 +164,9 @@ def patch_ray_process_commands() -> AbstractContextManager[None]:
 def _add_fork_server(command: list[str]) -> list[str]:
     """Return the raylet's command line, changed so that `fork_server.py` starts the workers."""
     sockets = [part.partition("=")[2] for part in command if part.startswith("--raylet_socket_name=")]
-    if not (sockets and machine.current_machine.supports_fork_server()):
+    if not (
+        sockets and machine.current_machine.supports_fork_server() and ray_private.has_worker_entry_point()
+    ):
         return command
     client = [sys.executable, "-S", "-P", str(Path(__file__).with_name("fork_client.py"))]
     path = f"{sockets[0]}.fork"

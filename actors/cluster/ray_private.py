@@ -10,6 +10,7 @@ import importlib
 import json
 import logging
 import re
+import secrets
 import socket
 import sys
 from collections.abc import Callable, Generator
@@ -147,12 +148,15 @@ def actor_death_reason(hex_id: str) -> tuple[str, str] | None:
 
 
 def previous_actor_death_reason(hex_id: str) -> tuple[str, str] | None:
-    """Return Ray's reason and message for the death of a restarted actor's previous process, or None."""
+    """Return Ray's reason and message for the death of a restarted actor's previous process, or None.
+
+    Ray 2.58 keeps no record of that process.
+    """
     accessor = _global_state_accessor()
     messages = _import_private_ray_module("ray.core.generated.gcs_pb2")
     raylet = _import_private_ray_module("ray._raylet")
     record = messages.ActorTableData.FromString(accessor.get_actor_info(raylet.ActorID.from_hex(hex_id)))
-    if not record.previous_incarnations:
+    if not getattr(record, "previous_incarnations", None):
         return None
     last = record.previous_incarnations[-1]
     if not any(
@@ -328,7 +332,14 @@ def cluster_auth_token() -> str:
 def ensure_stored_token() -> str:
     """Return the token that Ray's own tools use, after creating `~/.ray/auth_token` if they have none."""
     loader = _import_private_ray_module("ray._raylet").AuthenticationTokenLoader.instance()
-    loader.create_token_if_missing()
+    if hasattr(loader, "create_token_if_missing"):  # since Ray 2.61
+        loader.create_token_if_missing()
+    elif not loader.has_token(ignore_auth_mode=True):
+        path = Path.home() / ".ray" / "auth_token"
+        path.parent.mkdir(mode=0o700, exist_ok=True)
+        path.touch(mode=0o600)  # Ray 2.58 would let every user read it
+        path.write_text(secrets.token_hex(32))
+        loader.reset_cache()
     return str(loader.get_raw_token(ignore_auth_mode=True))
 
 
@@ -493,6 +504,13 @@ def preload_lazy_imports() -> None:
     for name in _LAZY_WORKER_IMPORTS:
         with suppress(ImportError):
             importlib.import_module(name)
+
+
+def has_worker_entry_point() -> bool:
+    """Return whether `load_worker_entry_point` works. Before Ray 2.61, a worker's start is a script."""
+    return hasattr(
+        _import_private_ray_module("ray._private.workers.default_worker"), "initialize_default_worker"
+    )
 
 
 def load_worker_entry_point() -> Callable[[], Callable[[], None]]:

@@ -8,7 +8,7 @@ import re
 import sys
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -191,6 +191,10 @@ def connect_or_start_ray(address: str, node: RayNodeOptions = DEFAULT_RAY_NODE) 
     check_not_ray_client(address)
     for name, value in RAY_NODE_ENVIRONMENT_VARIABLES.items():
         os.environ.setdefault(name, value)
+    # By default, a node of Ray 2.58 runs the code of any user of this machine.
+    if address == "local" and os.environ.setdefault("RAY_AUTH_MODE", "token") == "token":
+        with suppress(RuntimeError, OSError):  # `ray.init` reports it
+            ray_private.ensure_stored_token()
     ray_private.reread_ray_env_settings()
     worker_warnings.hide()
     if address == "local":

@@ -193,6 +193,8 @@ def up(
 
 def _describe_start(found: dict[str, object], data_dir: Path | None) -> str:
     """Return what `raylite up` prints at a terminal: the next steps, and no secret."""
+    from raylite.actors.cluster.ray_version import TOKEN_MODE_VARIABLES
+
     data = "" if data_dir is None else f" --data {shlex.quote(str(data_dir))}"
     state = "is running" if found["started"] else "is already running and keeps its settings"
     lines = [f"raylite {state}. Its data is in {found['data']}."]
@@ -204,6 +206,7 @@ def _describe_start(found: dict[str, object], data_dir: Path | None) -> str:
         lines.append(f"Ray's dashboard: {found['dashboard']}")
     lines += ["", f"Open a database:  raylite shell NAME --create{data}"]
     if "token" in found:  # this command started Ray
+        lines += [f"For Ray's tools:  export {name}={value}" for name, value in TOKEN_MODE_VARIABLES.items()]
         lines += ["Show Ray's token: ray get-auth-token", f"Stop raylite:     raylite down{data}"]
     return "\n".join(lines)
 

@@ -5,6 +5,7 @@ import subprocess
 import sys
 
 import pytest
+from tests.cluster.computer import new_computer
 
 TOKEN = "0123456789abcdef" * 4
 PROGRAM = """
@@ -43,3 +44,13 @@ def test_other_processes_join_an_embedded_node_that_has_a_token_file(tmp_path, m
     assert f"token: {token!r}" in done.stdout
     assert "shop" in done.stdout
     assert "RuntimeWarning" not in done.stderr  # `shutdown` warns if the final upload fails
+
+
+@pytest.mark.timeout(400)
+def test_embedded_node_requires_a_private_token_by_default():
+    with new_computer() as computer:
+        computer.environment.pop("RAY_AUTH_MODE", None)
+        printed = computer.python(PROGRAM).stdout
+        stored = computer.home / ".ray/auth_token"
+        assert f"token: {stored.read_text().strip()!r}" in printed
+        assert stored.stat().st_mode & 0o777 == 0o600

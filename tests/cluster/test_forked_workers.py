@@ -5,6 +5,8 @@ import sys
 
 import pytest
 
+from raylite.actors.cluster import ray_private
+
 PROGRAM = """
 import multiprocessing, os, random, sys
 
@@ -69,6 +71,7 @@ assert all(one.status() == psutil.STATUS_ZOMBIE for one in alive), alive
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has the fork server")
+@pytest.mark.skipif(not ray_private.has_worker_entry_point(), reason="the fork server needs Ray 2.61")
 @pytest.mark.parametrize("server", ["keep", "kill"])
 def test_forked_workers_share_no_random_state_and_end_with_the_node(tmp_path, server):
     ran = subprocess.run(

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from tests.support.waiting import wait_until
 
-from raylite.actors.cluster import ray_node
+from raylite.actors.cluster import ray_node, ray_version
 from raylite.actors.cluster.system import ClusterFile
 from raylite.cli.lifecycle.cluster import find_free_ports, stop_ray_head_node
 
@@ -28,6 +28,7 @@ class Computer:
             "RAY_USAGE_STATS_ENABLED": "0",
             "RAY_USAGE_STATS_REPORT_URL": "disabled",
             "RAY_ENABLE_UV_RUN_RUNTIME_ENV": "0",
+            **ray_version.TOKEN_MODE_VARIABLES,
         }
 
     def run(self, *command, check=True, **variables):

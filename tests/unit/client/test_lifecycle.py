@@ -166,7 +166,7 @@ def test_importing_raylite_imports_neither_ray_nor_fastapi():
     [
         (True, {}, "default", [HEAD]),
         (True, {}, "another", [HEAD, "embedded"]),
-        (True, {"wan": True}, "default", ["embedded"]),
+        (True, {"regions": "enam"}, "default", ["embedded"]),
         (False, {}, "default", ["embedded"]),
     ],
 )

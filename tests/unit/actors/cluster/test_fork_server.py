@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from raylite.actors.cluster import fork_client
+from raylite.actors.cluster import fork_client, ray_private
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has the fork server")
 
@@ -27,6 +27,7 @@ assert len(os.listdir("/proc/self/task")) == 1
 
 
 @pytest.mark.slow
+@pytest.mark.skipif(not ray_private.has_worker_entry_point(), reason="the fork server needs Ray 2.61")
 def test_preloaded_modules_draw_no_secret_and_start_no_thread():
     subprocess.run([sys.executable, "-P", "-c", PRELOAD], check=True, timeout=100)
 

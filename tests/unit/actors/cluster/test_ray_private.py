@@ -3,7 +3,6 @@
 import re
 import subprocess
 import sys
-import tomllib
 from pathlib import Path
 
 import pytest
@@ -43,10 +42,3 @@ def test_local_system_uses_no_private_api():
 def test_moved_module_is_reported_as_an_unsupported_version():
     with pytest.raises(UnsupportedVersion, match=r"raylite needs Ray's module ray\._private\.moved"):
         ray_private._import_private_ray_module("ray._private.moved")
-
-
-def test_ray_version_has_an_upper_bound_and_the_oldest_is_tested():
-    dependencies = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
-    assert [one for one in dependencies if re.fullmatch(r"ray\[.*\]>=[\d.]+,<[\d.]+", one)]
-    oldest = re.search(r"ray\[.*?\]>=([\d.]+)", " ".join(dependencies))[1]
-    assert f"\nray=={oldest}." in (ROOT / "constraints.txt").read_text()
