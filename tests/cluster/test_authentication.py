@@ -5,7 +5,7 @@ import subprocess
 import sys
 
 import pytest
-from tests.cluster.computer import new_computer
+from tests.support.computer import new_computer
 
 TOKEN = "0123456789abcdef" * 4
 PROGRAM = """

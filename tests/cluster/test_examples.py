@@ -18,11 +18,20 @@ from pathlib import Path
 import pytest
 from tests.support.doc_examples import ROOT, Example, examples, program, reader_environment, run
 from tests.support.example_reader import reader
-from tests.support.example_setups import DATABASES, SOURCES, TWO_NODES, runnable, steps, system_of
+from tests.support.example_setups import (
+    DATABASES,
+    HIDE_RETRIES,
+    SOURCES,
+    TWO_NODES,
+    runnable,
+    steps,
+    system_of,
+)
 from tests.support.s3_server import Server
 from tests.support.source import FOLDERS
 
 import raylite
+from raylite.actors.cluster import ray_node
 from raylite.cli.lifecycle.cluster import find_free_ports
 
 pytestmark = pytest.mark.timeout(600)
@@ -149,7 +158,8 @@ def test_readme_program(tmp_path, s3):
 @pytest.mark.ci
 def test_ray_guide_on_the_programs_own_ray(tmp_path, s3):
     """The guide's output names the replicas that answered."""
-    code, output = program(examples("docs/guides/ray.md")[:2])
+    agents, retry, *_ = examples("docs/guides/ray.md")
+    code, output = program([agents, Example("python", HIDE_RETRIES), retry])
     far = "assert raylite.connect('team', region='apac').execute('SELECT 1')"
     code += f"{far}.meta.timings.round_trip_ms >= 200\n"
     with reader(tmp_path, s3) as variables:

@@ -8,7 +8,7 @@ from contextlib import contextmanager, suppress
 import psutil
 from tests.support.doc_examples import reader_environment
 
-from raylite.actors.cluster import ray_node
+from raylite.actors.cluster import ray_node, ray_version
 from raylite.actors.cluster.system import RAY_NODE_ENVIRONMENT_VARIABLES
 from raylite.cli.lifecycle.cluster import find_free_ports
 from raylite.protocol.limits import MIN_OBJECT_STORE_BYTES
@@ -34,6 +34,7 @@ def reader(folder, s3):
         "AWS_REGION": "us-east-1",
         "AWS_ACCESS_KEY_ID": "test",
         "AWS_SECRET_ACCESS_KEY": "test",
+        **ray_version.TOKEN_MODE_VARIABLES,
     }
     # Ray's sockets need a short path.
     with tempfile.TemporaryDirectory(prefix="ex", dir="/tmp", ignore_cleanup_errors=True) as temp_dir:

@@ -189,6 +189,10 @@ AGENT = Setup(
 )
 SHELL = Setup(stdin="SELECT * FROM orders;\n", prints="grace")
 READ_TOKEN = "RAYLITE_TOKEN=$(raylite token create page-reader --scope read --json | jq -r .token)"
+HIDE_RETRIES = (
+    "from raylite.actors.cluster import ray_private\nray_private.filter_cluster_warnings(lambda _: True)\n"
+)
+"""Ray prints the traceback of a task that it retries among the program's output."""
 START_SERVE = (
     "import os, raylite, ray.serve\nraylite.init()\n"
     "ray.serve.start(http_options={'host': '127.0.0.1', 'port': int(os.environ['SPARE_PORT'])})"
@@ -418,6 +422,7 @@ SETUPS = {
     },
     "docs/guides/ray.md": {
         "class Agent": Setup('run_shell("raylite up --wan --placement shared")'),
+        "def charge": Setup(HIDE_RETRIES),
         "ray job submit": Setup(
             """echo 'import raylite; raylite.connect("jobs", create=True)' > job.py""",
             then="raylite info jobs",
