@@ -327,7 +327,7 @@ def test_wrong_server_is_a_clear_error(monkeypatch):
     monkeypatch.setattr(limits, "CONNECT_TIMEOUT_SECONDS", 0.1)
     with (
         serving(Response("", 404)) as url,
-        pytest.raises(raylite.ParameterError, match=r"raylite 0\.3 or later"),
+        pytest.raises(raylite.ParameterError, match="must lead to a gateway of raylite"),
     ):
         raylite.connect(f"{url}/db/shop")
     with pytest.raises(raylite.Unreachable, match="its gateway is running"):
