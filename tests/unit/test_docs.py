@@ -103,6 +103,8 @@ def test_named_commands_and_flags_exist(page):
         *(line.strip() for block in shell for line in block.splitlines()),
     ]
     named = [command for snippet in snippets for command in COMMAND.findall(snippet)]
+    if page.name == "CHANGELOG.md":  # it also names the removed commands
+        named = [command for command in named if command != "simulate"]
     assert [command for command in named if not is_known(command.split())] == []
 
 
