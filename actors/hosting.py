@@ -11,6 +11,7 @@ from raylite.actors.features.calls.pool import FunctionProcessPool
 from raylite.actors.features.live.budget import LiveQueryCpuBudget
 from raylite.actors.features.usage.outbox import UsageOutbox
 from raylite.actors.scheduler.resources import SqlExecutionResources
+from raylite.actors.service.assignments import AssignmentCheck
 from raylite.actors.service.host_links import HostLinks
 from raylite.actors.service.read_budget import LogReadBudget
 from raylite.actors.service.service import ActorService
@@ -39,6 +40,7 @@ class SharedProcessResources:
         upload_slots: Limits the uploads, and so their memory. After an outage, every database has a backlog.
         catch_up_slots: Limits the reads for lagging followers and replicas likewise.
         log_read_budget: Limits the bytes of all reads from followers.
+        assignment_check: Has the registry confirm that a primary belongs in this process.
     """
 
     host: ActorService | None
@@ -56,6 +58,7 @@ class SharedProcessResources:
         default_factory=lambda: asyncio.Semaphore(MAX_CONCURRENT_CATCH_UP_READS)
     )
     log_read_budget: LogReadBudget = field(default_factory=LogReadBudget)
+    assignment_check: AssignmentCheck = field(default_factory=AssignmentCheck)
 
     @classmethod
     def for_dedicated_actor(

@@ -111,8 +111,8 @@ class ProcessReport(msgspec.Struct, frozen=True):
         troubles: The primaries that cannot serve, with the reasons.
         has_stopped: Whether a dedicated actor has stopped serving, although its process runs.
         guests_in_use: Up to `GUESTS_PER_MESSAGE` guests that have had work in the last seconds.
-        primaries_to_confirm: The unopened primaries that wait for the registry to confirm their assignments, by the
-            number of the question.
+        primaries_to_confirm: The primaries that wait for the registry to confirm their assignments, by the number of
+            the question.
     """
 
     node: str

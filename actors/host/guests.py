@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import dataclasses
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import islice
 from typing import Final
@@ -22,7 +22,6 @@ from raylite.actors.host.load import GuestActivitySampler
 from raylite.actors.host.sleeper_calls import SleeperCalls
 from raylite.actors.host.sleeping import SleepScheduler
 from raylite.actors.host.unopened import (
-    AssignmentCheck,
     UploadCheck,
     fence_predecessors,
     find_uploaded,
@@ -100,12 +99,10 @@ class HostedActorSupervisor:
         primary_count: The number of assigned guests that are primaries.
     """
 
-    def __init__(
-        self, host: ActorService, hosting: SharedProcessResources, needs_registry: Callable[[], None]
-    ) -> None:
+    def __init__(self, host: ActorService, hosting: SharedProcessResources) -> None:
         self._host_actor = host
         self._process_context = hosting
-        self._trigger_report = needs_registry
+        self._trigger_report = hosting.assignment_check.report_now
         self._assigned_guests: dict[str, HostedActor] = {}
         self._stopping_guests: dict[str, HostedActor] = {}
         self._closed_versions: OrderedDict[str, int] = OrderedDict()
@@ -124,7 +121,7 @@ class HostedActorSupervisor:
         self.rejects_queries_until = 0.0
         self.unopened: dict[str, HostedActor] = {}
         self.upload_check = UploadCheck(host, self.unopened.values(), self._open_later)
-        self.assignment_check = AssignmentCheck(needs_registry)
+        self.assignment_check = hosting.assignment_check
         self._expected_page = (0, 0)
 
     def __len__(self) -> int:

@@ -36,7 +36,6 @@ from raylite.protocol.status import ActorStatus, QueryInFlight
 from raylite.protocol.system import PrimaryConfig, Settings
 from raylite.runtime.platform import machine, threads
 from raylite.runtime.platform.machine import boottime
-from raylite.runtime.platform.tasks import wait_for_event
 from raylite.runtime.ports.cluster import ActorEnvironment
 from raylite.runtime.stream.group import LocalActorConnectionContext
 
@@ -75,8 +74,7 @@ class Host(ActorService):
         )
         self._process_context = SharedProcessResources.for_host(self)
         self._process_context.sql_resources.connection_budget.max_databases = self._open_capacity
-        self._report_due = asyncio.Event()
-        self.guest_supervisor = HostedActorSupervisor(self, self._process_context, self._report_due.set)
+        self.guest_supervisor = HostedActorSupervisor(self, self._process_context)
         assert self._process_context.host_links is not None, "a host has links"
         self._sleep = self.guest_supervisor.sleep
         self._max_running = hosts.max_running_guests(self._open_capacity)
@@ -93,7 +91,7 @@ class Host(ActorService):
         self._sleepers_bytes = 0  # as of the last refresh of the statuses, so that no guest counts twice
         self._disk_probe = DiskProbe(self.data_subdirectory(""))
         self._troubles: dict[Primary, Trouble] = {}
-        self._report_due.set()
+        self._process_context.assignment_check.report_now()
         self.spawn(self._follower_monitor.run())
         self.spawn(self._sleep.make_room())
         self.spawn(self.guest_supervisor.upload_check.run())
@@ -125,8 +123,7 @@ class Host(ActorService):
 
     async def report(self, seconds: float, kept: Collection[str] = ()) -> ProcessReport:
         """Return early if the host needs its assignments, or cannot stop a guest. See `ActorService.report`."""
-        await wait_for_event(self._report_due, seconds)
-        self._report_due.clear()
+        await self._process_context.assignment_check.wait_until_report_is_due(seconds)
         guest_supervisor = self.guest_supervisor
         kept = frozenset(kept)
         idle, busy = self._activity.rank_idle_and_busy_guests(kept)

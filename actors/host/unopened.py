@@ -9,11 +9,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable, Collection, Iterable, Mapping
-from itertools import count
 from typing import Final
 
 from raylite.actors.host.guest import HostedActor, HostedActorState
 from raylite.actors.primary.warm_file import ask_until
+from raylite.actors.service.assignments import AssignmentCheck
 from raylite.actors.service.service import ActorService
 from raylite.protocol import limits
 from raylite.protocol.bookmark import Bookmark
@@ -27,44 +27,9 @@ UPLOAD_CHECK_SECONDS: Final = 30.0
 """Interval at which a host with unopened primaries asks for uncompacted logs. A replaced primary can still write."""
 _MIN_UPLOAD_CHECK_SECONDS: Final = 1.0
 """Pause before such a check. The tenants that are in use open meanwhile, and one check covers many assignments."""
-_CONFIRMATION_SECONDS: Final = 5.0
-"""Time after which the registry's answer is too old to allow a takeover."""
 _UPLOAD_SEARCH_SECONDS: Final = limits.ACTOR_CALL_TIMEOUT_SECONDS / 2
 """Time in which a host looks for the uploaded primaries of a batch. The others move singly."""
 _MAX_CONCURRENT_UPLOAD_PROOFS: Final = 16
-
-
-class AssignmentCheck:
-    """Asks the registry whether primaries still belong in this host.
-
-    The questions travel in the host's reports. Without Ray's head, a host may be unable to call the registry.
-
-    Attributes:
-        questions: The actor's name for each open question, by its number.
-    """
-
-    def __init__(self, report_now: Callable[[], None]) -> None:
-        self._report_now = report_now
-        self._numbers = count(1)
-        self._answers: dict[int, asyncio.Future[PrimaryConfig | None]] = {}
-        self.questions: dict[int, str] = {}
-
-    async def confirm(self, actor: str) -> PrimaryConfig | None:
-        """Return the primary's current configuration, or None if it has left or no answer comes in time."""
-        number = next(self._numbers)
-        self.questions[number] = actor
-        answer = self._answers[number] = asyncio.get_running_loop().create_future()
-        self._report_now()
-        try:
-            await asyncio.wait([answer], timeout=_CONFIRMATION_SECONDS)
-            return answer.result() if answer.done() else None
-        finally:
-            del self.questions[number], self._answers[number]
-
-    def on_answers(self, configs: Mapping[int, PrimaryConfig | None]) -> None:
-        for number, config in configs.items():
-            if (answer := self._answers.get(number)) and not answer.done():
-                answer.set_result(config)
 
 
 class UploadCheck:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-from collections.abc import Awaitable, Collection, Sequence
+from collections.abc import Awaitable, Collection, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -51,7 +51,7 @@ from raylite.actors.primary.sleep import SleepRecord, file_version
 from raylite.actors.primary.startup import (
     create_primary_state_machine,
     lock_directory,
-    propose_above_recorded_epoch,
+    read_recorded_epoch,
     recover_and_open_database_file,
 )
 from raylite.actors.primary.status import primary_status, primary_trouble
@@ -109,6 +109,7 @@ _SLEEP_PREPARATION_SECONDS: Final = 10.0
 """Time for the upload, the checkpoint and the followers' last replies before a sleep."""
 _FOLLOWER_REPAIR_SECONDS: Final = 30.0
 """Time that `repair_followers` waits for the repair, which continues afterwards."""
+_CONFIRMATION_RETRY_SECONDS: Final = 0.5
 _SETTLE_POLL_SECONDS: Final = 0.02
 _LIVE_QUERY_PAUSE_SECONDS: Final = 2.0
 """Idle time after which a live query or a feed's consumer is no longer expected to poll again."""
@@ -193,6 +194,8 @@ class Primary(ActorService):
         self._limits = config.limits
         self._limits_fetched = asyncio.Event()
         self._limits_problem = ""
+        self._recorded_epoch = 0
+        self._may_open = asyncio.Event()
         if resumed is None:
             self.spawn(self._start())
         else:
@@ -373,7 +376,8 @@ class Primary(ActorService):
         return f"the disk of {self.data_subdirectory('')} keeps failing reads"
 
     async def report(self, seconds: float, kept: Collection[str] = ()) -> ProcessReport:
-        report = await super().report(seconds)
+        await self.process_context.assignment_check.wait_until_report_is_due(seconds)
+        report = await super().report(0.0)
         trouble = await self.trouble()
         phase = self.replicator.state_machine.phase if self.replicator else None
         return msgspec.structs.replace(
@@ -381,6 +385,7 @@ class Primary(ActorService):
             longest_idle_actors_and_seconds=((self.name, self.idle_timer.idle_seconds),),
             troubles={self.name: trouble} if trouble else {},
             has_stopped=report.has_stopped or phase is PrimaryPhase.OVER,
+            primaries_to_confirm=dict(self.process_context.assignment_check.questions),
         )
 
     async def is_checking_adopted_file(self) -> bool:
@@ -724,8 +729,9 @@ class Primary(ActorService):
         core = create_primary_state_machine(
             config, self._directory, self.settings, hosted=self.runs_in_host_actor
         )
-        if self.runs_in_host_actor:
-            propose_above_recorded_epoch(core, self._directory)
+        self._recorded_epoch = read_recorded_epoch(self._directory, config.database_id)
+        if self.runs_in_host_actor:  # this saves a round trip
+            core.takeover.propose_only_above_epoch(self._recorded_epoch)
         self.replicator = Replicator(self, self, core, self.process_context)
         self.spawn(
             RaftMembershipDiscovery(
@@ -764,6 +770,29 @@ class Primary(ActorService):
             adopted.epoch, adopted.tail, adopted.tail_time_us, self._log_timestamp_us
         )
         self._replicate_log_chunks([self._entry_writer.create_empty_entry()])
+        if self._needs_confirmation(adopted.epoch):
+            self.spawn(self._confirm_assignment())
+        else:
+            self._may_open.set()
+
+    def _needs_confirmation(self, epoch: int) -> bool:
+        """Return whether a successor can have won an epoch between that of the local file and this one."""
+        return epoch != self._recorded_epoch + 1
+
+    async def _confirm_assignment(self) -> None:
+        """Ask the registry until it confirms this primary, or stops it.
+
+        The question follows the promises, so the primary of any later assignment must win a higher epoch.
+        """
+        while True:
+            config = await self.process_context.assignment_check.confirm(self.name)
+            if config and config.database_id == self.config.database_id:
+                return self._may_open.set()
+            await asyncio.sleep(_CONFIRMATION_RETRY_SECONDS)
+
+    async def confirm_primaries(self, configs: Mapping[int, PrimaryConfig | None]) -> None:
+        """Take the answers to a dedicated primary's `ProcessReport.primaries_to_confirm`."""
+        self.process_context.assignment_check.on_answers(configs)
 
     def _log_timestamp_us(self) -> int:
         """Return the timestamp for new log entries, in Unix microseconds.
@@ -819,6 +848,7 @@ class Primary(ActorService):
         if self._has_adopted_file and self.settings.cold:
             adopted, _ = await self._workers.run(self._file.snapshot)
         await self._limits_fetched.wait()
+        await self._may_open.wait()
         if self.is_fenced:
             return
         if self.settings.cold:

@@ -51,14 +51,13 @@ def create_primary_state_machine(
     )
 
 
-def propose_above_recorded_epoch(core: PrimaryStateMachine, directory: DatabaseDirectory) -> None:
-    """Have a takeover start above the epoch that the local database file has recorded, which saves a round trip."""
+def read_recorded_epoch(directory: DatabaseDirectory, database_id: str) -> int:
+    """Return the epoch that the local database file has recorded, or 0."""
     with contextlib.suppress(Corrupt, OSError):
         record = directory.read_file_metadata()
-        if record is not None and record.database_id == core.database_id:
-            core.takeover.propose_only_above_epoch(
-                (record.replay_target_position or record.applied_position).epoch
-            )
+        if record is not None and record.database_id == database_id:
+            return (record.replay_target_position or record.applied_position).epoch
+    return 0
 
 
 async def lock_directory(path: Path, seconds: float, failed: OpenFailureCallback) -> DatabaseDirectory:

@@ -222,6 +222,7 @@ class Registry:
             queue,
             self._on_report,
             self._hosted_actors_failing_to_close,
+            self._awake.entries_by_name.get,
         )
         self._host_pool = hosts = HostPool(
             self._awake,

@@ -143,6 +143,13 @@ class LocalRegistrar:
         return NO_LIMITS
 
 
+class UnsupervisedPrimary(Primary):
+    """A primary that no registry polls, and so none confirms."""
+
+    def _needs_confirmation(self, epoch):
+        return False
+
+
 class LocalSystem:
     """Five followers, and the primary and replicas of one database named `shop`."""
 
@@ -182,7 +189,7 @@ class LocalSystem:
         members = await self._found(entry.database_id, partial(base, entry))
         directory = primary_or_replica_directory(entry.database_id, "primary")
         config = PrimaryConfig(entry.database_id, entry.name, members, "enam", directory)
-        primary = Primary(config, self.settings, self.surroundings)
+        primary = UnsupervisedPrimary(config, self.settings, self.surroundings)
         self.surroundings.services[primary.name] = primary
         self.forget_connections()
         return primary
@@ -199,7 +206,7 @@ class LocalSystem:
         config = PrimaryConfig(
             self.database_id, "shop", self.members, "enam", str(self.directory / directory)
         )
-        primary = Primary(config, self.settings, self.surroundings)
+        primary = UnsupervisedPrimary(config, self.settings, self.surroundings)
         self.surroundings.services[primary.name] = primary
         return primary
 

@@ -71,6 +71,10 @@ class CataloguePrimary(Primary):
     def _replacement_error(self) -> None:
         """Stay writable, so that a replaced system still reports its status and serves reads."""
 
+    def _needs_confirmation(self, epoch: int) -> bool:
+        """Nobody assigns the catalogue. The registry with the highest epoch is the rightful one."""
+        return False
+
     async def _start(self) -> None:
         await self._before_takeover()
         await super()._start()

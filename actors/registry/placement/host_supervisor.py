@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator, Callable, Generator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Generator, Sequence
 from dataclasses import dataclass
 from itertools import starmap
 from typing import Final
 
 from raylite.actors.host.host import Host
-from raylite.actors.registry.catalogue.awake import AwakeDatabases, primary_config, primary_or_replica_config
+from raylite.actors.registry.catalogue.awake import AwakeDatabases, primary_or_replica_config
 from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
 from raylite.actors.registry.placement.supervisor import Supervision, Supervisor
 from raylite.actors.registry.placement.versions import MessageVersionCounter
@@ -30,7 +30,6 @@ from raylite.protocol.hosting import (
     ProcessReport,
 )
 from raylite.protocol.restarts import RestartCause
-from raylite.protocol.system import PrimaryConfig, database_of_actor
 
 _SYNC_RETRY_SECONDS: Final = 0.25
 _ACTOR_ASSIGNMENT_TIMEOUT_SECONDS: Final = 1.0
@@ -235,16 +234,6 @@ class HostSupervisor(Supervisor):
                 GuestListPage(version, configs, request_id, number, end >= len(guests))
             )
 
-    async def _confirm_primaries(self, actors: Mapping[int, str]) -> None:
-        with contextlib.suppress(Error):  # the next report asks again
-            await self._supervision.check_lease()
-            configs = {number: self._find_assigned_primary(actor) for number, actor in actors.items()}
-            await self._cluster.actor_proxy(Host, self.name).confirm_primaries(configs)
-
-    def _find_assigned_primary(self, actor: str) -> PrimaryConfig | None:
-        entry = self._awake.entries_by_name.get(database_of_actor(actor))
-        return primary_config(entry) if entry and entry.primary_host_actor == self.name else None
-
     # Supervision
 
     async def _supervise(self) -> None:
@@ -260,8 +249,6 @@ class HostSupervisor(Supervisor):
         if report.full_list_request_id:
             self._sync_request_id = report.full_list_request_id
             self._sync_needed.set()
-        if report.primaries_to_confirm:
-            self._supervision.spawn(self._confirm_primaries(report.primaries_to_confirm))
         super()._accept(report)
         self._dependencies.on_capacity_change()
 

@@ -1,6 +1,6 @@
 """Watches the processes that run databases: hosts, and dedicated primaries and replicas.
 
-Safety does not depend on this module, because epochs fence a process that returns (docs/internals/failover.md).
+A wrong verdict loses no data, because epochs fence a process that returns (docs/internals/failover.md).
 """
 
 from __future__ import annotations
@@ -8,9 +8,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Final
 
+from raylite.actors.primary.primary import Primary
+from raylite.actors.registry.catalogue.awake import primary_config
 from raylite.actors.registry.placement.locations import ActorLocations
 from raylite.actors.registry.supervision import restarts
 from raylite.actors.registry.supervision.liveness import ActorFailure, FailureDetector
@@ -18,10 +20,12 @@ from raylite.actors.service.service import ActorService
 from raylite.policies.backoff import Backoff
 from raylite.policies.failover import CRASH_LOOP_RESTARTS, NodeState, judge_process
 from raylite.protocol import limits
+from raylite.protocol.catalogue import DatabaseEntry, DatabaseState
 from raylite.protocol.errors import Error
 from raylite.protocol.health import Fault, Trouble
 from raylite.protocol.hosting import ProcessReport
 from raylite.protocol.restarts import RestartCause
+from raylite.protocol.system import PrimaryConfig, database_of_actor
 from raylite.runtime.platform.machine import boottime
 from raylite.runtime.platform.work_queue import WorkQueue
 from raylite.runtime.ports.cluster import Cluster
@@ -56,7 +60,9 @@ class Supervision:
         queue: WorkQueue,
         on_report: Callable[[str, ProcessReport], None],
         actors_to_leave_out: Callable[[str], tuple[str, ...]],
+        find_awake_database: Callable[[str], DatabaseEntry | None],
     ) -> None:
+        self.find_awake_database = find_awake_database
         self.cluster = cluster
         self.detector = detector
         self.locations = locations
@@ -182,7 +188,22 @@ class Supervisor:
         self._stopped_since = (self._stopped_since or boottime()) if report.has_stopped else 0.0
         if self._has_long_stopped:
             self._supervision.examinations.add(self.name)
+        if report.primaries_to_confirm:
+            self._supervision.spawn(self._confirm_primaries(report.primaries_to_confirm))
         self._supervision.on_report(self.name, report)
+
+    async def _confirm_primaries(self, actors: Mapping[int, str]) -> None:
+        with contextlib.suppress(Error):  # the next report asks again
+            await self._supervision.check_lease()
+            configs = {number: self._find_assigned_primary(actor) for number, actor in actors.items()}
+            # A host has the same method.
+            await self._supervision.cluster.actor_proxy(Primary, self.name).confirm_primaries(configs)
+
+    def _find_assigned_primary(self, actor: str) -> PrimaryConfig | None:
+        entry = self._supervision.find_awake_database(database_of_actor(actor))
+        if entry and entry.state is DatabaseState.ACTIVE and entry.primary_process == self.name:
+            return primary_config(entry)
+        return None
 
     @property
     def _has_long_stopped(self) -> bool:

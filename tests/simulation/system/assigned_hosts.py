@@ -12,6 +12,7 @@ from tests.simulation.system.system import System
 
 from raylite.actors.follower.log_store import LogStore
 from raylite.actors.host.host import Host
+from raylite.actors.primary.primary import Primary
 from raylite.protocol.hosting import HostActorAssignments
 from raylite.protocol.query import Answer, Mode, Query, Statement
 from raylite.protocol.quorum import Member, Members
@@ -45,6 +46,10 @@ class World:
                 ),
                 system.nodes["node-5"],
             )
+        needs_confirmation = Primary._needs_confirmation
+        Primary._needs_confirmation = lambda one, epoch: (
+            one.config.database not in self.configs and needs_confirmation(one, epoch)
+        )
         receive = LogStore.receive
 
         def record(logs: LogStore, payload: Any, *caller: Any) -> Any:

@@ -365,7 +365,7 @@ def keep_an_outdated_assignment(opens):
 @slow
 def test_takeover_needs_a_current_assignment(opens, monkeypatch):
     def confirm_all(self, actor):
-        return primary_config(self._awake.entries_by_name[database_of_actor(actor)])
+        return primary_config(self._supervision.find_awake_database(database_of_actor(actor)))
 
     keep_an_outdated_assignment(opens)
     monkeypatch.setattr(host_supervisor.HostSupervisor, "_find_assigned_primary", confirm_all)

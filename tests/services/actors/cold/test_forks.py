@@ -308,7 +308,7 @@ def test_a_fork_lives_on_when_its_parent_is_deleted(tmp_path: Path) -> None:
             await system.ask_follower(index, m.DeleteDatabaseLogRequest(system.database_id))
         shutil.rmtree(system.directory / "databases" / COPY)
         system.forget_connections()
-        again = Primary(copy.config, system.settings, system.surroundings)
+        again = type(copy)(copy.config, system.settings, system.surroundings)
         system.surroundings.services[again.name] = again
         assert await rows(system, "primary:copy", COPY) == [1]
 

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 from tests.support.cluster_world import FakeCluster
 from tests.support.cold_system import archiving_of
-from tests.support.local_system import LocalSystem
+from tests.support.local_system import LocalSystem, UnsupervisedPrimary
 from tests.support.waiting import until
 
 from raylite.actors.cluster import recovery
@@ -56,7 +56,7 @@ class WholeSystem(LocalSystem):
     def _run_primary(self, config: PrimaryConfig) -> None:
         services = self.surroundings.services
         if primary_actor_name(config.database) not in services:
-            made = Primary(config, self.settings, self.surroundings)
+            made = UnsupervisedPrimary(config, self.settings, self.surroundings)
             services[made.name] = made
 
     async def start(self) -> None:

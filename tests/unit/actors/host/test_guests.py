@@ -10,6 +10,7 @@ from tests.support.virtual_loop import run
 
 from raylite.actors.host import guest, guests
 from raylite.actors.host.guests import HostedActorSupervisor
+from raylite.actors.service.assignments import AssignmentCheck
 from raylite.actors.service.idle_timer import IdleTimer
 from raylite.protocol import limits
 from raylite.protocol.errors import Unreachable
@@ -69,7 +70,9 @@ class Host:
     def __init__(self):
         self.started, self.tasks = [], []
         self.environment = self.settings = self.query_responder = None
-        self.guests = HostedActorSupervisor(self, SimpleNamespace(host=self), lambda: None)
+        self.guests = HostedActorSupervisor(
+            self, SimpleNamespace(host=self, assignment_check=AssignmentCheck())
+        )
 
     def spawn(self, work):
         self.tasks.append(asyncio.create_task(work))

@@ -63,6 +63,7 @@ class World:
             queue,
             lambda *_: None,
             lambda _: (),
+            self.entries.get,
         )
         databases = mock.Mock(find_active_database=self.entries.get, lock_database_name=lambda _: self.lock)
         databases.awake_databases.entries_by_name = self.entries
