@@ -3,4 +3,4 @@
 from raylite.protocol.errors.extras import require_extra, require_server
 
 require_server("`raylite.serve`")
-require_extra("`raylite.serve`", "serve", "grpc_reflection", "jinja2", "mmh3")
+require_extra("`raylite.serve`", "serve", "mmh3")  # the only package of its own in every supported Ray

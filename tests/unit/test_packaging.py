@@ -132,7 +132,7 @@ _BARE = """
 import importlib, pkgutil, sys
 for name in ("alembic", "django", "flask", "mcp", "openpyxl", "pandas", "pyarrow", "sqlalchemy", "yoyo"):
     sys.modules[name] = None
-sys.modules["ray.serve"] = sys.modules["grpc_reflection"] = None
+sys.modules["ray.serve"] = sys.modules["mmh3"] = None
 import raylite
 try:
     import raylite.serve
