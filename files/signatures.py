@@ -50,6 +50,8 @@ _BINARY_SIGNATURES: Final = {
     rb"\xd0\xcf\x11\xe0": Signature(
         "an .xls file or an encrypted Excel workbook", "Save it as .xlsx without a password, or as CSV."
     ),
+    # With its first line skipped, the rest could load as a table.
+    rb".{257}ustar(?:\x0000|  \0)": Signature("a tar archive", "Unpack it first."),
 }
 _SQL_COMMENTS: Final = r"(?>(?:\s|--[^\n]*\n|/\*.*?\*/)*)"
 _TEXT_SIGNATURES: Final = {

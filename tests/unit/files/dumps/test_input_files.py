@@ -44,7 +44,7 @@ def test_every_unicode_encoding_gives_the_same_sql(tmp_path, encoding):
         (gzip.compress(b' [{"id": 1}]'), "looks like JSON"),
         (b"PAR1\x15\x04\xff", "is a Parquet file"),
         (b"PK\3\4\x14\0", "ZIP archive"),
-        (gzip.compress(tarfile.TarInfo("a.sql").tobuf() + SQL.encode()), "a binary file.*not SQL.*Unpack"),
+        (gzip.compress(tarfile.TarInfo("a.sql").tobuf() + SQL.encode()), "is a tar archive, not SQL.*Unpack"),
         (b"\n<!doctype html>\n<title>Not found, sorry</title>", "is XML or HTML, not SQL"),
         (b"PGDMP\x01\x0e\0", "a binary file"),
     ],

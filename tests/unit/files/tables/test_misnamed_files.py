@@ -44,8 +44,8 @@ FOREIGN = {
     "XML without a declaration": ('<Error code="403"><Message>Denied</Message></Error>', "XML"),
     "dump": ("-- A dump, of today\n\ncreate table t (a, b);\n", "SQL"),
     "dump of PostgreSQL": ("--\n-- dump\n--\nSET statement_timeout = 0;\n", "SQL"),
-    "tar": (gzip.compress(tarfile.TarInfo("a.csv").tobuf() + CSV), "binary"),
-    "GNU tar": (tarfile.TarInfo("a.csv").tobuf(tarfile.GNU_FORMAT) + CSV, "binary"),
+    "tar": (gzip.compress(tarfile.TarInfo("a.csv").tobuf() + CSV), "a tar archive"),
+    "GNU tar": (tarfile.TarInfo("a.csv").tobuf(tarfile.GNU_FORMAT) + CSV, "a tar archive"),
     "fast bzip2": (bz2.compress(CSV, 1), "binary"),
     "xz": (lzma.compress(CSV), "binary"),
     "Zstandard": (pa.compress(CSV, "zstd", asbytes=True), "binary"),
@@ -76,6 +76,11 @@ def test_format_that_holds_no_table_is_named(parse, case, name):
     data, what = FOREIGN[case]
     with pytest.raises(ParameterError, match=f"cannot load {name} into a table, because it [^.]*{what}"):
         parse(data, name)
+
+
+def test_tar_archive_does_not_load_without_its_first_line(parse):
+    with pytest.raises(ParameterError, match="is a tar archive"):
+        parse(tarfile.TarInfo("a.csv").tobuf() + b"title\na\n1\n" + bytes(1024), "t.csv", skip_lines=1)
 
 
 @pytest.mark.parametrize(
