@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import re
 import shutil
 import subprocess
@@ -157,3 +158,8 @@ def test_everything_but_the_extras_is_there_without_them() -> None:
         [sys.executable, "-c", _BARE], capture_output=True, text=True, timeout=60, check=False
     )
     assert not done.returncode, done.stderr
+
+
+def test_serve_extra_needs_no_package_that_only_newer_rays_bring(monkeypatch) -> None:
+    monkeypatch.setitem(sys.modules, "grpc_reflection", None)
+    importlib.reload(importlib.import_module("raylite.integrations.serve"))
